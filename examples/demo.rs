@@ -32,7 +32,9 @@ pub fn run(demo: impl FnOnce(&Fabric, &mut Terminal) -> Result<()>) -> ExitCode 
 /// # Errors
 /// When the copy fails.
 pub fn install(machines: &[Machine]) -> Result<()> {
-    machines.iter().try_for_each(|machine| machine.shell("install weft /usr/local/bin").map(drop))
+    machines
+        .iter()
+        .try_for_each(|machine| machine.shell("install weft /usr/local/bin").map(drop))
 }
 
 /// Makes a cluster of the first three machines, with the lines of the README.
@@ -52,12 +54,17 @@ pub fn quick_start(hosts: &[Machine], terminal: &Terminal) -> Result<()> {
 /// With the status of a host that does not get there.
 pub fn wait_healthy(hosts: &[Machine]) -> Result<()> {
     let healthy = format!("is healthy: {} peer", hosts.len() - 1);
-    hosts.iter().try_for_each(|host| wait_output(host, "weft status", &healthy).map(drop))
+    hosts
+        .iter()
+        .try_for_each(|host| wait_output(host, "weft status", &healthy).map(drop))
 }
 
 /// Repeats a command that changes nothing, until it prints `expected`. Returns that output.
 fn wait_output(machine: &Machine, command: &str, expected: &str) -> Result<String> {
-    let what = format!("`{command}` on {} prints {expected:?}", machine.host().name());
+    let what = format!(
+        "`{command}` on {} prints {expected:?}",
+        machine.host().name()
+    );
     let (output, _) = deadline::until(&what, CONVERGENCE, || {
         let outcome = machine.run(command, "")?;
         let output = outcome.stdout + &outcome.stderr;
@@ -73,10 +80,19 @@ fn wait_output(machine: &Machine, command: &str, expected: &str) -> Result<Strin
 /// When a command fails.
 pub fn start_containers(name: &str, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
     let command = format!("ip netns add {name}; weft attach {name}");
-    terminal.prompt(if let [only] = hosts { only.host().name() } else { "each" }, &command)?;
+    terminal.prompt(
+        if let [only] = hosts {
+            only.host().name()
+        } else {
+            "each"
+        },
+        &command,
+    )?;
     for host in hosts {
         host.shell(&command)?;
-        let listener = host.netns(name)?.run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?))?;
+        let listener = host
+            .netns(name)?
+            .run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?))?;
         let page = format!("hello from {name} on {}\n", host.host().name());
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -95,7 +111,10 @@ fn serve(mut client: &TcpStream, page: &str) -> std::io::Result<()> {
             break;
         }
     }
-    let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{page}", page.len());
+    let response = format!(
+        "HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{page}",
+        page.len()
+    );
     client.write_all(response.as_bytes())
 }
 
@@ -110,7 +129,10 @@ pub struct Terminal {
 impl Terminal {
     fn new() -> Self {
         let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        Self { has_colour, steps: 0 }
+        Self {
+            has_colour,
+            steps: 0,
+        }
     }
 
     /// Prints a plain line.
@@ -151,7 +173,10 @@ impl Terminal {
     }
 
     fn excerpt(&self, output: &str, words: &str) -> Result<String> {
-        let line = output.lines().find(|line| line.contains(words)).context("there is no output")?;
+        let line = output
+            .lines()
+            .find(|line| line.contains(words))
+            .context("there is no output")?;
         self.line(&self.paint("32", line))?;
         Ok(line.to_owned())
     }
@@ -162,6 +187,10 @@ impl Terminal {
     }
 
     fn paint(&self, code: &str, text: &str) -> String {
-        if self.has_colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+        if self.has_colour {
+            format!("\x1b[{code}m{text}\x1b[0m")
+        } else {
+            text.to_owned()
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! Parses and validates a CNI invocation. The verb and the pod come from environment variables ([`CniCall`]), the
-//! network configuration from stdin ([`NetConf`]).
+//! Parses and validates a CNI invocation. The verb and the pod come from environment variables
+//! ([`CniCall`]), the network configuration from stdin ([`NetConf`]).
 //!
 //! ```text
 //!                  x: required   o: optional
@@ -25,8 +25,8 @@ use crate::{
 /// The rule that [`is_name`] enforces, for error messages.
 const NAME_RULE: &str =
     "it must start with a letter or digit and contain only letters, digits, '_', '.' and '-'";
-/// Maximum length of a container ID in bytes. The container ID and the interface name together must fit the router's
-/// 200-byte limit for attachment IDs.
+/// Maximum length of a container ID in bytes. The container ID and the interface name together must
+/// fit the router's 200-byte limit for attachment IDs.
 const CONTAINER_ID_LIMIT: usize = 180;
 /// Maximum length of an interface name in bytes: IFNAMSIZ without the terminating NUL.
 const INTERFACE_NAME_LIMIT: usize = 15;
@@ -56,7 +56,8 @@ pub(crate) struct Environment {
     pub(crate) path: Option<String>,
 }
 
-/// The CNI verbs. VERSION is handled separately, because it needs neither a pod nor a configuration.
+/// The CNI verbs. VERSION is handled separately, because it needs neither a pod nor a
+/// configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
     Add,
@@ -84,11 +85,14 @@ impl Verb {
     pub(crate) fn parse(command: Option<&str>) -> Result<Self, Error> {
         let Some(command) = command.filter(|command| !command.is_empty()) else {
             return Err(Error::environment(
-                "CNI_COMMAND is missing: this is a CNI plugin and must be run by a container runtime",
+                "CNI_COMMAND is missing: this is a CNI plugin and must be run by a container \
+                 runtime",
             ));
         };
         let known = Self::ALL.into_iter().find(|verb| verb.as_str() == command);
-        known.ok_or_else(|| Error::environment(format!("CNI_COMMAND is unknown: {}", shown(command))))
+        known.ok_or_else(|| {
+            Error::environment(format!("CNI_COMMAND is unknown: {}", shown(command)))
+        })
     }
 }
 
@@ -106,13 +110,23 @@ pub(crate) struct CniCall {
 }
 
 impl CniCall {
-    /// Validates the variables that the verb needs. The error names every variable that is missing or invalid.
+    /// Validates the variables that the verb needs. The error names every variable that is missing
+    /// or invalid.
     pub(crate) fn parse(verb: Verb, environment: &Environment) -> Result<Self, Error> {
         let mut errors = Vec::new();
-        let mut call =
-            Self { verb, name: CniName::default(), netns: String::new(), arguments: Arguments::default() };
+        let mut call = Self {
+            verb,
+            name: CniName::default(),
+            netns: String::new(),
+            arguments: Arguments::default(),
+        };
         if matches!(verb, Verb::Add | Verb::Del | Verb::Check) {
-            call.name.container = required("CNI_CONTAINERID", &environment.container, container, &mut errors);
+            call.name.container = required(
+                "CNI_CONTAINERID",
+                &environment.container,
+                container,
+                &mut errors,
+            );
             call.name.ifname = required("CNI_IFNAME", &environment.ifname, interface, &mut errors);
         }
         if matches!(verb, Verb::Add | Verb::Check) {
@@ -122,11 +136,16 @@ impl CniCall {
                 Err(reason) => errors.push(format!("CNI_ARGS is invalid: {reason}")),
             }
         }
-        if errors.is_empty() { Ok(call) } else { Err(Error::environment(errors.join("; "))) }
+        if errors.is_empty() {
+            Ok(call)
+        } else {
+            Err(Error::environment(errors.join("; ")))
+        }
     }
 }
 
-/// Returns the value of a required variable. If it is missing or invalid, appends a message to `errors`.
+/// Returns the value of a required variable. If it is missing or invalid, appends a message to
+/// `errors`.
 fn required(name: &str, value: &Option<String>, check: Check, errors: &mut Vec<String>) -> String {
     let value = value.clone().unwrap_or_default();
     if value.is_empty() {
@@ -174,8 +193,11 @@ fn path(value: &str) -> Result<(), &'static str> {
 /// Whether a string is a valid container ID or network name (section 1 of the specification).
 fn is_name(value: &str) -> bool {
     let mut letters = value.bytes();
-    letters.next().is_some_and(|first| first.is_ascii_alphanumeric())
-        && letters.all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, b'_' | b'.' | b'-'))
+    letters
+        .next()
+        .is_some_and(|first| first.is_ascii_alphanumeric())
+        && letters
+            .all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, b'_' | b'.' | b'-'))
 }
 
 /// Truncates and quotes a value for an error message.
@@ -183,7 +205,8 @@ fn shown(value: &str) -> String {
     format!("{:?}", value.chars().take(60).collect::<String>())
 }
 
-/// The network configuration. Unknown fields are ignored, because runtimes and later CNI versions add their own.
+/// The network configuration. Unknown fields are ignored, because runtimes and later CNI versions
+/// add their own.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct NetConf {
@@ -208,7 +231,11 @@ pub(crate) struct NetConf {
     args: Option<Args>,
     runtime_config: Option<RuntimeConfig>,
     prev_result: Option<serde_json::Value>,
-    #[serde(rename = "cni.dev/valid-attachments", default, deserialize_with = "given")]
+    #[serde(
+        rename = "cni.dev/valid-attachments",
+        default,
+        deserialize_with = "given"
+    )]
     valid: Option<Vec<ValidAttachment>>,
 }
 
@@ -226,7 +253,8 @@ pub(crate) struct IpamConf {
     pub(crate) routes: Option<Vec<Route>>,
 }
 
-/// The `args` section. `args.cni` is an older way to request addresses (see CONVENTIONS.md in the CNI repository).
+/// The `args` section. `args.cni` is an older way to request addresses (see CONVENTIONS.md in the
+/// CNI repository).
 #[derive(Debug, Deserialize)]
 struct Args {
     cni: Option<RuntimeConfig>,
@@ -256,7 +284,12 @@ struct PortMapping {
 
 impl PortMapping {
     fn text(&self) -> String {
-        let Self { host_port, container_port, protocol, host_ip } = self;
+        let Self {
+            host_port,
+            container_port,
+            protocol,
+            host_ip,
+        } = self;
         let colon = if host_ip.is_empty() { "" } else { ":" };
         let protocol = if protocol.is_empty() { "tcp" } else { protocol };
         format!("{host_ip}{colon}{host_port}:{container_port}/{protocol}")
@@ -271,25 +304,40 @@ struct ValidAttachment {
     ifname: String,
 }
 
-/// Deserializes an explicit `null` as an empty list, to distinguish it from a missing field (`None`).
-fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
+/// Deserializes an explicit `null` as an empty list, to distinguish it from a missing field
+/// (`None`).
+fn given<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
 
 impl NetConf {
     /// Parses and validates a configuration.
     pub(crate) fn parse(input: &[u8]) -> Result<Self, Error> {
-        let conf: Self = serde_json::from_slice(input).map_err(|error| Error::undecodable(&error))?;
+        let conf: Self =
+            serde_json::from_slice(input).map_err(|error| Error::undecodable(&error))?;
         if !is_name(&conf.name) {
-            return Err(Error::configuration(format!("name {}: {NAME_RULE}", shown(&conf.name))));
+            return Err(Error::configuration(format!(
+                "name {}: {NAME_RULE}",
+                shown(&conf.name)
+            )));
         }
         if !conf.ipam.kind.is_empty() && !is_name(&conf.ipam.kind) {
             // The IPAM type is used as a file name in `CNI_PATH`, so it must not contain a slash.
             let kind = shown(&conf.ipam.kind);
-            return Err(Error::configuration(format!("ipam type {kind} is not a valid plugin name")));
+            return Err(Error::configuration(format!(
+                "ipam type {kind} is not a valid plugin name"
+            )));
         }
-        if conf.socket.as_ref().is_some_and(|socket| !socket.starts_with('/')) {
-            return Err(Error::configuration("the socket field must be an absolute path"));
+        if conf
+            .socket
+            .as_ref()
+            .is_some_and(|socket| !socket.starts_with('/'))
+        {
+            return Err(Error::configuration(
+                "the socket field must be an absolute path",
+            ));
         }
         Ok(conf)
     }
@@ -311,19 +359,25 @@ impl NetConf {
 
     /// The requested addresses. Precedence: `runtimeConfig`, then `args.cni`, then `CNI_ARGS`.
     pub(crate) fn addresses(&self, arguments: &[String]) -> Vec<String> {
-        let requested = self.requested().filter_map(|requested| requested.ips.clone());
-        requested.chain([arguments.to_vec()]).find(|ips| !ips.is_empty()).unwrap_or_default()
+        let requested = self
+            .requested()
+            .filter_map(|requested| requested.ips.clone());
+        requested
+            .chain([arguments.to_vec()])
+            .find(|ips| !ips.is_empty())
+            .unwrap_or_default()
     }
 
     /// The requested MAC address. Precedence: `runtimeConfig`, then `args.cni`, then `CNI_ARGS`.
     pub(crate) fn mac(&self, argument: Option<&str>) -> Option<String> {
-        let requested =
-            self.requested().find_map(|requested| requested.mac.clone().filter(|mac| !mac.is_empty()));
+        let requested = self
+            .requested()
+            .find_map(|requested| requested.mac.clone().filter(|mac| !mac.is_empty()));
         requested.or_else(|| argument.map(str::to_owned))
     }
 
-    /// Returns the ports to publish, in the router's syntax. Only `runtimeConfig` is read. Port mappings in `args` are
-    /// untrusted, because the pod's author may control that section.
+    /// Returns the ports to publish, in the router's syntax. Only `runtimeConfig` is read. Port
+    /// mappings in `args` are untrusted, because the pod's author may control that section.
     pub(crate) fn published_ports(&self) -> Vec<String> {
         self.runtime_config
             .iter()
@@ -337,9 +391,13 @@ impl NetConf {
         self.runtime_config.iter().chain(older)
     }
 
-    /// Parses `prevResult`. In ADD it is the previous plugin's result; in later verbs it is the result of ADD.
+    /// Parses `prevResult`. In ADD it is the previous plugin's result; in later verbs it is the
+    /// result of ADD.
     pub(crate) fn previous(&self) -> Result<Option<CniResult>, Error> {
-        let previous = self.prev_result.as_ref().filter(|previous| !previous.is_null());
+        let previous = self
+            .prev_result
+            .as_ref()
+            .filter(|previous| !previous.is_null());
         previous
             .map(CniResult::parse)
             .transpose()
@@ -351,7 +409,10 @@ impl NetConf {
         let missing = || Error::configuration("cni.dev/valid-attachments is missing");
         let valid = self.valid.as_ref().ok_or_else(missing)?.iter();
         Ok(valid
-            .map(|one| CniName { container: one.container.clone(), ifname: one.ifname.clone() })
+            .map(|one| CniName {
+                container: one.container.clone(),
+                ifname: one.ifname.clone(),
+            })
             .collect())
     }
 }

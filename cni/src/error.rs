@@ -17,13 +17,17 @@ pub(crate) struct Error {
     pub(crate) details: String,
 }
 
-/// The plugin-specific error code for an operation that the router or the kernel rejected. The specification defines no
-/// code for this case.
+/// The plugin-specific error code for an operation that the router or the kernel rejected. The
+/// specification defines no code for this case.
 const REJECTED: u32 = 100;
 
 impl Error {
     fn new(code: u32, msg: impl Into<String>) -> Self {
-        Self { code, msg: msg.into(), details: String::new() }
+        Self {
+            code,
+            msg: msg.into(),
+            details: String::new(),
+        }
     }
 
     /// Error code 1: the plugin does not support the requested version of the specification.
@@ -43,7 +47,10 @@ impl Error {
 
     /// Error code 6: the network configuration could not be decoded.
     pub(crate) fn undecodable(error: &serde_json::Error) -> Self {
-        Self::new(6, format!("the network configuration cannot be decoded: {error}"))
+        Self::new(
+            6,
+            format!("the network configuration cannot be decoded: {error}"),
+        )
     }
 
     /// Error code 7: the network configuration is invalid.
@@ -68,7 +75,10 @@ impl Error {
 
     /// Sets the `details` field of the error.
     pub(crate) fn with_details(self, details: impl Into<String>) -> Self {
-        Self { details: details.into(), ..self }
+        Self {
+            details: details.into(),
+            ..self
+        }
     }
 
     /// Serializes the error as the JSON document that the runtime expects.
@@ -80,7 +90,10 @@ impl Error {
             #[serde(flatten)]
             error: &'a Error,
         }
-        crate::result::json(&Document { cni_version: version.as_str(), error: self })
+        crate::result::json(&Document {
+            cni_version: version.as_str(),
+            error: self,
+        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! Access to the operating system: environment, standard streams, namespaces, pending deletions and delegated plugins.
+//! Access to the operating system: environment, standard streams, namespaces, pending deletions and
+//! delegated plugins.
 
 mod delegate;
 pub(crate) mod environment;

@@ -1,4 +1,5 @@
-//! The verbs of `weft-ipam`, which allocates addresses for other CNI plugins that set up the interface themselves.
+//! The verbs of `weft-ipam`, which allocates addresses for other CNI plugins that set up the
+//! interface themselves.
 //!
 //! Addresses are leased under the ID `container/interface`.
 
@@ -14,13 +15,23 @@ use crate::{
     verbs::{ADDRESS_TIMEOUT_MS, remove, unexpected_response},
 };
 
-pub(crate) fn add(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<CniResult, Error> {
+pub(crate) fn add(
+    call: &CniCall,
+    conf: &NetConf,
+    system: &mut impl System,
+) -> Result<CniResult, Error> {
     let operation = PendingOperation::Release(call.name.clone());
     system.replay_pending(&operation)?;
     let asked = conf.addresses(&call.arguments.addresses);
-    let each: Vec<Option<String>> =
-        if asked.is_empty() { vec![None] } else { asked.into_iter().map(Some).collect() };
-    let mut result = CniResult { dns: conf.dns.clone().unwrap_or_default(), ..CniResult::default() };
+    let each: Vec<Option<String>> = if asked.is_empty() {
+        vec![None]
+    } else {
+        asked.into_iter().map(Some).collect()
+    };
+    let mut result = CniResult {
+        dns: conf.dns.clone().unwrap_or_default(),
+        ..CniResult::default()
+    };
     for address in each {
         let lease = CniLease {
             name: call.name.clone(),
@@ -43,7 +54,8 @@ pub(crate) fn add(call: &CniCall, conf: &NetConf, system: &mut impl System) -> R
             }
             Ok(_) => return Err(unexpected_response()),
             Err(error) => {
-                // Release the addresses leased so far, including any that the router allocated for the failed request.
+                // Release the addresses leased so far, including any that the router allocated for
+                // the failed request.
                 let _ = remove(system, &operation);
                 return Err(error.into());
             }
@@ -58,16 +70,24 @@ pub(crate) fn del(call: &CniCall, system: &mut impl System) -> Result<(), Error>
 }
 
 pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
-    let asked = Request::IpamLookup { id: call.name.lease_id(), cidr: None };
-    let Response::Addresses(held) = system.send(&asked)? else { return Err(unexpected_response()) };
+    let asked = Request::IpamLookup {
+        id: call.name.lease_id(),
+        cidr: None,
+    };
+    let Response::Addresses(held) = system.send(&asked)? else {
+        return Err(unexpected_response());
+    };
     let bare = |address: &str| address.split('/').next().unwrap_or_default().to_owned();
     let held: Vec<String> = held.iter().map(|address| bare(address)).collect();
     let previous = conf.previous()?.unwrap_or_default();
-    // `prevResult` may also contain addresses from other plugins, so one match with the router's leases is enough.
+    // `prevResult` may also contain addresses from other plugins, so one match with the router's
+    // leases is enough.
     let expected: Vec<String> = previous.ips.iter().map(|ip| bare(&ip.address)).collect();
     if expected.is_empty() || expected.iter().any(|address| held.contains(address)) {
         return Ok(());
     }
     let (id, expected, held) = (call.name.lease_id(), expected.join(", "), held.join(", "));
-    Err(Error::rejected(format!("{id} has the addresses {held}, but prevResult has {expected}")))
+    Err(Error::rejected(format!(
+        "{id} has the addresses {held}, but prevResult has {expected}"
+    )))
 }

@@ -1,9 +1,9 @@
 //! The CNI plugin. The container runtime runs it once for each pod and verb.
 //!
-//! It reads environment variables and a configuration from stdin, sends a request to the router, and prints the result
-//! in the format of the CNI specification (1.1.0). The router does the actual work. Invoked as `weft-net`, the plugin
-//! attaches pods. Invoked as `weft-ipam`, it only allocates addresses for other plugins. With the argument `netavark`, it
-//! serves Podman 5.
+//! It reads environment variables and a configuration from stdin, sends a request to the router,
+//! and prints the result in the format of the CNI specification (1.1.0). The router does the actual
+//! work. Invoked as `weft-net`, the plugin attaches pods. Invoked as `weft-ipam`, it only allocates
+//! addresses for other plugins. With the argument `netavark`, it serves Podman 5.
 
 mod arguments;
 mod call;
@@ -30,7 +30,9 @@ use version::Version;
 type Document = Option<String>;
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let words: Vec<String> = std::env::args_os()
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     if let [_, "netavark", socket, command @ ..] = words.as_slice() {
         let mut host = io::host::ThisHost::at(socket, netavark::START_TIMEOUT);
@@ -46,7 +48,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the CNI verb. Stores the requested `cniVersion` in `version`, so that the caller can format errors for it.
+/// Runs the CNI verb. Stores the requested `cniVersion` in `version`, so that the caller can format
+/// errors for it.
 fn run(version: &mut Version) -> Result<Document, Error> {
     let environment = environment::read();
     if environment.command.as_deref() == Some("VERSION") {
@@ -60,14 +63,22 @@ fn run(version: &mut Version) -> Result<Document, Error> {
     let conf = NetConf::parse(&input)?;
     let mut host = io::host::ThisHost::new(&conf, &environment, input);
     io::fault::reached("parsed");
-    let plugin = if environment.name == "weft-ipam" { run_ipam } else { run_net };
+    let plugin = if environment.name == "weft-ipam" {
+        run_ipam
+    } else {
+        run_net
+    };
     let result = plugin(&call, &conf, &mut host)?;
     io::fault::reached("done");
     Ok(result.map(|result| result.document(*version)))
 }
 
 /// Runs a verb of `weft-net`.
-fn run_net(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<Option<CniResult>, Error> {
+fn run_net(
+    call: &CniCall,
+    conf: &NetConf,
+    system: &mut impl System,
+) -> Result<Option<CniResult>, Error> {
     match call.verb {
         Verb::Add => verbs::add(call, conf, system).map(Some),
         Verb::Del => verbs::del(call, conf, system).map(|()| None),
@@ -78,7 +89,11 @@ fn run_net(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<O
 }
 
 /// Runs a verb of `weft-ipam`.
-fn run_ipam(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<Option<CniResult>, Error> {
+fn run_ipam(
+    call: &CniCall,
+    conf: &NetConf,
+    system: &mut impl System,
+) -> Result<Option<CniResult>, Error> {
     match call.verb {
         Verb::Add => ipam::add(call, conf, system).map(Some),
         Verb::Del => ipam::del(call, system).map(|()| None),

@@ -1,4 +1,5 @@
-//! The netavark plugin, through which Podman 5 attaches containers: `weft-net netavark SOCKET COMMAND [NETNS]`.
+//! The netavark plugin, through which Podman 5 attaches containers:
+//! `weft-net netavark SOCKET COMMAND [NETNS]`.
 //!
 //! ```text
 //! podman network create    create      checks the options, and returns the network that Podman stores
@@ -27,7 +28,8 @@ use crate::{
 };
 use network::Network;
 
-/// How long a starting container waits for the router. After a reboot, Podman tries to start it only once.
+/// How long a starting container waits for the router. After a reboot, Podman tries to start it
+/// only once.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The input of `setup` and `teardown`.
@@ -44,7 +46,8 @@ struct Container {
 #[derive(Deserialize)]
 struct Connection {
     interface_name: String,
-    /// The values of `--network-alias`, the short container ID, and the value of `--hostname`, in this order.
+    /// The values of `--network-alias`, the short container ID, and the value of `--hostname`, in
+    /// this order.
     aliases: Option<Vec<String>>,
     static_ips: Option<Vec<String>>,
     static_mac: Option<String>,
@@ -81,19 +84,30 @@ impl Container {
     }
 
     fn interface(&self) -> CniName {
-        CniName { container: self.container_id.clone(), ifname: self.network_options.interface_name.clone() }
+        CniName {
+            container: self.container_id.clone(),
+            ifname: self.network_options.interface_name.clone(),
+        }
     }
 
     fn names(&self) -> Result<RuntimeNames, Error> {
-        let aliases = self.network_options.aliases.iter().flatten().map(String::as_str);
+        let aliases = self
+            .network_options
+            .aliases
+            .iter()
+            .flatten()
+            .map(String::as_str);
         let short_id = self.container_id.get(..12);
-        let hostname = aliases.clone().skip_while(|alias| Some(*alias) != short_id).skip(1);
+        let hostname = aliases
+            .clone()
+            .skip_while(|alias| Some(*alias) != short_id)
+            .skip(1);
         let own = hostname.chain([self.container_name.as_str()]);
         let names = RuntimeNames::new(own, aliases, self.network.namespace());
         if let Some(name) = names.unusable.first() {
             return Err(Error::configuration(format!(
-                "{name:?} would not resolve: use at most {} names, with 1 to 63 letters, digits, hyphens and \
-                 underscores between dots",
+                "{name:?} would not resolve: use at most {} names, with 1 to 63 letters, digits, \
+                 hyphens and underscores between dots",
                 Registration::ALIAS_LIMIT
             )));
         }
@@ -121,12 +135,20 @@ impl Container {
             mtu: self.network.mtu()?,
             mac: connection.static_mac.clone(),
             hairpin: true,
-            addresses: addresses.iter().map(|address| self.network.with_prefix(address)).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| self.network.with_prefix(address))
+                .collect(),
             subnet: self.network.subnet().map(str::to_owned),
             gateway: None,
             routes: None,
             ip_masq: true,
-            ports: self.port_mappings.iter().flatten().flat_map(PortMapping::texts).collect(),
+            ports: self
+                .port_mappings
+                .iter()
+                .flatten()
+                .flat_map(PortMapping::texts)
+                .collect(),
             timeout_ms: verbs::ADDRESS_TIMEOUT_MS,
             pod: None,
             pod_uid: None,
@@ -149,7 +171,11 @@ pub(crate) fn run(
             let interface = Container::parse(&read()?)?.interface();
             return verbs::remove(system, &PendingOperation::Del(interface)).map(|()| None);
         }
-        _ => return Err(Error::environment("expected info, create, setup NETNS or teardown NETNS")),
+        _ => {
+            return Err(Error::environment(
+                "expected info, create, setup NETNS or teardown NETNS",
+            ));
+        }
     };
     Ok(Some(output.to_string()))
 }
@@ -169,7 +195,8 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
         match attach(&add, &registration, system) {
             Err(error) if error.code == Error::try_again("").code => {
                 if !system.wait_for_router() {
-                    // The deadline has cut this attempt short, so only an earlier one knows the cause.
+                    // The deadline has cut this attempt short, so only an earlier one knows the
+                    // cause.
                     return Err(cause.unwrap_or(error));
                 }
                 cause = Some(error);
@@ -194,10 +221,14 @@ fn attach(
         return Err(verbs::unexpected_response());
     };
     let name = &add.name;
-    if status.attachments.iter().any(|other| other.id == name.container && other.interface != name.ifname) {
+    if status
+        .attachments
+        .iter()
+        .any(|other| other.id == name.container && other.interface != name.ifname)
+    {
         return Err(Error::configuration(
-            "a container can join only one Weft network, because all of them share one layer 2 segment: use one \
-             network, and separate its services with `weft policy apply`",
+            "a container can join only one Weft network, because all of them share one layer 2 \
+             segment: use one network, and separate its services with `weft policy apply`",
         ));
     }
     let attached = verbs::attach(system, add.clone(), namespace)?;
@@ -209,8 +240,17 @@ fn attach(
     Ok((attached, status))
 }
 
-fn register(id: &str, registration: &Registration, system: &mut impl System) -> Result<Response, ApiError> {
-    let mut send = |registration| system.send(&Request::Register { id: id.to_owned(), registration });
+fn register(
+    id: &str,
+    registration: &Registration,
+    system: &mut impl System,
+) -> Result<Response, ApiError> {
+    let mut send = |registration| {
+        system.send(&Request::Register {
+            id: id.to_owned(),
+            registration,
+        })
+    };
     send(registration.clone())
         .or_else(|refusal| send(registration.for_older_router(&refusal).ok_or(refusal)?))
 }

@@ -1,4 +1,5 @@
-//! The parts of [`weft_api::Response`] that the plugin reads. Decoders for the rest would double its size.
+//! The parts of [`weft_api::Response`] that the plugin reads. Decoders for the rest would double
+//! its size.
 
 use std::net::Ipv4Addr;
 

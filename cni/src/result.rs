@@ -93,13 +93,18 @@ struct LegacyResult {
     dns: Dns,
 }
 
-/// The address, gateway and routes of one address family, in the result format used before version 0.3.0.
+/// The address, gateway and routes of one address family, in the result format used before version
+/// 0.3.0.
 #[derive(Serialize, Deserialize)]
 struct LegacyIp {
     ip: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     gateway: Option<String>,
-    #[serde(default, deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        default,
+        deserialize_with = "lenient",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     routes: Vec<Route>,
 }
 
@@ -119,14 +124,23 @@ impl Dns {
 impl Interface {
     /// An interface on the host.
     pub(crate) fn on_host(name: String, mac: String) -> Self {
-        Self { name, mac, ..Self::default() }
+        Self {
+            name,
+            mac,
+            ..Self::default()
+        }
     }
 }
 
 impl Ip {
     /// Creates an address; `interface` is the index of its interface in the result.
     pub(crate) fn new(address: String, gateway: Option<String>, interface: Option<usize>) -> Self {
-        Self { version: None, interface, address, gateway }
+        Self {
+            version: None,
+            interface,
+            address,
+            gateway,
+        }
     }
 
     /// Whether this is an IPv6 address.
@@ -149,18 +163,30 @@ impl CniResult {
             return Self::deserialize(value);
         }
         let LegacyResult { ip4, ip6, dns } = LegacyResult::deserialize(value)?;
-        let mut result = Self { dns, ..Self::default() };
-        for LegacyIp { ip, gateway, routes } in ip4.into_iter().chain(ip6) {
+        let mut result = Self {
+            dns,
+            ..Self::default()
+        };
+        for LegacyIp {
+            ip,
+            gateway,
+            routes,
+        } in ip4.into_iter().chain(ip6)
+        {
             result.ips.push(Ip::new(ip, gateway, None));
             result.routes.extend(routes);
         }
         Ok(result)
     }
 
-    /// Appends this result to `prevResult`. DNS settings in this result, if any, replace the previous ones.
+    /// Appends this result to `prevResult`. DNS settings in this result, if any, replace the
+    /// previous ones.
     pub(crate) fn after(self, mut previous: Self) -> Self {
         let shift = previous.interfaces.len();
-        let shifted = |ip: Ip| Ip { interface: ip.interface.map(|at| at + shift), ..ip };
+        let shifted = |ip: Ip| Ip {
+            interface: ip.interface.map(|at| at + shift),
+            ..ip
+        };
         previous.ips.extend(self.ips.into_iter().map(shifted));
         previous.interfaces.extend(self.interfaces);
         previous.routes.extend(self.routes);
@@ -172,7 +198,11 @@ impl CniResult {
 
     /// Serializes the result in the format of `version`.
     pub(crate) fn document(&self, version: Version) -> String {
-        if version <= Version::V0_2_0 { self.in_old_format(version) } else { self.in_new_format(version) }
+        if version <= Version::V0_2_0 {
+            self.in_old_format(version)
+        } else {
+            self.in_new_format(version)
+        }
     }
 
     fn in_old_format(&self, version: Version) -> String {
@@ -192,7 +222,11 @@ impl CniResult {
             let ip = self.ips.iter().find(|ip| ip.is_ipv6() == six)?;
             let routes = self.routes.iter().filter(|route| route.is_ipv6() == six);
             let routes = routes.map(|route| route.of(version)).collect();
-            Some(LegacyIp { ip: ip.address.clone(), gateway: ip.gateway.clone(), routes })
+            Some(LegacyIp {
+                ip: ip.address.clone(),
+                gateway: ip.gateway.clone(),
+                routes,
+            })
         };
         json(&Document {
             cni_version: version.as_str(),
@@ -218,11 +252,18 @@ impl CniResult {
         }
         let ip = |ip: &Ip| {
             let family = if ip.is_ipv6() { "6" } else { "4" };
-            Ip { version: (version < Version::V1_0_0).then(|| family.to_owned()), ..ip.clone() }
+            Ip {
+                version: (version < Version::V1_0_0).then(|| family.to_owned()),
+                ..ip.clone()
+            }
         };
         json(&Document {
             cni_version: version.as_str(),
-            interfaces: self.interfaces.iter().map(|interface| interface.of(version)).collect(),
+            interfaces: self
+                .interfaces
+                .iter()
+                .map(|interface| interface.of(version))
+                .collect(),
             ips: self.ips.iter().map(ip).collect(),
             routes: self.routes.iter().map(|route| route.of(version)).collect(),
             dns: &self.dns,
@@ -232,20 +273,31 @@ impl CniResult {
 
 impl Interface {
     fn of(&self, version: Version) -> Self {
-        Self { extra: known(&self.extra, &NEW_OF_INTERFACE, version), ..self.clone() }
+        Self {
+            extra: known(&self.extra, &NEW_OF_INTERFACE, version),
+            ..self.clone()
+        }
     }
 }
 
 impl Route {
     fn of(&self, version: Version) -> Self {
-        Self { extra: known(&self.extra, &NEW_OF_ROUTE, version), ..self.clone() }
+        Self {
+            extra: known(&self.extra, &NEW_OF_ROUTE, version),
+            ..self.clone()
+        }
     }
 }
 
-/// Returns a copy of `extra`. If `version` is older than 1.1.0, the fields listed in `new` are omitted.
+/// Returns a copy of `extra`. If `version` is older than 1.1.0, the fields listed in `new` are
+/// omitted.
 fn known(extra: &Map<String, Value>, new: &[&str], version: Version) -> Map<String, Value> {
     let keep = |key: &str| version >= Version::V1_1_0 || !new.contains(&key);
-    extra.iter().filter(|(key, _)| keep(key)).map(|(key, value)| (key.clone(), value.clone())).collect()
+    extra
+        .iter()
+        .filter(|(key, _)| keep(key))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 /// Writes a document as JSON.

@@ -1,4 +1,5 @@
-//! The I/O that the verbs need: the router, the pod's namespace, delegated plugins and pending deletions.
+//! The I/O that the verbs need: the router, the pod's namespace, delegated plugins and pending
+//! deletions.
 //!
 //! The plugin uses `io::host::ThisHost`; tests have their own implementation.
 
@@ -16,8 +17,8 @@ pub(crate) trait System {
     /// Sends a request to the router.
     fn send(&mut self, request: &Request) -> Result<Response, ApiError>;
 
-    /// Sleeps for one retry interval while the router is not running. Returns false once the timeout for router
-    /// requests has expired.
+    /// Sleeps for one retry interval while the router is not running. Returns false once the
+    /// timeout for router requests has expired.
     fn wait_for_router(&mut self) -> bool;
 
     /// Opens the network namespace of a pod. The host's own namespace is rejected.
@@ -32,14 +33,19 @@ pub(crate) trait System {
     /// Stores a pending deletion for the router to replay.
     fn store_pending(&mut self, operation: &PendingOperation) -> Result<(), Error>;
 
-    /// Replays `operation` if it is stored as a pending deletion. Called before a pod is created again.
+    /// Replays `operation` if it is stored as a pending deletion. Called before a pod is created
+    /// again.
     fn replay_pending(&mut self, operation: &PendingOperation) -> Result<(), Error>;
 
     /// The names of the interfaces on the host.
     fn host_interfaces(&mut self) -> Result<Vec<String>, Error>;
 
     /// Reads the state of an interface in a namespace; `None` if it does not exist.
-    fn inspect(&mut self, namespace: Self::Namespace, ifname: &str) -> Result<Option<InterfaceState>, Error>;
+    fn inspect(
+        &mut self,
+        namespace: Self::Namespace,
+        ifname: &str,
+    ) -> Result<Option<InterfaceState>, Error>;
 }
 
 /// The state of an interface in a pod.

@@ -24,7 +24,8 @@ impl Directory {
 
     fn conf(&self, version: &str) -> String {
         let socket = self.0.join("run/weft.sock");
-        json!({"cniVersion": version, "name": "weft", "type": "weft-net", "socket": socket}).to_string()
+        json!({"cniVersion": version, "name": "weft", "type": "weft-net", "socket": socket})
+            .to_string()
     }
 }
 
@@ -43,7 +44,10 @@ fn plugin(verb: &str, variables: &[(&str, &str)], input: &[u8]) -> Output {
         .env("CNI_IFNAME", "eth0")
         .env("CNI_NETNS", "/run/netns/weft-no-such");
     command.envs(variables.iter().copied());
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().expect("the plugin starts");
     // The plugin may exit with an error before it reads stdin.
     let _ = child.stdin.take().expect("it was piped").write_all(input);
@@ -61,7 +65,12 @@ fn error(output: &Output) -> Value {
 #[test]
 fn version_succeeds_without_other_variables() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_weft-net"));
-    let output = command.env_clear().env("CNI_COMMAND", "VERSION").stdin(Stdio::null()).output().unwrap();
+    let output = command
+        .env_clear()
+        .env("CNI_COMMAND", "VERSION")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     assert!(output.status.success());
     assert_eq!(
         String::from_utf8(output.stdout).unwrap(),
@@ -94,15 +103,23 @@ fn bad_variables_are_error_4_and_are_named() {
         assert_eq!(error["code"], 4, "{variable}={bad}: {error}");
         assert!(error["msg"].as_str().unwrap().contains(variable), "{error}");
     }
-    assert!(!dir.0.join("run").exists(), "no pending deletion was stored");
+    assert!(
+        !dir.0.join("run").exists(),
+        "no pending deletion was stored"
+    );
 }
 
 #[test]
 fn an_input_that_is_no_configuration_is_error_5_6_or_7_and_memory_stays_small() {
     let (whole, large) = (Directory::new().conf("1.0.0"), vec![b' '; 10 << 20]);
-    let nested = format!(r#"{{"cniVersion":"1.0.0","name":"n","prevResult":{}"#, "[".repeat(1 << 19));
+    let nested = format!(
+        r#"{{"cniVersion":"1.0.0","name":"n","prevResult":{}"#,
+        "[".repeat(1 << 19)
+    );
     for end in 0..whole.len() {
-        let code = error(&plugin("DEL", &[], &whole.as_bytes()[..end]))["code"].as_u64().unwrap();
+        let code = error(&plugin("DEL", &[], &whole.as_bytes()[..end]))["code"]
+            .as_u64()
+            .unwrap();
         assert_eq!(code, 6, "cut at {end}");
     }
     for (input, code) in [
@@ -126,10 +143,23 @@ fn an_input_that_is_no_configuration_is_error_5_6_or_7_and_memory_stays_small() 
 #[test]
 fn verbs_of_later_versions_are_error_1() {
     let dir = Directory::new();
-    assert_eq!(error(&plugin("CHECK", &[("CNI_NETNS", "/x")], dir.conf("0.3.1").as_bytes()))["code"], 1);
-    assert_eq!(error(&plugin("GC", &[], dir.conf("1.0.0").as_bytes()))["code"], 1);
+    assert_eq!(
+        error(&plugin(
+            "CHECK",
+            &[("CNI_NETNS", "/x")],
+            dir.conf("0.3.1").as_bytes()
+        ))["code"],
+        1
+    );
+    assert_eq!(
+        error(&plugin("GC", &[], dir.conf("1.0.0").as_bytes()))["code"],
+        1
+    );
     let error = error(&plugin("STATUS", &[], dir.conf("1.0.0").as_bytes()));
-    assert_eq!((&error["code"], &error["cniVersion"]), (&json!(1), &json!("1.0.0")));
+    assert_eq!(
+        (&error["code"], &error["cniVersion"]),
+        (&json!(1), &json!("1.0.0"))
+    );
 }
 
 #[test]
@@ -138,18 +168,30 @@ fn without_a_router_del_stores_one_private_file_and_status_is_50() {
     let dir = Directory::new();
     for _ in 0..3 {
         let output = plugin("DEL", &[], dir.conf("1.1.0").as_bytes());
-        assert!(output.status.success() && output.stdout.is_empty(), "{output:?}");
+        assert!(
+            output.status.success() && output.stdout.is_empty(),
+            "{output:?}"
+        );
     }
     let pending = dir.0.join("run/pending-del");
-    assert_eq!(fs::metadata(&pending).unwrap().permissions().mode() & 0o777, 0o700);
+    assert_eq!(
+        fs::metadata(&pending).unwrap().permissions().mode() & 0o777,
+        0o700
+    );
     let found: Vec<String> = fs::read_dir(&pending)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     assert_eq!(found, ["link-c1%2Feth0"]);
-    assert_eq!(error(&plugin("STATUS", &[], dir.conf("1.1.0").as_bytes()))["code"], 50);
+    assert_eq!(
+        error(&plugin("STATUS", &[], dir.conf("1.1.0").as_bytes()))["code"],
+        50
+    );
     let gc = json!({"cniVersion": "1.1.0", "name": "n", "socket": dir.0.join("none"), "cni.dev/valid-attachments": []});
-    assert_eq!(error(&plugin("GC", &[], gc.to_string().as_bytes()))["code"], 11);
+    assert_eq!(
+        error(&plugin("GC", &[], gc.to_string().as_bytes()))["code"],
+        11
+    );
 }
 
 #[test]
@@ -157,7 +199,10 @@ fn a_delete_that_cannot_be_stored_is_retryable() {
     let dir = Directory::new();
     fs::write(dir.0.join("file"), "").unwrap();
     let conf = json!({"cniVersion": "1.0.0", "name": "n", "socket": dir.0.join("file/weft.sock")});
-    assert_eq!(error(&plugin("DEL", &[], conf.to_string().as_bytes()))["code"], 11);
+    assert_eq!(
+        error(&plugin("DEL", &[], conf.to_string().as_bytes()))["code"],
+        11
+    );
 }
 
 #[test]
@@ -176,10 +221,20 @@ fn a_delegated_plugin_is_found_in_cni_path_and_its_error_is_passed_on() {
     let conf = conf.to_string();
     let path = format!("/no/such:{}", dir.0.display());
     let failed = error(&plugin("DEL", &[("CNI_PATH", &path)], conf.as_bytes()));
-    assert_eq!((&failed["code"], &failed["msg"]), (&json!(42), &json!("IPAM plugin other: no lease")));
-    assert_eq!(fs::read_to_string(dir.0.join("in")).unwrap(), conf, "it was given the same input");
+    assert_eq!(
+        (&failed["code"], &failed["msg"]),
+        (&json!(42), &json!("IPAM plugin other: no lease"))
+    );
+    assert_eq!(
+        fs::read_to_string(dir.0.join("in")).unwrap(),
+        conf,
+        "it was given the same input"
+    );
     assert_eq!(fs::read_to_string(dir.0.join("verbs")).unwrap(), "DEL\n");
     let missing = error(&plugin("DEL", &[], conf.as_bytes()));
-    assert!(missing["code"] == 4 && missing["msg"].as_str().unwrap().contains("CNI_PATH"), "{missing}");
+    assert!(
+        missing["code"] == 4 && missing["msg"].as_str().unwrap().contains("CNI_PATH"),
+        "{missing}"
+    );
     assert!(Path::new(&binary).exists());
 }

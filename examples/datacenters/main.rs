@@ -26,19 +26,28 @@ fn main() -> ExitCode {
 }
 
 fn demo(fabric: &Fabric, terminal: &mut Terminal) -> Result<()> {
-    let hosts = [fabric.host_on("paris1", &[PARIS])?, fabric.host_on("office1", &[OFFICE])?];
+    let hosts = [
+        fabric.host_on("paris1", &[PARIS])?,
+        fabric.host_on("office1", &[OFFICE])?,
+    ];
     let wan = Wan::new(fabric, &hosts)?;
     wan.allow_only(&[6783])?;
     wan.set_distance(LATENCY, 0);
     let [paris, office] = hosts;
-    let hosts = [Machine::start(fabric, paris)?, Machine::start(fabric, office)?];
+    let hosts = [
+        Machine::start(fabric, paris)?,
+        Machine::start(fabric, office)?,
+    ];
     let [paris, office] = &hosts;
     install(&hosts)?;
 
     terminal.step("Two sites form a cluster")?;
     terminal.note("Paris has only UDP 6783 open, and the office is behind NAT, 20 ms away")?;
     terminal.show(paris, "weft init --site paris --gateway")?;
-    terminal.show(office, "ssh paris1 weft token | weft join - --site office --gateway")?;
+    terminal.show(
+        office,
+        "ssh paris1 weft token | weft join - --site office --gateway",
+    )?;
     wait_healthy(&hosts)?;
     terminal.check(office, "weft ping paris1", "replies")?;
 
@@ -52,7 +61,9 @@ fn demo(fabric: &Fabric, terminal: &mut Terminal) -> Result<()> {
     wan.move_public_address(OFFICE)?;
     wan.restart_nat(OFFICE)?;
     let after = wan.public_address(office.host());
-    terminal.note(&format!("the office's NAT restarts, and moves from {before} to {after}"))?;
+    terminal.note(&format!(
+        "the office's NAT restarts, and moves from {before} to {after}"
+    ))?;
     terminal.check(office, FETCH, "hello from db")?;
     terminal.check(paris, "weft status", "is healthy")?;
     wait_healthy(&hosts)

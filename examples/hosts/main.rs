@@ -11,7 +11,9 @@
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
-use weft_examples::{CONVERGENCE, Terminal, VIP, install, quick_start, start_containers, wait_healthy};
+use weft_examples::{
+    CONVERGENCE, Terminal, VIP, install, quick_start, start_containers, wait_healthy,
+};
 use weft_testbed::host::first_address;
 use weft_testbed::sniff::Sniffer;
 use weft_testbed::{Fabric, Machine};
@@ -45,8 +47,16 @@ fn demo(fabric: &Fabric, terminal: &mut Terminal) -> Result<()> {
     terminal.step("A policy lets only app reach db")?;
     start_containers("web", &hosts, terminal)?;
     terminal.run(&hosts[0], APPLY_POLICY)?;
-    terminal.check(&hosts[0], "ip netns exec web ping -c 1 -W 1 db", "100% packet loss")?;
-    terminal.check(&hosts[0], "ip netns exec app ping -c 1 -W 1 db", "1 received")?;
+    terminal.check(
+        &hosts[0],
+        "ip netns exec web ping -c 1 -W 1 db",
+        "100% packet loss",
+    )?;
+    terminal.check(
+        &hosts[0],
+        "ip netns exec app ping -c 1 -W 1 db",
+        "1 received",
+    )?;
 
     terminal.step("A virtual IP survives a dead host")?;
     fail_over(fabric, &hosts, terminal)?;
@@ -67,7 +77,10 @@ fn capture(fabric: &Fabric, host: &Machine, terminal: &Terminal) -> Result<()> {
     terminal.check(host, "ip netns exec app curl -m 2 db", WORDS)?;
     let lan = lan.finish()?;
     let container = container.finish()?;
-    ensure!(container.marked > 0 && lan.udp.contains_key(&6783), "a capture missed the reply");
+    ensure!(
+        container.marked > 0 && lan.udp.contains_key(&6783),
+        "a capture missed the reply"
+    );
     ensure!(lan.marked == 0, "the reply is readable on the LAN");
     terminal.note(&format!(
         "frames with these words: {} of {} in app, {} of {} on the LAN",
@@ -78,7 +91,9 @@ fn capture(fabric: &Fabric, host: &Machine, terminal: &Terminal) -> Result<()> {
 fn fail_over(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
     let laptop = Machine::numbered(fabric, fabric.host("laptop")?, 100)?;
     let published = terminal.show(&hosts[0], &format!("weft publish {VIP}:80 web:80"))?;
-    let owner = hosts.iter().find(|host| published.ends_with(host.host().name()));
+    let owner = hosts
+        .iter()
+        .find(|host| published.ends_with(host.host().name()));
     let owner = owner.context("the VIP has no owner")?;
 
     terminal.note(&format!("{} dies", owner.host().name()))?;
@@ -102,7 +117,11 @@ fn partition(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<
 
     terminal.note("the link returns")?;
     fabric.heal()?;
-    terminal.check(&hosts[2], "ip netns exec job curl -m 2 cache", "hello from cache")?;
+    terminal.check(
+        &hosts[2],
+        "ip netns exec job curl -m 2 cache",
+        "hello from cache",
+    )?;
     wait_healthy(hosts)
 }
 
@@ -113,5 +132,7 @@ fn lock_out(hosts: &[Machine], terminal: &Terminal) -> Result<()> {
     terminal.check(&hosts[2], &ping, "1 received")?;
     terminal.show(&hosts[0], "weft peer remove --force host3")?;
     hosts[2].host().wait_reaches(&[], CONVERGENCE)?;
-    terminal.check(&hosts[2], &ping, "100% packet loss").map(drop)
+    terminal
+        .check(&hosts[2], &ping, "100% packet loss")
+        .map(drop)
 }

@@ -36,7 +36,9 @@ fn playground(fabric: &Fabric, terminal: &mut Terminal) -> Result<()> {
     machines.push(Machine::numbered(fabric, fabric.host("laptop")?, 100)?);
     install(&machines)?;
     for machine in &machines {
-        machine.run("cat >/root/.bashrc", include_str!("bashrc"))?.success("writing .bashrc")?;
+        machine
+            .run("cat >/root/.bashrc", include_str!("bashrc"))?
+            .success("writing .bashrc")?;
     }
     quick_start(&machines, terminal)?;
     start_containers("app", &machines[..1], terminal)?;
@@ -65,9 +67,12 @@ fn exit_on_hangup() {
 /// Starts `weft map` on this machine's loopback, and returns its URL.
 fn serve_map(machine: &Machine) -> Result<(Child, String)> {
     let mut map = Command::new(host::binary()?);
-    map.args(["map", "--no-open", "--socket"]).arg(machine.host().socket());
+    map.args(["map", "--no-open", "--socket"])
+        .arg(machine.host().socket());
     map.env("WEFT_CONFIG", "/dev/null").process_group(0);
-    map.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    map.stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
     sys::die_with_parent(&mut map);
     let mut map = map.spawn()?;
     let output = BufReader::new(map.stdout.as_mut().context("`weft map` has no output")?);
@@ -77,17 +82,29 @@ fn serve_map(machine: &Machine) -> Result<(Child, String)> {
 
 /// Asks for a machine. Returns `None` when the user leaves.
 fn choose(machines: &[Machine]) -> Result<Option<&Machine>> {
-    let names: Vec<&str> = machines.iter().map(|machine| machine.host().name()).collect();
+    let names: Vec<&str> = machines
+        .iter()
+        .map(|machine| machine.host().name())
+        .collect();
     loop {
-        write!(stdout(), "\nOpen a shell on {}, or quit? [host1] ", names.join(", "))?;
+        write!(
+            stdout(),
+            "\nOpen a shell on {}, or quit? [host1] ",
+            names.join(", ")
+        )?;
         stdout().flush()?;
-        let Some(answer) = stdin().lines().next().transpose()? else { return Ok(None) };
+        let Some(answer) = stdin().lines().next().transpose()? else {
+            return Ok(None);
+        };
         let name = match answer.trim() {
             "quit" | "q" | "exit" => return Ok(None),
             "" => "host1",
             name => name,
         };
-        match machines.iter().find(|machine| machine.host().name() == name) {
+        match machines
+            .iter()
+            .find(|machine| machine.host().name() == name)
+        {
             Some(machine) => return Ok(Some(machine)),
             None => writeln!(stdout(), "There is no host '{name}'.")?,
         }
@@ -95,7 +112,12 @@ fn choose(machines: &[Machine]) -> Result<Option<&Machine>> {
 }
 
 fn open_shell(machine: &Machine, map_url: &str) -> Result<()> {
-    machine.bash()?.arg("-i").env("HOME", "/root").env("MAP_URL", map_url).status()?;
+    machine
+        .bash()?
+        .arg("-i")
+        .env("HOME", "/root")
+        .env("MAP_URL", map_url)
+        .status()?;
 
     // Bash cannot hand the terminal back to a process group outside its PID namespace. Taking it
     // from the background would raise SIGTTOU.

@@ -1,7 +1,8 @@
 //! Counts the packets that our rules drop, by reason and by container.
 //!
-//! Every rule with a counter, in any of our tables, is a drop, and the first word of its comment is a [`DropReason`].
-//! A rule from `Blame::drop` also counts by container. It marks the doomed packet with a hash of the comment:
+//! Every rule with a counter, in any of our tables, is a drop, and the first word of its comment is
+//! a [`DropReason`]. A rule from `Blame::drop` also counts by container. It marks the doomed packet
+//! with a hash of the comment:
 //!
 //! ```text
 //! set dropped-ports { type ifname . mark; flags dynamic,timeout }        (and two sets for addresses)
@@ -14,8 +15,9 @@
 //! }
 //! ```
 //!
-//! The other modules abbreviate this as `counter drop`. The set is updated in a rule of its own, because a full set
-//! ends that rule, and the packet must still be dropped. Packets that pass pay nothing.
+//! The other modules abbreviate this as `counter drop`. The set is updated in a rule of its own,
+//! because a full set ends that rule, and the packet must still be dropped. Packets that pass pay
+//! nothing.
 
 pub(crate) mod io;
 
@@ -66,12 +68,21 @@ pub(crate) enum Blame {
 }
 
 impl Blame {
-    const ALL: [Self; 4] = [Self::InputPort, Self::OutputPort, Self::Source, Self::Destination];
+    const ALL: [Self; 4] = [
+        Self::InputPort,
+        Self::OutputPort,
+        Self::Source,
+        Self::Destination,
+    ];
 
-    /// Returns a rule that drops the packets that match all conditions. Its table must pass through [`with_counters`].
+    /// Returns a rule that drops the packets that match all conditions. Its table must pass through
+    /// [`with_counters`].
     pub(crate) fn drop(self, reason: DropReason, conditions: Vec<Expression>) -> Rule {
         let why = reason.as_str();
-        rule(why, [conditions, count_and_mark(why), vec![goto(&self.chain())]].concat())
+        rule(
+            why,
+            [conditions, count_and_mark(why), vec![goto(&self.chain())]].concat(),
+        )
     }
 
     fn chain(self) -> String {
@@ -88,15 +99,20 @@ impl Blame {
         let mut rules = match self {
             Self::InputPort => vec![count(IIFNAME, PORTS)],
             Self::OutputPort => vec![count(OIFNAME, PORTS)],
-            Self::Source => IpVersion::ALL.map(|ip| count_by_address(ip, ip.source())).into(),
-            Self::Destination => IpVersion::ALL.map(|ip| count_by_address(ip, ip.destination())).into(),
+            Self::Source => IpVersion::ALL
+                .map(|ip| count_by_address(ip, ip.source()))
+                .into(),
+            Self::Destination => IpVersion::ALL
+                .map(|ip| count_by_address(ip, ip.destination()))
+                .into(),
         };
         rules.push(builder::drop("total", Vec::new()));
         rules
     }
 }
 
-/// Returns a rule that drops the packets that match all conditions, and counts them for no container.
+/// Returns a rule that drops the packets that match all conditions, and counts them for no
+/// container.
 pub(crate) fn drop(reason: DropReason, conditions: Vec<Expression>) -> Rule {
     builder::drop(reason.as_str(), conditions)
 }
@@ -104,12 +120,20 @@ pub(crate) fn drop(reason: DropReason, conditions: Vec<Expression>) -> Rule {
 /// Returns the reason that the comment of a rule begins with. The names of policies may follow it.
 fn reason_of(comment: &str) -> DropReason {
     let code = comment.split_once(' ').map_or(comment, |(code, _)| code);
-    DropReason::ALL.iter().copied().find(|reason| reason.as_str() == code).unwrap_or(DropReason::Unknown)
+    DropReason::ALL
+        .iter()
+        .copied()
+        .find(|reason| reason.as_str() == code)
+        .unwrap_or(DropReason::Unknown)
 }
 
 /// Counts a packet, and marks it with `why`, which must also be the comment of the rule.
 pub(crate) fn count_and_mark(why: &str) -> Vec<Expression> {
-    vec![Expression::Counter, Expression::Value(mark_of(why).to_ne_bytes().into()), Expression::SetMark]
+    vec![
+        Expression::Counter,
+        Expression::Value(mark_of(why).to_ne_bytes().into()),
+        Expression::SetMark,
+    ]
 }
 
 /// Returns the rule that counts a marked packet for the container whose address `load` yields.
@@ -121,7 +145,10 @@ pub(crate) fn count_by_address(ip: IpVersion, load: Expression) -> Rule {
 }
 
 fn count(load: Expression, (set, _): (&str, Key)) -> Rule {
-    rule("count by container", concat([load, META_MARK], Expression::CountIn(set.to_owned())))
+    rule(
+        "count by container",
+        concat([load, META_MARK], Expression::CountIn(set.to_owned())),
+    )
 }
 
 /// Adds the chains and sets of this module that the rules of `table` refer to.
@@ -132,12 +159,20 @@ pub(crate) fn with_counters(mut table: Table) -> Table {
     };
     for blame in Blame::ALL {
         if uses(&table, goto(&blame.chain())) {
-            table.chains.insert(blame.chain(), Chain { base: None, rules: blame.rules() });
+            table.chains.insert(
+                blame.chain(),
+                Chain {
+                    base: None,
+                    rules: blame.rules(),
+                },
+            );
         }
     }
     for (set, key) in SETS {
         if uses(&table, Expression::CountIn(set.to_owned())) {
-            table.sets.insert(set.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
+            table
+                .sets
+                .insert(set.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
         }
     }
     table
@@ -145,5 +180,7 @@ pub(crate) fn with_counters(mut table: Table) -> Table {
 
 /// Returns the 32-bit FNV-1a hash of a comment.
 fn mark_of(why: &str) -> u32 {
-    why.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+    why.bytes().fold(0x811c_9dc5, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    })
 }

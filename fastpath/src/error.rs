@@ -1,5 +1,5 @@
-//! The error type of this crate. Its variants distinguish invalid requests, conflicts with other programs, and kernel
-//! failures.
+//! The error type of this crate. Its variants distinguish invalid requests, conflicts with other
+//! programs, and kernel failures.
 //!
 //! Each message names the object, the operation and the cause. Kernel errors also keep their errno.
 
@@ -17,7 +17,8 @@ pub enum Error {
         /// Why the request was rejected.
         cause: String,
     },
-    /// A kernel object of another program has a name that Weft needs. Weft left that object unchanged.
+    /// A kernel object of another program has a name that Weft needs. Weft left that object
+    /// unchanged.
     #[error("{object} exists and is not ours ({found}); remove it or choose another name")]
     Conflict {
         /// The object that Weft needs.
@@ -48,7 +49,10 @@ pub enum Error {
         seconds: u64,
     },
     /// The state does not converge, because another program keeps reverting the changes.
-    #[error("another program keeps reverting Weft's changes; still pending after {rounds} attempts: {first}")]
+    #[error(
+        "another program keeps reverting Weft's changes; still pending after {rounds} attempts: \
+         {first}"
+    )]
     NotConverged {
         /// The number of observe-and-apply rounds.
         rounds: usize,
@@ -60,14 +64,28 @@ pub enum Error {
 impl Error {
     /// Creates the error for an invalid request.
     pub(crate) fn refused(object: impl Into<String>, cause: impl Into<String>) -> Self {
-        Self::Refused { object: object.into(), cause: cause.into() }
+        Self::Refused {
+            object: object.into(),
+            cause: cause.into(),
+        }
     }
 
     /// Creates the error for a failed system call or netlink request.
-    pub(crate) fn kernel(object: impl Into<String>, operation: &'static str, error: &std::io::Error) -> Self {
+    pub(crate) fn kernel(
+        object: impl Into<String>,
+        operation: &'static str,
+        error: &std::io::Error,
+    ) -> Self {
         let errno = error.raw_os_error();
-        let cause = errno.and_then(human).map_or_else(|| error.to_string(), str::to_owned);
-        Self::Kernel { object: object.into(), operation, errno, cause }
+        let cause = errno
+            .and_then(human)
+            .map_or_else(|| error.to_string(), str::to_owned);
+        Self::Kernel {
+            object: object.into(),
+            operation,
+            errno,
+            cause,
+        }
     }
 
     /// Replaces the error's cause with the more specific `reason`.
@@ -96,10 +114,12 @@ impl Error {
                 "find the program that has made it, and remove it there; the router keeps trying"
             }
             Self::NotConverged { .. } => {
-                "tell that program, often a network manager, to leave Weft's interfaces and rules alone"
+                "tell that program, often a network manager, to leave Weft's interfaces and rules \
+                 alone"
             }
             Self::Refused { .. } | Self::Kernel { .. } | Self::Timeout { .. } => {
-                "remove that cause; the router keeps trying, and `weft doctor --plan` shows what is missing"
+                "remove that cause; the router keeps trying, and `weft doctor --plan` shows what \
+                 is missing"
             }
         }
     }
@@ -129,10 +149,20 @@ impl Error {
 impl From<weft_nftables::Error> for Error {
     fn from(error: weft_nftables::Error) -> Self {
         match error {
-            weft_nftables::Error::Kernel { object, operation, errno, cause } => {
-                Self::Kernel { object, operation, errno, cause }
+            weft_nftables::Error::Kernel {
+                object,
+                operation,
+                errno,
+                cause,
+            } => Self::Kernel {
+                object,
+                operation,
+                errno,
+                cause,
+            },
+            weft_nftables::Error::NotConverged { rounds, first } => {
+                Self::NotConverged { rounds, first }
             }
-            weft_nftables::Error::NotConverged { rounds, first } => Self::NotConverged { rounds, first },
         }
     }
 }
@@ -158,14 +188,25 @@ mod tests {
 
     #[test]
     fn the_message_names_object_operation_and_cause() {
-        let error = Error::kernel("bridge weft", "create", &std::io::Error::from_raw_os_error(libc::EPERM));
-        assert_eq!(error.to_string(), "cannot create bridge weft: not permitted (CAP_NET_ADMIN is needed)");
+        let error = Error::kernel(
+            "bridge weft",
+            "create",
+            &std::io::Error::from_raw_os_error(libc::EPERM),
+        );
+        assert_eq!(
+            error.to_string(),
+            "cannot create bridge weft: not permitted (CAP_NET_ADMIN is needed)"
+        );
         assert_eq!(error.errno(), Some(libc::EPERM));
     }
 
     #[test]
     fn an_unknown_errno_keeps_the_system_message() {
-        let error = Error::kernel("weft", "set up", &std::io::Error::from_raw_os_error(libc::ENOBUFS));
+        let error = Error::kernel(
+            "weft",
+            "set up",
+            &std::io::Error::from_raw_os_error(libc::ENOBUFS),
+        );
         assert!(error.to_string().contains("No buffer space"), "{error}");
     }
 }

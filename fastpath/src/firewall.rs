@@ -1,4 +1,5 @@
-//! Weft's part of the host's firewall: the nftables tables of all features, and a diagnosis of other programs' rules.
+//! Weft's part of the host's firewall: the nftables tables of all features, and a diagnosis of
+//! other programs' rules.
 //!
 //! ```text
 //! host_rules        masquerade, anti-spoofing and rate limits on local ports, and the host's FORWARD chain

@@ -1,8 +1,10 @@
-//! Host prerequisites that Weft depends on but does not own: sysctls, routes, and capacity in the kernel's tables.
+//! Host prerequisites that Weft depends on but does not own: sysctls, routes, and capacity in the
+//! kernel's tables.
 //!
-//! Any program may change these prerequisites at any time. The router fixes those that affect only its own bridge, and
-//! enables forwarding on the NICs once the user has asked for external connectivity.
-//! It reports any other unmet prerequisite as a [`Problem`], with a command that fixes it.
+//! Any program may change these prerequisites at any time. The router fixes those that affect only
+//! its own bridge, and enables forwarding on the NICs once the user has asked for external
+//! connectivity. It reports any other unmet prerequisite as a [`Problem`], with a command that
+//! fixes it.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -69,22 +71,45 @@ impl Needs {
             addresses: links.addresses.clone(),
             answers_without_route: links.answers_without_route() && links.ranges.is_empty(),
             name_server: rules.local_ports.and_then(|ports| ports.name_server),
-            has_routes: rules.subnets.routes.values().any(|hop| *hop != NextHop::Here),
+            has_routes: rules
+                .subnets
+                .routes
+                .values()
+                .any(|hop| *hop != NextHop::Here),
             other_bridges: rules.subnets.other_bridges.clone(),
             has_egress: links.has_egress,
             forwarding6: rules.vips.forwarding6.clone(),
             is_next_hop: !rules.subnets.own.is_empty()
                 && !rules.subnets.is_uniform
-                && rules.subnets.routes.keys().any(|subnet| !rules.subnets.own.contains_key(subnet)),
+                && rules
+                    .subnets
+                    .routes
+                    .keys()
+                    .any(|subnet| !rules.subnets.own.contains_key(subnet)),
             forwards: rules.nat.publishes()
-                || rules.subnets.routes.keys().any(|subnet| subnet.addr().is_ipv4())
-                || rules.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
-            forwards6: rules.subnets.routes.keys().any(|subnet| subnet.addr().is_ipv6())
-                || rules.masquerade6.as_ref().is_some_and(|masquerade| masquerade.outward),
+                || rules
+                    .subnets
+                    .routes
+                    .keys()
+                    .any(|subnet| subnet.addr().is_ipv4())
+                || rules
+                    .masquerade
+                    .as_ref()
+                    .is_some_and(|masquerade| masquerade.outward),
+            forwards6: rules
+                .subnets
+                .routes
+                .keys()
+                .any(|subnet| subnet.addr().is_ipv6())
+                || rules
+                    .masquerade6
+                    .as_ref()
+                    .is_some_and(|masquerade| masquerade.outward),
         }
     }
 
-    /// Returns the requirements to check before a router is launched: no host route may overlap the container ranges.
+    /// Returns the requirements to check before a router is launched: no host route may overlap the
+    /// container ranges.
     pub fn before_launch(host: Host, bridge: BridgeName, ranges: BTreeSet<IpNet>) -> Self {
         Self {
             host,
@@ -105,27 +130,41 @@ impl Needs {
 
     /// Whether a route to this destination can affect packets for containers.
     pub fn is_affected_by(&self, destination: IpNet) -> bool {
-        self.ranges.iter().copied().chain(self.routed()).any(|ours| routes::overlap(ours, destination))
+        self.ranges
+            .iter()
+            .copied()
+            .chain(self.routed())
+            .any(|ours| routes::overlap(ours, destination))
     }
 
     /// Returns the bridge addresses that need a connected route.
     pub(crate) fn routed(&self) -> impl Iterator<Item = IpNet> {
-        self.addresses.iter().copied().filter(|address| address.prefix_len() < address.max_prefix_len())
+        self.addresses
+            .iter()
+            .copied()
+            .filter(|address| address.prefix_len() < address.max_prefix_len())
     }
 
     /// Returns the warning for an address that another program has added to the bridge.
     pub(crate) fn foreign_address(&self, address: IpNet) -> Problem {
         let bridge = &self.bridge;
-        let delete =
-            Command::local(["ip", "address", "delete", &address.to_string(), "dev", bridge.as_str()]);
+        let delete = Command::local([
+            "ip",
+            "address",
+            "delete",
+            &address.to_string(),
+            "dev",
+            bridge.as_str(),
+        ]);
         Problem::warning(
             Code::ForeignAddress,
             address,
             format!(
-                "another program added the address {address} to the bridge {bridge}: it exposes this host to all \
-                 containers, and may conflict with a container's address"
+                "another program added the address {address} to the bridge {bridge}: it exposes \
+                 this host to all containers, and may conflict with a container's address"
             ),
-            Remedy::new("remove it; if the host needs an address there, use `weft expose`").with(delete),
+            Remedy::new("remove it; if the host needs an address there, use `weft expose`")
+                .with(delete),
         )
     }
 }

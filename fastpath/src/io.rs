@@ -1,4 +1,5 @@
-//! The kernel interfaces that all features share: netlink sockets, routes, `/proc/sys`, socket filters and ioctls.
+//! The kernel interfaces that all features share: netlink sockets, routes, `/proc/sys`, socket
+//! filters and ioctls.
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 pub(crate) mod batch;
@@ -10,7 +11,10 @@ mod retrying;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 pub(crate) mod routes;
 pub(crate) mod settings;
-#[expect(unsafe_code, reason = "ioctl and adopting a descriptor; nothing else in this crate is unsafe")]
+#[expect(
+    unsafe_code,
+    reason = "ioctl and adopting a descriptor; nothing else in this crate is unsafe"
+)]
 pub(crate) mod sys;
 
 use crate::error::Error;

@@ -1,6 +1,8 @@
-//! The top-level interface to the kernel state of one bridge: [`Fastpath`] reads and changes it, and the monitors
-//! report changes by other programs.
+//! The top-level interface to the kernel state of one bridge: [`Fastpath`] reads and changes it,
+//! and the monitors report changes by other programs.
 
 mod io;
 
-pub use io::{AddressChange, AddressMonitor, Converged, Fastpath, KernelNotification, Monitor, attach};
+pub use io::{
+    AddressChange, AddressMonitor, Converged, Fastpath, KernelNotification, Monitor, attach,
+};

@@ -1,8 +1,10 @@
-//! Programs the Linux kernel for Weft: the bridge and its ports, VXLAN, and the nftables rules of every feature.
+//! Programs the Linux kernel for Weft: the bridge and its ports, VXLAN, and the nftables rules of
+//! every feature.
 //!
-//! The router describes the [`Desired`] state. [`Fastpath`] reads the [`Actual`] state over netlink and applies the
-//! difference, which [`plan()`] computes. A plan can be printed, and is empty when the kernel is as desired. So a
-//! restarted router adopts what exists, restores what was deleted, and never touches what belongs to other programs.
+//! The router describes the [`Desired`] state. [`Fastpath`] reads the [`Actual`] state over netlink
+//! and applies the difference, which [`plan()`] computes. A plan can be printed, and is empty when
+//! the kernel is as desired. So a restarted router adopts what exists, restores what was deleted,
+//! and never touches what belongs to other programs.
 //!
 //! Planning needs neither a kernel nor privileges:
 //!
@@ -30,7 +32,8 @@
 //!
 //! # Modules
 //!
-//! A module imports only the modules listed before it. Each feature makes its system calls in its own `io` submodule.
+//! A module imports only the modules listed before it. Each feature makes its system calls in its
+//! own `io` submodule.
 //!
 //! | module | contents |
 //! |---|---|
@@ -87,12 +90,16 @@ pub use host::io::{Inspector, Prerequisites};
 pub use host::support::Support;
 pub use io::Teardown;
 pub use io::release::Release;
-pub use kernel::{AddressChange, AddressMonitor, Converged, Fastpath, KernelNotification, Monitor, attach};
+pub use kernel::{
+    AddressChange, AddressMonitor, Converged, Fastpath, KernelNotification, Monitor, attach,
+};
 pub use link::actual::Actual;
 pub use link::change::Change;
 pub use link::container::{AttachedLink, ContainerLink, ContainerRoute};
 pub use link::desired::{ContainerPort, Desired, Sleeve};
-pub use link::fdb::{ChangedRemotes, Entry, EntryChanges, Fdb, Hop, Remote, RemoteId, Uplink, sources};
+pub use link::fdb::{
+    ChangedRemotes, Entry, EntryChanges, Fdb, Hop, Remote, RemoteId, Uplink, sources,
+};
 pub use link::io::bridge_netfilter::check_bridge_netfilter;
 pub use link::io::fdb::{Dump, KernelEntries};
 pub use link::plan::{Plan, obstacles, plan};

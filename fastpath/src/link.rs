@@ -1,4 +1,5 @@
-//! The bridge, its ports and its FDB, as desired state, actual state, and the plan from one to the other.
+//! The bridge, its ports and its FDB, as desired state, actual state, and the plan from one to the
+//! other.
 //!
 //! ```text
 //! interface    one network interface, desired or actual

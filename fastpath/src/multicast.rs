@@ -1,7 +1,9 @@
-//! The IGMP and MLD messages by which the router learns which multicast groups its containers have joined.
+//! The IGMP and MLD messages by which the router learns which multicast groups its containers have
+//! joined.
 //!
-//! The kernel cannot tell it. Listing the groups of another namespace takes `CAP_SYS_ADMIN` before Linux 6.14. The
-//! bridge's own snooping is optional, changes delivery within a site, and turns itself off when its table is full.
+//! The kernel cannot tell it. Listing the groups of another namespace takes `CAP_SYS_ADMIN` before
+//! Linux 6.14. The bridge's own snooping is optional, changes delivery within a site, and turns
+//! itself off when its table is full.
 
 pub mod io;
 
@@ -39,7 +41,8 @@ const BLOCK_OLD_SOURCES: u8 = 6;
 /// The time within which a query must be answered, in tenths of a second.
 const RESPONSE_TIME: u8 = 5;
 
-/// What a report says about one group. Sources are ignored: a receiver of one source counts as a member of the group.
+/// What a report says about one group. Sources are ignored: a receiver of one source counts as a
+/// member of the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Interest {
     /// The sender has joined. Before IGMPv3 and MLDv2, the answer to a query looks the same.
@@ -60,7 +63,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Parses an Ethernet frame. Returns `None` unless it is a report. A truncated report yields its first groups.
+    /// Parses an Ethernet frame. Returns `None` unless it is a report. A truncated report yields
+    /// its first groups.
     pub fn read(frame: &[u8]) -> Option<Self> {
         let sender = MacAddr::from_slice(frame.get(6..12)?)?;
         let (ethertype, packet) = frame.get(12..)?.split_first_chunk()?;
@@ -85,7 +89,10 @@ fn read_igmp(message: &[u8]) -> Option<Vec<(IpAddr, Interest)>> {
         IGMP_V3_REPORT => return read_records::<4>(message),
         _ => return None,
     };
-    Some(vec![(IpAddr::from(*message.get(4..)?.first_chunk::<4>()?), interest)])
+    Some(vec![(
+        IpAddr::from(*message.get(4..)?.first_chunk::<4>()?),
+        interest,
+    )])
 }
 
 fn read_mld(message: &[u8]) -> Option<Vec<(IpAddr, Interest)>> {
@@ -95,7 +102,10 @@ fn read_mld(message: &[u8]) -> Option<Vec<(IpAddr, Interest)>> {
         MLD_V2_REPORT => return read_records::<16>(message),
         _ => return None,
     };
-    Some(vec![(IpAddr::from(*message.get(8..)?.first_chunk::<16>()?), interest)])
+    Some(vec![(
+        IpAddr::from(*message.get(8..)?.first_chunk::<16>()?),
+        interest,
+    )])
 }
 
 /// Reads the group records of a report whose addresses have `N` bytes.
@@ -110,9 +120,13 @@ where
         let sources = usize::from(u16::from_be_bytes([high, low]));
         rest = tail.get(sources * N + usize::from(extra_words) * 4..)?;
         let interest = match (kind, sources) {
-            (MODE_IS_INCLUDE | CHANGE_TO_INCLUDE, 0) | (BLOCK_OLD_SOURCES, _) => Some(Interest::Left),
+            (MODE_IS_INCLUDE | CHANGE_TO_INCLUDE, 0) | (BLOCK_OLD_SOURCES, _) => {
+                Some(Interest::Left)
+            }
             (MODE_IS_INCLUDE | MODE_IS_EXCLUDE, _) => Some(Interest::Confirmed),
-            (CHANGE_TO_INCLUDE | CHANGE_TO_EXCLUDE | ALLOW_NEW_SOURCES, _) => Some(Interest::Joined),
+            (CHANGE_TO_INCLUDE | CHANGE_TO_EXCLUDE | ALLOW_NEW_SOURCES, _) => {
+                Some(Interest::Joined)
+            }
             _ => None,
         };
         Some(interest.map(|interest| (IpAddr::from(*group), interest)))
@@ -120,30 +134,63 @@ where
     Some(records.flatten().collect())
 }
 
-/// Builds an IGMPv3 general query, which older versions answer too. Its source is 0.0.0.0 (RFC 4541, section 2.1.1).
+/// Builds an IGMPv3 general query, which older versions answer too. Its source is 0.0.0.0 (RFC
+/// 4541, section 2.1.1).
 fn igmp_query(from: MacAddr) -> Vec<u8> {
     let mut query = [IGMP_QUERY, RESPONSE_TIME, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let sum = checksum(&query);
     query[2..4].copy_from_slice(&sum);
     let router_alert = [0x94, 4, 0, 0];
-    let mut header =
-        [&[0x46, 0xc0, 0, 36, 0, 0, 0x40, 0, 1, IGMP, 0, 0][..], &[0; 4], &[224, 0, 0, 1], &router_alert]
-            .concat();
+    let mut header = [
+        &[0x46, 0xc0, 0, 36, 0, 0, 0x40, 0, 1, IGMP, 0, 0][..],
+        &[0; 4],
+        &[224, 0, 0, 1],
+        &router_alert,
+    ]
+    .concat();
     let sum = checksum(&header);
     header[10..12].copy_from_slice(&sum);
-    [&[1, 0, 0x5e, 0, 0, 1][..], &from.octets(), &IPV4.to_be_bytes(), &header, &query].concat()
+    [
+        &[1, 0, 0x5e, 0, 0, 1][..],
+        &from.octets(),
+        &IPV4.to_be_bytes(),
+        &header,
+        &query,
+    ]
+    .concat()
 }
 
 /// Builds an MLDv2 general query, which MLDv1 answers too.
 fn mld_query(from: MacAddr) -> Vec<u8> {
     let milliseconds = u16::from(RESPONSE_TIME) * 100;
-    let mut query = [&[MLD_QUERY, 0, 0, 0][..], &milliseconds.to_be_bytes(), &[0; 22]].concat();
-    let ends = [from.link_local().octets(), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).octets()].concat();
+    let mut query = [
+        &[MLD_QUERY, 0, 0, 0][..],
+        &milliseconds.to_be_bytes(),
+        &[0; 22],
+    ]
+    .concat();
+    let ends = [
+        from.link_local().octets(),
+        Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).octets(),
+    ]
+    .concat();
     let sum = checksum(&[&ends[..], &[0, 28, 0, ICMPV6], &query].concat());
     query[2..4].copy_from_slice(&sum);
     let router_alert = [ICMPV6, 0, 5, 2, 0, 0, 1, 0];
-    let header = [&[0x60, 0, 0, 0, 0, 36, HOP_BY_HOP, 1][..], &ends, &router_alert].concat();
-    [&[0x33, 0x33, 0, 0, 0, 1][..], &from.octets(), &IPV6.to_be_bytes(), &header, &query].concat()
+    let header = [
+        &[0x60, 0, 0, 0, 0, 36, HOP_BY_HOP, 1][..],
+        &ends,
+        &router_alert,
+    ]
+    .concat();
+    [
+        &[0x33, 0x33, 0, 0, 0, 1][..],
+        &from.octets(),
+        &IPV6.to_be_bytes(),
+        &header,
+        &query,
+    ]
+    .concat()
 }
 
 /// Returns the groups of one interface, given the texts of `/proc/net/igmp` and `/proc/net/igmp6`.
@@ -151,12 +198,18 @@ fn listed_groups(ifindex: u32, igmp: &str, igmp6: &str) -> Vec<IpAddr> {
     let ifindex = ifindex.to_string();
     let is_ours = |line: &&str| line.split_whitespace().next() == Some(ifindex.as_str());
     let is_group = |line: &&str| line.starts_with('\t');
-    let block = igmp.lines().skip_while(|line| is_group(line) || !is_ours(line)).skip(1).take_while(is_group);
-    let four = block.filter_map(|line| u32::from_str_radix(line.split_whitespace().next()?, 16).ok());
+    let block = igmp
+        .lines()
+        .skip_while(|line| is_group(line) || !is_ours(line))
+        .skip(1)
+        .take_while(is_group);
+    let four =
+        block.filter_map(|line| u32::from_str_radix(line.split_whitespace().next()?, 16).ok());
     let six = igmp6.lines().filter(is_ours);
     let six = six.filter_map(|line| u128::from_str_radix(line.split_whitespace().nth(2)?, 16).ok());
     let four = four.map(|bits| IpAddr::V4(Ipv4Addr::from(bits.to_ne_bytes())));
-    four.chain(six.map(|bits| IpAddr::V6(Ipv6Addr::from_bits(bits)))).collect()
+    four.chain(six.map(|bits| IpAddr::V6(Ipv6Addr::from_bits(bits))))
+        .collect()
 }
 
 #[cfg(test)]
@@ -193,7 +246,13 @@ mod tests {
             (IpAddr::from([239, 0, 0, 3]), Interest::Confirmed),
             (IpAddr::from([239, 0, 0, 5]), Interest::Left),
         ];
-        assert_eq!(Report::read(&igmp(&message.concat())), Some(Report { sender: MAC, groups }));
+        assert_eq!(
+            Report::read(&igmp(&message.concat())),
+            Some(Report {
+                sender: MAC,
+                groups
+            })
+        );
     }
 
     #[test]
@@ -204,19 +263,35 @@ mod tests {
             groups(igmp(&[IGMP_V1_REPORT, 0, 0, 0, 239, 0, 0, 1])),
             Some(vec![(four, Interest::Joined)])
         );
-        assert_eq!(groups(igmp(&[IGMP_LEAVE, 0, 0, 0, 239, 0, 0, 1])), Some(vec![(four, Interest::Left)]));
+        assert_eq!(
+            groups(igmp(&[IGMP_LEAVE, 0, 0, 0, 239, 0, 0, 1])),
+            Some(vec![(four, Interest::Left)])
+        );
         let six: Ipv6Addr = "ff05::7".parse().unwrap();
-        for (kind, interest) in [(MLD_V1_REPORT, Interest::Joined), (MLD_DONE, Interest::Left)] {
+        for (kind, interest) in [
+            (MLD_V1_REPORT, Interest::Joined),
+            (MLD_DONE, Interest::Left),
+        ] {
             let message = [&[kind, 0, 0, 0, 0, 0, 0, 0][..], &six.octets()].concat();
-            assert_eq!(groups(mld(&message)), Some(vec![(IpAddr::V6(six), interest)]));
+            assert_eq!(
+                groups(mld(&message)),
+                Some(vec![(IpAddr::V6(six), interest)])
+            );
         }
-        assert_eq!([groups(igmp_query(MAC)), groups(mld_query(MAC))], [None, None]);
+        assert_eq!(
+            [groups(igmp_query(MAC)), groups(mld_query(MAC))],
+            [None, None]
+        );
     }
 
     #[test]
     fn the_groups_of_other_interfaces_are_not_listed() {
-        let line =
-            |last| format!("\t\t\t\t{:08X}     1 0:00000000\t\t0\n", u32::from_ne_bytes([239, 0, 0, last]));
+        let line = |last| {
+            format!(
+                "\t\t\t\t{:08X}     1 0:00000000\t\t0\n",
+                u32::from_ne_bytes([239, 0, 0, last])
+            )
+        };
         let igmp = format!(
             "Idx\tDevice    : Count Querier\n1\tlo : 1 V3\n{}4\tweft : 1 V3\n{}41\teth0 : 1 V3\n{}",
             line(1),

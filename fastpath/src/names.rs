@@ -1,7 +1,7 @@
 //! The names of our interfaces and nftables tables, and the marks by which we recognise them.
 //!
-//! A Linux interface name has at most 15 bytes. All names are derived from the bridge name, so two routers with
-//! different bridges can share a host:
+//! A Linux interface name has at most 15 bytes. All names are derived from the bridge name, so two
+//! routers with different bridges can share a host:
 //!
 //! ```text
 //! weft          the bridge (as given)
@@ -12,12 +12,14 @@
 //! wvBBBXXXXXXXXXX  host veth of a container: 12 bits of a hash of the bridge, and 40 of the ID and interface name
 //! ```
 //!
-//! Another program could use the same name, so each interface has two marks. Its *alias* (`IFLA_IFALIAS`) records its
-//! role. An alias need not be unique, is long enough for an ID, survives renaming, and is shown by `ip link`. But the
-//! kernel ignores an alias in the request that creates an interface, so each is also created in *our link group*
-//! (`IFLA_GROUP`). If the router crashes before it sets the alias, the group still identifies the interface, and the
-//! alias is added later. The group also lets nftables rules match container traffic with one comparison (see
-//! `vxlan::filter`). (Alternative names do not work: they must be unique in the namespace and cannot contain a slash.)
+//! Another program could use the same name, so each interface has two marks. Its *alias*
+//! (`IFLA_IFALIAS`) records its role. An alias need not be unique, is long enough for an ID,
+//! survives renaming, and is shown by `ip link`. But the kernel ignores an alias in the request
+//! that creates an interface, so each is also created in *our link group* (`IFLA_GROUP`). If the
+//! router crashes before it sets the alias, the group still identifies the interface, and the alias
+//! is added later. The group also lets nftables rules match container traffic with one comparison
+//! (see `vxlan::filter`). (Alternative names do not work: they must be unique in the namespace and
+//! cannot contain a slash.)
 
 use std::fmt;
 use std::str::FromStr;
@@ -33,10 +35,11 @@ pub(crate) const HOST_VETH_PREFIX: &str = "wv";
 
 /// The maximum length of an interface name, in bytes.
 const NAME_LIMIT: usize = 15;
-/// The maximum length of a bridge name, in bytes. It leaves three bytes for interface name suffixes such as `-vx`.
+/// The maximum length of a bridge name, in bytes. It leaves three bytes for interface name suffixes
+/// such as `-vx`.
 const BRIDGE_LIMIT: usize = NAME_LIMIT - 3;
-/// The maximum length of an attachment ID, in bytes. The ID, the bridge name and the interface name must together fit
-/// in a 255-byte interface alias.
+/// The maximum length of an attachment ID, in bytes. The ID, the bridge name and the interface name
+/// must together fit in a 255-byte interface alias.
 const ID_LIMIT: usize = 200;
 /// The latest time that fits in an alias too, in milliseconds since the Unix epoch.
 const LATEST_LEASE: u64 = 999_999_999_999_999;
@@ -51,12 +54,14 @@ impl BridgeName {
         &self.0
     }
 
-    /// Returns the name of the sleeve port: the end of the sleeve veth pair that is an isolated port of the bridge.
+    /// Returns the name of the sleeve port: the end of the sleeve veth pair that is an isolated
+    /// port of the bridge.
     pub fn sleeve_port(&self) -> String {
         format!("{}-sl", self.0)
     }
 
-    /// Returns the name of the capture end of the sleeve veth pair, on which the router captures and injects frames.
+    /// Returns the name of the capture end of the sleeve veth pair, on which the router captures
+    /// and injects frames.
     pub fn capture(&self) -> String {
         format!("{}-io", self.0)
     }
@@ -77,19 +82,22 @@ impl BridgeName {
         }
     }
 
-    /// Returns the name prefix shared by all uplinks. The names of the bridge and the host veths do not have this
-    /// prefix.
+    /// Returns the name prefix shared by all uplinks. The names of the bridge and the host veths do
+    /// not have this prefix.
     pub(crate) fn uplinks(&self) -> Vec<u8> {
         format!("{}-", self.0).into_bytes()
     }
 
     /// Returns the underlay of our VXLAN device with this name, if there is one.
     pub fn underlay_of(&self, name: &str) -> Option<Underlay> {
-        Underlay::ALL.into_iter().find(|underlay| self.vxlan(*underlay) == name)
+        Underlay::ALL
+            .into_iter()
+            .find(|underlay| self.vxlan(*underlay) == name)
     }
 
-    /// Returns the name prefix shared by the host veths of this bridge. Rules use it to leave the containers of a
-    /// second router alone, because not every kernel can match the bridge of a port (`CONFIG_NFT_BRIDGE_META`).
+    /// Returns the name prefix shared by the host veths of this bridge. Rules use it to leave the
+    /// containers of a second router alone, because not every kernel can match the bridge of a port
+    /// (`CONFIG_NFT_BRIDGE_META`).
     pub(crate) fn host_veths(&self) -> String {
         format!("{HOST_VETH_PREFIX}{:03x}", fnv1a(self.0.as_bytes()) & 0xfff)
     }
@@ -120,7 +128,8 @@ impl FromStr for BridgeName {
         valid_interface("bridge", name)?;
         if name.len() > BRIDGE_LIMIT {
             let cause = format!(
-                "the name must be at most {BRIDGE_LIMIT} bytes, to leave room for port name suffixes"
+                "the name must be at most {BRIDGE_LIMIT} bytes, to leave room for port name \
+                 suffixes"
             );
             return Err(Error::refused(format!("bridge `{name}`"), cause));
         }
@@ -141,7 +150,8 @@ impl PortId {
     /// Validates the attachment ID and the interface name, and creates the port ID.
     ///
     /// # Errors
-    /// Returns [`Error::Refused`] if the ID is empty, too long or not printable, or the interface name is invalid.
+    /// Returns [`Error::Refused`] if the ID is empty, too long or not printable, or the interface
+    /// name is invalid.
     pub fn new(id: &str, ifname: &str) -> Result<Self, Error> {
         if id.is_empty() || id.len() > ID_LIMIT || id.chars().any(char::is_control) {
             let shown: String = id.chars().take(40).flat_map(char::escape_default).collect();
@@ -149,7 +159,10 @@ impl PortId {
             return Err(Error::refused(format!("id `{shown}`"), cause));
         }
         valid_interface("interface", ifname)?;
-        Ok(Self { id: id.to_owned(), ifname: ifname.to_owned() })
+        Ok(Self {
+            id: id.to_owned(),
+            ifname: ifname.to_owned(),
+        })
     }
 }
 
@@ -213,14 +226,25 @@ impl Mark {
                 Role::Container(PortId::new(id, ifname).ok()?)
             }
         };
-        Some(Self { bridge: bridge.parse().ok()?, role })
+        Some(Self {
+            bridge: bridge.parse().ok()?,
+            role,
+        })
     }
 
-    /// Returns the alias of a new host veth, which also records when its address was leased. That time is no part of
-    /// the mark, so the planner neither compares nor restores it.
+    /// Returns the alias of a new host veth, which also records when its address was leased. That
+    /// time is no part of the mark, so the planner neither compares nor restores it.
     pub(crate) fn dated(&self, leased_at: u64) -> String {
-        let Role::Container(port) = &self.role else { return self.to_string() };
-        format!("weft/{}/link@{}/{}/{}", self.bridge, leased_at.min(LATEST_LEASE), port.ifname, port.id)
+        let Role::Container(port) = &self.role else {
+            return self.to_string();
+        };
+        format!(
+            "weft/{}/link@{}/{}/{}",
+            self.bridge,
+            leased_at.min(LATEST_LEASE),
+            port.ifname,
+            port.id
+        )
     }
 
     /// Reads the time from an alias that [`Self::dated`] returned.
@@ -245,44 +269,60 @@ fn valid_interface(what: &str, name: &str) -> Result<(), Error> {
     } else if name.len() > NAME_LIMIT {
         format!("an interface name must be at most {NAME_LIMIT} bytes")
     } else if name == "." || name == ".." || name.contains(odd) {
-        "an interface name must not contain a slash, colon, percent sign or whitespace, or be `.` or `..`"
+        "an interface name must not contain a slash, colon, percent sign or whitespace, or be `.` \
+         or `..`"
             .to_owned()
     } else {
         return Ok(());
     };
-    let shown: String = name.chars().take(40).flat_map(char::escape_default).collect();
+    let shown: String = name
+        .chars()
+        .take(40)
+        .flat_map(char::escape_default)
+        .collect();
     Err(Error::refused(format!("{what} `{shown}`"), cause))
 }
 
-/// Computes the 64-bit FNV-1a hash, which is stable across releases. If two host veth names collide, the interface
-/// aliases still distinguish them.
+/// Computes the 64-bit FNV-1a hash, which is stable across releases. If two host veth names
+/// collide, the interface aliases still distinguish them.
 fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 /// Returns the name of one of our nftables tables: `weft<purpose>-<bridge>`, in every family.
 ///
-/// `purpose` consists of lower-case ASCII letters and digits, and may be empty. The first hyphen therefore ends it, and
-/// no name belongs to two bridges.
+/// `purpose` consists of lower-case ASCII letters and digits, and may be empty. The first hyphen
+/// therefore ends it, and no name belongs to two bridges.
 pub fn table_name(purpose: &str, bridge: &BridgeName) -> String {
     let name = format!("weft{purpose}-{bridge}");
-    debug_assert!(is_table_of(&name, bridge), "{name} would outlive a rollback");
+    debug_assert!(
+        is_table_of(&name, bridge),
+        "{name} would outlive a rollback"
+    );
     name
 }
 
-/// Whether [`table_name`] could return this name for the bridge, in this or any other version of Weft.
+/// Whether [`table_name`] could return this name for the bridge, in this or any other version of
+/// Weft.
 pub fn is_table_of(table: &str, bridge: &BridgeName) -> bool {
-    let parts = table.strip_prefix("weft").and_then(|rest| rest.split_once('-'));
+    let parts = table
+        .strip_prefix("weft")
+        .and_then(|rest| rest.split_once('-'));
     parts.is_some_and(|(purpose, owner)| {
-        owner == bridge.as_str() && purpose.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
+        owner == bridge.as_str()
+            && purpose
+                .chars()
+                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
     })
 }
 
 /// Computes a hash that is stable across builds.
 pub(crate) fn stable_hash(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |sum: u16, byte| sum.wrapping_mul(31).wrapping_add((*byte).into()))
+    bytes.iter().fold(0, |sum: u16, byte| {
+        sum.wrapping_mul(31).wrapping_add((*byte).into())
+    })
 }
 
 #[cfg(test)]
@@ -297,56 +337,99 @@ mod tests {
     #[test]
     fn all_names_fit_and_follow_the_bridge() {
         let bridge: BridgeName = "twelve-bytes".parse().unwrap();
-        for name in [bridge.sleeve_port(), bridge.capture(), bridge.host_veth(&port("c1", "eth0"))] {
+        for name in [
+            bridge.sleeve_port(),
+            bridge.capture(),
+            bridge.host_veth(&port("c1", "eth0")),
+        ] {
             assert!(name.len() <= NAME_LIMIT, "{name}");
         }
         for underlay in Underlay::ALL {
             let name = bridge.vxlan(underlay);
             assert!(name.len() <= NAME_LIMIT, "{name}");
             assert_eq!(bridge.underlay_of(&name), Some(underlay));
-            let mark = Mark { bridge: bridge.clone(), role: Role::Vxlan(underlay) };
+            let mark = Mark {
+                bridge: bridge.clone(),
+                role: Role::Vxlan(underlay),
+            };
             assert_eq!(Mark::parse(&mark.to_string()), Some(mark));
         }
         let other = BridgeName::default();
-        assert_ne!(other.host_veth(&port("c1", "eth0")), bridge.host_veth(&port("c1", "eth0")));
+        assert_ne!(
+            other.host_veth(&port("c1", "eth0")),
+            bridge.host_veth(&port("c1", "eth0"))
+        );
     }
 
     #[test]
     fn a_host_veth_keeps_its_name_over_releases() {
-        assert_eq!(fnv1a(b"foobar"), 0x8594_4171_f739_67e8, "the published FNV-1a vector");
+        assert_eq!(
+            fnv1a(b"foobar"),
+            0x8594_4171_f739_67e8,
+            "the published FNV-1a vector"
+        );
         let name = BridgeName::default().host_veth(&port("c1", "eth0"));
         assert_eq!(name, "wv48bcce48ef32c");
     }
 
     #[test]
     fn an_invalid_bridge_name_is_rejected_with_a_reason() {
-        let error = "thirteen-byte".parse::<BridgeName>().unwrap_err().to_string();
+        let error = "thirteen-byte"
+            .parse::<BridgeName>()
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("at most 12 bytes"), "{error}");
-        for name in ["", ".", "..", "a/b", "a b", "a:b", "we%d", "sixteen-bytes-xx"] {
+        for name in [
+            "",
+            ".",
+            "..",
+            "a/b",
+            "a b",
+            "a:b",
+            "we%d",
+            "sixteen-bytes-xx",
+        ] {
             assert!(name.parse::<BridgeName>().is_err(), "{name}");
         }
     }
 
     #[test]
     fn a_table_belongs_to_one_bridge_at_most() {
-        let bridges =
-            ["weft", "a", "b", "a-b", "-b", "policy-b"].map(|name| name.parse::<BridgeName>().unwrap());
+        let bridges = ["weft", "a", "b", "a-b", "-b", "policy-b"]
+            .map(|name| name.parse::<BridgeName>().unwrap());
         for owner in &bridges {
             for table in ["", "a", "policy", "nat64"].map(|purpose| table_name(purpose, owner)) {
-                let owners: Vec<_> = bridges.iter().filter(|bridge| is_table_of(&table, bridge)).collect();
+                let owners: Vec<_> = bridges
+                    .iter()
+                    .filter(|bridge| is_table_of(&table, bridge))
+                    .collect();
                 assert_eq!(owners, [owner], "{table}");
             }
         }
-        for foreign in ["weft", "filter", "myweft-weft", "weft_mine-weft", "weftMine-weft", "weft-weft2"] {
+        for foreign in [
+            "weft",
+            "filter",
+            "myweft-weft",
+            "weft_mine-weft",
+            "weftMine-weft",
+            "weft-weft2",
+        ] {
             assert!(!is_table_of(foreign, &BridgeName::default()), "{foreign}");
         }
     }
 
     #[test]
     fn an_alias_of_others_is_not_ours() {
-        for alias in
-            ["", "weft", "weft/", "weft/weft", "weft/weft/", "weft/weft/other", "weft/a b/bridge", "lan"]
-        {
+        for alias in [
+            "",
+            "weft",
+            "weft/",
+            "weft/weft",
+            "weft/weft/",
+            "weft/weft/other",
+            "weft/a b/bridge",
+            "lan",
+        ] {
             assert_eq!(Mark::parse(alias), None, "{alias}");
         }
         assert_eq!(Mark::parse("weft/weft/link/eth0/"), None, "no id");

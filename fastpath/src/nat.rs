@@ -1,6 +1,8 @@
-//! Destination NAT for the ports that containers publish on their host, and protection of the router's own ports.
+//! Destination NAT for the ports that containers publish on their host, and protection of the
+//! router's own ports.
 //!
-//! `port` has the types, `rules` builds the table, and `stale` finds the conntrack entries that contradict the table.
+//! `port` has the types, `rules` builds the table, and `stale` finds the conntrack entries that
+//! contradict the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,14 +26,16 @@ const WHAT: &str = "host ports";
 pub struct Nat {
     /// The ports of the router.
     pub reserved: Reserved,
-    /// All containers of this host, by host veth. Removing a container also deletes its conntrack entries.
+    /// All containers of this host, by host veth. Removing a container also deletes its conntrack
+    /// entries.
     pub containers: BTreeMap<String, NatTarget>,
 }
 
 /// The ports of the router, which are protected from all DNAT on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Reserved {
-    /// The mesh ports. They are also exempt from DNAT when this host connects to them on another host.
+    /// The mesh ports. They are also exempt from DNAT when this host connects to them on another
+    /// host.
     pub mesh: Vec<HostPort>,
     /// The ports that only this host and its containers use: DNS and metrics.
     pub local: Vec<HostPort>,
@@ -40,7 +44,8 @@ pub struct Reserved {
 /// A container that can be the target of DNAT.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NatTarget {
-    /// The container's addresses. Published ports are translated to the lowest address of each IP version.
+    /// The container's addresses. Published ports are translated to the lowest address of each IP
+    /// version.
     pub addresses: BTreeSet<IpAddr>,
     /// The ports that the container publishes. No other container may publish the same host port.
     pub ports: Vec<PublishedPort>,
@@ -49,12 +54,15 @@ pub struct NatTarget {
 impl Nat {
     /// Whether any container publishes a port.
     pub fn publishes(&self) -> bool {
-        self.containers.values().any(|container| !container.ports.is_empty())
+        self.containers
+            .values()
+            .any(|container| !container.ports.is_empty())
     }
 
     /// Whether a container publishes a port that other hosts can reach.
     pub fn is_public(&self) -> bool {
-        self.translations().any(|one| one.address.is_none_or(|address| !address.is_loopback()))
+        self.translations()
+            .any(|one| one.address.is_none_or(|address| !address.is_loopback()))
     }
 
     /// Whether a container publishes a port at a loopback address of the host.
@@ -66,8 +74,18 @@ impl Nat {
     /// Returns the changes that bring the NAT table in the kernel (`found`) to the desired state.
     pub(crate) fn plan(&self, found: Option<&Table>) -> Vec<TableChange> {
         let wanted = (*self != Self::default()).then(|| rules::table(self));
-        let count: usize = self.containers.values().map(|container| container.ports.len()).sum();
-        Table::plan(wanted.as_ref().zip(Some(format!("{count} published ports").as_str())), found, WHAT)
+        let count: usize = self
+            .containers
+            .values()
+            .map(|container| container.ports.len())
+            .sum();
+        Table::plan(
+            wanted
+                .as_ref()
+                .zip(Some(format!("{count} published ports").as_str())),
+            found,
+            WHAT,
+        )
     }
 
     fn translations(&self) -> impl Iterator<Item = Translation> {
@@ -80,7 +98,10 @@ impl NatTarget {
         let ipv4 = self.addresses.iter().find(|address| address.is_ipv4());
         let ipv6 = self.addresses.iter().find(|address| address.is_ipv6());
         ipv4.into_iter().chain(ipv6).flat_map(|own| {
-            let ports = self.ports.iter().filter(|port| port.host.has_version_of(*own));
+            let ports = self
+                .ports
+                .iter()
+                .filter(|port| port.host.has_version_of(*own));
             ports.map(|PublishedPort { host, container }| Translation {
                 protocol: host.protocol as u8,
                 port: host.port,
@@ -93,5 +114,9 @@ impl NatTarget {
 
 /// Returns the family and the name of the table that belongs to this bridge.
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: table_name("ports", bridge), what: WHAT }
+    TableId {
+        family: Family::Inet,
+        name: table_name("ports", bridge),
+        what: WHAT,
+    }
 }

@@ -1,18 +1,20 @@
-//! Native routing: IPv4 between the containers of two hosts in the same subnet, without encapsulation.
+//! Native routing: IPv4 between the containers of two hosts in the same subnet, without
+//! encapsulation.
 //!
-//! The bridge forwards a frame for a remote container to the VXLAN device as usual. If the peer uses native routing, an
-//! egress rule on that device intercepts the frame before encapsulation, replaces both MAC addresses with those of the
-//! hosts, and sends it on the NIC. On the other host, an ingress rule restores the containers' MAC addresses and
-//! injects the frame into the bridge through the sleeve port:
+//! The bridge forwards a frame for a remote container to the VXLAN device as usual. If the peer
+//! uses native routing, an egress rule on that device intercepts the frame before encapsulation,
+//! replaces both MAC addresses with those of the hosts, and sends it on the NIC. On the other host,
+//! an ingress rule restores the containers' MAC addresses and injects the frame into the bridge
+//! through the sleeve port:
 //!
 //! ```text
 //!  container ── bridge ── weft-vx ─[leave]─► eth0 ════ eth0 ─[arrive]─► weft-io ── weft-sl ── bridge ── container
 //! ```
 //!
-//! Neither host's IP stack sees the packet. Network policies, anti-spoofing, source addresses and the TTL behave as on
-//! the other datapaths, and `rp_filter`, the FORWARD chain and NAT do not apply. All other traffic uses VXLAN:
-//! broadcasts, ARP, IPv6, and containers without a spoof check or whose MAC address is not derived from their IPv4
-//! address.
+//! Neither host's IP stack sees the packet. Network policies, anti-spoofing, source addresses and
+//! the TTL behave as on the other datapaths, and `rp_filter`, the FORWARD chain and NAT do not
+//! apply. All other traffic uses VXLAN: broadcasts, ARP, IPv6, and containers without a spoof check
+//! or whose MAC address is not derived from their IPv4 address.
 //!
 //! ```text
 //! table netdev weft-<bridge> {
@@ -36,17 +38,19 @@
 //! }
 //! ```
 //!
-//! `nft` prints most of these fields as offsets. It names Ethernet fields only after a match of the input interface,
-//! which an egress hook lacks, and would refuse to copy a named IP address into a MAC address.
+//! `nft` prints most of these fields as offsets. It names Ethernet fields only after a match of the
+//! input interface, which an egress hook lacks, and would refuse to copy a named IP address into a
+//! MAC address.
 //!
-//! **Probes** verify that the underlay forwards such packets. They use the first and the last address of the range,
-//! which no container has, and take the same path as container traffic. The peer's kernel reflects them, even if its
-//! router is down (see `vxlan::io::probe`).
+//! **Probes** verify that the underlay forwards such packets. They use the first and the last
+//! address of the range, which no container has, and take the same path as container traffic. The
+//! peer's kernel reflects them, even if its router is down (see `vxlan::io::probe`).
 //!
-//! **Trust.** Packets are accepted only from the MAC addresses that peers have announced. An attacker in the same
-//! subnet could spoof these addresses, just as it could spoof VXLAN, so native routing and VXLAN are used only where
-//! plaintext is allowed. Other machines behind a peer cannot use this path: the peer routes their packets, and has no
-//! route that sends container addresses to another host's NIC.
+//! **Trust.** Packets are accepted only from the MAC addresses that peers have announced. An
+//! attacker in the same subnet could spoof these addresses, just as it could spoof VXLAN, so native
+//! routing and VXLAN are used only where plaintext is allowed. Other machines behind a peer cannot
+//! use this path: the peer routes their packets, and has no route that sends container addresses to
+//! another host's NIC.
 
 pub(crate) mod io;
 
@@ -60,7 +64,9 @@ use weft_nftables::ether_type::{ARP, IPV4};
 use weft_nftables::field::{
     ETHER_ADDRESSES, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP_DADDR, IP_SADDR, concat,
 };
-use weft_nftables::{Base, Chain, Element, Expression, Family, Key, Rule, Set, Table, TableChange, TableId};
+use weft_nftables::{
+    Base, Chain, Element, Expression, Family, Key, Rule, Set, Table, TableChange, TableId,
+};
 
 use crate::MacAddr;
 use crate::link::fdb::{Remote, RemoteId};
@@ -85,8 +91,8 @@ pub struct NativeRouting {
     pub device: MacAddr,
     /// The MAC addresses of the peers' NICs. Natively routed packets are accepted only from these.
     pub neighbours: BTreeSet<MacAddr>,
-    /// The next hop for each natively routed container, keyed by the container's IPv4 and MAC address. The next hop is
-    /// the MAC address of the NIC on the container's host.
+    /// The next hop for each natively routed container, keyed by the container's IPv4 and MAC
+    /// address. The next hop is the MAC address of the NIC on the container's host.
     pub next: BTreeMap<(Ipv4Addr, MacAddr), MacAddr>,
 }
 
@@ -111,13 +117,22 @@ pub(crate) struct Redirects {
 impl NativeRouting {
     /// Returns a native routing configuration without peers.
     pub fn new(interface: String, range: Ipv4Net, device: MacAddr) -> Self {
-        Self { interface, range, device, neighbours: BTreeSet::new(), next: BTreeMap::new() }
+        Self {
+            interface,
+            range,
+            device,
+            neighbours: BTreeSet::new(),
+            next: BTreeMap::new(),
+        }
     }
 
-    /// Adds a peer that offers native routing. Packets from the peer are then accepted, and probes to it are routed
-    /// natively. Container traffic is routed natively only if the peer's next hop is marked as `used`.
+    /// Adds a peer that offers native routing. Packets from the peer are then accepted, and probes
+    /// to it are routed natively. Container traffic is routed natively only if the peer's next hop
+    /// is marked as `used`.
     pub fn add(&mut self, id: RemoteId, remote: &Remote) {
-        let Some(hop) = remote.native.filter(|hop| !hop.mac.is_multicast() && hop.mac != MacAddr::ZERO)
+        let Some(hop) = remote
+            .native
+            .filter(|hop| !hop.mac.is_multicast() && hop.mac != MacAddr::ZERO)
         else {
             return;
         };
@@ -142,14 +157,19 @@ impl NativeRouting {
             .iter()
             .map(|((address, mac), next)| Element::NextMac(*address, mac.octets(), next.octets()));
         let neighbours = self.neighbours.iter().map(|mac| Element::Mac(mac.octets()));
-        let sets =
-            [(NEXT, Set::next_macs(next.collect())), (NEIGHBOURS, Set::new(Key::Mac, neighbours.collect()))];
+        let sets = [
+            (NEXT, Set::next_macs(next.collect())),
+            (NEIGHBOURS, Set::new(Key::Mac, neighbours.collect())),
+        ];
         sets.map(|(name, set)| (name.to_owned(), set)).into()
     }
 
     /// Returns the changes to set elements that lead from this state to `after`.
     pub(crate) fn changes_to(&self, after: &Self) -> Vec<TableChange> {
-        let [before, after] = [self, after].map(|state| Table { sets: state.sets(), ..Table::default() });
+        let [before, after] = [self, after].map(|state| Table {
+            sets: state.sets(),
+            ..Table::default()
+        });
         Table::plan(Some((&after, "")), Some(&before), WHAT)
     }
 
@@ -163,11 +183,28 @@ impl NativeRouting {
                 priority: pipeline::NATIVE_PRIORITY,
                 accepts: true,
             };
-            Chain { base: Some(base), rules }
+            Chain {
+                base: Some(base),
+                rules,
+            }
         };
         let chains = [
-            ("leave", chain(pipeline::NATIVE_LEAVE, bridge.vxlan(Underlay::V4), vec![self.leave(redirects)])),
-            ("arrive", chain(pipeline::NATIVE_ARRIVE, self.interface.clone(), self.arrive(redirects))),
+            (
+                "leave",
+                chain(
+                    pipeline::NATIVE_LEAVE,
+                    bridge.vxlan(Underlay::V4),
+                    vec![self.leave(redirects)],
+                ),
+            ),
+            (
+                "arrive",
+                chain(
+                    pipeline::NATIVE_ARRIVE,
+                    self.interface.clone(),
+                    self.arrive(redirects),
+                ),
+            ),
         ];
         Table {
             flags: 0,
@@ -176,63 +213,132 @@ impl NativeRouting {
         }
     }
 
-    fn leave(&self, Redirects { nic: (nic, own), .. }: Redirects) -> Rule {
+    fn leave(
+        &self,
+        Redirects {
+            nic: (nic, own), ..
+        }: Redirects,
+    ) -> Rule {
         let from_container = [ETHER_TYPE.is(IPV4), inside(IP_SADDR, self.range.into())].concat();
-        let next = concat([IP_DADDR, ETHER_DADDR], Expression::MapLookup(NEXT.to_owned()));
+        let next = concat(
+            [IP_DADDR, ETHER_DADDR],
+            Expression::MapLookup(NEXT.to_owned()),
+        );
         let from_us = ETHER_SADDR.set(own.octets());
-        rule("to a neighbour", [from_container, next, vec![ETHER_DADDR.store()], from_us, send(nic)])
+        rule(
+            "to a neighbour",
+            [
+                from_container,
+                next,
+                vec![ETHER_DADDR.store()],
+                from_us,
+                send(nic),
+            ],
+        )
     }
 
-    fn arrive(&self, Redirects { nic: (nic, own), capture }: Redirects) -> Vec<Rule> {
+    fn arrive(
+        &self,
+        Redirects {
+            nic: (nic, own),
+            capture,
+        }: Redirects,
+    ) -> Vec<Rule> {
         let [first, last] = probe_addresses(self.range);
         let between = |from: Ipv4Addr, to: Ipv4Addr| [IP_SADDR.is(from), IP_DADDR.is(to)].concat();
         let stays = || vec![Expression::Accept];
         // Swapping the source and destination addresses leaves the IPv4 and UDP checksums valid.
         let swap = [IP_SADDR.set(last), IP_DADDR.set(first)].concat();
-        let back = [vec![ETHER_SADDR, ETHER_DADDR.store()], ETHER_SADDR.set(own.octets())].concat();
-        // Rewrite the EtherType of a probe reply to ARP, because the router's probe socket receives only ARP frames.
+        let back = [
+            vec![ETHER_SADDR, ETHER_DADDR.store()],
+            ETHER_SADDR.set(own.octets()),
+        ]
+        .concat();
+        // Rewrite the EtherType of a probe reply to ARP, because the router's probe socket receives
+        // only ARP frames.
         let to_router = [ETHER_DADDR.set(self.device.octets()), ETHER_TYPE.set(ARP)];
-        // Rebuild both container MAC addresses: write the two `0a:58` prefixes at once, then copy the matching IPv4
-        // address after each prefix.
+        // Rebuild both container MAC addresses: write the two `0a:58` prefixes at once, then copy
+        // the matching IPv4 address after each prefix.
         let [high, low] = MacAddr::CONTAINER_PREFIX;
         let macs = [
-            ETHER_ADDRESSES.first(8).set([high, low, 0, 0, 0, 0, high, low]),
+            ETHER_ADDRESSES
+                .first(8)
+                .set([high, low, 0, 0, 0, 0, high, low]),
             vec![IP_DADDR, ETHER_DADDR.last(4).store()],
             vec![IP_SADDR, ETHER_SADDR.last(4).store()],
         ];
         vec![
-            rule("not for a container", [outside(IP_DADDR, self.range.into()), stays()]),
+            rule(
+                "not for a container",
+                [outside(IP_DADDR, self.range.into()), stays()],
+            ),
             rule("not IPv4", [ETHER_TYPE.is_not(IPV4), stays()]),
-            rule("not from a neighbour", [is_ethernet(), ETHER_SADDR.not_within(NEIGHBOURS), stays()]),
-            rule("reflect a probe", [between(first, last), swap, back, send(nic)]),
-            rule("probe reply", [between(last, first), to_router.concat(), send(capture)]),
-            rule("for a container", [inside(IP_SADDR, self.range.into()), macs.concat(), send(capture)]),
+            rule(
+                "not from a neighbour",
+                [is_ethernet(), ETHER_SADDR.not_within(NEIGHBOURS), stays()],
+            ),
+            rule(
+                "reflect a probe",
+                [between(first, last), swap, back, send(nic)],
+            ),
+            rule(
+                "probe reply",
+                [between(last, first), to_router.concat(), send(capture)],
+            ),
+            rule(
+                "for a container",
+                [
+                    inside(IP_SADDR, self.range.into()),
+                    macs.concat(),
+                    send(capture),
+                ],
+            ),
         ]
     }
 }
 
 impl fmt::Display for NativeRouting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} neighbours on {}", self.neighbours.len(), self.interface)
+        write!(
+            f,
+            "{} neighbours on {}",
+            self.neighbours.len(),
+            self.interface
+        )
     }
 }
 
 /// Returns the family and the name of the table that belongs to this bridge.
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Device, name: table_name("", bridge), what: WHAT }
+    TableId {
+        family: Family::Device,
+        name: table_name("", bridge),
+        what: WHAT,
+    }
 }
 
 /// Returns the MAC addresses from which this table accepts natively routed packets.
 pub(crate) fn neighbours(table: &Table) -> BTreeSet<MacAddr> {
-    let elements = table.sets.get(NEIGHBOURS).into_iter().flat_map(|set| set.elements.iter());
+    let elements = table
+        .sets
+        .get(NEIGHBOURS)
+        .into_iter()
+        .flat_map(|set| set.elements.iter());
     let mac = |element: Element| {
-        if let Element::Mac(octets) = element { Some(MacAddr::new(octets)) } else { None }
+        if let Element::Mac(octets) = element {
+            Some(MacAddr::new(octets))
+        } else {
+            None
+        }
     };
     elements.filter_map(mac).collect()
 }
 
 fn rule<const N: usize>(comment: &str, parts: [Vec<Expression>; N]) -> Rule {
-    Rule { expressions: parts.concat().into(), comment: comment.into() }
+    Rule {
+        expressions: parts.concat().into(),
+        comment: comment.into(),
+    }
 }
 
 /// Forwards the packet to the interface with this ifindex (`fwd to`).

@@ -217,15 +217,26 @@ pub struct Label(pub u16);
 
 impl Label {
     pub(crate) fn set(self) -> Vec<Expression> {
-        vec![Expression::Value(self.bits()), Expression::SetCt(CtKey::Labels)]
+        vec![
+            Expression::Value(self.bits()),
+            Expression::SetCt(CtKey::Labels),
+        ]
     }
 
     pub(crate) fn is_set(self) -> Vec<Expression> {
-        vec![Expression::Ct(CtKey::Labels), Expression::Masked(self.bits()), Expression::IsNot(vec![0; 16])]
+        vec![
+            Expression::Ct(CtKey::Labels),
+            Expression::Masked(self.bits()),
+            Expression::IsNot(vec![0; 16]),
+        ]
     }
 
     pub(crate) fn is_unset(self) -> Vec<Expression> {
-        vec![Expression::Ct(CtKey::Labels), Expression::Masked(self.bits()), Expression::Is(vec![0; 16])]
+        vec![
+            Expression::Ct(CtKey::Labels),
+            Expression::Masked(self.bits()),
+            Expression::Is(vec![0; 16]),
+        ]
     }
 
     fn bits(self) -> Vec<u8> {
@@ -255,7 +266,11 @@ fn hash_of(bridge: &BridgeName) -> u32 {
 /// Matches packets whose mark has this 16-bit prefix.
 pub(crate) fn has_mark(prefix: u32) -> Vec<Expression> {
     let bits = Expression::Masked(BRIDGE_BITS.to_ne_bytes().into());
-    vec![Expression::Meta(Meta::Mark), bits, Expression::Is(prefix.to_ne_bytes().into())]
+    vec![
+        Expression::Meta(Meta::Mark),
+        bits,
+        Expression::Is(prefix.to_ne_bytes().into()),
+    ]
 }
 
 pub(crate) fn is_mark(mark: u32) -> Vec<Expression> {
@@ -263,7 +278,10 @@ pub(crate) fn is_mark(mark: u32) -> Vec<Expression> {
 }
 
 pub(crate) fn set_mark(mark: u32) -> Vec<Expression> {
-    vec![Expression::Value(mark.to_ne_bytes().into()), Expression::SetMark]
+    vec![
+        Expression::Value(mark.to_ne_bytes().into()),
+        Expression::SetMark,
+    ]
 }
 
 #[cfg(test)]

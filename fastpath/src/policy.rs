@@ -1,9 +1,10 @@
 //! Enforces network policies for the containers of this host, with nftables.
 //!
-//! This module compiles the policies that `weft-policy` has resolved into two tables named `weftpolicy-<bridge>`, which
-//! exist only while there is something to enforce. The `inet` table dispatches each packet to the chains of its client
-//! and its server (see `chains`). The `bridge` table drops frames that the `inet` table cannot evaluate (see `frames`).
-//! A third table closes the port of every container that has no permit (see `permits` and `gateway`).
+//! This module compiles the policies that `weft-policy` has resolved into two tables named
+//! `weftpolicy-<bridge>`, which exist only while there is something to enforce. The `inet` table
+//! dispatches each packet to the chains of its client and its server (see `chains`). The `bridge`
+//! table drops frames that the `inet` table cannot evaluate (see `frames`). A third table closes
+//! the port of every container that has no permit (see `permits` and `gateway`).
 //!
 //! ```text
 //! map egress-4-to    { type ipv4_addr : verdict }     from the address of each isolated container to its egress chain
@@ -44,16 +45,19 @@
 //! }
 //! ```
 //!
-//! **Every connection is re-evaluated** after each change, even if it is established. So a new policy terminates the
-//! connections that it forbids, without a conntrack flush. A reply gets the same verdict as a packet from the client:
-//! may this client connect to this server? The two map lookups cost the same with one policy or a thousand.
+//! **Every connection is re-evaluated** after each change, even if it is established. So a new
+//! policy terminates the connections that it forbids, without a conntrack flush. A reply gets the
+//! same verdict as a packet from the client: may this client connect to this server? The two map
+//! lookups cost the same with one policy or a thousand.
 //!
-//! **The host.** The table sees packets between containers only because the bridge passes them to netfilter
-//! ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). `host` has the rules for traffic with the host itself.
+//! **The host.** The table sees packets between containers only because the bridge passes them to
+//! netfilter ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). `host` has the rules for traffic
+//! with the host itself.
 //!
-//! **Services.** The `forward` hook runs after DNAT and before SNAT, in both directions, so it sees the addresses of
-//! the two containers and not that of a service. IPVS is different: it receives the client's packet locally and resends
-//! it through the `output` hook, with the client's source address. The chain `output` evaluates those packets.
+//! **Services.** The `forward` hook runs after DNAT and before SNAT, in both directions, so it sees
+//! the addresses of the two containers and not that of a service. IPVS is different: it receives
+//! the client's packet locally and resends it through the `output` hook, with the client's source
+//! address. The chain `output` evaluates those packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -63,7 +67,8 @@ use ipnet::IpNet;
 use weft_nftables::builder::{IpVersion, accept, goto, is, is_state, rule};
 use weft_nftables::field::{TH_DPORT, TH_SPORT};
 use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state,
+    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
+    state,
 };
 use weft_policy::{Direction, Policies};
 
@@ -90,7 +95,8 @@ mod midstream;
 pub(crate) mod permits;
 pub(crate) mod secondary;
 
-/// The name prefix of the policies that admit the hosts which forward a VIP's clients. No other name has a space.
+/// The name prefix of the policies that admit the hosts which forward a VIP's clients. No other
+/// name has a space.
 pub const VIP_EXEMPTION: &str = "published port ";
 
 const PACKETS: &str = "network policies";
@@ -106,7 +112,8 @@ pub struct Member {
     pub addresses: BTreeSet<IpAddr>,
     /// The container's ports on other bridges of this host.
     pub other_ports: Vec<BridgePort>,
-    /// The container's indices in `Policies::endpoints`, one per policy source (Kubernetes or `weft policy apply`).
+    /// The container's indices in `Policies::endpoints`, one per policy source (Kubernetes or
+    /// `weft policy apply`).
     pub endpoints: Vec<u32>,
 }
 
@@ -135,13 +142,18 @@ struct Isolated<'a> {
     /// The container's host veth, or `None` for a container on another host.
     port: Option<&'a str>,
     member: &'a Member,
-    /// The names of the container's ingress and egress chains. A direction without a chain allows all connections.
+    /// The names of the container's ingress and egress chains. A direction without a chain allows
+    /// all connections.
     chains: BTreeMap<Direction, String>,
 }
 
 impl<'a> Isolated<'a> {
     fn new(port: Option<&'a str>, member: &'a Member) -> Self {
-        Self { port, member, chains: BTreeMap::new() }
+        Self {
+            port,
+            member,
+            chains: BTreeMap::new(),
+        }
     }
 
     fn is_enforced(&self, direction: Direction) -> bool {
@@ -150,16 +162,21 @@ impl<'a> Isolated<'a> {
 
     /// Returns the container's host veths on all bridges.
     fn ports(&self) -> impl Iterator<Item = String> {
-        self.member.other_ports.iter().map(|port| port.host_veth.clone()).chain(self.port.map(str::to_owned))
+        self.member
+            .other_ports
+            .iter()
+            .map(|port| port.host_veth.clone())
+            .chain(self.port.map(str::to_owned))
     }
 }
 
 impl Enforcement {
-    /// Builds the tables for the containers of this host, which `members` lists by host veth. `ranges` are the
-    /// networks of all containers.
+    /// Builds the tables for the containers of this host, which `members` lists by host veth.
+    /// `ranges` are the networks of all containers.
     ///
-    /// `backends` are the VIP backends on other hosts. This host enforces their ingress policies on the connections
-    /// that it forwards to them, because SNAT hides the client address from the backend's host.
+    /// `backends` are the VIP backends on other hosts. This host enforces their ingress policies on
+    /// the connections that it forwards to them, because SNAT hides the client address from the
+    /// backend's host.
     pub fn new(
         bridge: &BridgeName,
         ranges: &[IpNet],
@@ -169,10 +186,16 @@ impl Enforcement {
         marks: &Marks,
     ) -> Self {
         let mut chains = chains::Chains::new(policies);
-        let mut isolated: Vec<_> = members.iter().map(|(port, one)| Isolated::new(Some(port), one)).collect();
+        let mut isolated: Vec<_> = members
+            .iter()
+            .map(|(port, one)| Isolated::new(Some(port), one))
+            .collect();
         chains.assign(&mut isolated, Direction::Ingress);
         chains.assign(&mut isolated, Direction::Egress);
-        let mut elsewhere: Vec<_> = backends.iter().map(|one| Isolated::new(None, one)).collect();
+        let mut elsewhere: Vec<_> = backends
+            .iter()
+            .map(|one| Isolated::new(None, one))
+            .collect();
         chains.assign(&mut elsewhere, Direction::Ingress);
         isolated.append(&mut elsewhere);
         isolated.retain(|one| !one.chains.is_empty());
@@ -184,7 +207,11 @@ impl Enforcement {
         Self {
             tables: Some([packets, frames::table(bridge, &isolated)]),
             members: Arc::new(set_members),
-            isolated: isolated.iter().filter_map(|one| one.port).map(str::to_owned).collect(),
+            isolated: isolated
+                .iter()
+                .filter_map(|one| one.port)
+                .map(str::to_owned)
+                .collect(),
             policies: policies.policies.len(),
             bridge: bridge.clone(),
             marks: marks.clone(),
@@ -192,8 +219,9 @@ impl Enforcement {
         }
     }
 
-    /// Updates the sets for the address of a remote container, which now belongs to these `endpoints` of the policies
-    /// that [`Self::new`] got. Returns how many sets have changed. If none has, a shared value is not copied.
+    /// Updates the sets for the address of a remote container, which now belongs to these
+    /// `endpoints` of the policies that [`Self::new`] got. Returns how many sets have changed. If
+    /// none has, a shared value is not copied.
     pub fn move_address(self: &mut Arc<Self>, address: IpAddr, endpoints: &[u32]) -> usize {
         let element = Element::Address(address);
         let mut changed = 0;
@@ -201,7 +229,8 @@ impl Enforcement {
             let belongs = endpoints.iter().any(|endpoint| members.contains(endpoint));
             let is_outdated = self.tables.as_ref().is_some_and(|[packets, _]| {
                 let set = &packets.sets[name];
-                set.key == IpVersion::of(address).key() && set.elements.contains(&element) != belongs
+                set.key == IpVersion::of(address).key()
+                    && set.elements.contains(&element) != belongs
             });
             if is_outdated
                 && let Some([packets, _]) = &mut Arc::make_mut(self).tables
@@ -229,19 +258,28 @@ impl Enforcement {
         Self { permits, ..self }
     }
 
-    /// Sets whether the filtering tables are protected (see [`Firewall::protect`](crate::Firewall::protect)).
+    /// Sets whether the filtering tables are protected (see
+    /// [`Firewall::protect`](crate::Firewall::protect)).
     #[must_use]
     pub fn with_protection(self, is_protected: bool) -> Self {
-        Self { is_protected, ..self }
+        Self {
+            is_protected,
+            ..self
+        }
     }
 
     pub(crate) fn is_protected(&self) -> bool {
         self.is_protected
     }
 
-    /// Returns a desired state that keeps the tables of the router's previous run. New containers get no permit.
+    /// Returns a desired state that keeps the tables of the router's previous run. New containers
+    /// get no permit.
     pub fn inherited() -> Self {
-        Self { is_inherited: true, is_protected: true, ..Self::default() }
+        Self {
+            is_inherited: true,
+            is_protected: true,
+            ..Self::default()
+        }
     }
 
     /// Whether this is the state that [`Self::inherited`] returns.
@@ -259,10 +297,12 @@ impl Enforcement {
         !self.is_empty() || self.permits.is_some()
     }
 
-    /// Returns the `inet` table to write, with a fresh conntrack mark for cached verdicts. `None` if there is nothing
-    /// to enforce.
+    /// Returns the `inet` table to write, with a fresh conntrack mark for cached verdicts. `None`
+    /// if there is nothing to enforce.
     pub fn packets_to_write(&self) -> Option<Table> {
-        self.tables.as_ref().map(|[packets, _]| self.marks.add_to(packets, &self.bridge))
+        self.tables
+            .as_ref()
+            .map(|[packets, _]| self.marks.add_to(packets, &self.bridge))
     }
 
     /// Whether no rule evaluates packets. Ports without a permit may still be closed.
@@ -270,7 +310,8 @@ impl Enforcement {
         self.tables.is_none() && !self.is_inherited
     }
 
-    /// Whether policies isolate the container with this host veth. If so, attaching it requires the policy tables.
+    /// Whether policies isolate the container with this host veth. If so, attaching it requires the
+    /// policy tables.
     pub fn isolates(&self, host_veth: &str) -> bool {
         self.isolated.contains(host_veth)
     }
@@ -280,22 +321,31 @@ impl Enforcement {
         self.isolated.len()
     }
 
-    /// Returns the changes that bring the `inet` table to the desired state; none if it is up to date.
+    /// Returns the changes that bring the `inet` table to the desired state; none if it is up to
+    /// date.
     pub(crate) fn plan_packets(&self, found: Option<&Table>) -> Vec<TableChange> {
         match (&self.tables, found) {
-            (Some([wanted, _]), Some(found)) if self.marks.is_written(found, wanted, &self.bridge) => {
+            (Some([wanted, _]), Some(found))
+                if self.marks.is_written(found, wanted, &self.bridge) =>
+            {
                 Vec::new()
             }
             _ => self.plan(self.packets_to_write().as_ref(), found, PACKETS),
         }
     }
 
-    /// Returns the changes that bring the `bridge` table to the desired state; none if it is up to date.
+    /// Returns the changes that bring the `bridge` table to the desired state; none if it is up to
+    /// date.
     pub(crate) fn plan_frames(&self, found: Option<&Table>) -> Vec<TableChange> {
-        self.plan(self.tables.as_ref().map(|[_, frames]| frames), found, FRAMES)
+        self.plan(
+            self.tables.as_ref().map(|[_, frames]| frames),
+            found,
+            FRAMES,
+        )
     }
 
-    /// Returns the changes that bring the table of permits to the desired state, as far as `grant` allows.
+    /// Returns the changes that bring the table of permits to the desired state, as far as `grant`
+    /// allows.
     pub(crate) fn plan_permits(
         &self,
         bridge: &BridgeName,
@@ -308,36 +358,57 @@ impl Enforcement {
         permits::plan(self.permits.as_ref(), &self.isolated, grant, bridge, found)
     }
 
-    /// Returns the changes that bring the permits on Docker's gateway bridge to the desired state, as far as `grant`
-    /// allows.
+    /// Returns the changes that bring the permits on Docker's gateway bridge to the desired state,
+    /// as far as `grant` allows.
     pub(crate) fn plan_gateway(&self, grant: Grant, found: Option<&Table>) -> Vec<TableChange> {
         if self.is_inherited {
             return Vec::new();
         }
-        let wanted = self.permits.as_ref().and_then(|permits| permits.gateway.as_ref());
+        let wanted = self
+            .permits
+            .as_ref()
+            .and_then(|permits| permits.gateway.as_ref());
         gateway::plan(wanted, &self.isolated, grant, found)
     }
 
-    fn plan(&self, wanted: Option<&Table>, found: Option<&Table>, what: &'static str) -> Vec<TableChange> {
+    fn plan(
+        &self,
+        wanted: Option<&Table>,
+        found: Option<&Table>,
+        what: &'static str,
+    ) -> Vec<TableChange> {
         if self.is_inherited {
             return Vec::new();
         }
-        let summary = format!("{} policies isolate {} containers here", self.policies, self.count());
+        let summary = format!(
+            "{} policies isolate {} containers here",
+            self.policies,
+            self.count()
+        );
         Table::plan_parts(wanted.map(|table| (table, summary.as_str())), found, what)
     }
 }
 
 /// Identifies the `inet` table.
 pub(crate) fn packets_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: table_name("policy", bridge), what: PACKETS }
+    TableId {
+        family: Family::Inet,
+        name: table_name("policy", bridge),
+        what: PACKETS,
+    }
 }
 
 /// Identifies the `bridge` table.
 pub(crate) fn frames_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Bridge, what: FRAMES, ..packets_table_id(bridge) }
+    TableId {
+        family: Family::Bridge,
+        what: FRAMES,
+        ..packets_table_id(bridge)
+    }
 }
 
-/// Builds the `inet` table by adding the base chains, maps and sets to `table`, which holds the per-container chains.
+/// Builds the `inet` table by adding the base chains, maps and sets to `table`, which holds the
+/// per-container chains.
 fn packets_table(
     bridge: &BridgeName,
     ranges: &[IpNet],
@@ -345,20 +416,37 @@ fn packets_table(
     isolated: &[Isolated<'_>],
     mut table: Table,
 ) -> Table {
-    let elsewhere = accept("another network", interfaces(&Expression::NotIn(BRIDGES.to_owned())));
+    let elsewhere = accept(
+        "another network",
+        interfaces(&Expression::NotIn(BRIDGES.to_owned())),
+    );
     let mut forward = vec![elsewhere];
     forward.extend(aliases::add_to(&mut table, members));
-    forward.push(rule("no cached verdict", vec![Expression::Jump(EVALUATE.to_owned())]));
-    table.chains.insert(FORWARD.to_owned(), pipeline::POLICY_FORWARD.with(forward));
-    table.sets.insert(BRIDGES.to_owned(), bridges(bridge, isolated));
+    forward.push(rule(
+        "no cached verdict",
+        vec![Expression::Jump(EVALUATE.to_owned())],
+    ));
+    table
+        .chains
+        .insert(FORWARD.to_owned(), pipeline::POLICY_FORWARD.with(forward));
+    table
+        .sets
+        .insert(BRIDGES.to_owned(), bridges(bridge, isolated));
     add_chain(&mut table, EVALUATE, evaluate());
     for sender in End::ALL {
-        let rules = [look_up(Direction::Egress, sender), look_up(Direction::Ingress, sender)].concat();
+        let rules = [
+            look_up(Direction::Egress, sender),
+            look_up(Direction::Ingress, sender),
+        ]
+        .concat();
         add_chain(&mut table, &sender.chain(), rules);
     }
     for kind in PacketKind::ALL {
         for direction in Direction::ALL {
-            table.sets.insert(kind.name(direction.as_str()), map(isolated, direction, kind));
+            table.sets.insert(
+                kind.name(direction.as_str()),
+                map(isolated, direction, kind),
+            );
             denied::add_to(&mut table, direction, kind);
         }
     }
@@ -368,16 +456,25 @@ fn packets_table(
     hairpin::add_to(&mut table);
     icmp::add_to(&mut table, ranges);
     midstream::add_to(&mut table);
-    let output =
-        [host::add_to(&mut table, isolated), to_backends(isolated, &mut table), ipvs_rules()].concat();
-    table.chains.insert("output".to_owned(), pipeline::POLICY_OUTPUT.with(output));
+    let output = [
+        host::add_to(&mut table, isolated),
+        to_backends(isolated, &mut table),
+        ipvs_rules(),
+    ]
+    .concat();
+    table
+        .chains
+        .insert("output".to_owned(), pipeline::POLICY_OUTPUT.with(output));
     with_counters(table)
 }
 
 /// Returns the rules of the chain `evaluate`, which dispatch on the kind of packet.
 fn evaluate() -> Vec<Rule> {
     let [to, back] = End::ALL.map(|sender| goto(&sender.chain()));
-    let answer = rule("reply", vec![Expression::Ct(CtKey::Direction), is(&[1]), back]);
+    let answer = rule(
+        "reply",
+        vec![Expression::Ct(CtKey::Direction), is(&[1]), back],
+    );
     [
         hairpin::dispatch_rules(),
         icmp::dispatch_rules(),
@@ -387,46 +484,81 @@ fn evaluate() -> Vec<Rule> {
     .concat()
 }
 
-/// Returns the rules that look up a container's policy chain by address and jump to it. Egress uses the client's
-/// address, and ingress the server's.
+/// Returns the rules that look up a container's policy chain by address and jump to it. Egress uses
+/// the client's address, and ingress the server's.
 fn look_up(direction: Direction, sender: End) -> [Rule; 2] {
     IpVersion::ALL.map(|ip| {
         let (kind, name) = (PacketKind { ip, sender }, direction.as_str());
         ip.restrict(rule(
             name,
-            vec![kind.address(End::own(direction)), Expression::VerdictMap(kind.name(name))],
+            vec![
+                kind.address(End::own(direction)),
+                Expression::VerdictMap(kind.name(name)),
+            ],
         ))
     })
 }
 
-/// Builds the verdict map from container addresses to chains. If two containers share an address, the last one wins.
+/// Builds the verdict map from container addresses to chains. If two containers share an address,
+/// the last one wins.
 fn map(isolated: &[Isolated<'_>], direction: Direction, kind: PacketKind) -> Set {
     let mut chains = BTreeMap::new();
     for one in isolated {
-        let Some(chain) = one.chains.get(&direction) else { continue };
-        for address in one.member.addresses.iter().filter(|address| IpVersion::of(**address) == kind.ip) {
+        let Some(chain) = one.chains.get(&direction) else {
+            continue;
+        };
+        for address in one
+            .member
+            .addresses
+            .iter()
+            .filter(|address| IpVersion::of(**address) == kind.ip)
+        {
             chains.insert(*address, kind.name(chain));
         }
     }
-    Set::chains(kind.ip.key(), chains.into_iter().map(|(address, to)| Element::Chain(address, to)).collect())
+    Set::chains(
+        kind.ip.key(),
+        chains
+            .into_iter()
+            .map(|(address, to)| Element::Chain(address, to))
+            .collect(),
+    )
 }
 
-/// Returns a set of bridge names: the Weft bridge, and every other bridge on which an isolated container has a port.
+/// Returns a set of bridge names: the Weft bridge, and every other bridge on which an isolated
+/// container has a port.
 fn bridges(ours: &BridgeName, isolated: &[Isolated<'_>]) -> Set {
-    let others = isolated.iter().flat_map(|one| &one.member.other_ports).map(|port| port.bridge.clone());
-    Set::new(Key::Interface, others.chain([ours.to_string()]).map(Element::Interface).collect())
+    let others = isolated
+        .iter()
+        .flat_map(|one| &one.member.other_ports)
+        .map(|port| port.bridge.clone());
+    Set::new(
+        Key::Interface,
+        others
+            .chain([ours.to_string()])
+            .map(Element::Interface)
+            .collect(),
+    )
 }
 
-/// Builds a set with the pairs of addresses between which an isolated container reaches itself. Through DNAT, it may
-/// leave by one bridge and return by another.
+/// Builds a set with the pairs of addresses between which an isolated container reaches itself.
+/// Through DNAT, it may leave by one bridge and return by another.
 fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
     let mut pairs = Vec::new();
     for Isolated { member, .. } in isolated {
-        let others: BTreeSet<IpAddr> =
-            member.other_ports.iter().flat_map(|port| &port.addresses).copied().collect();
+        let others: BTreeSet<IpAddr> = member
+            .other_ports
+            .iter()
+            .flat_map(|port| &port.addresses)
+            .copied()
+            .collect();
         pairs.extend(member.addresses.iter().map(|address| (*address, *address)));
         for own in member.addresses.difference(&others) {
-            pairs.extend(others.iter().flat_map(|other| [(*own, *other), (*other, *own)]));
+            pairs.extend(
+                others
+                    .iter()
+                    .flat_map(|other| [(*own, *other), (*other, *own)]),
+            );
         }
     }
     let element = |pair| match (ip, pair) {
@@ -437,31 +569,49 @@ fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
     Set::new(ip.pair(), pairs.into_iter().filter_map(element).collect())
 }
 
-/// Returns the rules that apply policies when a process on this host connects to a VIP backend on another host. This
-/// host must do the check, because the backend's host accepts all traffic from this host to a published port.
+/// Returns the rules that apply policies when a process on this host connects to a VIP backend on
+/// another host. This host must do the check, because the backend's host accepts all traffic from
+/// this host to a published port.
 fn to_backends(isolated: &[Isolated<'_>], table: &mut Table) -> Vec<Rule> {
-    let backends = isolated.iter().filter(|one| one.port.is_none()).flat_map(|one| &one.member.addresses);
+    let backends = isolated
+        .iter()
+        .filter(|one| one.port.is_none())
+        .flat_map(|one| &one.member.addresses);
     let mut rules = Vec::new();
     for ip in IpVersion::ALL {
-        if backends.clone().any(|address| IpVersion::of(*address) == ip) {
+        if backends
+            .clone()
+            .any(|address| IpVersion::of(*address) == ip)
+        {
             let set = conditions::add_addresses(&mut table.sets, "backends", ip, backends.clone());
             let is_backend = vec![ip.destination(), Expression::In(set)];
-            rules.push(ip.restrict(rule("to a backend", [is_backend, evaluate_client()].concat())));
+            rules.push(ip.restrict(rule(
+                "to a backend",
+                [is_backend, evaluate_client()].concat(),
+            )));
         }
     }
     rules
 }
 
-/// Returns the `output` chain's rules for packets that IPVS forwards. Replies need no rules there, because IPVS sends
-/// them through the `forward` hook.
+/// Returns the `output` chain's rules for packets that IPVS forwards. Replies need no rules there,
+/// because IPVS sends them through the `forward` hook.
 fn ipvs_rules() -> Vec<Rule> {
     vec![
-        rule("from this host", vec![Expression::SourceType, Expression::this_host(), Expression::Accept]),
+        rule(
+            "from this host",
+            vec![
+                Expression::SourceType,
+                Expression::this_host(),
+                Expression::Accept,
+            ],
+        ),
         rule("forwarded by IPVS", evaluate_client()),
     ]
 }
 
-/// Returns the expressions that send client-to-server packets (conntrack direction `original`) to policy evaluation.
+/// Returns the expressions that send client-to-server packets (conntrack direction `original`) to
+/// policy evaluation.
 fn evaluate_client() -> Vec<Expression> {
     let to_server = vec![
         Expression::Ct(CtKey::Direction),
@@ -474,16 +624,19 @@ fn evaluate_client() -> Vec<Expression> {
 /// Matches if both the input and the output interface meet `condition`.
 fn interfaces(condition: &Expression) -> Vec<Expression> {
     let both = [Meta::InterfaceIn, Meta::InterfaceOut];
-    both.map(|interface| [Expression::Meta(interface), condition.clone()]).concat()
+    both.map(|interface| [Expression::Meta(interface), condition.clone()])
+        .concat()
 }
 
 /// Adds a regular (non-base) chain.
 fn add_chain(table: &mut Table, name: &str, rules: Vec<Rule>) {
-    table.chains.insert(name.to_owned(), Chain { base: None, rules });
+    table
+        .chains
+        .insert(name.to_owned(), Chain { base: None, rules });
 }
 
-/// The IP version of a packet, and whether the client or the server sent it. These determine the offsets of the client
-/// and server addresses, so each combination has its own chains and maps.
+/// The IP version of a packet, and whether the client or the server sent it. These determine the
+/// offsets of the client and server addresses, so each combination has its own chains and maps.
 #[derive(Clone, Copy, Debug)]
 struct PacketKind {
     ip: IpVersion,
@@ -492,10 +645,22 @@ struct PacketKind {
 
 impl PacketKind {
     const ALL: [Self; 4] = [
-        Self { ip: IpVersion::V4, sender: End::Client },
-        Self { ip: IpVersion::V4, sender: End::Server },
-        Self { ip: IpVersion::V6, sender: End::Client },
-        Self { ip: IpVersion::V6, sender: End::Server },
+        Self {
+            ip: IpVersion::V4,
+            sender: End::Client,
+        },
+        Self {
+            ip: IpVersion::V4,
+            sender: End::Server,
+        },
+        Self {
+            ip: IpVersion::V6,
+            sender: End::Client,
+        },
+        Self {
+            ip: IpVersion::V6,
+            sender: End::Server,
+        },
     ];
 
     /// Returns the name of a chain or map for this kind of packet, such as `ingress-4-to`.
@@ -503,9 +668,14 @@ impl PacketKind {
         format!("{}-{}", self.ip.name(stem), self.sender.word())
     }
 
-    /// Returns the expression that loads the client's or the server's address from a packet of this kind.
+    /// Returns the expression that loads the client's or the server's address from a packet of this
+    /// kind.
     fn address(self, end: End) -> Expression {
-        if end == self.sender { self.ip.source() } else { self.ip.destination() }
+        if end == self.sender {
+            self.ip.source()
+        } else {
+            self.ip.destination()
+        }
     }
 }
 
@@ -519,23 +689,34 @@ enum End {
 impl End {
     const ALL: [Self; 2] = [Self::Client, Self::Server];
 
-    /// Returns the end of a connection that a policy applies to: the server for ingress, the client for egress.
+    /// Returns the end of a connection that a policy applies to: the server for ingress, the client
+    /// for egress.
     fn own(direction: Direction) -> Self {
-        if direction == Direction::Ingress { Self::Server } else { Self::Client }
+        if direction == Direction::Ingress {
+            Self::Server
+        } else {
+            Self::Client
+        }
     }
 
-    /// Returns the end of a connection that a rule's peers are matched against: the client for ingress (`from`), the
-    /// server for egress (`to`).
+    /// Returns the end of a connection that a rule's peers are matched against: the client for
+    /// ingress (`from`), the server for egress (`to`).
     fn peer(direction: Direction) -> Self {
-        if direction == Direction::Ingress { Self::Client } else { Self::Server }
+        if direction == Direction::Ingress {
+            Self::Client
+        } else {
+            Self::Server
+        }
     }
 
-    /// Returns the chain name suffix: `to` for packets from the client, and `back` for packets from the server.
+    /// Returns the chain name suffix: `to` for packets from the client, and `back` for packets from
+    /// the server.
     fn word(self) -> &'static str {
         if self == Self::Client { "to" } else { "back" }
     }
 
-    /// Returns the name of the chain that evaluates packets sent by this end: `ends-to` or `ends-back`.
+    /// Returns the name of the chain that evaluates packets sent by this end: `ends-to` or
+    /// `ends-back`.
     fn chain(self) -> String {
         format!("ends-{}", self.word())
     }

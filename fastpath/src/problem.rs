@@ -21,16 +21,18 @@ pub enum Component {
     Native,
     /// The VXLAN source filter. It must be installed before a VXLAN device is created.
     SourceFilter,
-    /// The nftables rules for local ports. They must be installed before a container with a spoof check is attached.
+    /// The nftables rules for local ports. They must be installed before a container with a spoof
+    /// check is attached.
     PortRules,
-    /// The rules that enforce network policies. They must be installed before an isolated container is attached.
+    /// The rules that enforce network policies. They must be installed before an isolated container
+    /// is attached.
     Policies,
     /// Masquerade between containers and external networks.
     Translation,
     /// The per-container limits that apply while the conntrack table is filling up.
     ConntrackLimits,
-    /// The rules for published and reserved ports. They must be installed before a container that publishes a port is
-    /// attached.
+    /// The rules for published and reserved ports. They must be installed before a container that
+    /// publishes a port is attached.
     HostPorts,
     /// The nftables rules for VIPs. They must be installed before this host claims a VIP.
     VipRules,
@@ -94,7 +96,8 @@ impl Component {
         }
     }
 
-    /// Whether Weft manages this component itself. If so, a retry may fix a failure without the administrator's help.
+    /// Whether Weft manages this component itself. If so, a retry may fix a failure without the
+    /// administrator's help.
     pub fn is_ours(self) -> bool {
         !matches!(
             self,
@@ -112,7 +115,12 @@ impl Component {
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
-        Self::error(Code::KernelFailed, error.object(), error.to_string(), error.remedy())
+        Self::error(
+            Code::KernelFailed,
+            error.object(),
+            error.to_string(),
+            error.remedy(),
+        )
     }
 }
 
@@ -122,8 +130,13 @@ pub struct Problems(BTreeMap<Component, Vec<Problem>>);
 
 impl Problems {
     /// Replaces the problems of one component.
-    pub fn set(&mut self, component: Component, problems: impl IntoIterator<Item = impl Into<Problem>>) {
-        self.0.insert(component, problems.into_iter().map(Into::into).collect());
+    pub fn set(
+        &mut self,
+        component: Component,
+        problems: impl IntoIterator<Item = impl Into<Problem>>,
+    ) {
+        self.0
+            .insert(component, problems.into_iter().map(Into::into).collect());
         self.0.retain(|_, problems| !problems.is_empty());
     }
 
@@ -134,6 +147,8 @@ impl Problems {
 
     /// Returns all problems.
     pub fn iter(&self) -> impl Iterator<Item = (Component, &Problem)> {
-        self.0.iter().flat_map(|(component, problems)| problems.iter().map(|problem| (*component, problem)))
+        self.0
+            .iter()
+            .flat_map(|(component, problems)| problems.iter().map(|problem| (*component, problem)))
     }
 }

@@ -1,4 +1,5 @@
-//! Subnet routes: all that this host sends or forwards to a routed subnet goes through an announcer.
+//! Subnet routes: all that this host sends or forwards to a routed subnet goes through an
+//! announcer.
 //!
 //! ```text
 //!  `SubnetRoutes` ──┬──► the target of each prefix ──┬──► `io::guard`   routes, for every sender
@@ -26,8 +27,8 @@ use crate::nat::{HostPort, Protocol};
 use crate::pipeline::{ANNOUNCER_LABELS, route_marks_of};
 use routing::HostRouting;
 
-/// The numbers in the marks for this host's own subnets, and for those without an announcer. The numbers of announcers
-/// are lower. None has the bits of kube-proxy.
+/// The numbers in the marks for this host's own subnets, and for those without an announcer. The
+/// numbers of announcers are lower. None has the bits of kube-proxy.
 const HERE: u16 = 0x3fff;
 const NOWHERE: u16 = 0x3ffe;
 
@@ -38,29 +39,33 @@ pub struct SubnetRoutes {
     pub routes: BTreeMap<IpNet, NextHop>,
     /// The subnets that this host announces.
     pub own: BTreeMap<IpNet, OwnSubnet>,
-    /// The bridge addresses of the other hosts that packets may be sent to, at most one of each IP version.
+    /// The bridge addresses of the other hosts that packets may be sent to, at most one of each IP
+    /// version.
     pub announcers: BTreeMap<MacAddr, Vec<IpAddr>>,
     /// The networks of the containers.
     pub ranges: Vec<IpNet>,
-    /// The addresses in this site that a subnet of another site covers. They are treated as on-link.
+    /// The addresses in this site that a subnet of another site covers. They are treated as
+    /// on-link.
     pub neighbours: BTreeSet<IpAddr>,
     /// The subnets that the network of this site serves by itself. They are treated as on-link.
     pub served: BTreeSet<IpNet>,
-    /// The servers that the router needs in order to start, apart from its own ports on other hosts.
-    /// This host reaches them without the overlay.
+    /// The servers that the router needs in order to start, apart from its own ports on other
+    /// hosts. This host reaches them without the overlay.
     pub bypass: Vec<HostPort>,
-    /// The addresses of Weft hosts in this host's subnets. These accept no container's address from a NIC, so
-    /// containers are always masqueraded towards them.
+    /// The addresses of Weft hosts in this host's subnets. These accept no container's address from
+    /// a NIC, so containers are always masqueraded towards them.
     pub peers: BTreeSet<IpAddr>,
     /// The bridges of other programs on which our containers have ports.
     pub other_bridges: BTreeSet<String>,
     /// Maps each source address that our containers use on those bridges to their Weft address.
     pub clients: BTreeMap<IpAddr, IpAddr>,
-    /// Whether containers may reach only these subnets through this host, because it gives them no external access.
+    /// Whether containers may reach only these subnets through this host, because it gives them no
+    /// external access.
     pub is_confined: bool,
     /// Whether connections from the overlay to this host's subnets are masqueraded.
     pub masquerades: bool,
-    /// Whether every host announces the same subnets, so that the owner of any egress VIP can deliver to them.
+    /// Whether every host announces the same subnets, so that the owner of any egress VIP can
+    /// deliver to them.
     pub is_uniform: bool,
 }
 
@@ -69,7 +74,8 @@ pub struct SubnetRoutes {
 pub enum NextHop {
     /// This host delivers them.
     Here,
-    /// To the announcer with this bridge MAC address, which is a key of [`SubnetRoutes::announcers`].
+    /// To the announcer with this bridge MAC address, which is a key of
+    /// [`SubnetRoutes::announcers`].
     Announcer(MacAddr),
     /// They are dropped.
     Nowhere,
@@ -80,7 +86,8 @@ pub enum NextHop {
 pub struct OwnSubnet {
     /// Whether an admin stands behind the announcement. If not, the machines reach no container.
     pub is_approved: bool,
-    /// Whether the cluster follows the announcement. If not, the machines reach no other routed subnet.
+    /// Whether the cluster follows the announcement. If not, the machines reach no other routed
+    /// subnet.
     pub is_admitted: bool,
     /// Whether the host has had a route for it, which shows that the default route leads elsewhere.
     pub had_route: bool,
@@ -90,7 +97,8 @@ pub struct OwnSubnet {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Target {
     hop: NextHop,
-    /// Whether it is on a link of this host. Only the senders for which the host does not forward there take `hop`.
+    /// Whether it is on a link of this host. Only the senders for which the host does not forward
+    /// there take `hop`.
     is_on_link: bool,
 }
 
@@ -101,22 +109,30 @@ impl Target {
 }
 
 impl SubnetRoutes {
-    /// How many announcers can get the replies to their own connections. Each needs a conntrack label.
+    /// How many announcers can get the replies to their own connections. Each needs a conntrack
+    /// label.
     pub const SYMMETRIC: u16 = ANNOUNCER_LABELS;
 
     /// Whether a route of the host to this destination matters to the subnet routes.
     pub fn is_affected_by(&self, destination: IpNet) -> bool {
-        self.prefixes().any(|subnet| subnet.contains(&destination) || destination.contains(&subnet))
+        self.prefixes()
+            .any(|subnet| subnet.contains(&destination) || destination.contains(&subnet))
     }
 
     /// Returns the subnets of this host whose machines may open connections to containers.
     pub fn approved(&self) -> impl Iterator<Item = IpNet> {
-        self.own.iter().filter(|(_, own)| own.is_approved).map(|(subnet, _)| *subnet)
+        self.own
+            .iter()
+            .filter(|(_, own)| own.is_approved)
+            .map(|(subnet, _)| *subnet)
     }
 
     /// Returns the subnets of this host to which other hosts may send.
     pub fn admitted(&self) -> impl Iterator<Item = IpNet> {
-        self.own.iter().filter(|(_, own)| own.is_admitted).map(|(subnet, _)| *subnet)
+        self.own
+            .iter()
+            .filter(|(_, own)| own.is_admitted)
+            .map(|(subnet, _)| *subnet)
     }
 
     fn prefixes(&self) -> impl Iterator<Item = IpNet> {
@@ -134,14 +150,16 @@ impl SubnetRoutes {
         numbered.collect()
     }
 
-    /// Returns the target of each subnet, and of each on-link network within one. The longest prefix wins.
+    /// Returns the target of each subnet, and of each on-link network within one. The longest
+    /// prefix wins.
     fn targets(&self, host: &HostRouting) -> BTreeMap<IpNet, Target> {
         let neighbours = self.neighbours.iter().copied().map(IpNet::from);
         let near = IpNet::aggregate(&host.on_link().chain(neighbours).collect());
         let target = |prefix: &IpNet| {
             let hop = longest_match(&self.routes, *prefix)?;
             // A narrower subnet of another site stays remote within one that this site serves.
-            let is_near = self.served.contains(prefix) || near.iter().any(|network| network.contains(prefix));
+            let is_near =
+                self.served.contains(prefix) || near.iter().any(|network| network.contains(prefix));
             let is_on_link = hop != NextHop::Here && is_near;
             Some((*prefix, Target { hop, is_on_link }))
         };
@@ -149,14 +167,20 @@ impl SubnetRoutes {
     }
 
     /// Returns each subnet of this host with each interface that leads into it.
-    pub(crate) fn own_links<'a>(&'a self, host: &'a HostRouting) -> impl Iterator<Item = (IpNet, &'a str)> {
+    pub(crate) fn own_links<'a>(
+        &'a self,
+        host: &'a HostRouting,
+    ) -> impl Iterator<Item = (IpNet, &'a str)> {
         self.own.iter().flat_map(|(subnet, own)| {
-            host.interfaces_into(*subnet, *own).into_iter().map(|interface| (*subnet, interface))
+            host.interfaces_into(*subnet, *own)
+                .into_iter()
+                .map(|interface| (*subnet, interface))
         })
     }
 }
 
-/// A predicate for the conntrack entries that would keep a flow, or its replies, outside the overlay.
+/// A predicate for the conntrack entries that would keep a flow, or its replies, outside the
+/// overlay.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Bypassing {
     /// Whether each prefix is behind another host.
@@ -169,9 +193,16 @@ impl Bypassing {
     pub(crate) fn new(subnets: &SubnetRoutes, host: &HostRouting) -> Self {
         let targets = subnets.targets(host).into_iter();
         Self {
-            is_remote: targets.map(|(prefix, target)| (prefix, target.is_remote())).collect(),
+            is_remote: targets
+                .map(|(prefix, target)| (prefix, target.is_remote()))
+                .collect(),
             ranges: subnets.ranges.clone(),
-            masqueraded: subnets.own.keys().copied().filter(|_| subnets.masquerades).collect(),
+            masqueraded: subnets
+                .own
+                .keys()
+                .copied()
+                .filter(|_| subnets.masquerades)
+                .collect(),
         }
     }
 
@@ -188,8 +219,8 @@ impl Bypassing {
         takes_routes && is_masqueraded && self.is_remote(flow.server.ip())
     }
 
-    /// Whether a flow may have arrived while the table was missing, and so lacks its label or its masquerade. TCP
-    /// recovers by itself.
+    /// Whether a flow may have arrived while the table was missing, and so lacks its label or its
+    /// masquerade. TCP recovers by itself.
     pub(crate) fn predates_table(&self, flow: &Flow) -> bool {
         let client = flow.client.ip();
         let is_untranslated = flow.source == client && flow.server == flow.destination;
@@ -200,11 +231,14 @@ impl Bypassing {
 }
 
 fn covers<'a>(networks: impl IntoIterator<Item = &'a IpNet>, address: IpAddr) -> bool {
-    networks.into_iter().any(|network| network.contains(&address))
+    networks
+        .into_iter()
+        .any(|network| network.contains(&address))
 }
 
 fn longest_match<T: Copy>(table: &BTreeMap<IpNet, T>, prefix: IpNet) -> Option<T> {
-    std::iter::successors(Some(prefix), IpNet::supernet).find_map(|wider| table.get(&wider).copied())
+    std::iter::successors(Some(prefix), IpNet::supernet)
+        .find_map(|wider| table.get(&wider).copied())
 }
 
 fn mark(bridge: &BridgeName, number: u16) -> u32 {

@@ -1,4 +1,5 @@
-//! The uplinks (the bridge ports towards other hosts), and the IP version of each VXLAN port's underlay.
+//! The uplinks (the bridge ports towards other hosts), and the IP version of each VXLAN port's
+//! underlay.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -26,7 +27,11 @@ impl Underlay {
 
     /// Returns the IP version of an address. An IPv4-mapped IPv6 address counts as IPv4.
     pub fn of(address: IpAddr) -> Self {
-        if address.to_canonical().is_ipv4() { Self::V4 } else { Self::V6 }
+        if address.to_canonical().is_ipv4() {
+            Self::V4
+        } else {
+            Self::V6
+        }
     }
 }
 
@@ -41,7 +46,11 @@ pub enum UplinkPort {
 
 impl UplinkPort {
     /// All uplink ports.
-    pub const ALL: [Self; 3] = [Self::Vxlan(Underlay::V4), Self::Vxlan(Underlay::V6), Self::Sleeve];
+    pub const ALL: [Self; 3] = [
+        Self::Vxlan(Underlay::V4),
+        Self::Vxlan(Underlay::V6),
+        Self::Sleeve,
+    ];
 }
 
 impl fmt::Display for UplinkPort {

@@ -5,9 +5,9 @@
 //!  egress    container ──► owner of the VIP ──(SNAT)──► server          `vip/egress.rs`
 //! ```
 //!
-//! A VIP is a LAN address that one host at a time, its *owner*, has on its NIC. The routers elect the owner with the
-//! ARP and NDP frames of `vip/frames.rs`. Every candidate host always has the same rules, so a failover changes only
-//! the address and a route.
+//! A VIP is a LAN address that one host at a time, its *owner*, has on its NIC. The routers elect
+//! the owner with the ARP and NDP frames of `vip/frames.rs`. Every candidate host always has the
+//! same rules, so a failover changes only the address and a route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -32,11 +32,13 @@ pub struct DesiredVips {
     pub owned: BTreeMap<IpAddr, OwnedVip>,
     /// The VIPs on which the host's own sockets and its containers' host ports are unreachable.
     pub closed: BTreeSet<IpAddr>,
-    /// The ports of Kubernetes services, which stay open on `closed` VIPs so that kube-proxy receives their traffic.
+    /// The ports of Kubernetes services, which stay open on `closed` VIPs so that kube-proxy
+    /// receives their traffic.
     pub open: BTreeSet<(SocketAddr, Protocol)>,
     /// The backends of each published port of a VIP.
     pub ingress: BTreeMap<(SocketAddr, Protocol), Vec<Backend>>,
-    /// The published ports that this host does not translate, so that its new connections go to the VIP's owner.
+    /// The published ports that this host does not translate, so that its new connections go to the
+    /// VIP's owner.
     pub via_owner: BTreeSet<(SocketAddr, Protocol)>,
     /// The egress configuration of each VIP.
     pub egress: BTreeMap<IpAddr, Egress>,
@@ -51,7 +53,8 @@ pub struct DesiredVips {
 pub struct OwnedVip {
     /// The ifindex of the NIC that carries the VIP.
     pub nic: u32,
-    /// Whether the VIP works only while the router runs. If so, the address expires seconds after the router exits.
+    /// Whether the VIP works only while the router runs. If so, the address expires seconds after
+    /// the router exits.
     pub needs_router: bool,
 }
 
@@ -62,8 +65,8 @@ pub struct Backend {
     pub address: SocketAddr,
     /// Whether the container runs on this host.
     pub is_local: bool,
-    /// Whether the backend's replies always return through this host, so that the client's source address can be
-    /// preserved. Otherwise SNAT is applied.
+    /// Whether the backend's replies always return through this host, so that the client's source
+    /// address can be preserved. Otherwise SNAT is applied.
     pub sees_client: bool,
     /// Whether the backend is reachable only while the router runs.
     pub needs_router: bool,
@@ -72,10 +75,11 @@ pub struct Backend {
 /// The egress configuration of one VIP: which containers have their external traffic SNATed to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Egress {
-    /// The address range of containers. Traffic to this range is not external, so it is not SNATed to the VIP.
+    /// The address range of containers. Traffic to this range is not external, so it is not SNATed
+    /// to the VIP.
     pub range: IpNet,
-    /// For each container, maps the source address of its external traffic to its Weft address. The two addresses
-    /// differ if the container's default route uses another program's bridge.
+    /// For each container, maps the source address of its external traffic to its Weft address. The
+    /// two addresses differ if the container's default route uses another program's bridge.
     pub clients: BTreeMap<IpAddr, IpAddr>,
     /// The owner of the VIP.
     pub owner: VipOwner,
@@ -119,14 +123,22 @@ pub struct LanNic {
 }
 
 impl Nics {
-    /// Returns the NIC whose subnet contains `address`, with its name and the host's own address in that subnet.
+    /// Returns the NIC whose subnet contains `address`, with its name and the host's own address in
+    /// that subnet.
     pub fn towards(&self, address: IpAddr) -> Option<(&str, &LanNic, IpNet)> {
-        let all = self
-            .all
-            .iter()
-            .flat_map(|(name, nic)| nic.addresses.iter().map(move |net| (name.as_str(), nic, *net)));
+        let all = self.all.iter().flat_map(|(name, nic)| {
+            nic.addresses
+                .iter()
+                .map(move |net| (name.as_str(), nic, *net))
+        });
         let near = all.filter(|(_, _, net)| net.contains(&address));
-        near.max_by_key(|(_, nic, net)| (net.prefix_len(), nic.has_carrier, nic.vips.contains(&address)))
+        near.max_by_key(|(_, nic, net)| {
+            (
+                net.prefix_len(),
+                nic.has_carrier,
+                nic.vips.contains(&address),
+            )
+        })
     }
 }
 
@@ -154,27 +166,39 @@ impl DesiredVips {
 
     /// Whether the change from `before` can [invalidate](Self::invalidates) any conntrack entry.
     pub(crate) fn may_invalidate(&self, before: &Self) -> bool {
-        let mut not_tcp = self.ingress.iter().filter(|((_, protocol), _)| *protocol != Protocol::Tcp);
+        let mut not_tcp = self
+            .ingress
+            .iter()
+            .filter(|((_, protocol), _)| *protocol != Protocol::Tcp);
         self.egress != before.egress
             || self.ingress.keys().ne(before.ingress.keys())
             || not_tcp.any(|(port, backends)| before.ingress.get(port) != Some(backends))
     }
 
-    /// Whether the conntrack entry `flow` must be deleted because the desired state changed from `before` to `self`.
+    /// Whether the conntrack entry `flow` must be deleted because the desired state changed from
+    /// `before` to `self`.
     pub(crate) fn invalidates(&self, before: &Self, flow: &Flow) -> bool {
         let client = flow.client.ip();
-        if flow.server == flow.destination && self.egress_of(client, flow) != before.egress_of(client, flow) {
+        if flow.server == flow.destination
+            && self.egress_of(client, flow) != before.egress_of(client, flow)
+        {
             return true;
         }
-        let Some(protocol) = Protocol::ALL.into_iter().find(|known| *known as u8 == flow.protocol) else {
+        let Some(protocol) = Protocol::ALL
+            .into_iter()
+            .find(|known| *known as u8 == flow.protocol)
+        else {
             return false;
         };
         match self.ingress.get(&(flow.destination, protocol)) {
-            // An established TCP connection may continue to a backend that is temporarily out of rotation.
+            // An established TCP connection may continue to a backend that is temporarily out of
+            // rotation.
             Some(backends) => {
                 protocol != Protocol::Tcp && backends.iter().all(|one| one.address != flow.server)
             }
-            None if protocol == Protocol::Tcp && self.via_owner.contains(&(flow.destination, protocol)) => {
+            None if protocol == Protocol::Tcp
+                && self.via_owner.contains(&(flow.destination, protocol)) =>
+            {
                 false
             }
             None => before.ingress.contains_key(&(flow.destination, protocol)),
@@ -183,8 +207,11 @@ impl DesiredVips {
 
     /// Returns the egress VIP of a connection, and whether this host owns it.
     fn egress_of(&self, client: IpAddr, flow: &Flow) -> Option<(IpAddr, bool)> {
-        let (address, egress) =
-            self.egress.iter().find(|(_, egress)| egress.clients.contains_key(&client))?;
-        (!egress.range.contains(&flow.destination.ip())).then_some((*address, egress.owner == VipOwner::Here))
+        let (address, egress) = self
+            .egress
+            .iter()
+            .find(|(_, egress)| egress.clients.contains_key(&client))?;
+        (!egress.range.contains(&flow.destination.ip()))
+            .then_some((*address, egress.owner == VipOwner::Here))
     }
 }

@@ -5,10 +5,12 @@
 //!        -- weft-v6 ==[ the same over IPv6     ]==> peers with an IPv6 address; created on demand
 //! ```
 //!
-//! MAC learning is disabled on the VXLAN devices, and the router writes their FDB (see `link::fdb`).
+//! MAC learning is disabled on the VXLAN devices, and the router writes their FDB (see
+//! `link::fdb`).
 //!
-//! VXLAN has no authentication: any process that can send UDP from a peer's address could inject frames. So the devices
-//! send from privileged source ports (below 1024), and the source filter rejects all others.
+//! VXLAN has no authentication: any process that can send UDP from a peer's address could inject
+//! frames. So the devices send from privileged source ports (below 1024), and the source filter
+//! rejects all others.
 
 pub mod filter;
 pub(crate) mod io;
@@ -21,16 +23,17 @@ use ipnet::Ipv4Net;
 use crate::MacAddr;
 use crate::uplink::Underlay;
 
-/// The target address of VXLAN path probes: the IPv4 dummy address of RFC 7600. Every Weft bridge has this address, so
-/// a peer's kernel answers ARP requests for it even while the peer's router is down.
+/// The target address of VXLAN path probes: the IPv4 dummy address of RFC 7600. Every Weft bridge
+/// has this address, so a peer's kernel answers ARP requests for it even while the peer's router is
+/// down.
 pub const PROBE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 
 /// The TTL of the outer IP header.
 const TTL: u8 = 64;
 
-/// The UDP source port range of our VXLAN devices. Older kernels exclude the upper bound. Using a range spreads the
-/// flows between two hosts over CPUs (RSS) and paths (ECMP). The kernel's SNAT maps a source port in this range to a
-/// port in the same range.
+/// The UDP source port range of our VXLAN devices. Older kernels exclude the upper bound. Using a
+/// range spreads the flows between two hosts over CPUs (RSS) and paths (ECMP). The kernel's SNAT
+/// maps a source port in this range to a port in the same range.
 pub(crate) const SOURCE_PORTS: (u16, u16) = (512, 1023);
 
 /// A VXLAN device's settings.
@@ -55,9 +58,17 @@ pub struct VxlanSettings {
 }
 
 impl VxlanSettings {
-    /// Whether a device with these settings can be changed to `wanted` in place. Some settings are fixed at creation.
+    /// Whether a device with these settings can be changed to `wanted` in place. Some settings are
+    /// fixed at creation.
     pub fn can_become(&self, wanted: &Self) -> bool {
-        let fixed = |settings: &Self| (settings.vni, settings.port, settings.source_ports, settings.checksum);
+        let fixed = |settings: &Self| {
+            (
+                settings.vni,
+                settings.port,
+                settings.source_ports,
+                settings.checksum,
+            )
+        };
         fixed(self) == fixed(wanted)
     }
 }
@@ -65,7 +76,11 @@ impl VxlanSettings {
 impl fmt::Display for VxlanSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (first, last) = self.source_ports;
-        write!(f, "VNI {} on UDP port {}, sending from ports {first} to {last}", self.vni, self.port)?;
+        write!(
+            f,
+            "VNI {} on UDP port {}, sending from ports {first} to {last}",
+            self.vni, self.port
+        )?;
         match self.local {
             Some(local) => write!(f, " and address {local}")?,
             None => f.write_str(" and any address")?,
@@ -98,7 +113,12 @@ pub struct Vxlan {
 impl Vxlan {
     /// Returns a configuration without a fixed source address.
     pub fn new(port: u16, vni: u32, mac: MacAddr) -> Self {
-        Self { port, vni, mac, local: None }
+        Self {
+            port,
+            vni,
+            mac,
+            local: None,
+        }
     }
 
     /// Returns the settings of the device for one underlay.
@@ -117,8 +137,8 @@ impl Vxlan {
     }
 }
 
-/// Returns the source and destination addresses of a native routing probe: the first and last addresses of the range,
-/// which no container has.
+/// Returns the source and destination addresses of a native routing probe: the first and last
+/// addresses of the range, which no container has.
 pub(crate) fn probe_addresses(range: Ipv4Net) -> [Ipv4Addr; 2] {
     [range.network(), range.broadcast()]
 }

@@ -39,7 +39,10 @@ impl Nic {
     /// Describes any address on the link of one of the `nics`.
     pub(crate) fn with_address(nics: &[Self], address: IpAddr) -> Option<Self> {
         let nic = link_of(nics, address)?;
-        Some(Self { address: IpNet::new(address, nic.address.prefix_len()).ok()?, ..*nic })
+        Some(Self {
+            address: IpNet::new(address, nic.address.prefix_len()).ok()?,
+            ..*nic
+        })
     }
 }
 
@@ -58,19 +61,28 @@ pub(crate) struct MeshAddresses {
 
 impl MeshAddresses {
     pub(crate) fn of(local: Vec<SocketAddr>) -> Self {
-        Self { local, ..Self::default() }
+        Self {
+            local,
+            ..Self::default()
+        }
     }
 
     /// Returns each address once, with those on tunnels last.
     pub(crate) fn all(&self) -> Vec<SocketAddr> {
-        let others = self.nics.iter().map(|nic| nic.address.addr()).chain(self.observed.iter().copied());
+        let others = self
+            .nics
+            .iter()
+            .map(|nic| nic.address.addr())
+            .chain(self.observed.iter().copied());
         let mut all = self.local.clone();
         for address in others.map(|ip| SocketAddr::new(ip, self.port)) {
             if !all.contains(&address) {
                 all.push(address);
             }
         }
-        all.sort_by_key(|address| link_of(&self.nics, address.ip()).is_some_and(|nic| nic.is_tunnel));
+        all.sort_by_key(|address| {
+            link_of(&self.nics, address.ip()).is_some_and(|nic| nic.is_tunnel)
+        });
         all
     }
 }
@@ -115,7 +127,11 @@ impl Schema for Nic {
     type Wire = wire::Nic;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { address: self.address.to_wire(), is_tunnel: self.is_tunnel, is_trusted: self.is_trusted }
+        Self::Wire {
+            address: self.address.to_wire(),
+            is_tunnel: self.is_tunnel,
+            is_trusted: self.is_trusted,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {

@@ -1,13 +1,15 @@
 //! Anti-entropy: routers periodically compare their state to recover missed updates.
 //!
-//! About every ten seconds, and right after a session starts, a router sends its hashes to one peer. If the peer's
-//! directory differs, it replies with a summary, and the router fetches the newer records in batches:
+//! About every ten seconds, and right after a session starts, a router sends its hashes to one
+//! peer. If the peer's directory differs, it replies with a summary, and the router fetches the
+//! newer records in batches:
 //!
 //! ```text
 //!  Compare ──►   ◄── Summary   Want ──►   ◄── Entries   Want ──►   ◄── Entries  …
 //! ```
 //!
-//! A router runs one exchange at a time, which limits the number of summaries sent when many sessions start together.
+//! A router runs one exchange at a time, which limits the number of summaries sent when many
+//! sessions start together.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -22,11 +24,13 @@ use crate::peer::PeerName;
 use crate::wire::{Gossip, Hashes, Message};
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum pause after an anti-entropy exchange before an early one (see `AntiEntropy::prefer`) may start.
+/// Minimum pause after an anti-entropy exchange before an early one (see `AntiEntropy::prefer`) may
+/// start.
 const PAUSE: Duration = Duration::from_secs(1);
 /// An exchange is abandoned if the peer does not answer a request within this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of peers queued for an early anti-entropy exchange. When the queue is full, the oldest is dropped.
+/// Maximum number of peers queued for an early anti-entropy exchange. When the queue is full, the
+/// oldest is dropped.
 const PREFERRED: usize = 4;
 /// Maximum number of records fetched in one request. Verifying their signatures takes about 30 ms.
 const BATCH: usize = 256;
@@ -68,7 +72,8 @@ struct Exchange {
 #[derive(Debug)]
 pub(crate) struct AntiEntropy {
     due: Instant,
-    /// The peers with which to run the next exchanges. If the queue is empty, a random peer is chosen.
+    /// The peers with which to run the next exchanges. If the queue is empty, a random peer is
+    /// chosen.
     preferred: VecDeque<PeerName>,
     exchange: Option<Exchange>,
     ended: Option<Instant>,
@@ -102,7 +107,12 @@ impl AntiEntropy {
     }
 
     /// Starts an exchange if one is due.
-    pub(crate) fn handle_timeout(&mut self, ours: Hashes, connections: &mut Connections, now: Instant) {
+    pub(crate) fn handle_timeout(
+        &mut self,
+        ours: Hashes,
+        connections: &mut Connections,
+        now: Instant,
+    ) {
         if now < self.due() {
             return;
         }
@@ -121,34 +131,56 @@ impl AntiEntropy {
         connections: &mut Connections,
         now: Instant,
     ) {
-        let LocalState { directory, cluster_entries, membership } = known;
+        let LocalState {
+            directory,
+            cluster_entries,
+            membership,
+        } = known;
         let ours = known.hashes();
         match message {
             Message::Compare(theirs) => {
-                // The peer may have newer state, so schedule an exchange with it. If it repeats the same hashes, the
-                // last exchange did not help, so do not schedule another.
-                if theirs != ours && self.differed.replace((from.peer, theirs)) != Some((from.peer, theirs)) {
+                // The peer may have newer state, so schedule an exchange with it. If it repeats the
+                // same hashes, the last exchange did not help, so do not schedule another.
+                if theirs != ours
+                    && self.differed.replace((from.peer, theirs)) != Some((from.peer, theirs))
+                {
                     self.prefer(from.peer, now);
                 }
-                for ledger in membership.ledgers().iter().filter(|_| theirs.decisions != ours.decisions) {
-                    connections.send(from.connection, &Message::Ledger(ledger.ca, ledger.iter().collect()));
+                for ledger in membership
+                    .ledgers()
+                    .iter()
+                    .filter(|_| theirs.decisions != ours.decisions)
+                {
+                    connections.send(
+                        from.connection,
+                        &Message::Ledger(ledger.ca, ledger.iter().collect()),
+                    );
                 }
                 if theirs.cluster_entries != ours.cluster_entries {
                     let all = cluster_entries.snapshot();
-                    connections.send(from.connection, &Message::Gossip(Gossip::ClusterEntries(all)));
+                    connections.send(
+                        from.connection,
+                        &Message::Gossip(Gossip::ClusterEntries(all)),
+                    );
                 }
-                let summary =
-                    if theirs.directory == ours.directory { Vec::new() } else { directory.summary() };
+                let summary = if theirs.directory == ours.directory {
+                    Vec::new()
+                } else {
+                    directory.summary()
+                };
                 connections.send(from.connection, &Message::Summary(summary));
             }
             Message::Summary(summary) => {
                 let outdated = directory.outdated(summary);
-                let progress = self.summary(from.peer, outdated, &mut connections.connector.entropy, now);
+                let progress =
+                    self.summary(from.peer, outdated, &mut connections.connector.entropy, now);
                 act_on(progress, from, ours, connections);
             }
             Message::Want(names) => send_records(directory, &names, from.connection, connections),
             Message::Synced(theirs) if theirs != ours => self.prefer(from.peer, now),
-            Message::Introduction(_) | Message::Refused(_) => connections.reports.counters.unreadable += 1,
+            Message::Introduction(_) | Message::Refused(_) => {
+                connections.reports.counters.unreadable += 1
+            }
             Message::Synced(_)
             | Message::Ping(_)
             | Message::Pong(_)
@@ -158,8 +190,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Advances the anti-entropy exchange after receiving the records of the peers in `names`. `before` and `ours` are
-    /// the local state hashes before and after the merge.
+    /// Advances the anti-entropy exchange after receiving the records of the peers in `names`.
+    /// `before` and `ours` are the local state hashes before and after the merge.
     pub(crate) fn handle_entries(
         &mut self,
         from: SessionHandle,
@@ -168,8 +200,13 @@ impl AntiEntropy {
         connections: &mut Connections,
         now: Instant,
     ) {
-        let progress =
-            self.entries(from.peer, names, before != ours, &mut connections.connector.entropy, now);
+        let progress = self.entries(
+            from.peer,
+            names,
+            before != ours,
+            &mut connections.connector.entropy,
+            now,
+        );
         act_on(progress, from, ours, connections);
     }
 
@@ -181,13 +218,20 @@ impl AntiEntropy {
         if self.preferred.len() > PREFERRED {
             self.preferred.pop_front();
         }
-        self.due = self.due.min(self.ended.map_or(now, |ended| now.max(ended + PAUSE)));
+        self.due = self
+            .due
+            .min(self.ended.map_or(now, |ended| now.max(ended + PAUSE)));
     }
 
-    /// Notes that messages to or from `peer` may be lost. An exchange with it starts again at once, with another peer if
-    /// it has no session left. A starting router would not wait for [`ANSWER_TIMEOUT`], but go on with its saved state.
+    /// Notes that messages to or from `peer` may be lost. An exchange with it starts again at once,
+    /// with another peer if it has no session left. A starting router would not wait for
+    /// [`ANSWER_TIMEOUT`], but go on with its saved state.
     pub(crate) fn interrupt(&mut self, peer: PeerName, now: Instant) {
-        if let Some(exchange) = self.exchange.as_mut().filter(|exchange| exchange.peer == peer) {
+        if let Some(exchange) = self
+            .exchange
+            .as_mut()
+            .filter(|exchange| exchange.peer == peer)
+        {
             exchange.deadline = now;
             self.preferred.retain(|other| *other != peer);
             self.preferred.push_front(peer);
@@ -196,10 +240,13 @@ impl AntiEntropy {
 
     /// The deadline of the exchange in progress, or else the start of the next one.
     pub(crate) fn due(&self) -> Instant {
-        self.exchange.as_ref().map_or(self.due, |exchange| exchange.deadline)
+        self.exchange
+            .as_ref()
+            .map_or(self.due, |exchange| exchange.deadline)
     }
 
-    /// Starts an exchange with a preferred peer that still has a session, or else with a random one.
+    /// Starts an exchange with a preferred peer that still has a session, or else with a random
+    /// one.
     fn begin(
         &mut self,
         sessions: &[SessionHandle],
@@ -207,7 +254,8 @@ impl AntiEntropy {
         now: Instant,
     ) -> Option<SessionHandle> {
         self.end(entropy, now); // an exchange still in progress has timed out
-        self.preferred.retain(|peer| sessions.iter().any(|session| session.peer == *peer));
+        self.preferred
+            .retain(|peer| sessions.iter().any(|session| session.peer == *peer));
         let session = match self.preferred.pop_front() {
             Some(peer) => *sessions.iter().find(|session| session.peer == peer)?,
             None => {
@@ -219,8 +267,13 @@ impl AntiEntropy {
             }
         };
         let (peer, deadline) = (session.peer, now + ANSWER_TIMEOUT);
-        self.exchange =
-            Some(Exchange { peer, deadline, outdated: Vec::new(), expected: Vec::new(), changed: false });
+        self.exchange = Some(Exchange {
+            peer,
+            deadline,
+            outdated: Vec::new(),
+            expected: Vec::new(),
+            changed: false,
+        });
         Some(session)
     }
 
@@ -231,7 +284,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles the peer's directory summary. `outdated` lists the records of which the peer has a newer version.
+    /// Handles the peer's directory summary. `outdated` lists the records of which the peer has a
+    /// newer version.
     fn summary(
         &mut self,
         from: PeerName,
@@ -239,7 +293,10 @@ impl AntiEntropy {
         entropy: &mut Entropy,
         now: Instant,
     ) -> Progress {
-        match self.exchange.as_mut().filter(|exchange| exchange.peer == from && exchange.expected.is_empty())
+        match self
+            .exchange
+            .as_mut()
+            .filter(|exchange| exchange.peer == from && exchange.expected.is_empty())
         {
             Some(exchange) => exchange.outdated = outdated,
             None => return Progress::Wait,
@@ -256,17 +313,26 @@ impl AntiEntropy {
         entropy: &mut Entropy,
         now: Instant,
     ) -> Progress {
-        let exchange = self.exchange.as_mut().filter(|exchange| exchange.peer == from);
+        let exchange = self
+            .exchange
+            .as_mut()
+            .filter(|exchange| exchange.peer == from);
         let Some(exchange) = exchange.filter(|exchange| !exchange.expected.is_empty()) else {
             return Progress::Wait;
         };
         exchange.expected.retain(|name| !names.contains(name));
         exchange.changed |= changed;
-        if exchange.expected.is_empty() { self.go_on(entropy, now) } else { Progress::Wait }
+        if exchange.expected.is_empty() {
+            self.go_on(entropy, now)
+        } else {
+            Progress::Wait
+        }
     }
 
     fn go_on(&mut self, entropy: &mut Entropy, now: Instant) -> Progress {
-        let Some(exchange) = &mut self.exchange else { return Progress::Wait };
+        let Some(exchange) = &mut self.exchange else {
+            return Progress::Wait;
+        };
         if exchange.outdated.is_empty() {
             let changed = exchange.changed;
             self.end(entropy, now);
@@ -291,8 +357,9 @@ impl AntiEntropy {
     }
 }
 
-/// Performs the next step of an exchange: requests more records, or completes the exchange. If a completed exchange
-/// changed the local state, a few peers are notified, so that they need not wait for their own next exchange.
+/// Performs the next step of an exchange: requests more records, or completes the exchange. If a
+/// completed exchange changed the local state, a few peers are notified, so that they need not wait
+/// for their own next exchange.
 fn act_on(progress: Progress, with: SessionHandle, ours: Hashes, connections: &mut Connections) {
     let changed = match progress {
         Progress::Wait => return,
@@ -300,16 +367,22 @@ fn act_on(progress: Progress, with: SessionHandle, ours: Hashes, connections: &m
         Progress::Done { changed } => changed,
     };
     if changed {
-        let mut peers: Vec<_> = connections.sessions().map(|session| session.connection).collect();
+        let mut peers: Vec<_> = connections
+            .sessions()
+            .map(|session| session.connection)
+            .collect();
         for _ in 0..FANOUT {
-            let Some(connection) = connections.connector.entropy.pick(&peers) else { return };
+            let Some(connection) = connections.connector.entropy.pick(&peers) else {
+                return;
+            };
             peers.retain(|other| *other != connection);
             connections.send(connection, &Message::Synced(ours));
         }
     }
 }
 
-/// Sends the directory entries (records or removals) of the peers in `names` on the connection `to`.
+/// Sends the directory entries (records or removals) of the peers in `names` on the connection
+/// `to`.
 pub(crate) fn send_records(
     directory: &Directory,
     names: &[PeerName],
@@ -317,11 +390,18 @@ pub(crate) fn send_records(
     connections: &mut Connections,
 ) {
     let (mut entries, mut size) = (Vec::new(), 0);
-    for entry in names.iter().take(BATCH).filter_map(|name| directory.entry(*name)) {
+    for entry in names
+        .iter()
+        .take(BATCH)
+        .filter_map(|name| directory.entry(*name))
+    {
         size += entry.size();
         entries.push(entry.clone());
         if size > ENTRIES_SIZE {
-            connections.send(to, &Message::Gossip(Gossip::Entries(std::mem::take(&mut entries))));
+            connections.send(
+                to,
+                &Message::Gossip(Gossip::Entries(std::mem::take(&mut entries))),
+            );
             size = 0;
         }
     }
@@ -344,7 +424,11 @@ mod tests {
     }
 
     fn session(number: u64) -> SessionHandle {
-        SessionHandle { peer: name(number), connection: ConnectionId(number), is_cross_site: false }
+        SessionHandle {
+            peer: name(number),
+            connection: ConnectionId(number),
+            is_cross_site: false,
+        }
     }
 
     #[test]
@@ -357,14 +441,22 @@ mod tests {
                 .map(|session| session.peer)
         };
         anti_entropy.prefer(name(2), now);
-        assert_eq!(begin(&mut anti_entropy, now), Some(name(2)), "at once after joining");
+        assert_eq!(
+            begin(&mut anti_entropy, now),
+            Some(name(2)),
+            "at once after joining"
+        );
         anti_entropy.prefer(name(1), now);
         assert!(anti_entropy.due() > now + SECOND);
         let done = anti_entropy.summary(name(2), Vec::new(), &mut entropy, now + SECOND);
         assert_eq!(done, Progress::Done { changed: false });
         assert!(anti_entropy.due() > now + SECOND);
         assert_eq!(begin(&mut anti_entropy, now + 2 * SECOND), Some(name(1)));
-        assert_eq!(anti_entropy.due(), now + 2 * SECOND + ANSWER_TIMEOUT, "nothing waits for ever");
+        assert_eq!(
+            anti_entropy.due(),
+            now + 2 * SECOND + ANSWER_TIMEOUT,
+            "nothing waits for ever"
+        );
         assert!(begin(&mut anti_entropy, now + 2 * SECOND + ANSWER_TIMEOUT).is_some());
     }
 
@@ -377,12 +469,18 @@ mod tests {
         let both = [session(1), session(2)];
         anti_entropy.begin(&both, &mut entropy, now);
         anti_entropy.interrupt(name(2), now);
-        assert_eq!(anti_entropy.due(), now + ANSWER_TIMEOUT, "another peer's session");
+        assert_eq!(
+            anti_entropy.due(),
+            now + ANSWER_TIMEOUT,
+            "another peer's session"
+        );
         for (sessions, next) in [(&both[..], name(1)), (&both[1..], name(2))] {
             anti_entropy.interrupt(name(1), now);
             assert_eq!(anti_entropy.due(), now);
             assert_eq!(
-                anti_entropy.begin(sessions, &mut entropy, now).map(|session| session.peer),
+                anti_entropy
+                    .begin(sessions, &mut entropy, now)
+                    .map(|session| session.peer),
                 Some(next)
             );
         }
@@ -400,15 +498,20 @@ mod tests {
             Progress::Wait,
             "unsolicited"
         );
-        let Progress::Fetch(first) = anti_entropy.summary(name(1), outdated, &mut entropy, now) else {
+        let Progress::Fetch(first) = anti_entropy.summary(name(1), outdated, &mut entropy, now)
+        else {
             panic!()
         };
         assert_eq!(first.len(), BATCH);
-        let Progress::Fetch(rest) = anti_entropy.entries(name(1), &first, true, &mut entropy, now) else {
+        let Progress::Fetch(rest) = anti_entropy.entries(name(1), &first, true, &mut entropy, now)
+        else {
             panic!()
         };
         assert_eq!(rest.len(), 300 - BATCH);
-        assert_eq!(anti_entropy.entries(name(1), &rest[1..], false, &mut entropy, now), Progress::Wait);
+        assert_eq!(
+            anti_entropy.entries(name(1), &rest[1..], false, &mut entropy, now),
+            Progress::Wait
+        );
         let done = anti_entropy.entries(name(1), &rest[..1], false, &mut entropy, now);
         assert_eq!(done, Progress::Done { changed: true });
     }

@@ -1,11 +1,14 @@
-//! Cluster entries: a replicated last-writer-wins map. An entry belongs to no router, and outlives its author.
+//! Cluster entries: a replicated last-writer-wins map. An entry belongs to no router, and outlives
+//! its author.
 //!
-//! Every router stores all entries. Versions are a Lamport clock: a change gets a higher version than all entries that
-//! its router holds, and for each key the highest version wins. A deletion is a tombstone, so a host that was offline
-//! cannot resurrect the entry. If the loser was concurrent, the winner says so (`history.rs`).
+//! Every router stores all entries. Versions are a Lamport clock: a change gets a higher version
+//! than all entries that its router holds, and for each key the highest version wins. A deletion is
+//! a tombstone, so a host that was offline cannot resurrect the entry. If the loser was concurrent,
+//! the winner says so (`history.rs`).
 //!
-//! A router accepts only entries that a trusted CA key has signed. If that key is taken out of its keyring, the entries
-//! are *inherited*: they stay in force until an admin signs them with the new key (`checkpoint.rs`).
+//! A router accepts only entries that a trusted CA key has signed. If that key is taken out of its
+//! keyring, the entries are *inherited*: they stay in force until an admin signs them with the new
+//! key (`checkpoint.rs`).
 
 mod checkpoint;
 mod entry;
@@ -29,7 +32,8 @@ use crate::record_entries::{EntryKey, RecordEntry};
 use crate::startup::{Evidence, Stage};
 use checkpoint::{Checkpoint, CheckpointId};
 
-/// Maximum total size of the cluster entries, in bytes. With their checkpoint, they fit into one message.
+/// Maximum total size of the cluster entries, in bytes. With their checkpoint, they fit into one
+/// message.
 const SIZE_LIMIT: usize = 6 << 20;
 /// No count of honest changes reaches this value, so a version from here on has been forged.
 const FORGED: u64 = 1 << 62;
@@ -48,9 +52,13 @@ pub struct EntryBatch {
 }
 
 impl EntryBatch {
-    /// Returns the state of a router that has lost its entries. Such a router founds no cluster by itself.
+    /// Returns the state of a router that has lost its entries. Such a router founds no cluster by
+    /// itself.
     pub fn lost() -> Self {
-        Self { stage: Stage::Joining, ..Self::default() }
+        Self {
+            stage: Stage::Joining,
+            ..Self::default()
+        }
     }
 
     /// Returns the CA keys under which the entries were collected.
@@ -85,7 +93,8 @@ pub enum EntryChange {
 pub struct ClusterEntries {
     scheme: Scheme,
     keyring: Vec<Authority>,
-    /// The keys under which the entries were collected. The last is their *base*, and older ones are retired.
+    /// The keys under which the entries were collected. The last is their *base*, and older ones
+    /// are retired.
     keys: Vec<PublicKey>,
     cluster: Option<ClusterId>,
     stage: Stage,
@@ -94,7 +103,8 @@ pub struct ClusterEntries {
     /// XOR of the hashes of all entries.
     hash: u128,
     size: usize,
-    /// The changes since [`Self::take_changes`], which the mesh calls after each write and each batch.
+    /// The changes since [`Self::take_changes`], which the mesh calls after each write and each
+    /// batch.
     changes: Vec<EntryChange>,
 }
 
@@ -118,7 +128,10 @@ impl ClusterEntries {
             size: 0,
             changes: Vec::new(),
         };
-        saved.entries.into_iter().for_each(|entry| entries.keep(entry));
+        saved
+            .entries
+            .into_iter()
+            .for_each(|entry| entries.keep(entry));
         entries.set_keyring(keyring);
         entries
     }
@@ -126,7 +139,8 @@ impl ClusterEntries {
     pub(crate) fn set_keyring(&mut self, keyring: Keyring) {
         self.keyring = keyring.authorities(self.scheme);
         self.keyring.dedup_by_key(|authority| authority.key);
-        // A router that has yet to get the cluster's entries has nothing to carry over to another key.
+        // A router that has yet to get the cluster's entries has nothing to carry over to another
+        // key.
         if self.keys.is_empty() || !self.stage.has_entries() {
             self.keys = self.keyring.iter().map(|authority| authority.key).collect();
         } else if let Some(base) = self.base() {
@@ -136,13 +150,19 @@ impl ClusterEntries {
 
     /// Makes a key of the keyring the base.
     fn rebase(&mut self, base: PublicKey) {
-        let newer = self.keyring.iter().map(|authority| authority.key).take_while(|key| *key != base);
+        let newer = self
+            .keyring
+            .iter()
+            .map(|authority| authority.key)
+            .take_while(|key| *key != base);
         self.keys = newer.chain([base]).collect();
     }
 
     /// The position of the base in the keyring.
     fn base(&self) -> Option<usize> {
-        self.keyring.iter().position(|authority| Some(&authority.key) == self.keys.last())
+        self.keyring
+            .iter()
+            .position(|authority| Some(&authority.key) == self.keys.last())
     }
 
     /// Whether the entries were collected under a key that this router no longer has.
@@ -157,7 +177,8 @@ impl ClusterEntries {
 
     /// The trusted keys, the current one first.
     pub(crate) fn authorities(&self) -> &[Authority] {
-        self.base().map_or(&self.keyring, |base| &self.keyring[..=base])
+        self.base()
+            .map_or(&self.keyring, |base| &self.keyring[..=base])
     }
 
     /// The keys of the keyring that the cluster has retired.
@@ -189,7 +210,8 @@ impl ClusterEntries {
         stage == Stage::Member && self.cluster.is_some()
     }
 
-    /// Returns the ID and current value of the cluster entries of kind `F`, and skips tombstones and unreadable ones.
+    /// Returns the ID and current value of the cluster entries of kind `F`, and skips tombstones
+    /// and unreadable ones.
     pub fn readable<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
         self.of_kind(F::KIND)
             .filter_map(ClusterEntry::read::<F>)
@@ -203,7 +225,10 @@ impl ClusterEntries {
 
     /// Returns the entries and tombstones with this [`RecordEntry::KIND`], readable or not.
     pub fn of_kind(&self, kind: u16) -> impl Iterator<Item = &ClusterEntry> {
-        let from_kind = self.in_force.range(EntryKey::first(kind)..).map(|(_, entry)| entry);
+        let from_kind = self
+            .in_force
+            .range(EntryKey::first(kind)..)
+            .map(|(_, entry)| entry);
         from_kind.take_while(move |entry| entry.kind() == kind)
     }
 
@@ -234,22 +259,32 @@ impl ClusterEntries {
 
     /// Whether the map currently holds this entry's value under its key.
     pub fn is_in_effect(&self, entry: &ClusterEntry) -> bool {
-        self.in_force.get(&entry.key).is_some_and(|held| held.value == entry.value)
+        self.in_force
+            .get(&entry.key)
+            .is_some_and(|held| held.value == entry.value)
     }
 
-    /// Whether writing this entry would change a value, end a conflict, or replace the signature of an earlier secret.
+    /// Whether writing this entry would change a value, end a conflict, or replace the signature of
+    /// an earlier secret.
     pub fn is_changed_by(&self, entry: &ClusterEntry) -> bool {
-        let Some(held) = self.in_force.get(&entry.key) else { return !entry.is_tombstone() };
+        let Some(held) = self.in_force.get(&entry.key) else {
+            return !entry.is_tombstone();
+        };
         held.value != entry.value || held.discarded().next().is_some() || !self.is_trusted(held)
     }
 
-    /// Returns the entry in force if `entry` was submitted to the router `author`, and has lost a conflict against it.
+    /// Returns the entry in force if `entry` was submitted to the router `author`, and has lost a
+    /// conflict against it.
     pub fn winner_against(&self, entry: &ClusterEntry, author: PeerName) -> Option<&ClusterEntry> {
-        let other = self.in_force.get(&entry.key).filter(|held| held.value != entry.value);
+        let other = self
+            .in_force
+            .get(&entry.key)
+            .filter(|held| held.value != entry.value);
         other.filter(|held| held.discarded().any(|loser| loser.name == author))
     }
 
-    /// Returns the changes since the last call. An entry that a checkpoint has kept does not count as voided.
+    /// Returns the changes since the last call. An entry that a checkpoint has kept does not count
+    /// as voided.
     pub(crate) fn take_changes(&mut self) -> Vec<EntryChange> {
         let mut changes = std::mem::take(&mut self.changes);
         changes.retain(|change| match change {
@@ -259,13 +294,16 @@ impl ClusterEntries {
         changes
     }
 
-    /// Whether a trusted key has signed the entry for this cluster. An entry in force without one is inherited.
+    /// Whether a trusted key has signed the entry for this cluster. An entry in force without one
+    /// is inherited.
     pub fn is_trusted(&self, entry: &ClusterEntry) -> bool {
         self.is_for_us(entry.cluster) && entry.signers().any(|key| self.trusts(key))
     }
 
     fn trusts(&self, key: &PublicKey) -> bool {
-        self.authorities().iter().any(|authority| authority.key == *key)
+        self.authorities()
+            .iter()
+            .any(|authority| authority.key == *key)
     }
 
     fn is_for_us(&self, cluster: Option<ClusterId>) -> bool {
@@ -280,7 +318,12 @@ impl ClusterEntries {
     /// The hash that anti-entropy compares.
     pub(crate) fn hash(&self) -> u128 {
         let stage = (self.stage.has_entries(), self.is_founded(self.stage));
-        self.hash ^ codec::hash(&codec::encode(&(self.checkpoint_id(), self.is_inherited(), stage)))
+        self.hash
+            ^ codec::hash(&codec::encode(&(
+                self.checkpoint_id(),
+                self.is_inherited(),
+                stage,
+            )))
     }
 
     /// What only a snapshot can change at a peer.
@@ -288,7 +331,8 @@ impl ClusterEntries {
         (self.checkpoint_id(), self.is_inherited(), self.stage)
     }
 
-    /// Merges a peer's entries. Returns what to pass on if anything has changed, and whether an entry was refused.
+    /// Merges a peer's entries. Returns what to pass on if anything has changed, and whether an
+    /// entry was refused.
     pub(crate) fn merge_batch(&mut self, batch: &EntryBatch) -> (Option<EntryBatch>, bool) {
         let before = self.generation();
         let is_valid = self.merge_checkpoint(batch);
@@ -297,9 +341,16 @@ impl ClusterEntries {
             && batch.is_complete
             && batch.stage.has_entries()
             && batch.entries.iter().all(|entry| self.is_trusted(entry));
-        if let Some(base) = batch.keys.last().filter(|base| is_whole && self.trusts(base)) {
-            self.note(Evidence::PeerEntries { is_founded: self.is_founded(batch.stage) });
-            // The router has had a wrong key for a while, and the peer's entries have replaced all of its own.
+        if let Some(base) = batch
+            .keys
+            .last()
+            .filter(|base| is_whole && self.trusts(base))
+        {
+            self.note(Evidence::PeerEntries {
+                is_founded: self.is_founded(batch.stage),
+            });
+            // The router has had a wrong key for a while, and the peer's entries have replaced all
+            // of its own.
             if self.is_inherited()
                 && !self.had_overlap()
                 && self.in_force().all(|entry| self.is_trusted(entry))
@@ -338,7 +389,9 @@ impl ClusterEntries {
         if held == Some(&merged) {
             return Ok(None);
         }
-        let growth = merged.size().saturating_sub(held.map_or(0, ClusterEntry::size));
+        let growth = merged
+            .size()
+            .saturating_sub(held.map_or(0, ClusterEntry::size));
         if growth > 0 && self.size + growth > SIZE_LIMIT {
             return Err(EntryError::Full);
         }
@@ -364,17 +417,31 @@ impl ClusterEntries {
                 Vec::from_iter(entry.signers()),
             )
         });
-        let (winner, loser) = if new_rank > held_rank { (new, held) } else { (held, new) };
+        let (winner, loser) = if new_rank > held_rank {
+            (new, held)
+        } else {
+            (held, new)
+        };
         let are_rivals = held.copied_for.is_none() && new.copied_for.is_none();
-        if are_rivals { winner.merged_with(loser) } else { winner.clone() }
+        if are_rivals {
+            winner.merged_with(loser)
+        } else {
+            winner.clone()
+        }
     }
 
     fn note_change(&mut self, new: &ClusterEntry) {
-        let same = self.in_force.get(&new.key).filter(|held| held.is_same_write(new));
+        let same = self
+            .in_force
+            .get(&new.key)
+            .filter(|held| held.is_same_write(new));
         let is_written = same.is_none();
-        let has_conflict = new.discarded().count() > same.map_or(0, |held| held.discarded().count());
-        self.changes.extend(is_written.then(|| EntryChange::Written(new.clone())));
-        self.changes.extend(has_conflict.then(|| EntryChange::Conflict(new.clone())));
+        let has_conflict =
+            new.discarded().count() > same.map_or(0, |held| held.discarded().count());
+        self.changes
+            .extend(is_written.then(|| EntryChange::Written(new.clone())));
+        self.changes
+            .extend(has_conflict.then(|| EntryChange::Conflict(new.clone())));
     }
 
     fn keep(&mut self, entry: ClusterEntry) {

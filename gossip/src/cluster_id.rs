@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::record_entries::RecordEntry;
 
-/// Identifies a cluster: 128 random bits, chosen when the cluster is founded and written as 32 hex digits.
+/// Identifies a cluster: 128 random bits, chosen when the cluster is founded and written as 32 hex
+/// digits.
 ///
-/// The ID is not a secret. It keeps two clusters apart even if they have the same secret and address range.
+/// The ID is not a secret. It keeps two clusters apart even if they have the same secret and
+/// address range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub(crate) [u8; 16]);
 
@@ -62,7 +64,12 @@ mod tests {
         let id = ClusterId::from_bytes([0x0a; 16]);
         assert_eq!(id.to_string(), "0a".repeat(16));
         assert_eq!(id.to_string().parse(), Ok(id));
-        for text in [String::new(), "0a".repeat(15), "0a".repeat(17), "0z".repeat(16)] {
+        for text in [
+            String::new(),
+            "0a".repeat(15),
+            "0a".repeat(17),
+            "0z".repeat(16),
+        ] {
             assert_eq!(text.parse::<ClusterId>(), Err(ClusterIdError), "{text}");
         }
     }

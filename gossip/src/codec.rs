@@ -1,8 +1,8 @@
 //! Size-limited bincode encoding and decoding. No other module uses bincode directly.
 //!
-//! With bincode's defaults, a six-byte message can cause an allocation of gigabytes, and trailing bytes are ignored.
-//! This module rejects both cases. The format is bincode's standard one (little endian, varints). A golden test
-//! detects format changes when bincode is upgraded.
+//! With bincode's defaults, a six-byte message can cause an allocation of gigabytes, and trailing
+//! bytes are ignored. This module rejects both cases. The format is bincode's standard one (little
+//! endian, varints). A golden test detects format changes when bincode is upgraded.
 
 use blake2::{Blake2s256, Digest as _};
 use serde::de::DeserializeOwned;
@@ -33,7 +33,11 @@ pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T
     let config = bincode::config::standard().with_limit::<LIMIT>();
     let (value, used) = bincode::serde::decode_from_slice(bytes, config)
         .map_err(|error| DecodeError::Malformed(error.to_string()))?;
-    if used == bytes.len() { Ok(value) } else { Err(DecodeError::Trailing(bytes.len() - used)) }
+    if used == bytes.len() {
+        Ok(value)
+    } else {
+        Err(DecodeError::Trailing(bytes.len() - used))
+    }
 }
 
 /// Returns the first 128 bits of the BLAKE2s hash.
@@ -54,8 +58,16 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_value_never_change() {
-        let value = (7u8, 300u64, "abc".to_owned(), vec![1u32, 70_000], Some(Blob(vec![9, 8])));
-        let golden = [7, 251, 44, 1, 3, b'a', b'b', b'c', 2, 1, 252, 0x70, 0x11, 0x01, 0x00, 1, 2, 9, 8];
+        let value = (
+            7u8,
+            300u64,
+            "abc".to_owned(),
+            vec![1u32, 70_000],
+            Some(Blob(vec![9, 8])),
+        );
+        let golden = [
+            7, 251, 44, 1, 3, b'a', b'b', b'c', 2, 1, 252, 0x70, 0x11, 0x01, 0x00, 1, 2, 9, 8,
+        ];
         assert_eq!(encode(&value), golden);
     }
 
@@ -70,7 +82,10 @@ mod tests {
 
     #[test]
     fn trailing_bytes_are_an_error() {
-        assert!(matches!(decode::<u8, 16>(&[1, 2]), Err(DecodeError::Trailing(1))));
+        assert!(matches!(
+            decode::<u8, 16>(&[1, 2]),
+            Err(DecodeError::Trailing(1))
+        ));
     }
 
     proptest! {

@@ -1,12 +1,13 @@
-//! Peer sessions: sends and receives messages, and closes sessions that time out. It does not interpret gossip
-//! messages. `connector.rs` owns each connection until the remote peer is authenticated and accepted.
+//! Peer sessions: sends and receives messages, and closes sessions that time out. It does not
+//! interpret gossip messages. `connector.rs` owns each connection until the remote peer is
+//! authenticated and accepted.
 //!
-//! **Duplicate sessions** occur when two peers dial each other at once, when one side holds a half-open
-//! session, and when one has found another path. `paths.rs` chooses among them.
+//! **Duplicate sessions** occur when two peers dial each other at once, when one side holds a
+//! half-open session, and when one has found another path. `paths.rs` chooses among them.
 //!
-//! **A new boot ID under a known identity** means a restarted router or a cloned machine. The new connection is held
-//! while the old session is pinged. If the old session answers, the new one is refused as a clone. Otherwise the new
-//! one replaces it.
+//! **A new boot ID under a known identity** means a restarted router or a cloned machine. The new
+//! connection is held while the old session is pinged. If the old session answers, the new one is
+//! refused as a clone. Otherwise the new one replaces it.
 
 mod accept_limiter;
 mod clones;
@@ -40,9 +41,11 @@ use crate::wire::{Message, Relayed};
 use clones::Clones;
 use connector::{HANDSHAKE_TIMEOUT, PendingConnection};
 
-/// High watermark of a send queue, in bytes. Above it, the peer is marked slow and gets no more updates.
+/// High watermark of a send queue, in bytes. Above it, the peer is marked slow and gets no more
+/// updates.
 const SLOW_AT: usize = 512 << 10;
-/// Low watermark, in bytes, below which updates resume. It must exceed [`crate::WRITE_REPORT_BYTES`].
+/// Low watermark, in bytes, below which updates resume. It must exceed
+/// [`crate::WRITE_REPORT_BYTES`].
 const DRAINED_AT: usize = 64 << 10;
 
 /// Identifies a session: the remote peer, and the connection on which to reply.
@@ -58,9 +61,11 @@ pub(crate) struct SessionHandle {
 pub(crate) enum Event {
     /// An output for the I/O layer or the application.
     Output(Output),
-    /// The remote peer is authenticated. The mesh must call [`Connections::evaluate`] to accept or refuse it.
+    /// The remote peer is authenticated. The mesh must call [`Connections::evaluate`] to accept or
+    /// refuse it.
     Introduced(ConnectionId, Box<Introduction>),
-    /// A session has opened, with the given local address. The mesh must send this router's record to the peer.
+    /// A session has opened, with the given local address. The mesh must send this router's record
+    /// to the peer.
     Opened(SessionHandle, Option<SocketAddr>),
     /// A peer says that it sees this router at this address.
     Observed(PeerName, IpAddr),
@@ -91,7 +96,9 @@ impl Reports {
 
     /// Passes a session's pending output to the I/O layer. Returns the number of bytes.
     fn flush(&mut self, connection: ConnectionId, session: &mut Session) -> usize {
-        let Some(bytes) = session.take_output() else { return 0 };
+        let Some(bytes) = session.take_output() else {
+            return 0;
+        };
         let length = bytes.len();
         self.output(Output::Send { connection, bytes });
         length
@@ -123,7 +130,8 @@ struct PeerSessions {
     boot: BootId,
     /// The connections to the peer. The last element carries the active session.
     connections: Vec<ConnectionId>,
-    /// The connection last reported in `Output::Established`; `None` until the peer's record has arrived.
+    /// The connection last reported in `Output::Established`; `None` until the peer's record has
+    /// arrived.
     reported: Option<ConnectionId>,
 }
 
@@ -161,23 +169,37 @@ impl Connections {
             Input::Writable { connection, queued } => self.writable(connection, queued),
             Input::Migrated { connection, remote } => self.migrated(connection, remote, now),
             Input::Closed { connection, error } => self.closed(connection, error, now),
-            Input::Dialed { connection, connected } => self.dialed(connection, connected, now),
+            Input::Dialed {
+                connection,
+                connected,
+            } => self.dialed(connection, connected, now),
             Input::DialFailed { connection, error } => self.dial_failed(connection, &error, now),
         }
     }
 
-    /// Decrypts received bytes and queues the resulting messages as events. Pings are answered without an event.
+    /// Decrypts received bytes and queues the resulting messages as events. Pings are answered
+    /// without an event.
     fn receive(&mut self, connection: ConnectionId, bytes: &[u8], now: Instant) {
         let Some(link) = self.links.get_mut(&connection) else {
-            return self.connector.receive(connection, bytes, &mut self.reports, now);
+            return self
+                .connector
+                .receive(connection, bytes, &mut self.reports, now);
         };
         link.liveness.heard(now);
         let (from, result) = (link.handle, link.session.handle_bytes(bytes));
-        while let Some(next) = self.links.get_mut(&connection).and_then(|link| link.session.poll_received()) {
+        while let Some(next) = self
+            .links
+            .get_mut(&connection)
+            .and_then(|link| link.session.poll_received())
+        {
             match next {
-                Received::Message(Message::Ping(nonce)) => self.send(connection, &Message::Pong(nonce)),
+                Received::Message(Message::Ping(nonce)) => {
+                    self.send(connection, &Message::Pong(nonce))
+                }
                 Received::Message(Message::Pong(nonce)) => self.answered(from, nonce, now),
-                Received::Message(Message::Refused(refusal)) => self.refused(connection, &refusal, now),
+                Received::Message(Message::Refused(refusal)) => {
+                    self.refused(connection, &refusal, now)
+                }
                 Received::Message(message) => self.report_message(from, message),
                 Received::Unreadable => self.reports.counters.unreadable += 1,
                 Received::Introduced(_) => {} // Occurs only during the handshake.
@@ -196,8 +218,11 @@ impl Connections {
 
     /// Handles a refusal that the peer sends after this router has already accepted the session.
     fn refused(&mut self, connection: ConnectionId, refusal: &Refusal, now: Instant) {
-        let Some(link) = self.links.get(&connection) else { return };
-        self.connector.note_refusal(link.connected.remote, refusal, &mut self.reports, now);
+        let Some(link) = self.links.get(&connection) else {
+            return;
+        };
+        self.connector
+            .note_refusal(link.connected.remote, refusal, &mut self.reports, now);
         self.end(connection, &refusal.error(), now);
         if refusal.is_of_clone() {
             self.refused_as_clone();
@@ -205,29 +230,48 @@ impl Connections {
     }
 
     fn writable(&mut self, connection: ConnectionId, queued: usize) {
-        let Some(link) = self.links.get_mut(&connection) else { return };
+        let Some(link) = self.links.get_mut(&connection) else {
+            return;
+        };
         link.queued = queued;
         if queued < DRAINED_AT && std::mem::take(&mut link.is_slow) {
-            self.reports.events.push_back(Event::NeedsResync(link.handle));
+            self.reports
+                .events
+                .push_back(Event::NeedsResync(link.handle));
         }
     }
 
     fn migrated(&mut self, connection: ConnectionId, remote: SocketAddr, now: Instant) {
-        let Some(link) = self.links.get_mut(&connection) else { return };
+        let Some(link) = self.links.get_mut(&connection) else {
+            return;
+        };
         link.connected.remote = remote;
         let (peer, connected, outbound) = (link.handle.peer, link.connected, link.key.is_some());
-        if self.peers.get(&peer).is_some_and(|sessions| sessions.reported == Some(connection)) {
+        if self
+            .peers
+            .get(&peer)
+            .is_some_and(|sessions| sessions.reported == Some(connection))
+        {
             self.follow_active(peer, now);
-            self.reports.output(Output::Established { peer, connected, outbound });
+            self.reports.output(Output::Established {
+                peer,
+                connected,
+                outbound,
+            });
         }
     }
 
     fn closed(&mut self, connection: ConnectionId, error: Option<String>, now: Instant) {
-        self.end(connection, &error.map_or(ConnectionError::Closed, ConnectionError::Other), now);
+        self.end(
+            connection,
+            &error.map_or(ConnectionError::Closed, ConnectionError::Other),
+            now,
+        );
     }
 
     fn dialed(&mut self, connection: ConnectionId, connected: Connected, now: Instant) {
-        self.connector.dialed(connection, connected, &mut self.reports, now);
+        self.connector
+            .dialed(connection, connected, &mut self.reports, now);
     }
 
     fn dial_failed(&mut self, connection: ConnectionId, error: &ConnectionError, now: Instant) {
@@ -240,9 +284,13 @@ impl Connections {
         self.send_encoded(connection, &message.encode());
     }
 
-    /// Sends a message on all active sessions that match `chosen`. Slow peers are skipped, and reported as
-    /// [`Event::NeedsResync`] once their send queue has drained.
-    pub(crate) fn send_to_all(&mut self, message: &Message, chosen: impl Fn(&SessionHandle) -> bool) {
+    /// Sends a message on all active sessions that match `chosen`. Slow peers are skipped, and
+    /// reported as [`Event::NeedsResync`] once their send queue has drained.
+    pub(crate) fn send_to_all(
+        &mut self,
+        message: &Message,
+        chosen: impl Fn(&SessionHandle) -> bool,
+    ) {
         let bytes = message.encode();
         for session in self.sessions().filter(chosen).collect::<Vec<_>>() {
             match self.links.get_mut(&session.connection) {
@@ -258,14 +306,20 @@ impl Connections {
     /// Sends a relayed message to the next peer on its path.
     pub(crate) fn forward(&mut self, mut relayed: Relayed) {
         relayed.at += 1;
-        match relayed.path.get(usize::from(relayed.at)).and_then(|next| self.session(*next)) {
+        match relayed
+            .path
+            .get(usize::from(relayed.at))
+            .and_then(|next| self.session(*next))
+        {
             Some(next) => self.send(next.connection, &Message::Relayed(relayed)),
             None => self.reports.counters.unroutable += 1,
         }
     }
 
     fn send_encoded(&mut self, connection: ConnectionId, bytes: &[u8]) {
-        let Some(link) = self.links.get_mut(&connection) else { return };
+        let Some(link) = self.links.get_mut(&connection) else {
+            return;
+        };
         self.reports.counters.oversized += u64::from(!link.session.send(bytes));
         link.queued += self.reports.flush(connection, &mut link.session);
     }
@@ -294,10 +348,14 @@ impl Connections {
     }
 
     fn all_sessions(&self, peer: PeerName) -> Vec<ConnectionId> {
-        self.peers.get(&peer).map(|peer| peer.connections.clone()).unwrap_or_default()
+        self.peers
+            .get(&peer)
+            .map(|peer| peer.connections.clone())
+            .unwrap_or_default()
     }
 
-    /// Handles a refusal as a clone. A router that other peers accept is the original, and ignores it.
+    /// Handles a refusal as a clone. A router that other peers accept is the original, and ignores
+    /// it.
     pub(crate) fn refused_as_clone(&mut self) {
         self.is_refused_as_clone |= self.peers.values().all(|peer| peer.reported.is_none());
     }
@@ -308,7 +366,10 @@ impl Connections {
 
     /// All sessions, and all dials in progress or scheduled.
     pub(crate) fn views(&self) -> impl Iterator<Item = ConnectionView> {
-        self.links.values().map(view::of_session).chain(view::of_candidates(&self.connector.dialer))
+        self.links
+            .values()
+            .map(view::of_session)
+            .chain(view::of_candidates(&self.connector.dialer))
     }
 
     /// Starts the dials that are due.
@@ -321,8 +382,8 @@ impl Connections {
         self.connector.accept(connected, &mut self.reports, now)
     }
 
-    /// Accepts or refuses an authenticated peer, or defers the decision while checking for a cloned identity.
-    /// `denial_reason` is set if the peer is no member.
+    /// Accepts or refuses an authenticated peer, or defers the decision while checking for a cloned
+    /// identity. `denial_reason` is set if the peer is no member.
     pub(crate) fn evaluate(
         &mut self,
         id: ConnectionId,
@@ -330,24 +391,46 @@ impl Connections {
         denial_reason: Option<Refusal>,
         now: Instant,
     ) {
-        if let Some(refusal) = self.connector.introduction().refusal_of(&who, denial_reason) {
-            // Of two machines with one identity that meet directly, the one that has dialled is the newcomer.
+        if let Some(refusal) = self
+            .connector
+            .introduction()
+            .refusal_of(&who, denial_reason)
+        {
+            // Of two machines with one identity that meet directly, the one that has dialled is the
+            // newcomer.
             if refusal.is_of_clone() && self.connector.is_outbound(id) {
                 self.refused_as_clone();
             }
             return self.connector.refuse(id, &refusal, &mut self.reports, now);
         }
         if self.clones.contains(who.name(), who.boot, now) {
-            return self.connector.refuse(id, &Refusal::Clone(who.name()), &mut self.reports, now);
+            return self
+                .connector
+                .refuse(id, &Refusal::Clone(who.name()), &mut self.reports, now);
         }
-        if self.peers.get(&who.name()).is_none_or(|peer| peer.boot == who.boot) {
+        if self
+            .peers
+            .get(&who.name())
+            .is_none_or(|peer| peer.boot == who.boot)
+        {
             return self.open_session(id, &who, now);
         }
         let older = self.all_sessions(who.name());
-        let timeouts = older.iter().filter_map(|older| Some(self.links.get(older)?.liveness.timeout()));
-        self.connector.hold(id, who, now + timeouts.max().unwrap_or(VERIFY_TIMEOUT) + VERIFY_TIMEOUT);
+        let timeouts = older
+            .iter()
+            .filter_map(|older| Some(self.links.get(older)?.liveness.timeout()));
+        self.connector.hold(
+            id,
+            who,
+            now + timeouts.max().unwrap_or(VERIFY_TIMEOUT) + VERIFY_TIMEOUT,
+        );
         for older in older {
-            if self.links.get(&older).map(|link| link.connected.remote.ip()) == self.connector.remote_ip(id) {
+            if self
+                .links
+                .get(&older)
+                .map(|link| link.connected.remote.ip())
+                == self.connector.remote_ip(id)
+            {
                 self.ask(older, |liveness| liveness.verify_after_restart(now));
             } else {
                 self.ask(older, |liveness| liveness.verify(Duration::ZERO, now));
@@ -357,16 +440,38 @@ impl Connections {
 
     /// Opens the session with an accepted peer. Each side then sends its own record.
     fn open_session(&mut self, connection: ConnectionId, who: &Introduction, now: Instant) {
-        let Some((pending, key)) = self.connector.promote(connection, who) else { return };
-        let PendingConnection { connected, mut session, path, .. } = pending;
+        let Some((pending, key)) = self.connector.promote(connection, who) else {
+            return;
+        };
+        let PendingConnection {
+            connected,
+            mut session,
+            path,
+            ..
+        } = pending;
         session.accept();
         let is_cross_site = who.site != self.connector.introduction().site;
-        let handle = SessionHandle { peer: who.name(), connection, is_cross_site };
-        let liveness = if is_cross_site { Liveness::between_sites(now) } else { Liveness::new(now) };
+        let handle = SessionHandle {
+            peer: who.name(),
+            connection,
+            is_cross_site,
+        };
+        let liveness = if is_cross_site {
+            Liveness::between_sites(now)
+        } else {
+            Liveness::new(now)
+        };
         let deadline = Some(now + HANDSHAKE_TIMEOUT);
-        let listen_port = who.gateway.filter(|_| is_cross_site).unwrap_or(who.listen_port);
+        let listen_port = who
+            .gateway
+            .filter(|_| is_cross_site)
+            .unwrap_or(who.listen_port);
         // A NAT may forward another port to the one on which the peer listens.
-        let dial_port = if key.is_some() { connected.remote.port() } else { listen_port };
+        let dial_port = if key.is_some() {
+            connected.remote.port()
+        } else {
+            listen_port
+        };
         let cost = path.cost_with(who.path);
         let frames = paths::Frames::Pass;
         let link = Link {
@@ -384,20 +489,36 @@ impl Connections {
         };
         self.links.insert(connection, link);
         self.clones.session_opened(handle.peer);
-        let fresh = PeerSessions { boot: who.boot, connections: Vec::new(), reported: None };
+        let fresh = PeerSessions {
+            boot: who.boot,
+            connections: Vec::new(),
+            reported: None,
+        };
         // Insert at the front: an older session stays active until this one has answered a ping.
-        self.peers.entry(handle.peer).or_insert(fresh).connections.insert(0, connection);
+        self.peers
+            .entry(handle.peer)
+            .or_insert(fresh)
+            .connections
+            .insert(0, connection);
         self.connector.set_alone(false);
         self.compare_with_active(handle, who.path.replaces_broken, now);
         // A peer that names its own address could proxy the sessions of other routers.
-        let observed = who.path.observed.filter(|seen| ![path.local, path.observed].contains(&Some(*seen)));
-        self.reports.events.extend(observed.map(|seen| Event::Observed(handle.peer, seen)));
-        self.reports.events.push_back(Event::Opened(handle, connected.local));
+        let observed = who
+            .path
+            .observed
+            .filter(|seen| ![path.local, path.observed].contains(&Some(*seen)));
+        self.reports
+            .events
+            .extend(observed.map(|seen| Event::Observed(handle.peer, seen)));
+        self.reports
+            .events
+            .push_back(Event::Opened(handle, connected.local));
         self.ask(connection, |liveness| liveness.measure(now));
         self.receive(connection, &[], now); // Process bytes buffered before the accept.
     }
 
-    /// Marks a peer's session as established if the boot ID in its record (`boot`) matches the session's boot ID.
+    /// Marks a peer's session as established if the boot ID in its record (`boot`) matches the
+    /// session's boot ID.
     pub(crate) fn confirm(&mut self, name: PeerName, boot: BootId) {
         if self.peers.get(&name).is_some_and(|peer| peer.boot == boot) {
             self.report_established(name);
@@ -406,8 +527,14 @@ impl Connections {
 
     /// Reports a peer's active session as established, once per session.
     fn report_established(&mut self, name: PeerName) {
-        let Some(peer) = self.peers.get_mut(&name) else { return };
-        let Some(link) = peer.connections.last().and_then(|current| self.links.get_mut(current)) else {
+        let Some(peer) = self.peers.get_mut(&name) else {
+            return;
+        };
+        let Some(link) = peer
+            .connections
+            .last()
+            .and_then(|current| self.links.get_mut(current))
+        else {
             return;
         };
         let before = peer.reported.replace(link.handle.connection);
@@ -419,21 +546,32 @@ impl Connections {
         if before != peer.reported {
             link.deadline = None;
             let (connected, outbound) = (link.connected, link.key.is_some());
-            self.reports.output(Output::Established { peer: name, connected, outbound });
+            self.reports.output(Output::Established {
+                peer: name,
+                connected,
+                outbound,
+            });
         }
     }
 
-    /// Pings every session of a peer, and closes those that do not reply within their timeout plus `extra_timeout`.
+    /// Pings every session of a peer, and closes those that do not reply within their timeout plus
+    /// `extra_timeout`.
     pub(crate) fn verify(&mut self, peer: PeerName, extra_timeout: Duration, now: Instant) {
         for connection in self.all_sessions(peer) {
-            // Skip sessions already being verified: a new ping would invalidate a slow peer's pending pong.
-            if self.links.get(&connection).is_some_and(|link| !link.liveness.is_suspect()) {
+            // Skip sessions already being verified: a new ping would invalidate a slow peer's
+            // pending pong.
+            if self
+                .links
+                .get(&connection)
+                .is_some_and(|link| !link.liveness.is_suspect())
+            {
                 self.ask(connection, |liveness| liveness.verify(extra_timeout, now));
             }
         }
     }
 
-    /// Sends a ping. The `ask` closure registers the ping with the session's failure detector and returns its nonce.
+    /// Sends a ping. The `ask` closure registers the ping with the session's failure detector and
+    /// returns its nonce.
     fn ask(&mut self, connection: ConnectionId, ask: impl FnOnce(&mut Liveness) -> u64) {
         if let Some(link) = self.links.get_mut(&connection) {
             let nonce = ask(&mut link.liveness);
@@ -442,29 +580,48 @@ impl Connections {
         }
     }
 
-    /// Handles a pong: resolves duplicate sessions with the peer. The pong proves that the peer is still running, so
-    /// pending connections that use its identity with another boot ID are refused as clones.
+    /// Handles a pong: resolves duplicate sessions with the peer. The pong proves that the peer is
+    /// still running, so pending connections that use its identity with another boot ID are refused
+    /// as clones.
     fn answered(&mut self, from: SessionHandle, nonce: u64, now: Instant) {
-        if !self.links.get_mut(&from.connection).is_some_and(|link| link.liveness.pong(nonce, now)) {
+        if !self
+            .links
+            .get_mut(&from.connection)
+            .is_some_and(|link| link.liveness.pong(nonce, now))
+        {
             return;
         }
         self.choose_session(from.peer, now);
         for (held, who) in self.connector.held(from.peer) {
             self.clones.insert(from.peer, who.boot);
-            self.connector.refuse(held, &Refusal::Clone(from.peer), &mut self.reports, now);
+            self.connector
+                .refuse(held, &Refusal::Clone(from.peer), &mut self.reports, now);
         }
     }
 
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.timers.next().into_iter().chain(self.connector.due()).min()
+        self.timers
+            .next()
+            .into_iter()
+            .chain(self.connector.due())
+            .min()
     }
 
     /// Reschedules a link's timer. Must be called whenever one of its deadlines moves earlier.
     fn plan(&mut self, connection: ConnectionId) {
-        let Some(link) = self.links.get(&connection) else { return };
+        let Some(link) = self.links.get(&connection) else {
+            return;
+        };
         self.timers.set(
             connection,
-            [link.deadline, link.frames.deadline(), Some(link.liveness.due())].into_iter().flatten().min(),
+            [
+                link.deadline,
+                link.frames.deadline(),
+                Some(link.liveness.due()),
+            ]
+            .into_iter()
+            .flatten()
+            .min(),
         );
     }
 
@@ -479,9 +636,15 @@ impl Connections {
     }
 
     fn check_link(&mut self, connection: ConnectionId, now: Instant) {
-        let Some(link) = self.links.get_mut(&connection) else { return };
+        let Some(link) = self.links.get_mut(&connection) else {
+            return;
+        };
         if link.deadline.is_some_and(|deadline| deadline <= now) {
-            return self.end(connection, &"timed out waiting for the peer's record".into(), now);
+            return self.end(
+                connection,
+                &"timed out waiting for the peer's record".into(),
+                now,
+            );
         }
         match link.liveness.handle_timeout(now) {
             Verdict::Fine => {}
@@ -507,35 +670,58 @@ impl Connections {
         }
     }
 
-    pub(crate) fn close_sessions(&mut self, peer: PeerName, reason: &ConnectionError, now: Instant) {
+    pub(crate) fn close_sessions(
+        &mut self,
+        peer: PeerName,
+        reason: &ConnectionError,
+        now: Instant,
+    ) {
         for connection in self.all_sessions(peer) {
             self.end(connection, reason, now);
         }
     }
 
     pub(crate) fn close_all(&mut self, reason: &str, now: Instant) {
-        let all: Vec<_> = self.links.keys().copied().chain(self.connector.ids()).collect();
-        all.into_iter().for_each(|connection| self.end(connection, &reason.into(), now));
+        let all: Vec<_> = self
+            .links
+            .keys()
+            .copied()
+            .chain(self.connector.ids())
+            .collect();
+        all.into_iter()
+            .for_each(|connection| self.end(connection, &reason.into(), now));
     }
 
     /// Closes a connection in any state.
     fn end(&mut self, connection: ConnectionId, reason: &ConnectionError, now: Instant) {
         let Some(link) = self.links.remove(&connection) else {
-            return self.connector.end(connection, reason, &mut self.reports, now);
+            return self
+                .connector
+                .end(connection, reason, &mut self.reports, now);
         };
         self.reports.output(Output::Close { connection });
         let name = link.handle.peer;
-        let Some(peer) = self.peers.get_mut(&name) else { return };
+        let Some(peer) = self.peers.get_mut(&name) else {
+            return;
+        };
         let was_active = peer.connections.last() == Some(&connection);
         peer.connections.retain(|other| *other != connection);
         let was_reported = peer.reported.is_some();
-        if let Some(other) = peer.connections.last().and_then(|other| self.links.get(other)) {
-            self.reports.events.push_back(Event::NeedsResync(other.handle)); // Messages in flight are lost.
+        if let Some(other) = peer
+            .connections
+            .last()
+            .and_then(|other| self.links.get(other))
+        {
+            self.reports
+                .events
+                .push_back(Event::NeedsResync(other.handle)); // Messages in flight are lost.
             if was_active {
                 self.follow_active(name, now);
             } else if let Some(key) = &link.key {
                 // The address may have been dialled for a better path, which is then still wanted.
-                self.connector.dialer.retry(key, &mut self.connector.entropy, now);
+                self.connector
+                    .dialer
+                    .retry(key, &mut self.connector.entropy, now);
             }
             if was_reported {
                 self.report_established(name);
@@ -546,14 +732,21 @@ impl Connections {
         self.connector.set_alone(self.peers.is_empty());
         self.clones.last_session_ended(name, now);
         let has_timed_out = link.liveness.due() <= now;
-        self.connector.dialer.peer_lost(name, has_timed_out, &mut self.connector.entropy, now);
+        self.connector
+            .dialer
+            .peer_lost(name, has_timed_out, &mut self.connector.entropy, now);
         if was_reported {
             self.reports.counters.sessions_lost += 1;
             self.reports.events.push_back(Event::Lost(name));
-            self.reports.output(Output::Lost { peer: name, reason: reason.clone() });
+            self.reports.output(Output::Lost {
+                peer: name,
+                reason: reason.clone(),
+            });
         }
         for (held, who) in self.connector.held(name) {
-            self.reports.events.push_back(Event::Introduced(held, Box::new(who)));
+            self.reports
+                .events
+                .push_back(Event::Introduced(held, Box::new(who)));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Schedules dials to the configured targets, and to discovered peers at the addresses in their records.
+//! Schedules dials to the configured targets, and to discovered peers at the addresses in their
+//! records.
 //!
 //! ```text
 //!  waiting ──dial──► dialling ──session──► idle (while the peer has a session)
@@ -6,8 +7,9 @@
 //!     └──── backoff ◄───┘                     └──► waiting, and due now
 //! ```
 //!
-//! A candidate is one address. It has its own backoff and at most one dial in progress, and `window.rs`
-//! limits the total. While a peer has a session, only its cheaper addresses are dialled (`peers.rs`).
+//! A candidate is one address. It has its own backoff and at most one dial in progress, and
+//! `window.rs` limits the total. While a peer has a session, only its cheaper addresses are dialled
+//! (`peers.rs`).
 
 mod backoff;
 mod peers;
@@ -27,15 +29,17 @@ use crate::timers::Timers;
 use backoff::{Backoff, Priority};
 use window::Window;
 
-/// Retry interval for a target that is this router itself: its DNS name may later resolve to another host.
+/// Retry interval for a target that is this router itself: its DNS name may later resolve to
+/// another host.
 const OURSELVES_INTERVAL: Duration = Duration::from_secs(60);
 /// The head start of each address over the next one, as in Happy Eyeballs (RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
-/// How long a target must be unreachable before it is reported. When routers start together, the first dials often
-/// fail because the remote router is not listening yet.
+/// How long a target must be unreachable before it is reported. When routers start together, the
+/// first dials often fail because the remote router is not listening yet.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
-/// A router with at most this many targets redials a lost one every second. Such a target is usually the first host of
-/// the cluster, which lists no peers itself. If it has lost its state, only these dials lead it back to its cluster.
+/// A router with at most this many targets redials a lost one every second. Such a target is
+/// usually the first host of the cluster, which lists no peers itself. If it has lost its state,
+/// only these dials lead it back to its cluster.
 const FEW_TARGETS: usize = 3;
 
 /// Identifies a dial candidate: a target, or one address of a discovered peer.
@@ -69,25 +73,34 @@ pub(crate) struct Candidate {
     pub(crate) error: Option<ConnectionError>,
     /// When the current series of dial attempts began. A successful session ends the series.
     tried_since: Option<Instant>,
-    /// The last dial error that was reported to the application. It is cleared when a session is established.
+    /// The last dial error that was reported to the application. It is cleared when a session is
+    /// established.
     pub(crate) reported: Option<ConnectionError>,
     /// The name of the peer behind this candidate, if known.
     pub(crate) peer: Option<PeerName>,
     address: Option<SocketAddr>,
     pub(crate) ourselves: bool,
-    /// Whether the peer at this target has left the mesh. The target is still dialled, because a successor may be
-    /// unable to dial this router, but nobody waits for it and its silence is not reported.
+    /// Whether the peer at this target has left the mesh. The target is still dialled, because a
+    /// successor may be unable to dial this router, but nobody waits for it and its silence is not
+    /// reported.
     pub(crate) is_vacant: bool,
-    /// The number of handshakes that failed on a cluster secret mismatch. It selects the next secret to try.
+    /// The number of handshakes that failed on a cluster secret mismatch. It selects the next
+    /// secret to try.
     wrong_secrets: usize,
 }
 
 impl Candidate {
-    /// Returns whether this candidate is known to refer to `peer`, by name or by one of the peer's addresses.
+    /// Returns whether this candidate is known to refer to `peer`, by name or by one of the peer's
+    /// addresses.
     fn refers_to(&self, key: &Key, peer: PeerName, dial_targets: &[Target]) -> bool {
-        let known = |address| dial_targets.iter().any(|target| target.address() == Some(address));
+        let known = |address| {
+            dial_targets
+                .iter()
+                .any(|target| target.address() == Some(address))
+        };
         let mut addresses = self.address.into_iter().chain(key.target().address());
-        self.peer.map_or_else(|| addresses.any(known), |answered| answered == peer)
+        self.peer
+            .map_or_else(|| addresses.any(known), |answered| answered == peer)
     }
 
     pub(crate) fn is_refused(&self) -> bool {
@@ -138,8 +151,14 @@ impl Dialer {
     /// The targets and hints for which `is_chosen` holds.
     pub(crate) fn targets_where(&self, is_chosen: impl Fn(&Candidate) -> bool) -> Vec<Target> {
         // Target keys sort before peer keys.
-        let targets = self.candidates.iter().take_while(|(key, _)| matches!(key, Key::Target(_)));
-        targets.filter(|(_, candidate)| is_chosen(candidate)).map(|(key, _)| key.target().clone()).collect()
+        let targets = self
+            .candidates
+            .iter()
+            .take_while(|(key, _)| matches!(key, Key::Target(_)));
+        targets
+            .filter(|(_, candidate)| is_chosen(candidate))
+            .map(|(key, _)| key.target().clone())
+            .collect()
     }
 
     pub(crate) fn candidates(&self) -> impl Iterator<Item = (&Key, &Candidate)> {
@@ -161,15 +180,27 @@ impl Dialer {
     pub(crate) fn add_hints(&mut self, hints: &[Target], now: Instant) {
         for (position, hint) in (0..).zip(hints) {
             let key = Key::Target(hint.clone());
-            let new = || Candidate { is_hint: true, ..Candidate::default() };
-            self.candidates.entry(key.clone()).or_insert_with(new).backoff.reset();
+            let new = || Candidate {
+                is_hint: true,
+                ..Candidate::default()
+            };
+            self.candidates
+                .entry(key.clone())
+                .or_insert_with(new)
+                .backoff
+                .reset();
             self.schedule(&key, now + STAGGER * position);
         }
     }
 
-    /// Dials the candidates again that have refused this router's former keys or credentials, or are about to.
+    /// Dials the candidates again that have refused this router's former keys or credentials, or
+    /// are about to.
     pub(crate) fn retry_refused(&mut self, now: Instant) {
-        for (key, candidate) in self.candidates.iter_mut().filter(|(_, candidate)| !candidate.ourselves) {
+        for (key, candidate) in self
+            .candidates
+            .iter_mut()
+            .filter(|(_, candidate)| !candidate.ourselves)
+        {
             candidate.has_stale_credentials = true;
             let refusal = candidate.error.take_if(|error| is_refusal(error));
             if refusal.is_some() && self.waiting.get(key).is_some() {
@@ -205,7 +236,9 @@ impl Dialer {
 
     /// When the next dial is due; `None` while the dial window is full.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.waiting.next().filter(|_| !self.is_paused && self.attempts < self.window.size())
+        self.waiting
+            .next()
+            .filter(|_| !self.is_paused && self.attempts < self.window.size())
     }
 
     /// When a candidate is dialled next.
@@ -232,14 +265,16 @@ impl Dialer {
         Some((key, target))
     }
 
-    /// Records the address that a dial has connected to. The peer's name is known only after the handshake.
+    /// Records the address that a dial has connected to. The peer's name is known only after the
+    /// handshake.
     pub(crate) fn answered(&mut self, key: &Key, address: SocketAddr) {
         if let Some(candidate) = self.candidates.get_mut(key) {
             candidate.address = Some(address);
         }
     }
 
-    /// Schedules a retry after a failed dial or handshake. Returns whether the failure should be reported.
+    /// Schedules a retry after a failed dial or handshake. Returns whether the failure should be
+    /// reported.
     pub(crate) fn failed(
         &mut self,
         key: &Key,
@@ -247,10 +282,15 @@ impl Dialer {
         entropy: &mut Entropy,
         now: Instant,
     ) -> bool {
-        let has_few_targets = !matches!(self.candidates.keys().nth(FEW_TARGETS), Some(Key::Target(_)));
+        let has_few_targets = !matches!(
+            self.candidates.keys().nth(FEW_TARGETS),
+            Some(Key::Target(_))
+        );
         let is_quic = key.target().transport() == TransportKind::Quic;
         let is_speculative = self.session_cost(key).is_some() || is_quic && !self.is_last_used(key);
-        let Some(candidate) = self.end_attempt(key) else { return false };
+        let Some(candidate) = self.end_attempt(key) else {
+            return false;
+        };
         if candidate.has_stale_credentials && is_refusal(&error) {
             self.schedule(key, now);
             return false;
@@ -260,7 +300,9 @@ impl Dialer {
             Key::Peer(..) if is_speculative => Priority::Speculative,
             Key::Target(_) | Key::Peer(..) => Priority::Normal,
         };
-        let lasts = candidate.tried_since.is_some_and(|since| now >= since + REPORT_AFTER);
+        let lasts = candidate
+            .tried_since
+            .is_some_and(|since| now >= since + REPORT_AFTER);
         let is_expected = matches!(key, Key::Target(_)) && !candidate.is_vacant;
         let is_reportable = lasts && is_expected && candidate.reported.as_ref() != Some(&error);
         if is_reportable {
@@ -272,35 +314,43 @@ impl Dialer {
         is_reportable && is_scheduled
     }
 
-    /// Schedules another dial, if it is needed, to a candidate whose session has lost to another one.
+    /// Schedules another dial, if it is needed, to a candidate whose session has lost to another
+    /// one.
     pub(crate) fn retry(&mut self, key: &Key, entropy: &mut Entropy, now: Instant) {
         let has_led_to_its_peer = |candidate: &&mut Candidate| candidate.cost != Cost::BROKEN;
-        let Some(candidate) = self.candidates.get_mut(key).filter(has_led_to_its_peer) else { return };
+        let Some(candidate) = self.candidates.get_mut(key).filter(has_led_to_its_peer) else {
+            return;
+        };
         let delay = candidate.backoff.next(Priority::Speculative, now, entropy);
         self.schedule(key, now + delay);
     }
 
-    /// Schedules a candidate's next dial, no sooner than `time`, if it needs one. Returns whether it does.
+    /// Schedules a candidate's next dial, no sooner than `time`, if it needs one. Returns whether
+    /// it does.
     fn schedule(&mut self, key: &Key, time: Instant) -> bool {
         let due = self.next_dial(key, time);
         self.waiting.set(key.clone(), due);
         due.is_some()
     }
 
-    /// Records that a handshake failed with a cluster secret mismatch, so that the next dial tries the next secret.
+    /// Records that a handshake failed with a cluster secret mismatch, so that the next dial tries
+    /// the next secret.
     pub(crate) fn wrong_secret(&mut self, key: &Key) {
         if let Some(candidate) = self.candidates.get_mut(key) {
             candidate.wrong_secrets += 1;
         }
     }
 
-    /// Selects the cluster secret for a candidate's next dial, as an offset into the list of valid secrets.
+    /// Selects the cluster secret for a candidate's next dial, as an offset into the list of valid
+    /// secrets.
     pub(crate) fn secret_offset(&self, key: &Key) -> usize {
-        self.candidates.get(key).map_or(0, |candidate| candidate.wrong_secrets)
+        self.candidates
+            .get(key)
+            .map_or(0, |candidate| candidate.wrong_secrets)
     }
 
-    /// Keeps a candidate's backoff short after a refusal that an administrator may lift at any moment, by authorizing
-    /// or resetting a router.
+    /// Keeps a candidate's backoff short after a refusal that an administrator may lift at any
+    /// moment, by authorizing or resetting a router.
     pub(crate) fn expect_soon(&mut self, key: &Key, now: Instant) {
         if let Some(candidate) = self.candidates.get_mut(key) {
             candidate.backoff.expect_soon(now);
@@ -309,13 +359,16 @@ impl Dialer {
 
     /// Records that a dial has reached this router itself.
     pub(crate) fn ourselves(&mut self, key: &Key, now: Instant) {
-        let Some(candidate) = self.end_attempt(key) else { return };
+        let Some(candidate) = self.end_attempt(key) else {
+            return;
+        };
         if matches!(key, Key::Peer(..)) {
             return self.address_moved(key);
         }
         candidate.ourselves = true;
         candidate.error = Some(ConnectionError::Refused(Refusal::Ourselves));
-        self.waiting.set(key.clone(), Some(now + OURSELVES_INTERVAL));
+        self.waiting
+            .set(key.clone(), Some(now + OURSELVES_INTERVAL));
     }
 
     /// Records that a dial succeeded and that the candidate is `peer`.

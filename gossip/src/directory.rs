@@ -1,14 +1,17 @@
 //! The peer directory: the latest record of each peer, or its removal (a tombstone).
 //!
-//! The owner of a record signs a digest of the whole record. On a change it sends only a delta, with the signature of
-//! the result. A receiver that cannot reproduce that result requests the whole record.
+//! The owner of a record signs a digest of the whole record. On a change it sends only a delta,
+//! with the signature of the result. A receiver that cannot reproduce that result requests the
+//! whole record.
 //!
-//! A removal is kept so that a stale record cannot resurrect the peer. It contains the last fingerprint that the
-//! removed peer signed, so it cannot apply to a future incarnation. The peer can rejoin by raising its incarnation.
-//! A removal also names the peer's heir. Of two removals of one incarnation, the one with the lower heir wins.
+//! A removal is kept so that a stale record cannot resurrect the peer. It contains the last
+//! fingerprint that the removed peer signed, so it cannot apply to a future incarnation. The peer
+//! can rejoin by raising its incarnation. A removal also names the peer's heir. Of two removals of
+//! one incarnation, the one with the lower heir wins.
 //!
-//! When there are too many removals, the oldest are evicted; sequence numbers make all routers evict the same ones.
-//! After an eviction, a host returning from a long outage may resurrect the record, which must then be removed again.
+//! When there are too many removals, the oldest are evicted; sequence numbers make all routers
+//! evict the same ones. After an eviction, a host returning from a long outage may resurrect the
+//! record, which must then be removed again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,11 +33,13 @@ const REMOVAL_LIMIT: usize = PEER_LIMIT / 2;
 const SIZE_LIMIT: usize = 128 << 20;
 /// Maximum encoded size of one record, in bytes: about 30,000 small record entries.
 const RECORD_LIMIT: usize = 1 << 20;
-/// Upper bound for incarnations and versions, so that they cannot overflow. Honest routers stay far below it.
+/// Upper bound for incarnations and versions, so that they cannot overflow. Honest routers stay far
+/// below it.
 const COUNTER_LIMIT: u64 = 1 << 62;
 
-/// The version of a peer's directory entry. Stamps are compared by incarnation first. Within an incarnation, a removal
-/// supersedes any record, and a higher record version supersedes a lower one.
+/// The version of a peer's directory entry. Stamps are compared by incarnation first. Within an
+/// incarnation, a removal supersedes any record, and a higher record version supersedes a lower
+/// one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Stamp {
     pub(crate) incarnation: Incarnation,
@@ -44,7 +49,11 @@ pub(crate) struct Stamp {
 
 impl Stamp {
     pub(crate) fn of_record(incarnation: Incarnation, version: u64) -> Self {
-        Self { incarnation, removed: false, version }
+        Self {
+            incarnation,
+            removed: false,
+            version,
+        }
     }
 }
 
@@ -59,7 +68,11 @@ struct Fingerprint {
 impl Fingerprint {
     fn new(record: &Record) -> Self {
         let digest = Blake2s256::digest(codec::encode(record)).into();
-        Self { incarnation: record.incarnation, version: record.version, digest }
+        Self {
+            incarnation: record.incarnation,
+            version: record.version,
+            digest,
+        }
     }
 
     /// The signed bytes, with a label for domain separation.
@@ -93,7 +106,11 @@ impl Signed {
             && record.site.len() <= NAME_LIMIT
             && record.incarnation.0 < COUNTER_LIMIT
             && record.version < COUNTER_LIMIT
-            && self.signature.verifies(scheme, &record.signing_key, &Fingerprint::new(record).bytes())
+            && self.signature.verifies(
+                scheme,
+                &record.signing_key,
+                &Fingerprint::new(record).bytes(),
+            )
     }
 }
 
@@ -104,21 +121,27 @@ pub(crate) struct Removal {
     /// The last known fingerprint that the removed peer signed.
     fingerprint: Fingerprint,
     signature: Signature,
-    /// The router that inherits what the removed peer owned. A peer that leaves without an heir names itself.
+    /// The router that inherits what the removed peer owned. A peer that leaves without an heir
+    /// names itself.
     pub(crate) heir: PeerName,
     /// The public key of the router that removed the peer, and its signature.
     pub(crate) remover: [u8; 32],
     remover_signature: Signature,
     /// The signatures of the CA keys, if an admin has removed the peer.
     approvals: Vec<(PublicKey, Signature)>,
-    /// The sequence number of this removal. The removing router chooses one above all that it has seen.
+    /// The sequence number of this removal. The removing router chooses one above all that it has
+    /// seen.
     number: u64,
 }
 
 impl Removal {
     pub(crate) fn new(removed: &Signed, remover: &Identity, heir: PeerName, number: u64) -> Self {
-        let (signing_key, fingerprint) = (removed.record.signing_key, Fingerprint::new(&removed.record));
-        let remover_signature = Signature::new(remover, &Self::bytes(&signing_key, &fingerprint, heir));
+        let (signing_key, fingerprint) = (
+            removed.record.signing_key,
+            Fingerprint::new(&removed.record),
+        );
+        let remover_signature =
+            Signature::new(remover, &Self::bytes(&signing_key, &fingerprint, heir));
         Self {
             signing_key,
             fingerprint,
@@ -134,7 +157,10 @@ impl Removal {
     /// Adds the signatures of an admin's secrets.
     pub(crate) fn approved_by(self, secrets: &[Identity]) -> Self {
         let bytes = Self::bytes(&self.signing_key, &self.fingerprint, self.heir);
-        let approvals = secrets.iter().map(|ca| (*ca.signing_key(), Signature::new(ca, &bytes))).collect();
+        let approvals = secrets
+            .iter()
+            .map(|ca| (*ca.signing_key(), Signature::new(ca, &bytes)))
+            .collect();
         Self { approvals, ..self }
     }
 
@@ -148,10 +174,16 @@ impl Removal {
 
     fn is_valid(&self, scheme: Scheme) -> bool {
         let bytes = Self::bytes(&self.signing_key, &self.fingerprint, self.heir);
-        self.signature.verifies(scheme, &self.signing_key, &self.fingerprint.bytes())
-            && self.remover_signature.verifies(scheme, &self.remover, &bytes)
+        self.signature
+            .verifies(scheme, &self.signing_key, &self.fingerprint.bytes())
+            && self
+                .remover_signature
+                .verifies(scheme, &self.remover, &bytes)
             && self.approvals.len() <= 2
-            && self.approvals.iter().all(|(ca, signature)| signature.verifies(scheme, ca, &bytes))
+            && self
+                .approvals
+                .iter()
+                .all(|(ca, signature)| signature.verifies(scheme, ca, &bytes))
     }
 }
 
@@ -170,7 +202,8 @@ impl Entry {
         }
     }
 
-    /// The router that created this entry: the owner for a record, and the removing router for a removal.
+    /// The router that created this entry: the owner for a record, and the removing router for a
+    /// removal.
     pub(crate) fn origin(&self) -> PeerName {
         match self {
             Self::Record(signed) => signed.record.name,
@@ -188,17 +221,25 @@ impl Entry {
 
     pub(crate) fn stamp(&self) -> Stamp {
         match self {
-            Self::Record(Signed { record, .. }) => Stamp::of_record(record.incarnation, record.version),
+            Self::Record(Signed { record, .. }) => {
+                Stamp::of_record(record.incarnation, record.version)
+            }
             Self::Removed(removal) => {
                 let version = !removal.heir.as_u64();
-                Stamp { incarnation: removal.fingerprint.incarnation, removed: true, version }
+                Stamp {
+                    incarnation: removal.fingerprint.incarnation,
+                    removed: true,
+                    version,
+                }
             }
         }
     }
 
     /// Estimated size in bytes, computed without encoding.
     pub(crate) fn size(&self) -> usize {
-        let Self::Record(signed) = self else { return 400 };
+        let Self::Record(signed) = self else {
+            return 400;
+        };
         signed.size()
     }
 }
@@ -228,7 +269,8 @@ pub enum MemberChange {
 pub(crate) struct Directory {
     scheme: Scheme,
     entries: BTreeMap<PeerName, Entry>,
-    /// The last records of the routers that are no members now, but may be again. They are saved, but not gossiped.
+    /// The last records of the routers that are no members now, but may be again. They are saved,
+    /// but not gossiped.
     pub(crate) suspended: BTreeMap<PeerName, Signed>,
     /// The peers that are gateways.
     gateways: BTreeSet<PeerName>,
@@ -261,15 +303,20 @@ impl Directory {
         self.stamp(peer) < Some(stamp)
     }
 
-    /// Applies a delta to a copy of the stored record, without verifying the signature. Returns `None` if the stored
-    /// record is not the delta's base version.
+    /// Applies a delta to a copy of the stored record, without verifying the signature. Returns
+    /// `None` if the stored record is not the delta's base version.
     pub(crate) fn apply(&self, update: &Update) -> Option<Signed> {
         let base = Stamp::of_record(update.incarnation, update.base);
-        let mut record =
-            self.record(update.owner).filter(|_| self.stamp(update.owner) == Some(base))?.clone();
+        let mut record = self
+            .record(update.owner)
+            .filter(|_| self.stamp(update.owner) == Some(base))?
+            .clone();
         record.entries.apply(&update.changes);
         record.version = update.version;
-        Some(Signed { record, signature: update.signature })
+        Some(Signed {
+            record,
+            signature: update.signature,
+        })
     }
 
     /// Stores an entry if it is newer than the current one and its signature is valid.
@@ -277,7 +324,11 @@ impl Directory {
         if !self.lacks(entry.name(), entry.stamp()) {
             return Merge::Known; // checked first, because verifying the signature is expensive
         }
-        if self.is_valid(&entry) { self.keep(entry) } else { Merge::Refused }
+        if self.is_valid(&entry) {
+            self.keep(entry)
+        } else {
+            Merge::Refused
+        }
     }
 
     /// Verifies an entry's signatures and limits.
@@ -305,13 +356,20 @@ impl Directory {
         self.hash ^= hash(name, entry.stamp());
         self.entries.insert(name, entry);
         let is_forgotten = self.limit_removals() == Some(name);
-        if is_forgotten && !was_known { Merge::Known } else { Merge::Newer }
+        if is_forgotten && !was_known {
+            Merge::Known
+        } else {
+            Merge::Newer
+        }
     }
 
     fn member_change_by(&self, entry: &Entry) -> Option<MemberChange> {
-        let Entry::Record(Signed { record, .. }) = entry else { return Some(MemberChange::Departure) };
+        let Entry::Record(Signed { record, .. }) = entry else {
+            return Some(MemberChange::Departure);
+        };
         let is_known = self.record(record.name).is_some_and(|known| {
-            known.location() == record.location() && known.mesh_addresses() == record.mesh_addresses()
+            known.location() == record.location()
+                && known.mesh_addresses() == record.mesh_addresses()
         });
         (!is_known).then_some(MemberChange::Address)
     }
@@ -325,12 +383,16 @@ impl Directory {
 
     /// Evicts the oldest removal if there are too many, and returns the name of its peer.
     fn limit_removals(&mut self) -> Option<PeerName> {
-        let (_, oldest) = *self.removals.first().filter(|_| self.removals.len() > REMOVAL_LIMIT)?;
+        let (_, oldest) = *self
+            .removals
+            .first()
+            .filter(|_| self.removals.len() > REMOVAL_LIMIT)?;
         self.forget(oldest);
         Some(oldest)
     }
 
-    /// Replaces a peer's record with a removal (tombstone) and returns the removal; `None` if the peer has no record.
+    /// Replaces a peer's record with a removal (tombstone) and returns the removal; `None` if the
+    /// peer has no record.
     pub(crate) fn remove(
         &mut self,
         peer: PeerName,
@@ -338,9 +400,13 @@ impl Directory {
         secrets: &[Identity],
         heir: PeerName,
     ) -> Option<Entry> {
-        let number = self.removals.last().map_or(0, |(last, _)| last.saturating_add(1));
-        let entry =
-            Entry::Removed(Removal::new(self.last_record(peer)?, remover, heir, number).approved_by(secrets));
+        let number = self
+            .removals
+            .last()
+            .map_or(0, |(last, _)| last.saturating_add(1));
+        let entry = Entry::Removed(
+            Removal::new(self.last_record(peer)?, remover, heir, number).approved_by(secrets),
+        );
         self.keep(entry.clone());
         Some(entry)
     }
@@ -377,7 +443,10 @@ impl Directory {
 
     /// Drops a peer's entry without leaving a tombstone.
     pub(crate) fn forget(&mut self, peer: PeerName) {
-        self.size -= self.suspended.remove(&peer).map_or(0, |signed| signed.size());
+        self.size -= self
+            .suspended
+            .remove(&peer)
+            .map_or(0, |signed| signed.size());
         if let Some(entry) = self.entries.remove(&peer) {
             self.size -= entry.size();
             self.hash ^= hash(peer, entry.stamp());
@@ -429,12 +498,17 @@ impl Directory {
 
     /// The name and stamp of every entry.
     pub(crate) fn summary(&self) -> Vec<(PeerName, Stamp)> {
-        self.entries.iter().map(|(name, entry)| (*name, entry.stamp())).collect()
+        self.entries
+            .iter()
+            .map(|(name, entry)| (*name, entry.stamp()))
+            .collect()
     }
 
     /// The peers whose entries in `summary` are newer than ours.
     pub(crate) fn outdated(&self, summary: Vec<(PeerName, Stamp)>) -> Vec<PeerName> {
-        let newer = summary.into_iter().filter(|(name, stamp)| self.lacks(*name, *stamp));
+        let newer = summary
+            .into_iter()
+            .filter(|(name, stamp)| self.lacks(*name, *stamp));
         newer.map(|(name, _)| name).take(PEER_LIMIT).collect()
     }
 
@@ -444,7 +518,9 @@ impl Directory {
         let mut bytes = Vec::with_capacity(self.size);
         bytes.resize(Blake2s256::output_size(), 0);
         bytes.extend(codec::encode(&(self.entries.len() + self.suspended.len())));
-        self.entries.values().for_each(|entry| bytes.extend(codec::encode(entry)));
+        self.entries
+            .values()
+            .for_each(|entry| bytes.extend(codec::encode(entry)));
         self.suspended
             .values()
             .for_each(|signed| bytes.extend(codec::encode(&Entry::Record(signed.clone()))));
@@ -453,10 +529,13 @@ impl Directory {
         bytes
     }
 
-    /// Loads the output of `encode`. Corrupt input is ignored entirely: anti-entropy restores the entries.
+    /// Loads the output of `encode`. Corrupt input is ignored entirely: anti-entropy restores the
+    /// entries.
     pub(crate) fn load(&mut self, bytes: &[u8]) {
         const LIMIT: usize = 4 * SIZE_LIMIT;
-        let Some((checksum, body)) = bytes.split_first_chunk::<32>() else { return };
+        let Some((checksum, body)) = bytes.split_first_chunk::<32>() else {
+            return;
+        };
         if Blake2s256::digest(body)[..] != checksum[..] {
             return;
         }
@@ -481,7 +560,11 @@ mod tests {
 
     fn signed(who: u8, incarnation: u64, version: u64) -> Entry {
         let identity = identity(who);
-        let record = Record { incarnation: Incarnation(incarnation), version, ..record(&identity) };
+        let record = Record {
+            incarnation: Incarnation(incarnation),
+            version,
+            ..record(&identity)
+        };
         Entry::Record(Signed::new(record, &identity))
     }
 
@@ -491,23 +574,41 @@ mod tests {
 
     #[test]
     fn a_record_is_valid_only_as_its_owner_signed_it() {
-        let (owner, thief) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
+        let (owner, thief) = (
+            Identity::from_secret([1; 32]),
+            Identity::from_secret([2; 32]),
+        );
         let signed = Signed::new(record(&owner), &owner);
         assert!(signed.is_valid(Scheme::Real));
         let mut raised = signed;
         raised.record.incarnation = Incarnation(2);
-        assert!(!raised.is_valid(Scheme::Real), "only the owner can raise an incarnation");
+        assert!(
+            !raised.is_valid(Scheme::Real),
+            "only the owner can raise an incarnation"
+        );
         assert!(!Signed::new(record(&owner), &thief).is_valid(Scheme::Real));
-        let stolen = Record { signing_key: *thief.signing_key(), ..record(&owner) };
-        assert!(!Signed::new(stolen, &thief).is_valid(Scheme::Real), "the name follows from the key");
-        let last = Record { version: u64::MAX, ..record(&owner) };
+        let stolen = Record {
+            signing_key: *thief.signing_key(),
+            ..record(&owner)
+        };
+        assert!(
+            !Signed::new(stolen, &thief).is_valid(Scheme::Real),
+            "the name follows from the key"
+        );
+        let last = Record {
+            version: u64::MAX,
+            ..record(&owner)
+        };
         assert!(!Signed::new(last, &owner).is_valid(Scheme::Real));
     }
 
     #[test]
     fn a_removal_ranks_above_every_version_of_its_incarnation_and_below_the_next() {
-        let stamp =
-            |incarnation, removed, version| Stamp { incarnation: Incarnation(incarnation), removed, version };
+        let stamp = |incarnation, removed, version| Stamp {
+            incarnation: Incarnation(incarnation),
+            removed,
+            version,
+        };
         assert!(stamp(1, true, 0) > stamp(1, false, 99) && stamp(1, true, 0) < stamp(2, false, 0));
     }
 
@@ -524,9 +625,15 @@ mod tests {
     fn a_removed_peer_returns_only_with_a_higher_incarnation() {
         let (mut one, mut two) = (directory(), directory());
         one.merge(signed(1, 3, 9));
-        let removal = one.remove(identity(1).name(), &identity(2), &[], identity(2).name()).unwrap();
+        let removal = one
+            .remove(identity(1).name(), &identity(2), &[], identity(2).name())
+            .unwrap();
         assert_eq!(one.merge(signed(1, 3, 10)), Merge::Known);
-        assert_eq!(two.merge(removal), Merge::Newer, "also where the peer was never known");
+        assert_eq!(
+            two.merge(removal),
+            Merge::Newer,
+            "also where the peer was never known"
+        );
         assert_eq!(two.merge(signed(1, 3, 10)), Merge::Known);
         assert_eq!(two.merge(signed(1, 4, 1)), Merge::Newer);
     }
@@ -554,11 +661,17 @@ mod tests {
             let mut secret = [1; 32];
             secret[..8].copy_from_slice(&(number as u64).to_le_bytes());
             let peer = Identity::simulated(secret);
-            assert_eq!(one.keep(Entry::Record(Signed::new(record(&peer), &peer))), Merge::Newer);
+            assert_eq!(
+                one.keep(Entry::Record(Signed::new(record(&peer), &peer))),
+                Merge::Newer
+            );
             removals.extend(one.remove(peer.name(), &remover, &[], remover.name()));
         }
         assert_eq!(one.entries().count(), REMOVAL_LIMIT);
-        removals.into_iter().rev().for_each(|removal| _ = two.keep(removal));
+        removals
+            .into_iter()
+            .rev()
+            .for_each(|removal| _ = two.keep(removal));
         assert_eq!(one.hash(), two.hash(), "in whatever order they arrive");
     }
 

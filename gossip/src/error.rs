@@ -1,4 +1,5 @@
-//! Why a dial, a handshake or a session has ended. The texts state facts; the application adds advice.
+//! Why a dial, a handshake or a session has ended. The texts state facts; the application adds
+//! advice.
 
 use crate::hello::HelloError;
 use crate::membership::TokenRefusal;
@@ -10,7 +11,8 @@ pub enum ConnectionError {
     /// The target's host name has no address. Holds the resolver's error, with the name.
     #[error("{0}")]
     Unresolved(String),
-    /// The gateway returns small datagrams, but none of the size that QUIC needs. Holds that size as an IP packet, in bytes.
+    /// The gateway returns small datagrams, but none of the size that QUIC needs. Holds that size
+    /// as an IP packet, in bytes.
     #[error("the gateway answers, but the path MTU is below the {0} bytes that QUIC needs")]
     PathTooSmall(u16),
     /// The target needs QUIC, which only gateways speak.
@@ -48,8 +50,8 @@ impl From<&str> for ConnectionError {
     }
 }
 
-/// Why a router refuses another after their handshake. Both routers get the same value, and the remote one may
-/// have chosen its strings.
+/// Why a router refuses another after their handshake. Both routers get the same value, and the
+/// remote one may have chosen its strings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The router has dialled its own address.

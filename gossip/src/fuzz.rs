@@ -1,7 +1,7 @@
 //! Fuzzing entry points (feature `sim`): every decoder of untrusted input, and a whole mesh.
 //!
-//! Each function accepts arbitrary bytes and panics only on a bug: a panicking decoder, a value that does not round
-//! trip, or a state machine that stops making progress.
+//! Each function accepts arbitrary bytes and panics only on a bug: a panicking decoder, a value
+//! that does not round trip, or a state machine that stops making progress.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -48,19 +48,28 @@ pub fn directory(bytes: &[u8]) {
 
 /// Feeds unauthenticated bytes to a new session in each role. The first byte sets the read size.
 pub fn session(bytes: &[u8]) {
-    let Some((step, rest)) = bytes.split_first() else { return };
+    let Some((step, rest)) = bytes.split_first() else {
+        return;
+    };
     let identity = Identity::simulated([7; 32]);
     let introduction = Introduction::new(&identity, &record(&identity), 1);
-    let config = Arc::new(SessionConfig { identity, psk: Psk::open(), hello: Hello::OURS, introduction });
+    let config = Arc::new(SessionConfig {
+        identity,
+        psk: Psk::open(),
+        hello: Hello::OURS,
+        introduction,
+    });
     for role in [Role::Initiator, Role::Responder] {
         let mut session = Session::new(role, Arc::clone(&config), None, [3; 32]);
-        let _ = rest.chunks(usize::from(*step).max(1)).try_for_each(|chunk| session.handle_bytes(chunk));
+        let _ = rest
+            .chunks(usize::from(*step).max(1))
+            .try_for_each(|chunk| session.handle_bytes(chunk));
         while session.poll_received().is_some() {}
     }
 }
 
-/// Plays an authenticated but hostile peer. The input is a list of messages, each with a two-byte length prefix. An
-/// element that does not decode advances the clock instead.
+/// Plays an authenticated but hostile peer. The input is a list of messages, each with a two-byte
+/// length prefix. An element that does not decode advances the clock instead.
 pub fn insider(bytes: &[u8], start: Instant) {
     let mut harness = Harness::new(start);
     for part in parts(bytes) {
@@ -77,7 +86,10 @@ pub fn insider(bytes: &[u8], start: Instant) {
 pub fn sample_messages(start: Instant) -> Vec<Vec<u8>> {
     let mut harness = Harness::new(start);
     let (peer, now) = (Identity::simulated([1; 32]).name(), harness.now);
-    let _ = harness.mesh.set_cluster_entry(crate::ClusterEntry::new(&1, Some(&crate::SampleEntry(0))), now);
+    let _ = harness.mesh.set_cluster_entry(
+        crate::ClusterEntry::new(&1, Some(&crate::SampleEntry(0))),
+        now,
+    );
     harness.mesh.set(&1, Some(&crate::SampleEntry(0)), now);
     harness.mesh.handle_timeout(now);
     harness.wait(Duration::from_secs(30));
@@ -150,7 +162,13 @@ impl Harness {
             &mut Entropy::seeded(8),
         );
         peer.listens = true;
-        let mut harness = Self { mesh, peer, connection, now, reports: Vec::new() };
+        let mut harness = Self {
+            mesh,
+            peer,
+            connection,
+            now,
+            reports: Vec::new(),
+        };
         harness.carry();
         harness
     }
@@ -167,13 +185,19 @@ impl Harness {
             self.mesh.handle_timeout(self.now);
             self.carry();
             let next = self.mesh.poll_timeout();
-            assert!(next.is_none_or(|next| next > self.now), "a timer is due again at once");
+            assert!(
+                next.is_none_or(|next| next > self.now),
+                "a timer is due again at once"
+            );
         }
         self.now = until;
     }
 
     /// Moves bytes in both directions until neither side has output.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "everything else is a report")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "everything else is a report"
+    )]
     pub(crate) fn carry(&mut self) {
         loop {
             while let Some(output) = self.mesh.poll_output() {
@@ -181,7 +205,8 @@ impl Harness {
                     Output::Send { bytes, .. } => self.peer.receive(&bytes),
                     Output::Dial { connection, .. } => {
                         let error = "connection refused".into();
-                        self.mesh.handle_input(Input::DialFailed { connection, error }, self.now);
+                        self.mesh
+                            .handle_input(Input::DialFailed { connection, error }, self.now);
                     }
                     Output::Close { connection } if Some(connection) == self.connection => {
                         self.connection = None;
@@ -190,8 +215,11 @@ impl Harness {
                     report => self.reports.push(report),
                 }
             }
-            let Some((connection, bytes)) = self.connection.zip(self.peer.take_output()) else { return };
-            self.mesh.handle_input(Input::Received { connection, bytes }, self.now);
+            let Some((connection, bytes)) = self.connection.zip(self.peer.take_output()) else {
+                return;
+            };
+            self.mesh
+                .handle_input(Input::Received { connection, bytes }, self.now);
         }
     }
 }
@@ -209,7 +237,10 @@ mod tests {
 
     fn join<'a>(parts: impl IntoIterator<Item = &'a Vec<u8>>) -> Vec<u8> {
         let length = |part: &Vec<u8>| u16::try_from(part.len()).unwrap().to_be_bytes();
-        parts.into_iter().flat_map(|part| [&length(part)[..], part].concat()).collect()
+        parts
+            .into_iter()
+            .flat_map(|part| [&length(part)[..], part].concat())
+            .collect()
     }
 
     #[test]

@@ -1,6 +1,8 @@
-//! Compares sample values with a golden file, which has the bytes that a released version wrote for them.
+//! Compares sample values with a golden file, which has the bytes that a released version wrote for
+//! them.
 //!
-//! A line is a name, followed by fields in hex; `-` is an empty field. An entry has three: its kind, its ID and its value.
+//! A line is a name, followed by fields in hex; `-` is an empty field. An entry has three: its
+//! kind, its ID and its value.
 
 use std::collections::BTreeMap;
 
@@ -25,24 +27,44 @@ impl Golden {
     pub fn parse(text: &str) -> Self {
         let field = |word: &str| hex::decode(word.trim_matches('-')).expect("a field is hex");
         let lines = text.lines().filter_map(|line| line.split_once(' '));
-        let lines = lines.map(|(name, fields)| (name.to_owned(), fields.split(' ').map(field).collect()));
-        Self { lines: lines.collect(), missing: Vec::new() }
+        let lines =
+            lines.map(|(name, fields)| (name.to_owned(), fields.split(' ').map(field).collect()));
+        Self {
+            lines: lines.collect(),
+            missing: Vec::new(),
+        }
     }
 
     /// Returns the lines that are entries.
     pub fn entries(&self) -> impl Iterator<Item = RawEntry<'_>> {
         self.lines.values().filter_map(|fields| {
-            let [kind, id, value] = &fields[..] else { return None };
-            Some(RawEntry { kind: u16::from_be_bytes(*kind.first_chunk()?), id, value })
+            let [kind, id, value] = &fields[..] else {
+                return None;
+            };
+            Some(RawEntry {
+                kind: u16::from_be_bytes(*kind.first_chunk()?),
+                id,
+                value,
+            })
         })
     }
 
-    /// Returns the fields of a line. If there is none, [`Self::finish`] asks for one with `current`.
+    /// Returns the fields of a line. If there is none, [`Self::finish`] asks for one with
+    /// `current`.
     pub fn take(&mut self, name: &str, current: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
         let fields = self.lines.remove(name);
         if fields.is_none() {
-            let word = |field: &&[u8]| if field.is_empty() { "-".to_owned() } else { hex::encode(field) };
-            self.missing.push(format!("{name} {}", Vec::from_iter(current.iter().map(word)).join(" ")));
+            let word = |field: &&[u8]| {
+                if field.is_empty() {
+                    "-".to_owned()
+                } else {
+                    hex::encode(field)
+                }
+            };
+            self.missing.push(format!(
+                "{name} {}",
+                Vec::from_iter(current.iter().map(word)).join(" ")
+            ));
         }
         fields
     }
@@ -56,11 +78,26 @@ impl Golden {
         let kind = F::KIND.to_be_bytes();
         let id = EntryKey::new::<F>(id).id.0;
         let expected = schema::encode(value);
-        let Some(fields) = self.take(name, &[&kind, &id, &expected]) else { return };
-        assert_eq!(fields[..2], [kind.to_vec(), id.clone()], "the kind or the ID of {name} has changed");
+        let Some(fields) = self.take(name, &[&kind, &id, &expected]) else {
+            return;
+        };
+        assert_eq!(
+            fields[..2],
+            [kind.to_vec(), id.clone()],
+            "the kind or the ID of {name} has changed"
+        );
         for value in [fields[2].clone(), [&fields[2][..], &UNKNOWN_FIELD].concat()] {
-            let read = RawEntry { kind: F::KIND, id: &id, value: &value }.reencode::<F>();
-            assert_eq!(read.as_ref(), Ok(&expected), "{name} has changed its meaning");
+            let read = RawEntry {
+                kind: F::KIND,
+                id: &id,
+                value: &value,
+            }
+            .reencode::<F>();
+            assert_eq!(
+                read.as_ref(),
+                Ok(&expected),
+                "{name} has changed its meaning"
+            );
         }
     }
 
@@ -74,6 +111,10 @@ impl Golden {
             "add a golden file with these lines:\n{}\n",
             self.missing.join("\n")
         );
-        assert!(self.lines.is_empty(), "no sample for {:?}", self.lines.keys());
+        assert!(
+            self.lines.is_empty(),
+            "no sample for {:?}",
+            self.lines.keys()
+        );
     }
 }

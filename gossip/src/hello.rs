@@ -7,9 +7,9 @@
 //!  | WEFT | lowest  | highest  | features |      numbers big endian
 //! ```
 //!
-//! The session uses the highest version that both sides support. Both hellos are part of the Noise prologue, which
-//! prevents downgrade attacks. The introduction is encrypted: the initiator sends it in its last handshake message,
-//! the responder in the first message of the session.
+//! The session uses the highest version that both sides support. Both hellos are part of the Noise
+//! prologue, which prevents downgrade attacks. The introduction is encrypted: the initiator sends
+//! it in its last handshake message, the responder in the first message of the session.
 
 mod schema;
 
@@ -53,7 +53,10 @@ pub enum HelloError {
         ours: u16,
     },
     /// The remote router is too new.
-    #[error("the other router runs a newer weft (protocol {theirs} or higher, maximum supported is {ours})")]
+    #[error(
+        "the other router runs a newer weft (protocol {theirs} or higher, maximum supported is \
+         {ours})"
+    )]
     Newer {
         /// Its lowest version.
         theirs: u16,
@@ -64,7 +67,11 @@ pub enum HelloError {
 
 impl Hello {
     /// The hello of this build.
-    pub(crate) const OURS: Self = Self { lowest: VERSION, highest: VERSION, features: 0 };
+    pub(crate) const OURS: Self = Self {
+        lowest: VERSION,
+        highest: VERSION,
+        features: 0,
+    };
 
     pub(crate) fn encode(self) -> [u8; HELLO_LENGTH] {
         let mut bytes = [0; HELLO_LENGTH];
@@ -87,7 +94,8 @@ impl Hello {
         })
     }
 
-    /// Returns whether `bytes` can be the prefix of a hello, so that a port scan is dropped at its first byte.
+    /// Returns whether `bytes` can be the prefix of a hello, so that a port scan is dropped at its
+    /// first byte.
     pub(crate) fn may_begin(bytes: &[u8]) -> bool {
         bytes.iter().zip(MAGIC).all(|(byte, magic)| *byte == magic)
     }
@@ -95,10 +103,16 @@ impl Hello {
     /// The highest version that both sides support.
     pub(crate) fn common(self, theirs: Self) -> Result<u16, HelloError> {
         if theirs.highest < self.lowest {
-            return Err(HelloError::Older { theirs: theirs.highest, ours: self.lowest });
+            return Err(HelloError::Older {
+                theirs: theirs.highest,
+                ours: self.lowest,
+            });
         }
         if self.highest < theirs.lowest {
-            return Err(HelloError::Newer { theirs: theirs.lowest, ours: self.highest });
+            return Err(HelloError::Newer {
+                theirs: theirs.lowest,
+                ours: self.highest,
+            });
         }
         Ok(self.highest.min(theirs.highest))
     }
@@ -112,19 +126,22 @@ pub(crate) struct Introduction {
     signature: Signature,
     /// Distinguishes a restarted router from another machine with the same identity.
     pub(crate) boot: BootId,
-    /// The sender's TCP listen port. The sender can be dialled on this port at the connection's source address.
+    /// The sender's TCP listen port. The sender can be dialled on this port at the connection's
+    /// source address.
     pub(crate) listen_port: u16,
     /// The sender's site and, if it is a gateway, its QUIC port. Both are copied from its record.
     pub(crate) site: String,
     pub(crate) gateway: Option<u16>,
-    /// The sender's authorizations, one per CA key. The receiver may not have learned them by gossip yet.
+    /// The sender's authorizations, one per CA key. The receiver may not have learned them by
+    /// gossip yet.
     pub(crate) authorizations: Vec<SignedDecision>,
     pub(crate) credentials: Credentials,
     /// The sender's cluster; `None` until it has founded or joined one.
     pub(crate) cluster_id: Option<ClusterId>,
     /// The sender's nickname, for error messages.
     nickname: String,
-    /// Whether the sender has no session. Of two routers of different clusters, such a one is the stray.
+    /// Whether the sender has no session. Of two routers of different clusters, such a one is the
+    /// stray.
     pub(crate) is_alone: bool,
     pub(crate) path: PathView,
 }
@@ -145,7 +162,11 @@ impl PathView {
     /// Returns the cost of the session. The other end computes the same.
     pub(crate) fn cost_with(self, other: Self) -> Cost {
         let is_translated = |one: Self, two: Self| one.local.is_some() && one.local != two.observed;
-        Cost::of_session(self.cost, other.cost, is_translated(self, other) || is_translated(other, self))
+        Cost::of_session(
+            self.cost,
+            other.cost,
+            is_translated(self, other) || is_translated(other, self),
+        )
     }
 }
 
@@ -189,7 +210,10 @@ impl Introduction {
                 Refusal::Clone(other.name())
             });
         }
-        let is_split = self.cluster_id.zip(other.cluster_id).is_some_and(|(ours, theirs)| ours != theirs);
+        let is_split = self
+            .cluster_id
+            .zip(other.cluster_id)
+            .is_some_and(|(ours, theirs)| ours != theirs);
         if denial.is_some() && !is_split {
             return denial;
         }
@@ -203,16 +227,22 @@ impl Introduction {
     }
 
     fn party(&self) -> Party {
-        Party { nickname: self.nickname.clone(), name: self.name(), is_alone: self.is_alone }
+        Party {
+            nickname: self.nickname.clone(),
+            name: self.name(),
+            is_alone: self.is_alone,
+        }
     }
 
     /// Verifies that the signing key has signed this Noise key.
     pub(crate) fn is_valid(&self, scheme: Scheme, noise_key: &[u8; 32]) -> bool {
-        self.signature.verifies(scheme, &self.signing_key, &session_key(noise_key))
+        self.signature
+            .verifies(scheme, &self.signing_key, &session_key(noise_key))
     }
 }
 
-/// Returns the bytes that an introduction's signature covers: a fixed label and the Noise public key.
+/// Returns the bytes that an introduction's signature covers: a fixed label and the Noise public
+/// key.
 fn session_key(noise_key: &[u8; 32]) -> Vec<u8> {
     [b"weft session key", &noise_key[..]].concat()
 }
@@ -223,13 +253,24 @@ mod tests {
     use crate::record::tests::record;
 
     fn speaks(lowest: u16, highest: u16) -> Hello {
-        Hello { lowest, highest, features: 0 }
+        Hello {
+            lowest,
+            highest,
+            features: 0,
+        }
     }
 
     #[test]
     fn a_hello_is_these_twelve_bytes() {
-        let hello = Hello { lowest: 1, highest: 2, features: 0x0102_0304 };
-        assert_eq!(hello.encode(), [b'W', b'E', b'F', b'T', 0, 1, 0, 2, 1, 2, 3, 4]);
+        let hello = Hello {
+            lowest: 1,
+            highest: 2,
+            features: 0x0102_0304,
+        };
+        assert_eq!(
+            hello.encode(),
+            [b'W', b'E', b'F', b'T', 0, 1, 0, 2, 1, 2, 3, 4]
+        );
         assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
     }
 
@@ -242,8 +283,20 @@ mod tests {
     #[test]
     fn without_a_common_version_both_ends_know_which_is_older() {
         let old = speaks(1, 1);
-        assert_eq!(Hello::OURS.common(old), Err(HelloError::Older { theirs: 1, ours: VERSION }));
-        assert_eq!(old.common(Hello::OURS), Err(HelloError::Newer { theirs: VERSION, ours: 1 }));
+        assert_eq!(
+            Hello::OURS.common(old),
+            Err(HelloError::Older {
+                theirs: 1,
+                ours: VERSION
+            })
+        );
+        assert_eq!(
+            old.common(Hello::OURS),
+            Err(HelloError::Newer {
+                theirs: VERSION,
+                ours: 1
+            })
+        );
     }
 
     #[test]
@@ -255,10 +308,16 @@ mod tests {
 
     #[test]
     fn an_introduction_is_valid_only_with_the_noise_key_it_was_signed_for() {
-        let (one, two) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
+        let (one, two) = (
+            Identity::from_secret([1; 32]),
+            Identity::from_secret([2; 32]),
+        );
         let introduction = Introduction::new(&one, &record(&one), 1);
         assert_eq!(introduction.name(), one.name());
         assert!(introduction.is_valid(Scheme::Real, one.noise_key()));
-        assert!(!introduction.is_valid(Scheme::Real, two.noise_key()), "it cannot be replayed");
+        assert!(
+            !introduction.is_valid(Scheme::Real, two.noise_key()),
+            "it cannot be replayed"
+        );
     }
 }

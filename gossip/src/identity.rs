@@ -1,6 +1,7 @@
 //! Key material: the router's own keys, the cluster's pre-shared key, and the source of randomness.
 //!
-//! `Debug` never prints a secret. Keys and randomness are passed into the state machines, which make no system calls.
+//! `Debug` never prints a secret. Keys and randomness are passed into the state machines, which
+//! make no system calls.
 
 use std::fmt;
 use std::sync::Arc;
@@ -39,7 +40,9 @@ impl Scheme {
     /// Verifies a signature over `bytes` with the public `key`.
     pub(crate) fn verify(self, key: &[u8; 32], bytes: &[u8], signature: &[u8]) -> bool {
         match self {
-            Self::Real => UnparsedPublicKey::new(&ED25519, key).verify(bytes, signature).is_ok(),
+            Self::Real => UnparsedPublicKey::new(&ED25519, key)
+                .verify(bytes, signature)
+                .is_ok(),
             #[cfg(feature = "sim")]
             Self::Simulated => crate::simulated::sign(key, bytes) == signature,
         }
@@ -72,7 +75,12 @@ impl Identity {
     /// It interoperates only with other simulated identities.
     #[cfg(feature = "sim")]
     pub fn simulated(secret: [u8; 32]) -> Self {
-        Self::assemble(secret, Scheme::Simulated, None, derive(&secret, b"simulated signing key"))
+        Self::assemble(
+            secret,
+            Scheme::Simulated,
+            None,
+            derive(&secret, b"simulated signing key"),
+        )
     }
 
     fn assemble(
@@ -83,7 +91,14 @@ impl Identity {
     ) -> Self {
         let noise_secret = derive(&secret, b"weft noise key");
         let noise_key = noise::public_key(scheme, &noise_secret);
-        Self { secret, scheme, signer, signing_key, noise_secret, noise_key }
+        Self {
+            secret,
+            scheme,
+            signer,
+            signing_key,
+            noise_secret,
+            noise_key,
+        }
     }
 
     /// The 32-byte secret from which all keys are derived. The caller persists it.
@@ -131,7 +146,11 @@ impl Identity {
 }
 
 fn derive(secret: &[u8; 32], label: &[u8]) -> [u8; 32] {
-    Blake2s256::new().chain_update(label).chain_update(secret).finalize().into()
+    Blake2s256::new()
+        .chain_update(label)
+        .chain_update(secret)
+        .finalize()
+        .into()
 }
 
 impl fmt::Debug for Identity {
@@ -140,14 +159,18 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// The pre-shared key (PSK) of a cluster. During key rotation, further keys are accepted besides the active one.
+/// The pre-shared key (PSK) of a cluster. During key rotation, further keys are accepted besides
+/// the active one.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Psk(Vec<[u8; 32]>);
 
 impl Psk {
-    /// Derives the key from bytes with high entropy. The derivation is a plain hash and does not slow down brute force.
+    /// Derives the key from bytes with high entropy. The derivation is a plain hash and does not
+    /// slow down brute force.
     pub fn derive(secret: impl AsRef<[u8]>) -> Self {
-        let hash = Blake2s256::new().chain_update(b"weft cluster secret").chain_update(secret);
+        let hash = Blake2s256::new()
+            .chain_update(b"weft cluster secret")
+            .chain_update(secret);
         Self(vec![hash.finalize().into()])
     }
 
@@ -184,7 +207,8 @@ impl Psk {
         &self.0
     }
 
-    /// Derives a key for the purpose that `context` names from each valid key, starting with the active one.
+    /// Derives a key for the purpose that `context` names from each valid key, starting with the
+    /// active one.
     pub fn subkeys(&self, context: &[u8]) -> Vec<[u8; 32]> {
         self.0.iter().map(|key| derive(key, context)).collect()
     }
@@ -207,14 +231,19 @@ fn tag(key: &[u8; 32]) -> u32 {
 
 impl fmt::Debug for Psk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_open() { "Psk(open)" } else { "Psk(secret)" })
+        f.write_str(if self.is_open() {
+            "Psk(open)"
+        } else {
+            "Psk(secret)"
+        })
     }
 }
 
-/// The source of random bytes: the operating system in production, a seeded generator in simulations.
+/// The source of random bytes: the operating system in production, a seeded generator in
+/// simulations.
 ///
-/// Every ephemeral key is drawn directly from it. No generator state is kept in production, so a memory dump of the
-/// process does not reveal earlier keys.
+/// Every ephemeral key is drawn directly from it. No generator state is kept in production, so a
+/// memory dump of the process does not reveal earlier keys.
 pub struct Entropy(Box<Fill>);
 
 type Fill = dyn FnMut(&mut [u8]) + Send;
@@ -245,7 +274,8 @@ impl Entropy {
 
     /// Picks a random element; `None` if `values` is empty.
     pub(crate) fn pick<T: Copy>(&mut self, values: &[T]) -> Option<T> {
-        let drawn = u64::from_le_bytes(self.bytes()) % u64::try_from(values.len()).ok().filter(|n| *n > 0)?;
+        let drawn = u64::from_le_bytes(self.bytes())
+            % u64::try_from(values.len()).ok().filter(|n| *n > 0)?;
         values.get(usize::try_from(drawn).ok()?).copied()
     }
 }
@@ -262,8 +292,14 @@ mod tests {
 
     #[test]
     fn the_keys_of_a_router_follow_from_its_secret_and_differ_from_each_other() {
-        let (one, again) = (Identity::from_secret([7; 32]), Identity::from_secret([7; 32]));
-        assert_eq!((one.signing_key(), one.noise_key()), (again.signing_key(), again.noise_key()));
+        let (one, again) = (
+            Identity::from_secret([7; 32]),
+            Identity::from_secret([7; 32]),
+        );
+        assert_eq!(
+            (one.signing_key(), one.noise_key()),
+            (again.signing_key(), again.noise_key())
+        );
         assert_ne!(one.signing_key(), one.noise_key());
         assert_ne!(one.name(), Identity::from_secret([8; 32]).name());
         assert!(!format!("{one:?}").contains("7, 7"));
@@ -277,7 +313,10 @@ mod tests {
             assert_eq!(signature.len(), SIGNATURE);
             assert!(one.scheme().verify(one.signing_key(), b"words", &signature));
             assert!(!one.scheme().verify(two.signing_key(), b"words", &signature));
-            assert!(!one.scheme().verify(one.signing_key(), b"swords", &signature));
+            assert!(
+                !one.scheme()
+                    .verify(one.signing_key(), b"swords", &signature)
+            );
         }
     }
 
@@ -294,8 +333,14 @@ mod tests {
     fn the_key_in_use_is_found_among_those_that_are_valid() {
         let [old, new, none] = [Psk::derive("old"), Psk::derive("new"), Psk::open()];
         let both = new.clone().accepting(old.clone());
-        assert_eq!((both.position(old.tag()), both.position(new.tag())), (Some(1), Some(0)));
-        assert_eq!((both.position(none.tag()), old.position(both.tag())), (None, None));
+        assert_eq!(
+            (both.position(old.tag()), both.position(new.tag())),
+            (Some(1), Some(0))
+        );
+        assert_eq!(
+            (both.position(none.tag()), old.position(both.tag())),
+            (None, None)
+        );
         assert_eq!(both.rotated(1), old.accepting(new.clone()));
         assert!(new.accepting(none).is_open());
     }
@@ -304,7 +349,8 @@ mod tests {
     fn seeded_entropy_repeats_itself_and_picks_from_all_values() {
         let (mut one, mut two) = (Entropy::seeded(3), Entropy::seeded(3));
         assert_eq!(one.bytes::<32>(), two.bytes::<32>());
-        let drawn: std::collections::BTreeSet<_> = (0..100).filter_map(|_| one.pick(&[1, 2, 3])).collect();
+        let drawn: std::collections::BTreeSet<_> =
+            (0..100).filter_map(|_| one.pick(&[1, 2, 3])).collect();
         assert_eq!(drawn, [1, 2, 3].into());
         assert_eq!(one.pick::<u8>(&[]), None);
         assert!((0..100).all(|_| (0.0..1.0).contains(&one.fraction())));

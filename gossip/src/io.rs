@@ -9,8 +9,9 @@
 //!  writers     ──┘
 //! ```
 //!
-//! The report channel is bounded, so tasks block while the control loop is busy, and TCP or QUIC flow control slows
-//! down the sender. The control loop never waits for a task. Dropping the transport aborts all tasks.
+//! The report channel is bounded, so tasks block while the control loop is busy, and TCP or QUIC
+//! flow control slows down the sender. The control loop never waits for a task. Dropping the
+//! transport aborts all tasks.
 
 mod connection;
 mod quic;

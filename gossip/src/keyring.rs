@@ -1,5 +1,6 @@
-//! The keys of a cluster. The cluster secret is the private key of its CA, which signs tokens, decisions about members
-//! and cluster entries. An admin has the secret, and a member only the public key.
+//! The keys of a cluster. The cluster secret is the private key of its CA, which signs tokens,
+//! decisions about members and cluster entries. An admin has the secret, and a member only the
+//! public key.
 
 use std::fmt;
 
@@ -29,7 +30,11 @@ impl ClusterKey {
 
 impl fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if matches!(self, Self::Secret(_)) { "Secret(..)" } else { "Public(..)" })
+        f.write_str(if matches!(self, Self::Secret(_)) {
+            "Secret(..)"
+        } else {
+            "Public(..)"
+        })
     }
 }
 
@@ -48,7 +53,10 @@ impl Keyring {
 
     /// Creates a keyring with one key.
     pub const fn new(current: ClusterKey) -> Self {
-        Self { current, previous: None }
+        Self {
+            current,
+            previous: None,
+        }
     }
 
     /// Returns the keys, the current one first.
@@ -75,19 +83,34 @@ impl Authority {
             ClusterKey::Public(key) => Self { key, signer: None },
             ClusterKey::Secret(secret) => {
                 let signer = scheme.identity(secret);
-                Self { key: *signer.signing_key(), signer: Some(signer) }
+                Self {
+                    key: *signer.signing_key(),
+                    signer: Some(signer),
+                }
             }
         }
     }
 
-    /// The public key travels only in tokens and encrypted sessions, so this keeps strangers from completing a handshake.
+    /// The public key travels only in tokens and encrypted sessions, so this keeps strangers from
+    /// completing a handshake.
     fn psk(&self) -> Psk {
-        let secret = self.signer.as_ref().map(|signer| ClusterKey::Secret(*signer.secret()));
-        if secret == Some(ClusterKey::OPEN) { Psk::open() } else { Psk::derive(self.key) }
+        let secret = self
+            .signer
+            .as_ref()
+            .map(|signer| ClusterKey::Secret(*signer.secret()));
+        if secret == Some(ClusterKey::OPEN) {
+            Psk::open()
+        } else {
+            Psk::derive(self.key)
+        }
     }
 }
 
 /// Returns the pre-shared keys of a router that trusts these CA keys.
 pub(crate) fn psk(authorities: &[Authority]) -> Psk {
-    authorities.iter().map(Authority::psk).reduce(Psk::accepting).expect("a keyring has a key")
+    authorities
+        .iter()
+        .map(Authority::psk)
+        .reduce(Psk::accepting)
+        .expect("a keyring has a key")
 }

@@ -1,9 +1,10 @@
-//! Weft's gossip protocol: encrypted sessions between routers, the signed record that each router publishes about
-//! itself, and cluster-wide entries.
+//! Weft's gossip protocol: encrypted sessions between routers, the signed record that each router
+//! publishes about itself, and cluster-wide entries.
 //!
-//! [`Mesh`] is a sans-IO state machine that dials other routers, stores their records and publishes our own. Time,
-//! randomness and received bytes are arguments, and its effects are [`Output`] values. [`io`] (feature `io`) drives it
-//! over TCP and QUIC, and `sim` (feature `sim`) drives many meshes in one process.
+//! [`Mesh`] is a sans-IO state machine that dials other routers, stores their records and publishes
+//! our own. Time, randomness and received bytes are arguments, and its effects are [`Output`]
+//! values. [`io`] (feature `io`) drives it over TCP and QUIC, and `sim` (feature `sim`) drives many
+//! meshes in one process.
 //!
 //! The record of a new peer passes through these modules:
 //!
@@ -76,7 +77,9 @@ pub mod io;
 pub mod sim;
 
 pub use addresses::{Nic, is_private};
-pub use cluster_entries::{Author, ClusterEntries, ClusterEntry, EntryBatch, EntryChange, EntryError};
+pub use cluster_entries::{
+    Author, ClusterEntries, ClusterEntry, EntryBatch, EntryChange, EntryError,
+};
 pub use cluster_id::{ClusterId, ClusterIdError};
 pub use connections::{ConnectionState, ConnectionView};
 pub use directory::MemberChange;

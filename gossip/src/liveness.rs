@@ -1,13 +1,14 @@
 //! The failure detector of a session.
 //!
-//! The transport reports closed connections; this state machine detects silent ones. An idle session is pinged every
-//! ten seconds. A suspect session (`verify`) must answer a ping within 400 ms. Only a pong counts, because only a pong
-//! proves that both directions work.
+//! The transport reports closed connections; this state machine detects silent ones. An idle
+//! session is pinged every ten seconds. A suspect session (`verify`) must answer a ping within
+//! 400 ms. Only a pong counts, because only a pong proves that both directions work.
 //!
-//! A slow peer must not be declared dead, or an overloaded mesh would drop sessions and stay overloaded with the new
-//! handshakes. So the timeout is extended in three cases: a peer with a high RTT gets a multiple of it; a peer that
-//! keeps sending other messages gets 3 s; and if our own timer fires late, the pong may be unread, so the deadline is
-//! renewed. Load extends the timeout further (`load.rs`).
+//! A slow peer must not be declared dead, or an overloaded mesh would drop sessions and stay
+//! overloaded with the new handshakes. So the timeout is extended in three cases: a peer with a
+//! high RTT gets a multiple of it; a peer that keeps sending other messages gets 3 s; and if our
+//! own timer fires late, the pong may be unread, so the deadline is renewed. Load extends the
+//! timeout further (`load.rs`).
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +16,13 @@ use std::time::{Duration, Instant};
 pub(crate) const VERIFY_TIMEOUT: Duration = Duration::from_millis(400);
 /// The ping timeout is at least this multiple of the measured RTT.
 const ROUND_TRIPS: u32 = 4;
-/// Minimum ping timeout for a session between sites, where the ping and the pong may need retransmission.
+/// Minimum ping timeout for a session between sites, where the ping and the pong may need
+/// retransmission.
 const BETWEEN_SITES: Duration = Duration::from_secs(2);
 /// Ping timeout for a peer that has not sent the pong but keeps sending other messages.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
-/// If a timer fires this late, this router is assumed to be overloaded and renews the ping deadline.
+/// If a timer fires this late, this router is assumed to be overloaded and renews the ping
+/// deadline.
 const LATE: Duration = Duration::from_millis(100);
 /// Idle time after which a ping is sent.
 pub(crate) const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,7 +74,10 @@ impl Liveness {
     }
 
     pub(crate) fn between_sites(now: Instant) -> Self {
-        Self { shortest_timeout: BETWEEN_SITES, ..Self::new(now) }
+        Self {
+            shortest_timeout: BETWEEN_SITES,
+            ..Self::new(now)
+        }
     }
 
     /// The latest RTT sample.
@@ -94,20 +100,23 @@ impl Liveness {
         self.ask(now, None)
     }
 
-    /// Starts a ping with a deadline, and returns its nonce. If an outstanding ping has an earlier deadline, that
-    /// deadline is kept.
+    /// Starts a ping with a deadline, and returns its nonce. If an outstanding ping has an earlier
+    /// deadline, that deadline is kept.
     pub(crate) fn verify(&mut self, extra_timeout: Duration, now: Instant) -> u64 {
         self.verify_by(now + self.timeout() + extra_timeout, now)
     }
 
-    /// Like [`Self::verify`], for a peer that has most likely restarted. It gets no extra time between sites.
+    /// Like [`Self::verify`], for a peer that has most likely restarted. It gets no extra time
+    /// between sites.
     pub(crate) fn verify_after_restart(&mut self, now: Instant) -> u64 {
         self.verify_by(now + self.timeout_of_at_least(VERIFY_TIMEOUT), now)
     }
 
     fn verify_by(&mut self, deadline: Instant, now: Instant) -> u64 {
-        let deadline =
-            self.ping.and_then(|ping| ping.deadline).map_or(deadline, |before| before.min(deadline));
+        let deadline = self
+            .ping
+            .and_then(|ping| ping.deadline)
+            .map_or(deadline, |before| before.min(deadline));
         self.ask(now, Some(deadline))
     }
 
@@ -128,9 +137,12 @@ impl Liveness {
 
     /// When `handle_timeout` must be called next.
     pub(crate) fn due(&self) -> Instant {
-        let Some(ping) = self.ping else { return self.heard + IDLE_INTERVAL };
+        let Some(ping) = self.ping else {
+            return self.heard + IDLE_INTERVAL;
+        };
         let silent_at = self.grace_until.max(self.heard + SILENCE_LIMIT);
-        ping.deadline.map_or(silent_at, |deadline| deadline.min(silent_at))
+        ping.deadline
+            .map_or(silent_at, |deadline| deadline.min(silent_at))
     }
 
     /// The timeout for the ping of a suspect session.
@@ -151,18 +163,26 @@ impl Liveness {
         if is_late {
             self.grace_until = now + SILENCE_LIMIT.saturating_sub(IDLE_INTERVAL);
         }
-        let Some(ping) = &mut self.ping else { return Verdict::Ping(self.ask(now, None)) };
+        let Some(ping) = &mut self.ping else {
+            return Verdict::Ping(self.ask(now, None));
+        };
         let is_busy = self.heard > ping.sent && now < ping.sent + BUSY_TIMEOUT;
         if !is_late && !is_busy {
             return Verdict::Silent;
         }
-        ping.deadline = ping.deadline.map(|deadline| deadline.max(now + VERIFY_TIMEOUT));
+        ping.deadline = ping
+            .deadline
+            .map(|deadline| deadline.max(now + VERIFY_TIMEOUT));
         Verdict::Fine
     }
 
     fn ask(&mut self, now: Instant, deadline: Option<Instant>) -> u64 {
         self.nonce += 1;
-        self.ping = Some(Ping { nonce: self.nonce, sent: now, deadline });
+        self.ping = Some(Ping {
+            nonce: self.nonce,
+            sent: now,
+            deadline,
+        });
         self.nonce
     }
 }
@@ -183,9 +203,15 @@ mod tests {
         let start = origin();
         let mut liveness = Liveness::new(start);
         assert_eq!(liveness.handle_timeout(start + 9 * SECOND), Verdict::Fine);
-        assert_eq!(liveness.handle_timeout(start + 10 * SECOND), Verdict::Ping(1));
+        assert_eq!(
+            liveness.handle_timeout(start + 10 * SECOND),
+            Verdict::Ping(1)
+        );
         assert_eq!(liveness.handle_timeout(start + 14 * SECOND), Verdict::Fine);
-        assert_eq!(liveness.handle_timeout(start + 15 * SECOND), Verdict::Silent);
+        assert_eq!(
+            liveness.handle_timeout(start + 15 * SECOND),
+            Verdict::Silent
+        );
     }
 
     #[test]
@@ -195,8 +221,15 @@ mod tests {
         liveness.verify(Duration::ZERO, start);
         assert_eq!(liveness.due(), start + VERIFY_TIMEOUT);
         liveness.verify(Duration::ZERO, start + VERIFY_TIMEOUT / 2);
-        assert_eq!(liveness.due(), start + VERIFY_TIMEOUT, "asking again gives no more time");
-        assert_eq!(liveness.handle_timeout(start + VERIFY_TIMEOUT), Verdict::Silent);
+        assert_eq!(
+            liveness.due(),
+            start + VERIFY_TIMEOUT,
+            "asking again gives no more time"
+        );
+        assert_eq!(
+            liveness.handle_timeout(start + VERIFY_TIMEOUT),
+            Verdict::Silent
+        );
     }
 
     #[test]
@@ -239,8 +272,15 @@ mod tests {
         let mut liveness = Liveness::new(start);
         liveness.verify(Duration::ZERO, start);
         let late = start + VERIFY_TIMEOUT + 2 * LATE;
-        assert_eq!(liveness.handle_timeout(late), Verdict::Fine, "the answer may wait unread");
-        assert_eq!(liveness.handle_timeout(late + VERIFY_TIMEOUT), Verdict::Silent);
+        assert_eq!(
+            liveness.handle_timeout(late),
+            Verdict::Fine,
+            "the answer may wait unread"
+        );
+        assert_eq!(
+            liveness.handle_timeout(late + VERIFY_TIMEOUT),
+            Verdict::Silent
+        );
     }
 
     #[test]
@@ -259,9 +299,19 @@ mod tests {
     fn a_stalled_router_gives_its_peer_time_to_answer_but_not_for_ever() {
         let start = origin();
         let mut liveness = Liveness::new(start);
-        assert_eq!(liveness.handle_timeout(start + 16 * SECOND), Verdict::Ping(1));
+        assert_eq!(
+            liveness.handle_timeout(start + 16 * SECOND),
+            Verdict::Ping(1)
+        );
         assert_eq!(liveness.due(), start + 21 * SECOND);
-        assert_eq!(liveness.handle_timeout(start + 30 * SECOND), Verdict::Fine, "the answer may wait unread");
-        assert_eq!(liveness.handle_timeout(start + OVERLOADED_SILENCE_LIMIT), Verdict::Silent);
+        assert_eq!(
+            liveness.handle_timeout(start + 30 * SECOND),
+            Verdict::Fine,
+            "the answer may wait unread"
+        );
+        assert_eq!(
+            liveness.handle_timeout(start + OVERLOADED_SILENCE_LIMIT),
+            Verdict::Silent
+        );
     }
 }

@@ -1,15 +1,18 @@
 //! Adaptive timeouts: a router under load gives its peers longer to answer.
 //!
-//! When many routers start together, replies are late. Timing out causes new handshakes and path changes, which add
-//! more load. So the router counts load events (new peers, new sessions, and its own timers firing late) and extends
-//! its timeouts accordingly. Reconnects count too, so timeouts grow until the reconnects stop.
+//! When many routers start together, replies are late. Timing out causes new handshakes and path
+//! changes, which add more load. So the router counts load events (new peers, new sessions, and its
+//! own timers firing late) and extends its timeouts accordingly. Reconnects count too, so timeouts
+//! grow until the reconnects stop.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// How long a load event (a new peer, a new session or a late timer) contributes to the timeout extension.
+/// How long a load event (a new peer, a new session or a late timer) contributes to the timeout
+/// extension.
 const LIFETIME: Duration = Duration::from_secs(10);
-/// The number of recent load events tolerated before timeouts are extended; enough for the startup of a small mesh.
+/// The number of recent load events tolerated before timeouts are extended; enough for the startup
+/// of a small mesh.
 const USUAL: usize = 16;
 /// The time added to peer timeouts for each recent load event beyond `USUAL`.
 const EXTENSION_PER_EVENT: Duration = Duration::from_millis(500);
@@ -17,7 +20,8 @@ const EXTENSION_PER_EVENT: Duration = Duration::from_millis(500);
 const COUNTED: usize = USUAL + 30;
 /// A timer that fires late counts as one load event for each multiple of this delay.
 const LATE: Duration = Duration::from_millis(100);
-/// Maximum load events counted for one late timer, so that a suspended process is not mistaken for an overloaded one.
+/// Maximum load events counted for one late timer, so that a suspended process is not mistaken for
+/// an overloaded one.
 const MOST_AT_ONCE: u128 = 8;
 
 /// The times of the latest load events, newest first.
@@ -31,7 +35,8 @@ impl Load {
         self.0.truncate(COUNTED);
     }
 
-    /// Records load events in proportion to how late a timer fired. `due` is when it should have fired.
+    /// Records load events in proportion to how late a timer fired. `due` is when it should have
+    /// fired.
     pub(crate) fn count_delay(&mut self, due: Instant, now: Instant) {
         let events = now.saturating_duration_since(due).as_millis() / LATE.as_millis();
         (0..events.min(MOST_AT_ONCE)).for_each(|_| self.count(now));
@@ -39,7 +44,11 @@ impl Load {
 
     /// How much to extend timeouts now: at most 15 s.
     pub(crate) fn extra_timeout(&self, now: Instant) -> Duration {
-        let unusual = self.0.iter().skip(USUAL).take_while(|event| now < **event + LIFETIME);
+        let unusual = self
+            .0
+            .iter()
+            .skip(USUAL)
+            .take_while(|event| now < **event + LIFETIME);
         unusual.map(|_| EXTENSION_PER_EVENT).sum()
     }
 }

@@ -3,12 +3,13 @@
 //! A router belongs to it if it is not revoked, and one of these holds:
 //!
 //! - It proves that it has the secret, and is an *admin*.
-//! - An admin has authorized it, and every closure of its token lists it. That lapses only when room is short,
-//!   and the router has long been gone.
-//! - It has a ticket that has not expired, and every closure of its token lists it. So joining needs no admin.
+//! - An admin has authorized it, and every closure of its token lists it. That lapses only when
+//!   room is short, and the router has long been gone.
+//! - It has a ticket that has not expired, and every closure of its token lists it. So joining
+//!   needs no admin.
 //!
-//! Each CA key has its own decisions, and none carries over to the next key: a thief with the old secret could have
-//! authorized hosts of its own.
+//! Each CA key has its own decisions, and none carries over to the next key: a thief with the old
+//! secret could have authorized hosts of its own.
 
 mod ledger;
 mod token;
@@ -27,7 +28,8 @@ use crate::keyring::{Authority, PublicKey};
 use crate::peer::PeerName;
 use crate::schema::{Schema, Unreadable, messages as wire};
 
-/// The most CA keys whose decisions and tickets are kept. A start with a wrong secret must not erase the right one's.
+/// The most CA keys whose decisions and tickets are kept. A start with a wrong secret must not
+/// erase the right one's.
 const KEY_LIMIT: usize = 3;
 
 /// Why a router belongs to the cluster.
@@ -95,14 +97,26 @@ pub(crate) struct Membership {
 impl Membership {
     /// Restores the saved state. It trusts no key until [`Self::trust`].
     pub(crate) fn new(scheme: Scheme, saved: SavedMembership, clock: (Duration, Instant)) -> Self {
-        let SavedMembership { decisions, tickets, expired } = saved;
+        let SavedMembership {
+            decisions,
+            tickets,
+            expired,
+        } = saved;
         let mut ledgers = Vec::new();
         for of_key in decisions.chunk_by(|one, next| one.ca == next.ca) {
             let mut ledger = Ledger::new(of_key[0].ca);
             ledger.merge(of_key, |_| true);
             ledgers.push(ledger);
         }
-        Self { scheme, cluster: None, ledgers, trusted: 0, tickets, expired, clock }
+        Self {
+            scheme,
+            cluster: None,
+            ledgers,
+            trusted: 0,
+            tickets,
+            expired,
+            clock,
+        }
     }
 
     pub(crate) fn saved(&self) -> SavedMembership {
@@ -116,8 +130,12 @@ impl Membership {
     pub(crate) fn trust(&mut self, authorities: &[Authority]) {
         self.ledgers.retain(|ledger| ledger.size > 0);
         for authority in authorities.iter().rev() {
-            let known = self.ledgers.extract_if(.., |ledger| ledger.ca == authority.key).next();
-            self.ledgers.insert(0, known.unwrap_or_else(|| Ledger::new(authority.key)));
+            let known = self
+                .ledgers
+                .extract_if(.., |ledger| ledger.ca == authority.key)
+                .next();
+            self.ledgers
+                .insert(0, known.unwrap_or_else(|| Ledger::new(authority.key)));
         }
         self.ledgers.truncate(KEY_LIMIT);
         self.trusted = authorities.len();
@@ -138,7 +156,9 @@ impl Membership {
 
     /// The hash that anti-entropy compares.
     pub(crate) fn hash(&self) -> u128 {
-        self.ledgers().iter().fold(0, |hash, ledger| hash ^ ledger.hash)
+        self.ledgers()
+            .iter()
+            .fold(0, |hash, ledger| hash ^ ledger.hash)
     }
 
     /// How much of the room for tokens and hosts is used, in percent.
@@ -146,11 +166,14 @@ impl Membership {
         self.current().size * 100 / ledger::SIZE_LIMIT
     }
 
-    /// Stores the decisions that a trusted key has signed. Returns the new ones, and whether one was forged.
+    /// Stores the decisions that a trusted key has signed. Returns the new ones, and whether one
+    /// was forged.
     pub(crate) fn merge(&mut self, decisions: &[SignedDecision]) -> (Vec<SignedDecision>, bool) {
         let mut new = Vec::new();
         let mut is_forged = false;
-        let Some(cluster) = self.cluster else { return (new, is_forged) };
+        let Some(cluster) = self.cluster else {
+            return (new, is_forged);
+        };
         for ledger in &mut self.ledgers[..self.trusted] {
             new.extend(ledger.merge(decisions, |decision| {
                 is_forged |= !decision.is_genuine(self.scheme, cluster);
@@ -164,13 +187,16 @@ impl Membership {
         &self.tickets
     }
 
-    /// Drops the tickets of a lost identity. Peers would take them for forgeries, and refuse even an admin.
+    /// Drops the tickets of a lost identity. Peers would take them for forgeries, and refuse even
+    /// an admin.
     pub(crate) fn keep_tickets_of(&mut self, router: &PublicKey) {
-        self.tickets.retain(|ticket| ticket.is_genuine(self.scheme, router));
+        self.tickets
+            .retain(|ticket| ticket.is_genuine(self.scheme, router));
     }
 
     pub(crate) fn set_ticket(&mut self, ticket: Ticket) {
-        self.tickets.retain(|other| other.certificate.ca != ticket.certificate.ca);
+        self.tickets
+            .retain(|other| other.certificate.ca != ticket.certificate.ca);
         self.tickets.insert(0, ticket);
         self.tickets.truncate(KEY_LIMIT);
     }
@@ -181,22 +207,32 @@ impl Membership {
 
     /// Returns when the clock shows this many seconds since the Unix epoch.
     pub(crate) fn instant_of(&self, seconds: u64) -> Option<Instant> {
-        self.clock.1.checked_add(Duration::from_secs(seconds).saturating_sub(self.clock.0))
+        self.clock
+            .1
+            .checked_add(Duration::from_secs(seconds).saturating_sub(self.clock.0))
     }
 
-    /// Notes the open tokens that have expired. Returns whether there is a new one, and when the next expires.
+    /// Notes the open tokens that have expired. Returns whether there is a new one, and when the
+    /// next expires.
     pub(crate) fn expire(&mut self, now: Instant) -> (bool, Option<u64>) {
         let clock = self.unix_time(now).as_secs();
-        let open = self.ledgers().iter().flat_map(Ledger::tokens).filter(|(_, state)| !state.is_closed());
+        let open = self
+            .ledgers()
+            .iter()
+            .flat_map(Ledger::tokens)
+            .filter(|(_, state)| !state.is_closed());
         let (expired, valid): (Vec<_>, Vec<_>) = open
             .map(|(terms, _)| terms)
             .partition(|terms| terms.expires <= clock || self.expired.contains(&terms.id));
-        let has_new = expired.iter().any(|terms| !self.expired.contains(&terms.id));
+        let has_new = expired
+            .iter()
+            .any(|terms| !self.expired.contains(&terms.id));
         self.expired = expired.iter().map(|terms| terms.id).collect();
         (has_new, valid.iter().map(|terms| terms.expires).min())
     }
 
-    /// Evaluates a router with genuine credentials. The first key that admits or has revoked it decides.
+    /// Evaluates a router with genuine credentials. The first key that admits or has revoked it
+    /// decides.
     pub(crate) fn admission(
         &self,
         router: &PublicKey,
@@ -234,7 +270,8 @@ impl Membership {
         }
         let ticket = credentials.ticket(&ledger.ca, self.cluster);
         let terms = ticket.ok_or_else(|| Refusal::NotAuthorized(PeerName::of_key(router)))?;
-        self.check_ticket(ledger, router, &terms, now).map_err(Refusal::Token)?;
+        self.check_ticket(ledger, router, &terms, now)
+            .map_err(Refusal::Token)?;
         Ok(Admission::Pending(terms))
     }
 
@@ -246,7 +283,11 @@ impl Membership {
         now: Instant,
     ) -> Result<(), TokenRefusal> {
         ledger.admits(terms.id, router)?;
-        let earliest = if self.expired.contains(&terms.id) { terms.expires } else { 0 };
+        let earliest = if self.expired.contains(&terms.id) {
+            terms.expires
+        } else {
+            0
+        };
         terms.check(self.unix_time(now).as_secs().max(earliest))
     }
 }

@@ -1,8 +1,8 @@
 //! The mesh state machine: the router's interface to its peers.
 //!
-//! Pass it each [`Input`] (and each inbound connection through [`Mesh::accept`]), call [`Mesh::handle_timeout`] at the
-//! time given by [`Mesh::poll_timeout`], and drain [`Mesh::poll_output`] after every call. It reads no clock, opens no
-//! socket and has no callbacks.
+//! Pass it each [`Input`] (and each inbound connection through [`Mesh::accept`]), call
+//! [`Mesh::handle_timeout`] at the time given by [`Mesh::poll_timeout`], and drain
+//! [`Mesh::poll_output`] after every call. It reads no clock, opens no socket and has no callbacks.
 //!
 //! | component | state |
 //! |---|---|
@@ -14,11 +14,13 @@
 //! | `AntiEntropy` | the anti-entropy schedule, and the records still to be fetched |
 //! | `CatchUp` | whether the peers have answered since the start |
 //!
-//! The owner of a record sends each change to every peer of its site: directly if there is a session, otherwise over
-//! two relay paths. Gateways forward it to other sites. So each change costs each peer one message. A record arrives
-//! whole (`take_record`) or as a delta (`take_update`). If the directory stores it, `record_changed` runs.
+//! The owner of a record sends each change to every peer of its site: directly if there is a
+//! session, otherwise over two relay paths. Gateways forward it to other sites. So each change
+//! costs each peer one message. A record arrives whole (`take_record`) or as a delta
+//! (`take_update`). If the directory stores it, `record_changed` runs.
 //!
-//! The event handlers come first in this file, in the order of a received update. The application's API follows.
+//! The event handlers come first in this file, in the order of a received update. The application's
+//! API follows.
 
 mod admin;
 mod cluster;
@@ -78,7 +80,8 @@ pub struct Mesh {
     adoption_wait: Option<Instant>,
     /// Whether the router has started with a peer that is no admin.
     was_among_members: bool,
-    /// The peers that have introduced themselves as members of another cluster since their stored record arrived.
+    /// The peers that have introduced themselves as members of another cluster since their stored
+    /// record arrived.
     foreign: BTreeSet<PeerName>,
     superseded: former::Superseded,
     own: OwnRecord,
@@ -107,7 +110,12 @@ impl Mesh {
         let mut membership = Membership::new(scheme, config.membership, (config.unix_time, now));
         membership.keep_tickets_of(config.identity.signing_key());
         let psk = keyring::psk(cluster_entries.authorities());
-        let session = SessionConfig { identity: config.identity, psk, hello: Hello::OURS, introduction };
+        let session = SessionConfig {
+            identity: config.identity,
+            psk,
+            hello: Hello::OURS,
+            introduction,
+        };
         let mut mesh = Self {
             me: own.record.name,
             connections: Connections::new(Connector::new(session, config.discovery, entropy)),
@@ -131,7 +139,9 @@ impl Mesh {
         if let Some(id) = config.cluster_id {
             mesh.set_cluster_id(id, now);
         }
-        if mesh.records().next().is_some() || !config.targets.is_empty() || !config.known_addresses.is_empty()
+        if mesh.records().next().is_some()
+            || !config.targets.is_empty()
+            || !config.known_addresses.is_empty()
         {
             mesh.expect_peers(now);
         }
@@ -152,9 +162,14 @@ impl Mesh {
         mesh
     }
 
-    /// Accepts an inbound connection. Returns `None` if the accept limiter rejects it, or after [`Self::leave`].
+    /// Accepts an inbound connection. Returns `None` if the accept limiter rejects it, or after
+    /// [`Self::leave`].
     pub fn accept(&mut self, connected: Connected, now: Instant) -> Option<ConnectionId> {
-        let connection = if self.has_left() { None } else { self.connections.accept(connected, now) };
+        let connection = if self.has_left() {
+            None
+        } else {
+            self.connections.accept(connected, now)
+        };
         self.advance(now);
         connection
     }
@@ -168,17 +183,32 @@ impl Mesh {
     /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.connections.handle_timeout(now);
-        self.reachability.probe_peers(&self.directory, &mut self.connections, now);
-        self.anti_entropy.handle_timeout(self.hashes(), &mut self.connections, now);
+        self.reachability
+            .probe_peers(&self.directory, &mut self.connections, now);
+        self.anti_entropy
+            .handle_timeout(self.hashes(), &mut self.connections, now);
         self.advance(now);
     }
 
     /// When [`Self::handle_timeout`] must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let anti_entropy = self.connections.sessions().next().map(|_| self.anti_entropy.due());
-        let due = [self.connections.due(), self.own.due(), self.reachability.relayed.due(), anti_entropy];
+        let anti_entropy = self
+            .connections
+            .sessions()
+            .next()
+            .map(|_| self.anti_entropy.due());
+        let due = [
+            self.connections.due(),
+            self.own.due(),
+            self.reachability.relayed.due(),
+            anti_entropy,
+        ];
         due.into_iter()
-            .chain([self.catch_up.deadline(), self.adoption_wait, self.next_expiry()])
+            .chain([
+                self.catch_up.deadline(),
+                self.adoption_wait,
+                self.next_expiry(),
+            ])
             .flatten()
             .min()
             .filter(|_| !self.has_left())
@@ -189,7 +219,8 @@ impl Mesh {
         self.outputs.pop_front()
     }
 
-    /// Runs at the end of each public call: handles connection events, publishes our record and starts due dials.
+    /// Runs at the end of each public call: handles connection events, publishes our record and
+    /// starts due dials.
     fn advance(&mut self, now: Instant) {
         self.handle_events(now);
         if self.has_left() {
@@ -199,7 +230,8 @@ impl Mesh {
         self.adopt_entries(now);
         self.review_members(now);
         self.handle_events(now); // The review may have ended sessions.
-        self.reachability.update(&self.directory, &mut self.outputs, now);
+        self.reachability
+            .update(&self.directory, &mut self.outputs, now);
         self.publish_record(now);
         self.connections.dial(now);
         self.handle_events(now); // Converts the sends and dials above into outputs.
@@ -209,8 +241,12 @@ impl Mesh {
         while let Some(event) = self.connections.reports.events.pop_front() {
             match event {
                 Event::Message(from, _) if !self.connections.is_open(from.connection) => {}
-                Event::Message(from, Message::Gossip(gossip)) => self.take_gossip(from, gossip, now),
-                Event::Message(from, Message::Relayed(relayed)) => self.take_relayed(from, relayed, now),
+                Event::Message(from, Message::Gossip(gossip)) => {
+                    self.take_gossip(from, gossip, now)
+                }
+                Event::Message(from, Message::Relayed(relayed)) => {
+                    self.take_relayed(from, relayed, now)
+                }
                 Event::Message(from, Message::Ledger(ca, decisions)) => {
                     self.take_ledger(from, &ca, &decisions)
                 }
@@ -231,8 +267,12 @@ impl Mesh {
     /// Forwards a relayed message, or handles it if this router is the destination.
     fn take_relayed(&mut self, from: SessionHandle, relayed: Relayed, now: Instant) {
         match relayed.content {
-            _ if !relayed.is_hop(from.peer, self.me) => self.connections.reports.counters.unroutable += 1,
-            _ if usize::from(relayed.at) + 1 < relayed.path.len() => self.connections.forward(relayed),
+            _ if !relayed.is_hop(from.peer, self.me) => {
+                self.connections.reports.counters.unroutable += 1
+            }
+            _ if usize::from(relayed.at) + 1 < relayed.path.len() => {
+                self.connections.forward(relayed)
+            }
             Content::Gossip(gossip) => self.take_gossip(from, gossip, now),
             Content::Probe => self.connections.forward(relayed.answer()),
             Content::ProbeReply => self.reachability.take_probe_reply(
@@ -253,49 +293,78 @@ impl Mesh {
         }
     }
 
-    /// Handles received directory entries (whole records and removals), and advances any anti-entropy exchange.
+    /// Handles received directory entries (whole records and removals), and advances any
+    /// anti-entropy exchange.
     fn take_entries(&mut self, from: SessionHandle, entries: Vec<Entry>, now: Instant) {
         let names: Vec<_> = entries.iter().map(Entry::name).collect();
         let before = self.hashes();
         for entry in entries {
             let senders_boot = entry.boot().filter(|_| entry.name() == from.peer);
             match entry {
-                _ if !self.is_new(entry.name(), entry.stamp()) => self.notice_lost_state(from, &entry, now),
+                _ if !self.is_new(entry.name(), entry.stamp()) => {
+                    self.notice_lost_state(from, &entry, now)
+                }
                 Entry::Record(signed) => self.take_record(from, signed, now),
-                Entry::Removed(ref removal) if !self.admits_removal(entry.name(), removal, now) => {}
+                Entry::Removed(ref removal) if !self.admits_removal(entry.name(), removal, now) => {
+                }
                 Entry::Removed(_) => self.take_removal(from, entry, now),
             }
             if let Some(boot) = senders_boot {
                 self.return_former_records(from, boot);
             }
         }
-        self.anti_entropy.handle_entries(from, &names, [before, self.hashes()], &mut self.connections, now);
+        self.anti_entropy.handle_entries(
+            from,
+            &names,
+            [before, self.hashes()],
+            &mut self.connections,
+            now,
+        );
     }
 
-    /// Handles a peer's whole record that is newer than the stored copy. The peer may be new, or may have restarted.
+    /// Handles a peer's whole record that is newer than the stored copy. The peer may be new, or
+    /// may have restarted.
     fn take_record(&mut self, from: SessionHandle, signed: Signed, now: Instant) {
-        let Record { name, incarnation, boot, .. } = signed.record;
-        let restarted = self.directory.stamp(name).is_none_or(|known| known.incarnation < incarnation);
+        let Record {
+            name,
+            incarnation,
+            boot,
+            ..
+        } = signed.record;
+        let restarted = self
+            .directory
+            .stamp(name)
+            .is_none_or(|known| known.incarnation < incarnation);
         let superseded = self.superseded_by(&signed.record);
         if self.keep_entry(Entry::Record(signed.clone()), now) {
             if let Some(former) = superseded {
                 self.superseded.keep(former);
             }
-            self.record_changed(from, name, Gossip::Entries(vec![Entry::Record(signed)]), now);
+            self.record_changed(
+                from,
+                name,
+                Gossip::Entries(vec![Entry::Record(signed)]),
+                now,
+            );
             self.connections.confirm(name, boot);
             self.seek_session(name, restarted, now);
         }
     }
 
-    /// Applies a delta to a peer's record. If the base version is missing or the signature does not match, requests the
-    /// whole record from the sender. A mismatch is not counted as a refused record, because our copy may be at fault.
+    /// Applies a delta to a peer's record. If the base version is missing or the signature does not
+    /// match, requests the whole record from the sender. A mismatch is not counted as a refused
+    /// record, because our copy may be at fault.
     fn take_update(&mut self, from: SessionHandle, update: Update, now: Instant) {
         let owner = update.owner;
         if !self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
             return;
         }
         let addresses = self.record(owner).map(Record::mesh_addresses);
-        match self.directory.apply(&update).map(|signed| self.merge(Entry::Record(signed), now)) {
+        match self
+            .directory
+            .apply(&update)
+            .map(|signed| self.merge(Entry::Record(signed), now))
+        {
             Some(Merge::Newer) => {
                 if from.peer == owner {
                     self.drop_former_records(owner);
@@ -305,7 +374,9 @@ impl Mesh {
                     self.discover(owner, false, now);
                 }
             }
-            Some(_) | None => self.connections.send(from.connection, &Message::Want(vec![owner])),
+            Some(_) | None => self
+                .connections
+                .send(from.connection, &Message::Want(vec![owner])),
         }
     }
 
@@ -320,7 +391,8 @@ impl Mesh {
         merged == Merge::Newer
     }
 
-    /// Stores an entry if it is validly signed, and a record only if its owner belongs to the cluster.
+    /// Stores an entry if it is validly signed, and a record only if its owner belongs to the
+    /// cluster.
     fn merge(&mut self, entry: Entry, now: Instant) -> Merge {
         match &entry {
             Entry::Record(signed) if !self.admits_record(&signed.record, now) => Merge::Refused,
@@ -328,8 +400,15 @@ impl Mesh {
         }
     }
 
-    /// Reports a peer's changed record. A gateway also forwards the message that carried the change.
-    fn record_changed(&mut self, from: SessionHandle, peer: PeerName, gossip: Gossip, now: Instant) {
+    /// Reports a peer's changed record. A gateway also forwards the message that carried the
+    /// change.
+    fn record_changed(
+        &mut self,
+        from: SessionHandle,
+        peer: PeerName,
+        gossip: Gossip,
+        now: Instant,
+    ) {
         self.reachability.mark(peer);
         self.outputs.push_back(Output::RecordChanged { peer });
         self.foreign.remove(&peer);
@@ -342,21 +421,35 @@ impl Mesh {
         }
     }
 
-    /// Forwards gossip from `origin` to other sites' gateways and, if `to_our_site` is set, to all peers in our site.
+    /// Forwards gossip from `origin` to other sites' gateways and, if `to_our_site` is set, to all
+    /// peers in our site.
     fn pass_on(&mut self, origin: PeerName, to_our_site: bool, gossip: Gossip, now: Instant) {
-        let gateways = self.reachability.next_gateways(&self.directory, origin, now);
+        let gateways = self
+            .reachability
+            .next_gateways(&self.directory, origin, now);
         if to_our_site {
-            self.reachability.relay_to_all(&self.directory, &gossip, &mut self.connections);
+            self.reachability
+                .relay_to_all(&self.directory, &gossip, &mut self.connections);
         }
-        let chosen =
-            |to: &SessionHandle| if to.is_cross_site { gateways.contains(&to.peer) } else { to_our_site };
-        self.connections.send_to_all(&Message::Gossip(gossip), chosen);
+        let chosen = |to: &SessionHandle| {
+            if to.is_cross_site {
+                gateways.contains(&to.peer)
+            } else {
+                to_our_site
+            }
+        };
+        self.connections
+            .send_to_all(&Message::Gossip(gossip), chosen);
     }
 
     /// Dials a discovered peer, and schedules probes through relays in case the dial fails.
     fn seek_session(&mut self, peer: PeerName, restarted: bool, now: Instant) {
         let has_addresses = self.discover(peer, restarted, now);
-        if self.reachability.lacking_session(&self.directory, peer).is_none() {
+        if self
+            .reachability
+            .lacking_session(&self.directory, peer)
+            .is_none()
+        {
             return;
         }
         let has_connected = self.connections.session(peer).is_some();
@@ -364,34 +457,60 @@ impl Mesh {
             self.load.count(now);
         }
         let is_dialled = has_connected || has_addresses;
-        self.reachability.relayed.watch(peer, if is_dialled { now + DIAL_TIME } else { now });
+        self.reachability
+            .relayed
+            .watch(peer, if is_dialled { now + DIAL_TIME } else { now });
     }
 
-    /// Applies a peer's removal. Anti-entropy delivers one again that this router does not accept yet.
+    /// Applies a peer's removal. Anti-entropy delivers one again that this router does not accept
+    /// yet.
     fn take_removal(&mut self, from: SessionHandle, removal: Entry, now: Instant) {
-        let (name, origin, last_known) = (removal.name(), removal.origin(), self.last_known(removal.name()));
+        let (name, origin, last_known) = (
+            removal.name(),
+            removal.origin(),
+            self.last_known(removal.name()),
+        );
         if self.keep_entry(removal.clone(), now) {
             if self.is_gateway() {
-                self.pass_on(origin, from.is_cross_site, Gossip::Entries(vec![removal]), now);
+                self.pass_on(
+                    origin,
+                    from.is_cross_site,
+                    Gossip::Entries(vec![removal]),
+                    now,
+                );
             }
             self.forget_peer(name, last_known, now);
         }
     }
 
-    /// Detects a router that has lost its state and must raise its incarnation. If `entry` describes this router,
-    /// raises ours if needed. If it is an outdated entry of the sender, replies with the stored entry.
+    /// Detects a router that has lost its state and must raise its incarnation. If `entry`
+    /// describes this router, raises ours if needed. If it is an outdated entry of the sender,
+    /// replies with the stored entry.
     fn notice_lost_state(&mut self, from: SessionHandle, entry: &Entry, now: Instant) {
         if entry.name() == self.me {
             self.own.collect_earlier(entry, &self.directory);
-            self.own.refute(entry, &self.directory, &mut self.connections.reports.counters, now);
+            self.own.refute(
+                entry,
+                &self.directory,
+                &mut self.connections.reports.counters,
+                now,
+            );
         } else if entry.name() == from.peer && self.directory.entry(from.peer) != Some(entry) {
-            send_records(&self.directory, &[from.peer], from.connection, &mut self.connections);
+            send_records(
+                &self.directory,
+                &[from.peer],
+                from.connection,
+                &mut self.connections,
+            );
         }
     }
 
     /// Publishes the pending changes of our record, if they are due.
     fn publish_record(&mut self, now: Instant) {
-        let Some(gossip) = self.own.publish(&mut self.directory, &mut self.reachability.relayed, now) else {
+        let Some(gossip) =
+            self.own
+                .publish(&mut self.directory, &mut self.reachability.relayed, now)
+        else {
             return;
         };
         // Without a session no update is sent, so the rate-limit interval must not start.
@@ -407,7 +526,8 @@ impl Mesh {
         if denial_reason.is_none() {
             self.compare_clusters(&who, now);
         }
-        self.connections.evaluate(connection, who, denial_reason, now);
+        self.connections
+            .evaluate(connection, who, denial_reason, now);
     }
 
     /// Sends our record as the first message of a new session.
@@ -416,13 +536,19 @@ impl Mesh {
             self.advertise(local.ip(), now);
         }
         self.publish_record(now);
-        send_records(&self.directory, &[self.me], session.connection, &mut self.connections);
+        send_records(
+            &self.directory,
+            &[self.me],
+            session.connection,
+            &mut self.connections,
+        );
         if let Some(record) = self.directory.record(session.peer) {
             self.connections.confirm(session.peer, record.boot);
         }
     }
 
-    /// Handles the first session with a peer. The peer may have newer state, so it is preferred for anti-entropy.
+    /// Handles the first session with a peer. The peer may have newer state, so it is preferred for
+    /// anti-entropy.
     fn session_began(&mut self, peer: PeerName, now: Instant) {
         self.reachability.session_began(peer);
         self.load.count(now);
@@ -438,8 +564,14 @@ impl Mesh {
 
     /// Sends our record and our hashes to a peer that may have missed messages.
     fn resync(&mut self, session: SessionHandle, now: Instant) {
-        send_records(&self.directory, &[self.me], session.connection, &mut self.connections);
-        self.connections.send(session.connection, &Message::Synced(self.hashes()));
+        send_records(
+            &self.directory,
+            &[self.me],
+            session.connection,
+            &mut self.connections,
+        );
+        self.connections
+            .send(session.connection, &Message::Synced(self.hashes()));
         self.anti_entropy.interrupt(session.peer, now);
     }
 
@@ -449,7 +581,8 @@ impl Mesh {
             cluster_entries: &self.cluster_entries,
             membership: &self.membership,
         };
-        self.anti_entropy.handle_message(from, message, known, &mut self.connections, now);
+        self.anti_entropy
+            .handle_message(from, message, known, &mut self.connections, now);
     }
 
     fn hashes(&self) -> Hashes {
@@ -467,13 +600,17 @@ impl Mesh {
 
     /// Adds targets and dials them now. For an existing target, resets the backoff.
     pub fn add_targets(&mut self, targets: Vec<Target>, now: Instant) {
-        targets.into_iter().for_each(|target| self.connections.connector.dialer.add_target(target, now));
+        targets
+            .into_iter()
+            .for_each(|target| self.connections.connector.dialer.add_target(target, now));
         self.advance(now);
     }
 
     /// Removes configured dial targets. Existing sessions stay open.
     pub fn forget_targets(&mut self, targets: &[Target], now: Instant) {
-        targets.iter().for_each(|target| self.connections.forget_target(target, now));
+        targets
+            .iter()
+            .for_each(|target| self.connections.forget_target(target, now));
         self.advance(now);
     }
 
@@ -492,14 +629,15 @@ impl Mesh {
         self.me
     }
 
-    /// This router's record, including unpublished changes. If peers remembered a higher incarnation (after lost state
-    /// or a removal), the record's incarnation exceeds the configured one, and the caller should persist it.
+    /// This router's record, including unpublished changes. If peers remembered a higher
+    /// incarnation (after lost state or a removal), the record's incarnation exceeds the configured
+    /// one, and the caller should persist it.
     pub fn own_record(&self) -> &Record {
         &self.own.record
     }
 
-    /// Returns, once, the entries that this router published in a run that its state does not know, because the state
-    /// was lost or is older. They come from the saved directory or from a peer.
+    /// Returns, once, the entries that this router published in a run that its state does not know,
+    /// because the state was lost or is older. They come from the saved directory or from a peer.
     pub fn take_former_entries(&mut self) -> Option<RecordEntries> {
         self.own.former.take()
     }
@@ -509,8 +647,9 @@ impl Mesh {
         &self.connections.reports.counters
     }
 
-    /// Sets an entry of our record; `None` deletes it. Changes are batched until [`Self::send_record_entries`] or the
-    /// next timeout. The record must stay below 1 MiB, or other routers refuse it.
+    /// Sets an entry of our record; `None` deletes it. Changes are batched until
+    /// [`Self::send_record_entries`] or the next timeout. The record must stay below 1 MiB, or
+    /// other routers refuse it.
     pub fn set<F: RecordEntry>(&mut self, id: &F::Id, entry: Option<&F>, now: Instant) {
         if self.own.record.entries.set(id, entry) {
             self.own.changed(now);
@@ -518,13 +657,18 @@ impl Mesh {
     }
 
     /// Replaces all our record entries of one kind.
-    pub fn set_all<F: RecordEntry>(&mut self, entries: impl IntoIterator<Item = (F::Id, F)>, now: Instant) {
+    pub fn set_all<F: RecordEntry>(
+        &mut self,
+        entries: impl IntoIterator<Item = (F::Id, F)>,
+        now: Instant,
+    ) {
         if self.own.record.entries.set_all(entries) {
             self.own.changed(now);
         }
     }
 
-    /// Adds an address at which peers can dial this router to its record, unless the addresses are configured.
+    /// Adds an address at which peers can dial this router to its record, unless the addresses are
+    /// configured.
     pub fn advertise(&mut self, address: IpAddr, now: Instant) {
         self.own.advertise(address, now);
     }
@@ -534,7 +678,8 @@ impl Mesh {
         self.own.publish_at(now);
     }
 
-    /// Publishes pending record changes, subject to the rate limit. Returns whether there are outputs to poll.
+    /// Publishes pending record changes, subject to the rate limit. Returns whether there are
+    /// outputs to poll.
     pub fn send_record_entries(&mut self, now: Instant) -> bool {
         self.advance(now);
         !self.outputs.is_empty()
@@ -542,7 +687,11 @@ impl Mesh {
 
     /// The record entries of a router, which may be this one.
     pub fn record_entries(&self, peer: PeerName) -> Option<&RecordEntries> {
-        let record = if peer == self.me { &self.own.record } else { self.directory.record(peer)? };
+        let record = if peer == self.me {
+            &self.own.record
+        } else {
+            self.directory.record(peer)?
+        };
         Some(&record.entries)
     }
 
@@ -553,10 +702,13 @@ impl Mesh {
 
     /// The records of all other routers.
     pub fn records(&self) -> impl Iterator<Item = &Record> + Clone {
-        self.directory.records().filter(|record| record.name != self.me)
+        self.directory
+            .records()
+            .filter(|record| record.name != self.me)
     }
 
-    /// Encodes all records and removals for storage on disk. If they are lost, anti-entropy restores them.
+    /// Encodes all records and removals for storage on disk. If they are lost, anti-entropy
+    /// restores them.
     pub fn directory(&self) -> Vec<u8> {
         self.directory.encode()
     }
@@ -571,17 +723,20 @@ impl Mesh {
         self.reachability.reaches(peer)
     }
 
-    /// When a peer became unreachable; `None` if it is reachable, or has never been reached since startup.
+    /// When a peer became unreachable; `None` if it is reachable, or has never been reached since
+    /// startup.
     pub fn lost_since(&self, peer: PeerName) -> Option<Instant> {
         self.reachability.lost_since(peer)
     }
 
-    /// How long a peer has been unreachable. For a peer that was never reached, the time since its record arrived.
+    /// How long a peer has been unreachable. For a peer that was never reached, the time since its
+    /// record arrived.
     pub fn silent_for(&self, peer: PeerName, now: Instant) -> Duration {
         self.reachability.silent_for(peer, now)
     }
 
-    /// Returns whether two routers have a session, according to their records. One of them may be this router.
+    /// Returns whether two routers have a session, according to their records. One of them may be
+    /// this router.
     pub fn connected(&self, one: PeerName, two: PeerName) -> bool {
         self.reachability.connected(&self.directory, one, two)
     }
@@ -606,23 +761,28 @@ impl Mesh {
         self.connections.heard(peer)
     }
 
-    /// The relays through which messages reach a peer; empty if the peer is directly connected or unreachable.
+    /// The relays through which messages reach a peer; empty if the peer is directly connected or
+    /// unreachable.
     pub fn relays(&self, peer: PeerName) -> Vec<PeerName> {
         if self.has_session(peer) || !self.reaches(peer) {
             return Vec::new();
         }
-        self.reachability.message_paths(&self.directory, peer, 0).next().unwrap_or_default()
+        self.reachability
+            .message_paths(&self.directory, peer, 0)
+            .next()
+            .unwrap_or_default()
     }
 
-    /// Returns relay paths for frames, best first, using only hops that are `usable`. The paths share no relay, and
-    /// contain none from `avoid`.
+    /// Returns relay paths for frames, best first, using only hops that are `usable`. The paths
+    /// share no relay, and contain none from `avoid`.
     pub fn relay_paths(
         &self,
         to: PeerName,
         avoid: BTreeSet<PeerName>,
         usable: impl Fn(PeerName, PeerName) -> bool,
     ) -> impl Iterator<Item = Vec<PeerName>> {
-        self.reachability.frame_paths(&self.directory, to, avoid, usable)
+        self.reachability
+            .frame_paths(&self.directory, to, avoid, usable)
     }
 
     /// Pings a suspect peer. If it does not answer in time, its session is closed.
@@ -631,7 +791,8 @@ impl Mesh {
         self.advance(now);
     }
 
-    /// Records that a timer scheduled for `due` fired late, at `now`. Late timers indicate load and extend timeouts.
+    /// Records that a timer scheduled for `due` fired late, at `now`. Late timers indicate load and
+    /// extend timeouts.
     pub fn note_delay(&mut self, due: Instant, now: Instant) {
         self.load.count_delay(due, now);
     }

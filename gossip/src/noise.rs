@@ -5,8 +5,8 @@
 //! | `XXpsk3` | sessions: neither side knows the other's static key yet | 3 |
 //! | `IKpsk2` | sleeve: the initiator knows the responder's static key from its record | 2 |
 //!
-//! After a session's handshake, a [`Sealer`] encrypts its chunks. All encryption here is done by the
-//! `chacha20poly1305` crate (`primitives.rs`).
+//! After a session's handshake, a [`Sealer`] encrypts its chunks. All encryption here is done by
+//! the `chacha20poly1305` crate (`primitives.rs`).
 
 mod primitives;
 
@@ -31,7 +31,8 @@ pub const TAG: usize = 16;
 pub enum Pattern {
     /// Three messages between two routers that learn each other's keys (`XXpsk3`).
     Session,
-    /// The two-message sleeve handshake (`IKpsk2`). The initiator must know the responder's public key in advance.
+    /// The two-message sleeve handshake (`IKpsk2`). The initiator must know the responder's public
+    /// key in advance.
     Sleeve {
         /// The responder's public key; `None` on the responder's side.
         remote_key: Option<[u8; 32]>,
@@ -51,8 +52,9 @@ pub struct SplitKeys {
     pub responder: [u8; 32],
 }
 
-/// Provides the `snow` crate with the cryptographic primitives of a scheme, and with the handshake's ephemeral key.
-/// Both handshake patterns use the same primitives, so the algorithm that `snow` requests is ignored.
+/// Provides the `snow` crate with the cryptographic primitives of a scheme, and with the
+/// handshake's ephemeral key. Both handshake patterns use the same primitives, so the algorithm
+/// that `snow` requests is ignored.
 struct Resolver {
     scheme: Scheme,
     seed: [u8; 32],
@@ -63,7 +65,11 @@ struct Once(Option<[u8; 32]>);
 
 impl Random for Once {
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), snow::Error> {
-        let seed = self.0.take().filter(|seed| seed.len() == bytes.len()).ok_or(snow::Error::Input)?;
+        let seed = self
+            .0
+            .take()
+            .filter(|seed| seed.len() == bytes.len())
+            .ok_or(snow::Error::Input)?;
         bytes.copy_from_slice(&seed);
         Ok(())
     }
@@ -101,21 +107,26 @@ impl CryptoResolver for Resolver {
 
 /// Derives the public key of a Noise private key.
 pub(crate) fn public_key(scheme: Scheme, secret: &[u8; 32]) -> [u8; 32] {
-    let resolver = Resolver { scheme, seed: [0; 32] };
-    let mut pair = resolver.resolve_dh(&DHChoice::Curve25519).expect("every scheme has a key exchange");
+    let resolver = Resolver {
+        scheme,
+        seed: [0; 32],
+    };
+    let mut pair = resolver
+        .resolve_dh(&DHChoice::Curve25519)
+        .expect("every scheme has a key exchange");
     pair.set(secret);
     let mut public = [0; 32];
     public.copy_from_slice(pair.pubkey());
     public
 }
 
-/// A handshake in progress. During key rotation it keeps one state per valid pre-shared key, until a message shows
-/// which key the peer uses.
+/// A handshake in progress. During key rotation it keeps one state per valid pre-shared key, until
+/// a message shows which key the peer uses.
 pub struct Handshake(Vec<HandshakeState>);
 
 impl Handshake {
-    /// Starts a handshake. Both sides must pass the same `prologue`. `seed` becomes the ephemeral key, so it must be
-    /// random and never reused.
+    /// Starts a handshake. Both sides must pass the same `prologue`. `seed` becomes the ephemeral
+    /// key, so it must be random and never reused.
     pub fn new(
         pattern: Pattern,
         identity: &Identity,
@@ -126,10 +137,15 @@ impl Handshake {
     ) -> Self {
         let (name, position, remote_key) = match pattern {
             Pattern::Session => ("Noise_XXpsk3_25519_ChaChaPoly_BLAKE2s", 3, None),
-            Pattern::Sleeve { remote_key } => ("Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s", 2, remote_key),
+            Pattern::Sleeve { remote_key } => {
+                ("Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s", 2, remote_key)
+            }
         };
         let build = |key: &[u8; 32]| {
-            let resolver = Resolver { scheme: identity.scheme(), seed };
+            let resolver = Resolver {
+                scheme: identity.scheme(),
+                seed,
+            };
             let mut builder = Builder::with_resolver(name.parse()?, Box::new(resolver))
                 .local_private_key(identity.noise_secret())?
                 .psk(position, key)?
@@ -137,14 +153,25 @@ impl Handshake {
             if let Some(key) = remote_key.as_ref().filter(|_| initiator) {
                 builder = builder.remote_public_key(key)?;
             }
-            if initiator { builder.build_initiator() } else { builder.build_responder() }
+            if initiator {
+                builder.build_initiator()
+            } else {
+                builder.build_responder()
+            }
         };
-        let states = psk.keys().iter().map(build).collect::<Result<_, snow::Error>>();
-        Self(states.expect("an initiator of IKpsk2 names the responder's key; all lengths are fixed"))
+        let states = psk
+            .keys()
+            .iter()
+            .map(build)
+            .collect::<Result<_, snow::Error>>();
+        Self(
+            states
+                .expect("an initiator of IKpsk2 names the responder's key; all lengths are fixed"),
+        )
     }
 
-    /// Selects the pre-shared key whose [`Psk::tag`] the peer has sent. If no key has that tag, falls back to our
-    /// active key, and the handshake succeeds only if the peer accepts it.
+    /// Selects the pre-shared key whose [`Psk::tag`] the peer has sent. If no key has that tag,
+    /// falls back to our active key, and the handshake succeeds only if the peer accepts it.
     pub fn prefer(&mut self, psk: &Psk, tag: u32) {
         if let Some(key) = psk.position(tag).filter(|key| *key < self.0.len()) {
             self.0.swap(0, key);
@@ -177,37 +204,57 @@ impl Handshake {
             Some(payload)
         };
         let payloads: Vec<_> = self.0.iter_mut().map(&mut read).collect();
-        let payload = payloads.iter().flatten().next().ok_or(DecryptError)?.clone();
+        let payload = payloads
+            .iter()
+            .flatten()
+            .next()
+            .ok_or(DecryptError)?
+            .clone();
         let mut opened = payloads.iter().map(Option::is_some);
         self.0.retain(|_| opened.next() == Some(true));
         Ok(payload)
     }
 
     fn state(&self) -> &HandshakeState {
-        self.0.first().expect("at least one handshake state always remains")
+        self.0
+            .first()
+            .expect("at least one handshake state always remains")
     }
 
     /// The peer's static public key, once it is known.
     pub fn remote_key(&self) -> Option<[u8; 32]> {
-        self.state().get_remote_static().and_then(|key| key.try_into().ok())
+        self.state()
+            .get_remote_static()
+            .and_then(|key| key.try_into().ok())
     }
 
-    /// Finishes a session handshake. Returns the cipher and the session ID, which is the same on both sides.
+    /// Finishes a session handshake. Returns the cipher and the session ID, which is the same on
+    /// both sides.
     ///
     /// # Panics
     /// If the handshake is incomplete.
     pub fn finish(self) -> (Sealer, u64) {
         let mut head = [0; 8];
         head.copy_from_slice(&self.state().get_handshake_hash()[..8]);
-        let transport = self.0.into_iter().next().map(HandshakeState::into_transport_mode);
-        let transport = transport.and_then(Result::ok).expect("the handshake is complete");
+        let transport = self
+            .0
+            .into_iter()
+            .next()
+            .map(HandshakeState::into_transport_mode);
+        let transport = transport
+            .and_then(Result::ok)
+            .expect("the handshake is complete");
         (Sealer(Box::new(transport)), u64::from_be_bytes(head))
     }
 
-    /// Finishes a complete handshake and returns its raw keys, for a caller that does its own encryption.
+    /// Finishes a complete handshake and returns its raw keys, for a caller that does its own
+    /// encryption.
     pub fn split(mut self) -> SplitKeys {
         let (initiator, responder) = self.0[0].dangerously_get_raw_split();
-        SplitKeys { initiator, responder }
+        SplitKeys {
+            initiator,
+            responder,
+        }
     }
 }
 
@@ -216,12 +263,25 @@ mod tests {
     use super::*;
 
     fn begin(identity: &Identity, psk: &Psk, pattern: Pattern, initiator: bool) -> Handshake {
-        Handshake::new(pattern, identity, psk, b"hellos", initiator, [3 + u8::from(initiator); 32])
+        Handshake::new(
+            pattern,
+            identity,
+            psk,
+            b"hellos",
+            initiator,
+            [3 + u8::from(initiator); 32],
+        )
     }
 
     fn pair(left: &Psk, right: &Psk) -> (Handshake, Handshake) {
-        let (one, two) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
-        (begin(&one, left, Pattern::Session, true), begin(&two, right, Pattern::Session, false))
+        let (one, two) = (
+            Identity::from_secret([1; 32]),
+            Identity::from_secret([2; 32]),
+        );
+        (
+            begin(&one, left, Pattern::Session, true),
+            begin(&two, right, Pattern::Session, false),
+        )
     }
 
     #[test]
@@ -230,20 +290,35 @@ mod tests {
         two.read(&one.write(b"")).unwrap();
         one.read(&two.write(b"")).unwrap();
         assert_eq!(two.read(&one.write(b"I am one")).unwrap(), b"I am one");
-        assert_eq!(two.remote_key(), Some(*Identity::from_secret([1; 32]).noise_key()));
-        assert_eq!(one.remote_key(), Some(*Identity::from_secret([2; 32]).noise_key()));
+        assert_eq!(
+            two.remote_key(),
+            Some(*Identity::from_secret([1; 32]).noise_key())
+        );
+        assert_eq!(
+            one.remote_key(),
+            Some(*Identity::from_secret([2; 32]).noise_key())
+        );
         let ((mut one, left), (mut two, right)) = (one.finish(), two.finish());
         assert_eq!(left, right);
         let mut record = Vec::new();
         one.seal(b"sealed", &mut record);
         assert_eq!(two.open(&record[2..]).unwrap(), b"sealed");
-        assert_eq!(two.open(&record[2..]), Err(DecryptError), "a replayed record does not open");
+        assert_eq!(
+            two.open(&record[2..]),
+            Err(DecryptError),
+            "a replayed record does not open"
+        );
         one.seal(b"back to sender", &mut record);
-        assert_eq!(one.open(&record[24..]), Err(DecryptError), "a reflected record does not open");
+        assert_eq!(
+            one.open(&record[24..]),
+            Err(DecryptError),
+            "a reflected record does not open"
+        );
     }
 
-    /// The expected values come from an independent Noise implementation, Python's `noiseprotocol`. The session ID is
-    /// a prefix of the handshake hash, so it covers every byte of the handshake. The second chunk follows a rekey.
+    /// The expected values come from an independent Noise implementation, Python's `noiseprotocol`.
+    /// The session ID is a prefix of the handshake hash, so it covers every byte of the handshake.
+    /// The second chunk follows a rekey.
     #[test]
     fn a_session_matches_a_known_transcript() {
         let psk = Psk::derive("secret");
@@ -277,11 +352,25 @@ mod tests {
             let (mut one, mut two) = pair(left, right);
             two.read(&one.write(b"")).unwrap();
             one.read(&two.write(b"")).unwrap();
-            assert_eq!(two.read(&one.write(b"")).is_ok(), understood, "{left:?} {right:?}");
+            assert_eq!(
+                two.read(&one.write(b"")).is_ok(),
+                understood,
+                "{left:?} {right:?}"
+            );
         }
-        let (one, two) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
-        for (left, right) in [(&old, &changing), (&changing, &old), (&changing, &new), (&new, &changing)] {
-            let towards = Pattern::Sleeve { remote_key: Some(*two.noise_key()) };
+        let (one, two) = (
+            Identity::from_secret([1; 32]),
+            Identity::from_secret([2; 32]),
+        );
+        for (left, right) in [
+            (&old, &changing),
+            (&changing, &old),
+            (&changing, &new),
+            (&new, &changing),
+        ] {
+            let towards = Pattern::Sleeve {
+                remote_key: Some(*two.noise_key()),
+            };
             let (mut initiator, mut responder) = (
                 begin(&one, left, towards, true),
                 begin(&two, right, Pattern::Sleeve { remote_key: None }, false),
@@ -297,28 +386,62 @@ mod tests {
     fn a_sleeve_handshake_gives_both_ends_the_same_two_keys() {
         for make in [Identity::from_secret, Identity::simulated] {
             let (one, two) = (make([1; 32]), make([2; 32]));
-            let towards = Pattern::Sleeve { remote_key: Some(*two.noise_key()) };
+            let towards = Pattern::Sleeve {
+                remote_key: Some(*two.noise_key()),
+            };
             let mut initiator = begin(&one, &Psk::open(), towards, true);
-            let mut responder = begin(&two, &Psk::open(), Pattern::Sleeve { remote_key: None }, false);
-            assert_eq!(responder.read(&initiator.write(b"first")).unwrap(), b"first");
+            let mut responder = begin(
+                &two,
+                &Psk::open(),
+                Pattern::Sleeve { remote_key: None },
+                false,
+            );
+            assert_eq!(
+                responder.read(&initiator.write(b"first")).unwrap(),
+                b"first"
+            );
             assert_eq!(responder.remote_key(), Some(*one.noise_key()));
-            assert_eq!(initiator.read(&responder.write(b"second")).unwrap(), b"second");
+            assert_eq!(
+                initiator.read(&responder.write(b"second")).unwrap(),
+                b"second"
+            );
             let (left, right) = (initiator.split(), responder.split());
-            assert_eq!((left.initiator, left.responder), (right.initiator, right.responder));
+            assert_eq!(
+                (left.initiator, left.responder),
+                (right.initiator, right.responder)
+            );
             assert_ne!(left.initiator, left.responder);
         }
     }
 
     #[test]
     fn a_simulated_identity_does_not_understand_a_real_one() {
-        let mut simulated = begin(&Identity::simulated([1; 32]), &Psk::open(), Pattern::Session, true);
-        let mut same = begin(&Identity::simulated([2; 32]), &Psk::open(), Pattern::Session, false);
-        let mut real = begin(&Identity::from_secret([2; 32]), &Psk::open(), Pattern::Session, false);
+        let mut simulated = begin(
+            &Identity::simulated([1; 32]),
+            &Psk::open(),
+            Pattern::Session,
+            true,
+        );
+        let mut same = begin(
+            &Identity::simulated([2; 32]),
+            &Psk::open(),
+            Pattern::Session,
+            false,
+        );
+        let mut real = begin(
+            &Identity::from_secret([2; 32]),
+            &Psk::open(),
+            Pattern::Session,
+            false,
+        );
         let first = simulated.write(b"");
         assert_eq!(real.read(&first), Err(DecryptError));
         same.read(&first).unwrap();
         simulated.read(&same.write(b"")).unwrap();
-        assert_eq!(same.read(&simulated.write(b"I am one")).unwrap(), b"I am one");
+        assert_eq!(
+            same.read(&simulated.write(b"I am one")).unwrap(),
+            b"I am one"
+        );
     }
 
     #[test]

@@ -13,20 +13,25 @@ use crate::record::{NAME_LIMIT, NoSession, Record, Signature};
 use crate::record_entries::RecordEntries;
 use crate::wire::{Gossip, Update};
 
-/// Minimum interval between two updates of this router's record. A change after a quiet period is published at once.
+/// Minimum interval between two updates of this router's record. A change after a quiet period is
+/// published at once.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Delay before publishing changes to this router's `NoSession` entries, which come in bursts and are not urgent.
+/// Delay before publishing changes to this router's `NoSession` entries, which come in bursts and
+/// are not urgent.
 const LIST_DELAY: Duration = Duration::from_secs(1);
-/// Minimum interval between two increases of our incarnation, so that a cloned machine cannot cause a tight loop.
+/// Minimum interval between two increases of our incarnation, so that a cloned machine cannot cause
+/// a tight loop.
 const RAISE_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of records of earlier runs that wait for the application. A peer sends at most two at a time.
+/// Maximum number of records of earlier runs that wait for the application. A peer sends at most
+/// two at a time.
 const EARLIER_LIMIT: usize = 8;
 
 /// This router's own record, which may contain changes that are not yet published to the directory.
 pub(crate) struct OwnRecord {
     pub(crate) record: Record,
     pub(crate) identity: Identity,
-    /// The port to advertise with the local addresses of our sessions; `None` if the addresses are configured.
+    /// The port to advertise with the local addresses of our sessions; `None` if the addresses are
+    /// configured.
     seen_port: Option<u16>,
     pub(crate) observations: Observations,
     due: Option<Instant>,
@@ -44,12 +49,20 @@ impl OwnRecord {
     /// Creates the first record after startup, and stores it in the directory.
     pub(crate) fn new(config: &MeshConfig, directory: &mut Directory) -> Self {
         let identity = config.identity.clone();
-        // If the state file was lost or is stale, the saved directory may know a higher incarnation of this router.
-        let remembered = directory.stamp(identity.name()).map_or(0, |stamp| stamp.incarnation.0 + 1);
-        let former =
-            directory.record(identity.name()).filter(|former| former.incarnation >= config.incarnation);
+        // If the state file was lost or is stale, the saved directory may know a higher incarnation
+        // of this router.
+        let remembered = directory
+            .stamp(identity.name())
+            .map_or(0, |stamp| stamp.incarnation.0 + 1);
+        let former = directory
+            .record(identity.name())
+            .filter(|former| former.incarnation >= config.incarnation);
         let former = former.map(|former| former.entries.clone());
-        let earlier = Vec::from_iter(directory.record(identity.name()).map(|saved| saved.entries.clone()));
+        let earlier = Vec::from_iter(
+            directory
+                .record(identity.name())
+                .map(|saved| saved.entries.clone()),
+        );
         let mut record = Record {
             name: identity.name(),
             signing_key: *identity.signing_key(),
@@ -62,7 +75,10 @@ impl OwnRecord {
             gateway: config.gateway,
             entries: RecordEntries::default(),
         };
-        let saved = directory.record(identity.name()).map(Record::mesh_addresses).unwrap_or_default();
+        let saved = directory
+            .record(identity.name())
+            .map(Record::mesh_addresses)
+            .unwrap_or_default();
         let observations = Observations::restore(&saved.observed);
         let addresses = MeshAddresses {
             observed: saved.observed,
@@ -71,7 +87,8 @@ impl OwnRecord {
         };
         record.entries.set(&(), Some(&addresses));
         directory.keep(Entry::Record(Signed::new(record.clone(), &identity)));
-        let seen_port = Some(config.listen_port).filter(|port| *port != 0 && record.addresses().is_empty());
+        let seen_port =
+            Some(config.listen_port).filter(|port| *port != 0 && record.addresses().is_empty());
         Self {
             record,
             identity,
@@ -88,7 +105,10 @@ impl OwnRecord {
 
     /// Schedules the publication of the changed record, subject to the rate limit.
     pub(crate) fn changed(&mut self, now: Instant) {
-        self.publish_at(self.published.map_or(now, |then| now.max(then + PUBLISH_INTERVAL)));
+        self.publish_at(
+            self.published
+                .map_or(now, |then| now.max(then + PUBLISH_INTERVAL)),
+        );
     }
 
     pub(crate) fn publish_at(&mut self, at: Instant) {
@@ -104,7 +124,10 @@ impl OwnRecord {
         let Some(port) = self.seen_port else { return };
         let address = SocketAddr::new(local.to_canonical(), port);
         self.edit_addresses(now, |MeshAddresses { local, .. }| {
-            if !address.ip().is_unspecified() && local.len() < LOCAL_LIMIT && !local.contains(&address) {
+            if !address.ip().is_unspecified()
+                && local.len() < LOCAL_LIMIT
+                && !local.contains(&address)
+            {
                 local.push(address);
             }
         });
@@ -115,16 +138,22 @@ impl OwnRecord {
         let is_configured = self.seen_port.is_none();
         self.edit_addresses(now, |addresses| {
             let before = std::mem::replace(&mut addresses.nics, nics.to_vec());
-            let has =
-                |all: &[Nic], local: &SocketAddr| all.iter().any(|nic| nic.address.addr() == local.ip());
-            addresses.local.retain(|local| is_configured || has(nics, local) || !has(&before, local));
+            let has = |all: &[Nic], local: &SocketAddr| {
+                all.iter().any(|nic| nic.address.addr() == local.ip())
+            };
+            addresses
+                .local
+                .retain(|local| is_configured || has(nics, local) || !has(&before, local));
         });
     }
 
     /// Advertises the address at which a peer sees this router, if a NAT has changed it.
     pub(crate) fn observe(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
         let MeshAddresses { local, nics, .. } = self.record.mesh_addresses();
-        let mut own = local.iter().map(SocketAddr::ip).chain(nics.iter().map(|nic| nic.address.addr()));
+        let mut own = local
+            .iter()
+            .map(SocketAddr::ip)
+            .chain(nics.iter().map(|nic| nic.address.addr()));
         if own.any(|own| own == address) {
             return;
         }
@@ -132,7 +161,9 @@ impl OwnRecord {
         let latest = self.observations.addresses();
         self.edit_addresses(now, |MeshAddresses { observed, .. }| {
             // A new order alone is not worth a message to every peer.
-            if latest.len() != observed.len() || latest.iter().any(|address| !observed.contains(address)) {
+            if latest.len() != observed.len()
+                || latest.iter().any(|address| !observed.contains(address))
+            {
                 *observed = latest;
             }
         });
@@ -146,17 +177,20 @@ impl OwnRecord {
         }
     }
 
-    /// Keeps `entry`, received from a peer, for the application if it is a record of an earlier run of this router.
+    /// Keeps `entry`, received from a peer, for the application if it is a record of an earlier run
+    /// of this router.
     pub(crate) fn collect_earlier(&mut self, entry: &Entry, directory: &Directory) {
         let Entry::Record(signed) = entry else { return };
-        let is_new = signed.record.boot != self.record.boot && self.last_earlier != Some(signed.signature);
+        let is_new =
+            signed.record.boot != self.record.boot && self.last_earlier != Some(signed.signature);
         if is_new && self.earlier.len() < EARLIER_LIMIT && directory.is_valid(entry) {
             self.last_earlier = Some(signed.signature);
             self.earlier.push(signed.record.entries.clone());
         }
     }
 
-    /// Raises this router's incarnation if `entry`, received from a peer, would otherwise supersede its current record.
+    /// Raises this router's incarnation if `entry`, received from a peer, would otherwise supersede
+    /// its current record.
     pub(crate) fn refute(
         &mut self,
         entry: &Entry,
@@ -169,19 +203,23 @@ impl OwnRecord {
         if !is_newer || theirs.incarnation < self.record.incarnation || !directory.is_valid(entry) {
             return;
         }
-        let recent = self.raised.replace(now).filter(|then| now < *then + RAISE_INTERVAL);
+        let recent = self
+            .raised
+            .replace(now)
+            .filter(|then| now < *then + RAISE_INTERVAL);
         self.record.incarnation = Incarnation(theirs.incarnation.0 + 1);
         if let Entry::Record(signed) = entry {
             self.former = Some(signed.record.entries.clone());
         }
-        // The short delay lets the application recover entries from the former record before that is replaced.
+        // The short delay lets the application recover entries from the former record before that
+        // is replaced.
         self.publish_at(recent.map_or(now + PUBLISH_INTERVAL, |then| then + RAISE_INTERVAL));
         counters.incarnation_raised += 1;
         counters.clones += u64::from(recent.is_some()); // Only a clone would use our key again so soon.
     }
 
-    /// Signs the record and stores it in the directory. Returns the message to gossip; `None` if publishing is not due
-    /// or nothing has changed.
+    /// Signs the record and stores it in the directory. Returns the message to gossip; `None` if
+    /// publishing is not due or nothing has changed.
     pub(crate) fn publish(
         &mut self,
         directory: &mut Directory,
@@ -192,7 +230,9 @@ impl OwnRecord {
             self.publish_at(now + LIST_DELAY);
         }
         self.due.take_if(|due| *due <= now)?;
-        self.record.entries.set_all(relayed.listed().into_iter().map(|peer| (peer, NoSession)));
+        self.record
+            .entries
+            .set_all(relayed.listed().into_iter().map(|peer| (peer, NoSession)));
         let old = directory.record(self.record.name)?;
         let (changes, base) = (self.record.entries.changes_since(&old.entries), old.version);
         let restarted = old.incarnation != self.record.incarnation;
@@ -201,11 +241,23 @@ impl OwnRecord {
         }
         self.record.version += 1;
         let signed = Signed::new(self.record.clone(), &self.identity);
-        let Record { name: owner, incarnation, version, .. } = self.record;
+        let Record {
+            name: owner,
+            incarnation,
+            version,
+            ..
+        } = self.record;
         let gossip = if restarted {
             Gossip::Entries(vec![Entry::Record(signed.clone())])
         } else {
-            Gossip::Update(Update { owner, incarnation, base, version, changes, signature: signed.signature })
+            Gossip::Update(Update {
+                owner,
+                incarnation,
+                base,
+                version,
+                changes,
+                signature: signed.signature,
+            })
         };
         directory.keep(Entry::Record(signed));
         Some(gossip)

@@ -1,7 +1,8 @@
 //! The identifiers of a router: peer name, incarnation and boot ID.
 //!
-//! The name is the hash of a persisted key, so it survives restarts. The incarnation counts restarts. The boot ID is
-//! random for each start, and distinguishes two runs even if the incarnation was lost or the disk was cloned.
+//! The name is the hash of a persisted key, so it survives restarts. The incarnation counts
+//! restarts. The boot ID is random for each start, and distinguishes two runs even if the
+//! incarnation was lost or the disk was cloned.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,7 +10,8 @@ use std::str::FromStr;
 use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The name of a router: the first 8 bytes of BLAKE2s-256 of its signing key, written as 16 hex digits.
+/// The name of a router: the first 8 bytes of BLAKE2s-256 of its signing key, written as 16 hex
+/// digits.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerName(u64);
 
@@ -55,8 +57,14 @@ impl FromStr for PeerName {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let hex = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        let number = if hex { u64::from_str_radix(text, 16).ok() } else { None };
-        number.map(Self).ok_or_else(|| PeerNameError(text.chars().take(64).collect()))
+        let number = if hex {
+            u64::from_str_radix(text, 16).ok()
+        } else {
+            None
+        };
+        number
+            .map(Self)
+            .ok_or_else(|| PeerNameError(text.chars().take(64).collect()))
     }
 }
 
@@ -82,7 +90,9 @@ impl<'de> Deserialize<'de> for PeerName {
 }
 
 /// Counts the starts of a router: the higher incarnation is the current one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
 pub struct Incarnation(pub u64);
 
 impl fmt::Display for Incarnation {
@@ -91,7 +101,8 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// A random number chosen at each start. Two boot IDs under one name indicate a restart or a cloned machine.
+/// A random number chosen at each start. Two boot IDs under one name indicate a restart or a cloned
+/// machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootId(pub u64);
 
@@ -114,7 +125,13 @@ mod tests {
 
     #[test]
     fn what_is_not_sixteen_hex_digits_is_no_name() {
-        for text in ["", "8c1f", "+08c1f0a3be27d99", "008c1f0a3be27d990", "zz8c1f0a3be27d99"] {
+        for text in [
+            "",
+            "8c1f",
+            "+08c1f0a3be27d99",
+            "008c1f0a3be27d990",
+            "zz8c1f0a3be27d99",
+        ] {
             assert!(text.parse::<PeerName>().is_err(), "{text}");
         }
     }

@@ -5,8 +5,8 @@
 //! | in our site, or a fellow gateway | it has a session with us, or answers probes through relays (`relayed.rs`) |
 //! | in another site | the records show that a reachable gateway has a session with it (`sites.rs`) |
 //!
-//! Each record lists the peers that its owner should have a session with but does not. So every router can derive the
-//! session topology from the records, and compute relay paths (`paths.rs`).
+//! Each record lists the peers that its owner should have a session with but does not. So every
+//! router can derive the session topology from the records, and compute relay paths (`paths.rs`).
 
 mod paths;
 mod relayed;
@@ -29,8 +29,8 @@ use sites::Sites;
 
 /// How long after a change in the topology between sites all routers are assumed to have converged.
 const SETTLED_AFTER: Duration = Duration::from_secs(3);
-/// In a cluster with a CA, how long a peer must be unreachable before it may be removed. This is longer than a router
-/// takes to restart.
+/// In a cluster with a CA, how long a peer must be unreachable before it may be removed. This is
+/// longer than a router takes to restart.
 const LOST_AFTER: Duration = Duration::from_secs(30);
 /// The number of disjoint relay paths over which an important message is sent.
 const COPIES: usize = 2;
@@ -38,7 +38,8 @@ const COPIES: usize = 2;
 /// The outage of an unreachable peer.
 struct Silence {
     since: Instant,
-    /// Whether the peer has ever been reachable. If not, `since` is the time at which its record arrived.
+    /// Whether the peer has ever been reachable. If not, `since` is the time at which its record
+    /// arrived.
     was_reached: bool,
 }
 
@@ -88,17 +89,31 @@ impl Reachability {
     }
 
     pub(crate) fn lost_since(&self, peer: PeerName) -> Option<Instant> {
-        self.silent.get(&peer).filter(|silence| silence.was_reached).map(|silence| silence.since)
+        self.silent
+            .get(&peer)
+            .filter(|silence| silence.was_reached)
+            .map(|silence| silence.since)
     }
 
     pub(crate) fn silent_for(&self, peer: PeerName, now: Instant) -> Duration {
-        self.silent.get(&peer).map_or(Duration::ZERO, |silence| now.saturating_duration_since(silence.since))
+        self.silent.get(&peer).map_or(Duration::ZERO, |silence| {
+            now.saturating_duration_since(silence.since)
+        })
     }
 
-    /// Whether a peer has been unreachable for `LOST_AFTER`, while this router reaches a majority of the routers.
-    pub(crate) fn is_lost_to_majority(&self, directory: &Directory, peer: PeerName, now: Instant) -> bool {
+    /// Whether a peer has been unreachable for `LOST_AFTER`, while this router reaches a majority
+    /// of the routers.
+    pub(crate) fn is_lost_to_majority(
+        &self,
+        directory: &Directory,
+        peer: PeerName,
+        now: Instant,
+    ) -> bool {
         let others = directory.records().filter(|record| record.name != self.me);
-        let reached = others.clone().filter(|record| self.reaches(record.name)).count();
+        let reached = others
+            .clone()
+            .filter(|record| self.reaches(record.name))
+            .count();
         self.silent_for(peer, now) >= LOST_AFTER && is_majority(1 + reached, 1 + others.count())
     }
 
@@ -108,7 +123,8 @@ impl Reachability {
         self.sessions.insert(peer);
     }
 
-    /// Notes that the last session with a peer has ended, and probes it through relays unless it was removed.
+    /// Notes that the last session with a peer has ended, and probes it through relays unless it
+    /// was removed.
     pub(crate) fn session_ended(&mut self, directory: &Directory, peer: PeerName, now: Instant) {
         self.mark(peer);
         self.sessions.remove(&peer);
@@ -123,8 +139,14 @@ impl Reachability {
     }
 
     /// Returns the peer's record if the peer should have a session with us but does not.
-    pub(crate) fn lacking_session<'a>(&self, directory: &'a Directory, peer: PeerName) -> Option<&'a Record> {
-        directory.record(peer).filter(|_| needs_session(directory, self.me, peer) && !self.has_session(peer))
+    pub(crate) fn lacking_session<'a>(
+        &self,
+        directory: &'a Directory,
+        peer: PeerName,
+    ) -> Option<&'a Record> {
+        directory
+            .record(peer)
+            .filter(|_| needs_session(directory, self.me, peer) && !self.has_session(peer))
     }
 
     /// Marks a peer for re-evaluation, because its record or its probe state has changed.
@@ -133,22 +155,37 @@ impl Reachability {
     }
 
     /// Re-evaluates the marked peers, and reports those that have become reachable or unreachable.
-    pub(crate) fn update(&mut self, directory: &Directory, outputs: &mut VecDeque<Output>, now: Instant) {
+    pub(crate) fn update(
+        &mut self,
+        directory: &Directory,
+        outputs: &mut VecDeque<Output>,
+        now: Instant,
+    ) {
         let mut peers = std::mem::take(&mut self.changed);
-        if peers.iter().any(|peer| directory.is_gateway(*peer) || self.gateways.contains(peer)) {
+        if peers
+            .iter()
+            .any(|peer| directory.is_gateway(*peer) || self.gateways.contains(peer))
+        {
             self.update_sites(directory, now);
             peers.extend(directory.records().map(|record| record.name));
         }
         for peer in peers {
             let reached = self.answers(peer) || self.is_entered(directory, peer);
-            let was_reached = if reached { !self.reached.insert(peer) } else { self.reached.remove(&peer) };
+            let was_reached = if reached {
+                !self.reached.insert(peer)
+            } else {
+                self.reached.remove(&peer)
+            };
             if reached != was_reached {
                 outputs.push_back(Output::ReachabilityChanged { peer });
             }
             if reached || directory.record(peer).is_none() {
                 self.silent.remove(&peer);
             } else {
-                self.silent.entry(peer).or_insert(Silence { since: now, was_reached });
+                self.silent.entry(peer).or_insert(Silence {
+                    since: now,
+                    was_reached,
+                });
             }
         }
     }
@@ -159,10 +196,13 @@ impl Reachability {
 
     /// Recomputes the links between sites.
     fn update_sites(&mut self, directory: &Directory, now: Instant) {
-        let may_be_alive =
-            |peer| peer == self.me || !needs_session(directory, self.me, peer) || self.answers(peer);
-        let gateways: Vec<_> =
-            directory.gateways().map(|record| (record.name, record.site.as_str())).collect();
+        let may_be_alive = |peer| {
+            peer == self.me || !needs_session(directory, self.me, peer) || self.answers(peer)
+        };
+        let gateways: Vec<_> = directory
+            .gateways()
+            .map(|record| (record.name, record.site.as_str()))
+            .collect();
         let sites = Sites::new(&gateways, |one, two| {
             self.connected(directory, one, two) && may_be_alive(one) && may_be_alive(two)
         });
@@ -179,7 +219,9 @@ impl Reachability {
             return false;
         };
         !needs_session(directory, self.me, peer)
-            && ingress.iter().any(|gateway| *gateway == peer || self.connected(directory, *gateway, peer))
+            && ingress
+                .iter()
+                .any(|gateway| *gateway == peer || self.connected(directory, *gateway, peer))
     }
 
     /// Whether two routers have a session, according to their records.
@@ -187,15 +229,19 @@ impl Reachability {
         if one == self.me || two == self.me {
             return self.has_session(if one == self.me { two } else { one });
         }
-        directory.record(one).zip(directory.record(two)).is_some_and(|(one, two)| {
-            keep_session(one.location(), two.location())
-                && !one.lacks_session(two.name)
-                && !two.lacks_session(one.name)
-        })
+        directory
+            .record(one)
+            .zip(directory.record(two))
+            .is_some_and(|(one, two)| {
+                keep_session(one.location(), two.location())
+                    && !one.lacks_session(two.name)
+                    && !two.lacks_session(one.name)
+            })
     }
 
-    /// Finds relay paths to a peer, best first, using only hops that are `usable`. The paths contain no relay from
-    /// `avoid` and are disjoint, so that one failure cannot break two. A different `salt` prefers other relays.
+    /// Finds relay paths to a peer, best first, using only hops that are `usable`. The paths
+    /// contain no relay from `avoid` and are disjoint, so that one failure cannot break two. A
+    /// different `salt` prefers other relays.
     fn paths(
         &self,
         directory: &Directory,
@@ -208,19 +254,29 @@ impl Reachability {
         let is_near = there == Some(&self.site);
         // Only gateways relay between sites, and a path within a site never leaves it.
         let may_relay = move |record: &&Record| {
-            if is_near { Some(record.site.as_str()) == there } else { record.gateway.is_some() }
+            if is_near {
+                Some(record.site.as_str()) == there
+            } else {
+                record.gateway.is_some()
+            }
         };
-        let relays = directory.records().filter(may_relay).map(|record| record.name);
+        let relays = directory
+            .records()
+            .filter(may_relay)
+            .map(|record| record.name);
         std::iter::from_fn(move || {
-            let is_free = |peer: PeerName| peer == to || !avoid.contains(&peer) && self.reaches(peer);
-            let path =
-                paths::find(self.me, to, relays.clone(), salt, |one, two| is_free(two) && usable(one, two))?;
+            let is_free =
+                |peer: PeerName| peer == to || !avoid.contains(&peer) && self.reaches(peer);
+            let path = paths::find(self.me, to, relays.clone(), salt, |one, two| {
+                is_free(two) && usable(one, two)
+            })?;
             avoid.extend(&path);
             Some(path)
         })
     }
 
-    /// Finds relay paths for data frames. Hops between sites must have a gossip session; hops within a site need none.
+    /// Finds relay paths for data frames. Hops between sites must have a gossip session; hops
+    /// within a site need none.
     pub(crate) fn frame_paths(
         &self,
         directory: &Directory,
@@ -241,24 +297,38 @@ impl Reachability {
         to: PeerName,
         salt: u64,
     ) -> impl Iterator<Item = Vec<PeerName>> {
-        self.paths(directory, to, BTreeSet::new(), salt, |one, two| self.connected(directory, one, two))
+        self.paths(directory, to, BTreeSet::new(), salt, |one, two| {
+            self.connected(directory, one, two)
+        })
     }
 
     /// Sends the due probes, through relays, to peers without a session.
-    pub(crate) fn probe_peers(&mut self, directory: &Directory, connections: &mut Connections, now: Instant) {
+    pub(crate) fn probe_peers(
+        &mut self,
+        directory: &Directory,
+        connections: &mut Connections,
+        now: Instant,
+    ) {
         while let Some(step) = self.relayed.next_step(now) {
             match step {
                 Step::Probe { peer, attempt } => {
-                    let copies = if self.relayed.answers(peer) { 1 } else { COPIES };
+                    let copies = if self.relayed.answers(peer) {
+                        1
+                    } else {
+                        COPIES
+                    };
                     let probes = self.copies(directory, peer, Content::Probe, attempt.into());
-                    probes.take(copies).for_each(|probe| connections.forward(probe));
+                    probes
+                        .take(copies)
+                        .for_each(|probe| connections.forward(probe));
                 }
                 Step::Gone(peer) => self.mark(peer),
             }
         }
     }
 
-    /// Handles a probe reply. On a peer's first reply, sends it our record, because it may have missed a change.
+    /// Handles a probe reply. On a peer's first reply, sends it our record, because it may have
+    /// missed a change.
     pub(crate) fn take_probe_reply(
         &mut self,
         directory: &Directory,
@@ -274,20 +344,32 @@ impl Reachability {
     }
 
     /// Sends gossip through relays to a peer without a session.
-    fn relay(&self, directory: &Directory, to: PeerName, gossip: Gossip, connections: &mut Connections) {
+    fn relay(
+        &self,
+        directory: &Directory,
+        to: PeerName,
+        gossip: Gossip,
+        connections: &mut Connections,
+    ) {
         self.copies(directory, to, Content::Gossip(gossip), 0)
             .take(COPIES)
             .for_each(|copy| connections.forward(copy));
     }
 
     /// Sends gossip to all peers that are reachable only through relays.
-    pub(crate) fn relay_to_all(&self, directory: &Directory, gossip: &Gossip, connections: &mut Connections) {
+    pub(crate) fn relay_to_all(
+        &self,
+        directory: &Directory,
+        gossip: &Gossip,
+        connections: &mut Connections,
+    ) {
         for peer in self.relayed.answering() {
             self.relay(directory, peer, gossip.clone(), connections);
         }
     }
 
-    /// Builds one copy of a message per disjoint relay path to a peer that has no session with this router.
+    /// Builds one copy of a message per disjoint relay path to a peer that has no session with this
+    /// router.
     fn copies(
         &self,
         directory: &Directory,
@@ -297,7 +379,11 @@ impl Reachability {
     ) -> impl Iterator<Item = Relayed> {
         self.message_paths(directory, to, salt).map(move |relays| {
             let path = [&[self.me], relays.as_slice(), &[to]].concat();
-            Relayed { path, at: 0, content: content.clone() }
+            Relayed {
+                path,
+                at: 0,
+                content: content.clone(),
+            }
         })
     }
 
@@ -309,7 +395,9 @@ impl Reachability {
         now: Instant,
     ) -> Vec<PeerName> {
         let (here, key) = (&self.site, origin.as_u64());
-        let settled = self.sites_changed.is_none_or(|changed| now >= changed + SETTLED_AFTER);
+        let settled = self
+            .sites_changed
+            .is_none_or(|changed| now >= changed + SETTLED_AFTER);
         match site(directory, origin) {
             Some(site) if settled => self.sites.next(self.me, here, site, key),
             Some(site) => self.sites.all(self.me, here, site, key),
@@ -322,7 +410,8 @@ fn site(directory: &Directory, peer: PeerName) -> Option<&str> {
     directory.record(peer).map(|record| record.site.as_str())
 }
 
-/// Whether two routers are expected to have a session: they are in the same site, or both are gateways.
+/// Whether two routers are expected to have a session: they are in the same site, or both are
+/// gateways.
 fn needs_session(directory: &Directory, one: PeerName, two: PeerName) -> bool {
     let records = directory.record(one).zip(directory.record(two));
     records.is_some_and(|(one, two)| keep_session(one.location(), two.location()))

@@ -1,4 +1,5 @@
-//! The record that a router publishes about itself. `directory.rs` signs, verifies and stores records.
+//! The record that a router publishes about itself. `directory.rs` signs, verifies and stores
+//! records.
 
 use std::net::SocketAddr;
 
@@ -14,8 +15,8 @@ use crate::target::Target;
 /// Maximum length of a nickname or site name, in bytes.
 pub(crate) const NAME_LIMIT: usize = 256;
 
-/// The state that a router publishes about itself. It is signed, so only its owner can change it. Its fields are
-/// frozen, because relays encode it again: new facts are entries.
+/// The state that a router publishes about itself. It is signed, so only its owner can change it.
+/// Its fields are frozen, because relays encode it again: new facts are entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The peer name, derived from the signing key.
@@ -28,7 +29,8 @@ pub struct Record {
     pub incarnation: Incarnation,
     /// Counts the changes within an incarnation.
     pub version: u64,
-    /// The boot ID, chosen at random for each start. It is used to distinguish a restarted router from a clone.
+    /// The boot ID, chosen at random for each start. It is used to distinguish a restarted router
+    /// from a clone.
     pub boot: BootId,
     /// The human-readable name.
     pub nickname: String,
@@ -40,7 +42,8 @@ pub struct Record {
     pub entries: RecordEntries,
 }
 
-/// A record entry that reports a missing session. Its ID is the peer that the record's owner is not connected to.
+/// A record entry that reports a missing session. Its ID is the peer that the record's owner is not
+/// connected to.
 pub(crate) struct NoSession;
 
 impl RecordEntry for NoSession {
@@ -53,7 +56,8 @@ crate::empty_schema!(NoSession);
 /// A router's site, and its QUIC port if it is a gateway.
 pub(crate) type Location<'a> = (&'a str, Option<u16>);
 
-/// Whether two routers are expected to have a session: they are in the same site, or both are gateways.
+/// Whether two routers are expected to have a session: they are in the same site, or both are
+/// gateways.
 pub(crate) fn keep_session(one: Location<'_>, two: Location<'_>) -> bool {
     one.0 == two.0 || one.1.is_some() && two.1.is_some()
 }
@@ -136,14 +140,21 @@ pub(crate) mod tests {
 
     pub(crate) fn record(identity: &Identity) -> Record {
         let mut record = crate::script::record(identity);
-        record.entries.set(&(), Some(&MeshAddresses::of(vec!["10.0.0.1:6783".parse().unwrap()])));
+        record.entries.set(
+            &(),
+            Some(&MeshAddresses::of(vec!["10.0.0.1:6783".parse().unwrap()])),
+        );
         record
     }
 
     fn entries() -> impl Strategy<Value = RecordEntries> {
         proptest::collection::vec((0u64..20, 0u64..3), 0..12).prop_map(|samples| {
             let mut entries = RecordEntries::default();
-            entries.set_all(samples.into_iter().map(|(id, value)| (id, crate::SampleEntry(value))));
+            entries.set_all(
+                samples
+                    .into_iter()
+                    .map(|(id, value)| (id, crate::SampleEntry(value))),
+            );
             entries
         })
     }

@@ -1,8 +1,9 @@
 //! Record entries: the typed key-value pairs that a router publishes about itself.
 //!
-//! The mesh decodes only the few kinds that it needs to reach peers. It signs, stores and forwards all kinds as opaque
-//! bytes, so a new kind also passes through routers that do not know it. A value is a message that can gain fields
-//! (`schema.rs`). An ID is bincode, and never changes: a kind with another ID is a new kind.
+//! The mesh decodes only the few kinds that it needs to reach peers. It signs, stores and forwards
+//! all kinds as opaque bytes, so a new kind also passes through routers that do not know it. A
+//! value is a message that can gain fields (`schema.rs`). An ID is bincode, and never changes: a
+//! kind with another ID is a new kind.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use serde_bytes::Bytes;
 use crate::codec::{self, Blob};
 use crate::schema::{self, Message, Read, Schema, Unreadable};
 
-/// Size limits of one ID or value, in bytes: the default, and the limit for [`RecordEntry::LARGE`] kinds.
+/// Size limits of one ID or value, in bytes: the default, and the limit for [`RecordEntry::LARGE`]
+/// kinds.
 const VALUE_LIMIT: usize = 64 << 10;
 const LARGE_LIMIT: usize = 8 << 20;
 /// Estimated size of an entry without its ID and value, in bytes.
@@ -21,7 +23,8 @@ const OVERHEAD: usize = 16;
 
 /// A kind of record entry. The implementing type is the value.
 pub trait RecordEntry: Schema<Wire: Message + Default> {
-    /// The unique number of this kind, never to be reused. Numbers from 0xff00 up are reserved for this crate.
+    /// The unique number of this kind, never to be reused. Numbers from 0xff00 up are reserved for
+    /// this crate.
     const KIND: u16;
     /// Whether a value may be larger than 64 KiB.
     const LARGE: bool = false;
@@ -37,17 +40,27 @@ pub(crate) struct EntryKey {
 
 impl EntryKey {
     pub(crate) fn new<F: RecordEntry>(id: &F::Id) -> Self {
-        Self { kind: F::KIND, id: Blob(codec::encode(id)) }
+        Self {
+            kind: F::KIND,
+            id: Blob(codec::encode(id)),
+        }
     }
 
     /// The lowest possible key of an entry kind, for use as the start of a range scan.
     pub(crate) fn first(kind: u16) -> Self {
-        Self { kind, id: Blob::default() }
+        Self {
+            kind,
+            id: Blob::default(),
+        }
     }
 
     /// Decodes the ID in this key; `None` if the key is not of the kind `F` or the ID is malformed.
     pub(crate) fn id<F: RecordEntry>(&self) -> Option<F::Id> {
-        if self.kind == F::KIND { codec::decode::<_, VALUE_LIMIT>(&self.id.0).ok() } else { None }
+        if self.kind == F::KIND {
+            codec::decode::<_, VALUE_LIMIT>(&self.id.0).ok()
+        } else {
+            None
+        }
     }
 }
 
@@ -56,8 +69,8 @@ pub(crate) type Changes = BTreeMap<EntryKey, Option<Blob>>;
 
 /// All record entries of one router.
 ///
-/// A router holds five entries for every container in the cluster, so they are packed into two allocations. They are
-/// encoded like a map from key to value.
+/// A router holds five entries for every container in the cluster, so they are packed into two
+/// allocations. They are encoded like a map from key to value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordEntries {
     /// The entries in the order of their keys.
@@ -79,13 +92,22 @@ impl RecordEntries {
     /// Packs entries whose keys are in ascending order.
     fn pack(entries: &[RawEntry<'_>]) -> Self {
         let mut slots = Vec::with_capacity(entries.len());
-        let mut bytes =
-            Vec::with_capacity(entries.iter().map(|entry| entry.id.len() + entry.value.len()).sum());
+        let mut bytes = Vec::with_capacity(
+            entries
+                .iter()
+                .map(|entry| entry.id.len() + entry.value.len())
+                .sum(),
+        );
         for entry in entries {
             let id = bytes.len();
             bytes.extend_from_slice(entry.id);
             bytes.extend_from_slice(entry.value);
-            slots.push(Slot { kind: entry.kind, id, value: id + entry.id.len(), end: bytes.len() });
+            slots.push(Slot {
+                kind: entry.kind,
+                id,
+                value: id + entry.id.len(),
+                end: bytes.len(),
+            });
         }
         Self { slots, bytes }
     }
@@ -99,13 +121,17 @@ impl RecordEntries {
     }
 
     fn value(&self, kind: u16, id: &[u8]) -> Option<&[u8]> {
-        let at = self.slots.binary_search_by_key(&(kind, id), |slot| self.unpack(slot).key()).ok()?;
+        let at = self
+            .slots
+            .binary_search_by_key(&(kind, id), |slot| self.unpack(slot).key())
+            .ok()?;
         Some(self.unpack(&self.slots[at]).value)
     }
 
     /// Reads one entry.
     pub fn get<F: RecordEntry>(&self, id: &F::Id) -> Read<F> {
-        self.value(F::KIND, &codec::encode(id)).map_or(Read::Absent, read_value)
+        self.value(F::KIND, &codec::encode(id))
+            .map_or(Read::Absent, read_value)
     }
 
     /// Whether there is an entry, readable or not.
@@ -115,13 +141,15 @@ impl RecordEntries {
 
     /// Returns the entries of one kind with their IDs, and skips the unreadable ones.
     pub fn readable<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, F)> {
-        self.encoded::<F>().filter_map(|(id, value)| Some((id, decode(value).ok()?)))
+        self.encoded::<F>()
+            .filter_map(|(id, value)| Some((id, decode(value).ok()?)))
     }
 
     /// Returns the IDs of one kind with their encoded values, and skips the unreadable IDs.
     pub fn encoded<F: RecordEntry>(&self) -> impl Iterator<Item = (F::Id, &[u8])> {
-        self.of_kind(F::KIND)
-            .filter_map(|entry| Some((codec::decode::<_, VALUE_LIMIT>(entry.id).ok()?, entry.value)))
+        self.of_kind(F::KIND).filter_map(|entry| {
+            Some((codec::decode::<_, VALUE_LIMIT>(entry.id).ok()?, entry.value))
+        })
     }
 
     /// Returns the entries of all kinds, without decoding them.
@@ -131,11 +159,14 @@ impl RecordEntries {
 
     fn of_kind(&self, kind: u16) -> impl Iterator<Item = RawEntry<'_>> {
         let first = self.slots.partition_point(|slot| slot.kind < kind);
-        self.slots[first..].iter().take_while(move |slot| slot.kind == kind).map(|slot| self.unpack(slot))
+        self.slots[first..]
+            .iter()
+            .take_while(move |slot| slot.kind == kind)
+            .map(|slot| self.unpack(slot))
     }
 
-    /// Adds or replaces an entry; `None` removes it. Returns whether anything changed. A change copies all entries, so
-    /// use [`Self::set_all`] for many.
+    /// Adds or replaces an entry; `None` removes it. Returns whether anything changed. A change
+    /// copies all entries, so use [`Self::set_all`] for many.
     pub fn set<F: RecordEntry>(&mut self, id: &F::Id, entry: Option<&F>) -> bool {
         let key = EntryKey::new::<F>(id);
         let value = entry.map(encode);
@@ -147,9 +178,14 @@ impl RecordEntries {
     }
 
     /// Replaces all entries of one kind. Returns whether anything changed.
-    pub fn set_all<F: RecordEntry>(&mut self, entries: impl IntoIterator<Item = (F::Id, F)>) -> bool {
-        let new: BTreeMap<EntryKey, Blob> =
-            entries.into_iter().map(|(id, entry)| (EntryKey::new::<F>(&id), encode(&entry))).collect();
+    pub fn set_all<F: RecordEntry>(
+        &mut self,
+        entries: impl IntoIterator<Item = (F::Id, F)>,
+    ) -> bool {
+        let new: BTreeMap<EntryKey, Blob> = entries
+            .into_iter()
+            .map(|(id, entry)| (EntryKey::new::<F>(&id), encode(&entry)))
+            .collect();
         let new = new.iter().map(|(key, value)| RawEntry::new(key, value));
         let changed = self.of_kind(F::KIND).ne(new.clone());
         if changed {
@@ -166,7 +202,9 @@ impl RecordEntries {
         let mut old = self.iter().peekable();
         for (key, value) in changes {
             let changed = (key.kind, &key.id.0[..]);
-            merged.extend(std::iter::from_fn(|| old.next_if(|entry| entry.key() < changed)));
+            merged.extend(std::iter::from_fn(|| {
+                old.next_if(|entry| entry.key() < changed)
+            }));
             old.next_if(|entry| entry.key() == changed);
             merged.extend(value.as_ref().map(|value| RawEntry::new(key, value)));
         }
@@ -176,12 +214,21 @@ impl RecordEntries {
 
     /// Returns the delta from `old` to `self`.
     pub(crate) fn changes_since(&self, old: &Self) -> Changes {
-        let key = |entry: RawEntry<'_>| EntryKey { kind: entry.kind, id: Blob(entry.id.to_vec()) };
+        let key = |entry: RawEntry<'_>| EntryKey {
+            kind: entry.kind,
+            id: Blob(entry.id.to_vec()),
+        };
         let mut changes = Changes::new();
-        for entry in self.iter().filter(|entry| old.value(entry.kind, entry.id) != Some(entry.value)) {
+        for entry in self
+            .iter()
+            .filter(|entry| old.value(entry.kind, entry.id) != Some(entry.value))
+        {
             changes.insert(key(entry), Some(Blob(entry.value.to_vec())));
         }
-        for entry in old.iter().filter(|entry| self.value(entry.kind, entry.id).is_none()) {
+        for entry in old
+            .iter()
+            .filter(|entry| self.value(entry.kind, entry.id).is_none())
+        {
             changes.insert(key(entry), None);
         }
         changes
@@ -195,7 +242,10 @@ impl RecordEntries {
 
 impl Serialize for RecordEntries {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(self.iter().map(|entry| (entry.kind, Bytes::new(entry.id), Bytes::new(entry.value))))
+        to.collect_seq(
+            self.iter()
+                .map(|entry| (entry.kind, Bytes::new(entry.id), Bytes::new(entry.value))),
+        )
     }
 }
 
@@ -203,7 +253,12 @@ impl<'de> Deserialize<'de> for RecordEntries {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let pairs = Vec::<(EntryKey, Blob)>::deserialize(from)?;
         // The sender may use any order. As in a map, the last value of a key counts.
-        let mut entries = Vec::from_iter(pairs.iter().rev().map(|(key, value)| RawEntry::new(key, value)));
+        let mut entries = Vec::from_iter(
+            pairs
+                .iter()
+                .rev()
+                .map(|(key, value)| RawEntry::new(key, value)),
+        );
         entries.sort_by_key(|entry| entry.key());
         entries.dedup_by_key(|entry| entry.key());
         Ok(Self::pack(&entries))
@@ -223,14 +278,19 @@ pub struct RawEntry<'a> {
 
 impl<'a> RawEntry<'a> {
     pub(crate) fn new(key: &'a EntryKey, value: &'a Blob) -> Self {
-        Self { kind: key.kind, id: &key.id.0, value: &value.0 }
+        Self {
+            kind: key.kind,
+            id: &key.id.0,
+            value: &value.0,
+        }
     }
 
     fn key(self) -> (u16, &'a [u8]) {
         (self.kind, self.id)
     }
 
-    /// Decodes the entry as the kind `F`, and encodes its value again. The result lacks the unknown fields.
+    /// Decodes the entry as the kind `F`, and encodes its value again. The result lacks the unknown
+    /// fields.
     ///
     /// # Errors
     /// The ID or the value is unreadable.

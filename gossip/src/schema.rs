@@ -1,7 +1,9 @@
-//! Formats that can grow: values are converted to Protocol Buffers messages, which have numbered fields.
+//! Formats that can grow: values are converted to Protocol Buffers messages, which have numbered
+//! fields.
 //!
-//! A working type is never a format. It implements [`Schema`], which converts it to and from a message. A reader skips
-//! unknown fields. It finds a value [`Unreadable`] if an enum or a `oneof` has a case that it does not know.
+//! A working type is never a format. It implements [`Schema`], which converts it to and from a
+//! message. A reader skips unknown fields. It finds a value [`Unreadable`] if an enum or a `oneof`
+//! has a case that it does not know.
 //!
 //! | Rust | on the wire |
 //! |---|---|
@@ -40,7 +42,8 @@ pub enum Read<T> {
 }
 
 impl<T> Read<T> {
-    /// Returns the value. This is for callers to which an unreadable entry is as harmless as an absent one.
+    /// Returns the value. This is for callers to which an unreadable entry is as harmless as an
+    /// absent one.
     pub fn readable(self) -> Option<T> {
         match self {
             Self::Present(value) => Some(value),
@@ -81,12 +84,15 @@ pub fn encode<T: Schema<Wire: Message>>(value: &T) -> Vec<u8> {
     value.to_wire().encode_to_vec()
 }
 
-/// Decodes a value of at most `limit` bytes. Memory is allocated only for bytes that are present, never for a length
-/// that they declare.
+/// Decodes a value of at most `limit` bytes. Memory is allocated only for bytes that are present,
+/// never for a length that they declare.
 ///
 /// # Errors
 /// The bytes exceed the limit, are not a message, or are refused by [`Schema::from_wire`].
-pub fn decode<T: Schema<Wire: Message + Default>>(bytes: &[u8], limit: usize) -> Result<T, Unreadable> {
+pub fn decode<T: Schema<Wire: Message + Default>>(
+    bytes: &[u8],
+    limit: usize,
+) -> Result<T, Unreadable> {
     if bytes.len() > limit {
         return Err(Unreadable);
     }
@@ -313,11 +319,15 @@ impl Schema for SocketAddr {
 
     fn from_wire(wire: Vec<u8>) -> Result<Self, Unreadable> {
         let (address, port) = wire.split_last_chunk().ok_or(Unreadable)?;
-        Ok(Self::new(IpAddr::from_wire(address.to_vec())?, u16::from_be_bytes(*port)))
+        Ok(Self::new(
+            IpAddr::from_wire(address.to_vec())?,
+            u16::from_be_bytes(*port),
+        ))
     }
 }
 
-/// Implements [`Schema`] for a unit struct. Its message has no fields yet, and can gain some like any other.
+/// Implements [`Schema`] for a unit struct. Its message has no fields yet, and can gain some like
+/// any other.
 #[macro_export]
 macro_rules! empty_schema {
     ($name:ty) => {

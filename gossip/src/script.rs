@@ -1,6 +1,7 @@
 //! A scripted peer (feature `sim`): it speaks the wire protocol but runs no mesh.
 //!
-//! Tests and fuzzers use it to send arbitrary messages. Benchmarks use `host`, whose record can change.
+//! Tests and fuzzers use it to send arbitrary messages. Benchmarks use `host`, whose record can
+//! change.
 
 pub(crate) mod host;
 
@@ -37,7 +38,10 @@ pub(crate) fn record(identity: &Identity) -> Record {
 /// Adds the proofs of these secrets to a record, and returns their pre-shared keys.
 pub(crate) fn make_admin(record: &mut Record, identity: &Identity, keyring: Keyring) -> Psk {
     let authorities = keyring.authorities(identity.scheme());
-    record.entries.set(&(), Some(&Credentials::new(identity.signing_key(), &authorities, &[])));
+    record.entries.set(
+        &(),
+        Some(&Credentials::new(identity.signing_key(), &authorities, &[])),
+    );
     keyring::psk(&authorities)
 }
 
@@ -53,14 +57,33 @@ pub struct ScriptedPeer {
 
 impl ScriptedPeer {
     /// Starts a session as the initiator.
-    pub fn new(identity: &Identity, keyring: Keyring, entries: RecordEntries, entropy: &mut Entropy) -> Self {
-        let mut record = Record { entries, ..record(identity) };
+    pub fn new(
+        identity: &Identity,
+        keyring: Keyring,
+        entries: RecordEntries,
+        entropy: &mut Entropy,
+    ) -> Self {
+        let mut record = Record {
+            entries,
+            ..record(identity)
+        };
         let psk = make_admin(&mut record, identity, keyring);
         let introduction = Introduction::new(identity, &record, 0);
         let entry = Entry::Record(Signed::new(record, identity));
-        let config = SessionConfig { identity: identity.clone(), psk, hello: Hello::OURS, introduction };
+        let config = SessionConfig {
+            identity: identity.clone(),
+            psk,
+            hello: Hello::OURS,
+            introduction,
+        };
         let session = Session::new(Role::Initiator, Arc::new(config), None, entropy.bytes());
-        Self { session, entry, changes: 0, heard: Vec::new(), listens: false }
+        Self {
+            session,
+            entry,
+            changes: 0,
+            heard: Vec::new(),
+            listens: false,
+        }
     }
 
     /// Handles received bytes and queues the replies.

@@ -11,13 +11,15 @@
 //!  Deciding → Open
 //! ```
 //!
-//! The responder's session opens before the initiator's. A responder that cannot decrypt the third message has no key
-//! to encrypt an error with, so it replies with an empty chunk, which means "the cluster secrets differ".
+//! The responder's session opens before the initiator's. A responder that cannot decrypt the third
+//! message has no key to encrypt an error with, so it replies with an empty chunk, which means "the
+//! cluster secrets differ".
 //!
 //! The Noise prologue contains both hellos and, over QUIC, the TLS channel binding.
 //!
-//! A chunk is `u16 length (big endian) ‖ ciphertext`. Its plaintext starts with a flag that marks the last chunk of a
-//! message. While a session is `Deciding`, further bytes are buffered undecrypted, up to a limit.
+//! A chunk is `u16 length (big endian) ‖ ciphertext`. Its plaintext starts with a flag that marks
+//! the last chunk of a message. While a session is `Deciding`, further bytes are buffered
+//! undecrypted, up to a limit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -74,7 +76,8 @@ pub(crate) enum Received {
 pub(crate) enum SessionError {
     #[error(transparent)]
     Hello(#[from] HelloError),
-    /// A handshake message failed to decrypt. A wrong cluster secret cannot be distinguished from a corrupt message.
+    /// A handshake message failed to decrypt. A wrong cluster secret cannot be distinguished from a
+    /// corrupt message.
     #[error("the cluster secrets differ, or a message was corrupt")]
     Secret,
     #[error("protocol violation in the handshake: {0}")]
@@ -95,7 +98,8 @@ impl From<SessionError> for ConnectionError {
 
 enum State {
     Hello {
-        /// The ephemeral key. It is boxed because the router's allocator wipes heap memory when it is freed.
+        /// The ephemeral key. It is boxed because the router's allocator wipes heap memory when it
+        /// is freed.
         seed: Box<[u8; 32]>,
         binding: Option<[u8; 32]>,
     },
@@ -103,7 +107,8 @@ enum State {
         handshake: Handshake,
         expected: Expected,
     },
-    /// The initiator has finished the handshake and awaits the responder's introduction. `key` is the responder's key.
+    /// The initiator has finished the handshake and awaits the responder's introduction. `key` is
+    /// the responder's key.
     Awaiting {
         sealer: Sealer,
         key: [u8; 32],
@@ -136,7 +141,8 @@ pub(crate) struct Session {
     pub(crate) id: u64,
     /// The Noise key of a responder that has sent a refusal in place of its introduction.
     pub(crate) refuser: Option<[u8; 32]>,
-    /// Received bytes that cannot be processed yet. Deallocated when empty, because most sessions are idle.
+    /// Received bytes that cannot be processed yet. Deallocated when empty, because most sessions
+    /// are idle.
     inbox: Vec<u8>,
     /// The reassembly buffer for a message of several chunks.
     partial: Vec<u8>,
@@ -145,8 +151,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Starts a session. `seed` must be random and never reused. The handshake succeeds only if both sides pass the
-    /// same channel `binding`; see [`Connected`](crate::Connected).
+    /// Starts a session. `seed` must be random and never reused. The handshake succeeds only if
+    /// both sides pass the same channel `binding`; see [`Connected`](crate::Connected).
     pub(crate) fn new(
         role: Role,
         config: Arc<SessionConfig>,
@@ -160,7 +166,10 @@ impl Session {
         Self {
             role,
             config,
-            state: State::Hello { seed: Box::new(seed), binding },
+            state: State::Hello {
+                seed: Box::new(seed),
+                binding,
+            },
             version: 0,
             id: 0,
             refuser: None,
@@ -184,18 +193,26 @@ impl Session {
 
     /// The bytes to be written, if there are any.
     pub(crate) fn take_output(&mut self) -> Option<Vec<u8>> {
-        if self.outbox.is_empty() { None } else { Some(std::mem::take(&mut self.outbox)) }
+        if self.outbox.is_empty() {
+            None
+        } else {
+            Some(std::mem::take(&mut self.outbox))
+        }
     }
 
     /// Handles received bytes.
     ///
     /// # Errors
-    /// [`SessionError`] if the session has failed. The caller should still write the pending output.
+    /// [`SessionError`] if the session has failed. The caller should still write the pending
+    /// output.
     pub(crate) fn handle_bytes(&mut self, bytes: &[u8]) -> Result<(), SessionError> {
         let mut inbox = std::mem::take(&mut self.inbox);
         inbox.extend_from_slice(bytes);
         let mut used = 0;
-        while let Some(length) = self.step(&inbox[used..]).inspect_err(|_| self.state = State::Over)? {
+        while let Some(length) = self
+            .step(&inbox[used..])
+            .inspect_err(|_| self.state = State::Over)?
+        {
             used += length;
         }
         inbox.drain(..used);
@@ -205,18 +222,26 @@ impl Session {
 
     /// Processes the first chunk in `bytes` and returns its length; `None` if it is incomplete.
     fn step(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
-        let State::Open { sealer } = &mut self.state else { return self.step_of_handshake(bytes) };
-        let Some(chunk) = first_chunk(bytes) else { return Ok(None) };
-        let plain = sealer.open(chunk).map_err(|_| SessionError::Framing("a chunk failed authentication"))?;
-        let (&flag, part) =
-            plain.split_first().ok_or(SessionError::Framing("received a chunk with an empty plaintext"))?;
+        let State::Open { sealer } = &mut self.state else {
+            return self.step_of_handshake(bytes);
+        };
+        let Some(chunk) = first_chunk(bytes) else {
+            return Ok(None);
+        };
+        let plain = sealer
+            .open(chunk)
+            .map_err(|_| SessionError::Framing("a chunk failed authentication"))?;
+        let (&flag, part) = plain.split_first().ok_or(SessionError::Framing(
+            "received a chunk with an empty plaintext",
+        ))?;
         if self.partial.len() + part.len() > MESSAGE_LIMIT {
             return Err(SessionError::Framing("message exceeds the size limit"));
         }
         self.partial.extend_from_slice(part);
         if flag == LAST {
             let message = Message::decode(&std::mem::take(&mut self.partial));
-            self.received.push_back(message.map_or(Received::Unreadable, Received::Message));
+            self.received
+                .push_back(message.map_or(Received::Unreadable, Received::Message));
         }
         Ok(Some(HEAD + chunk.len()))
     }
@@ -237,9 +262,12 @@ impl Session {
         self.state = State::Over;
     }
 
-    /// Encrypts an encoded message into the outbox. Returns false if the message is too long or the session not open.
+    /// Encrypts an encoded message into the outbox. Returns false if the message is too long or the
+    /// session not open.
     pub(crate) fn send(&mut self, message: &[u8]) -> bool {
-        let (State::Open { sealer } | State::Deciding { sealer }) = &mut self.state else { return false };
+        let (State::Open { sealer } | State::Deciding { sealer }) = &mut self.state else {
+            return false;
+        };
         if message.len() > MESSAGE_LIMIT {
             return false;
         }
@@ -254,7 +282,8 @@ impl Session {
         true
     }
 
-    /// Processes the next hello or handshake chunk. Returns the number of bytes consumed, like [`Self::step`].
+    /// Processes the next hello or handshake chunk. Returns the number of bytes consumed, like
+    /// [`Self::step`].
     fn step_of_handshake(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
         match &self.state {
             State::Hello { seed, binding } => {
@@ -262,9 +291,9 @@ impl Session {
                 self.take_hello(bytes, seed, binding)
             }
             State::Handshake { .. } | State::Awaiting { .. } => self.take_handshake_chunk(bytes),
-            State::Deciding { .. } if bytes.len() > WAITING_LIMIT => {
-                Err(SessionError::Framing("receive buffer limit exceeded before the session was accepted"))
-            }
+            State::Deciding { .. } if bytes.len() > WAITING_LIMIT => Err(SessionError::Framing(
+                "receive buffer limit exceeded before the session was accepted",
+            )),
             State::Deciding { .. } | State::Open { .. } | State::Over => Ok(None),
         }
     }
@@ -278,17 +307,25 @@ impl Session {
         if !Hello::may_begin(bytes) {
             return Err(HelloError::Magic.into());
         }
-        let Some(head) = bytes.first_chunk::<HELLO_LENGTH>() else { return Ok(None) };
+        let Some(head) = bytes.first_chunk::<HELLO_LENGTH>() else {
+            return Ok(None);
+        };
         let (ours, theirs) = (self.config.hello, Hello::decode(head)?);
         if self.role == Role::Responder {
             self.outbox.extend_from_slice(&ours.encode()); // Always reply, so the peer sees a version mismatch.
         }
         self.version = ours.common(theirs)?;
         let initiator = self.role == Role::Initiator;
-        let mut prologue = if initiator { [ours.encode(), *head] } else { [*head, ours.encode()] }.concat();
+        let mut prologue = if initiator {
+            [ours.encode(), *head]
+        } else {
+            [*head, ours.encode()]
+        }
+        .concat();
         prologue.extend(binding.iter().flatten());
         let SessionConfig { identity, psk, .. } = &*self.config;
-        let mut handshake = Handshake::new(Pattern::Session, identity, psk, &prologue, initiator, seed);
+        let mut handshake =
+            Handshake::new(Pattern::Session, identity, psk, &prologue, initiator, seed);
         let expected = if initiator {
             let first = handshake.write(&[]);
             self.put(&first);
@@ -296,7 +333,10 @@ impl Session {
         } else {
             Expected::First
         };
-        self.state = State::Handshake { handshake, expected };
+        self.state = State::Handshake {
+            handshake,
+            expected,
+        };
         Ok(Some(HELLO_LENGTH))
     }
 
@@ -308,12 +348,20 @@ impl Session {
     }
 
     fn take_handshake_chunk(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
-        if bytes.first_chunk().is_some_and(|head| usize::from(u16::from_be_bytes(*head)) > HANDSHAKE_LIMIT) {
+        if bytes
+            .first_chunk()
+            .is_some_and(|head| usize::from(u16::from_be_bytes(*head)) > HANDSHAKE_LIMIT)
+        {
             return Err(SessionError::Protocol("message exceeds the size limit"));
         }
-        let Some(chunk) = first_chunk(bytes) else { return Ok(None) };
+        let Some(chunk) = first_chunk(bytes) else {
+            return Ok(None);
+        };
         match std::mem::replace(&mut self.state, State::Over) {
-            State::Handshake { handshake, expected } => self.take_handshake(handshake, expected, chunk)?,
+            State::Handshake {
+                handshake,
+                expected,
+            } => self.take_handshake(handshake, expected, chunk)?,
             State::Awaiting { sealer, key } => self.take_answer(sealer, key, chunk)?,
             State::Hello { .. } | State::Deciding { .. } | State::Open { .. } | State::Over => {}
         }
@@ -335,10 +383,15 @@ impl Session {
         if matches!(expected, Expected::First) {
             let second = handshake.write(&[]);
             self.put(&second);
-            self.state = State::Handshake { handshake, expected: Expected::Third };
+            self.state = State::Handshake {
+                handshake,
+                expected: Expected::Third,
+            };
             return Ok(());
         }
-        let key = handshake.remote_key().ok_or(SessionError::Protocol("peer sent no static public key"))?;
+        let key = handshake
+            .remote_key()
+            .ok_or(SessionError::Protocol("peer sent no static public key"))?;
         if matches!(expected, Expected::Second) {
             let third = handshake.write(&schema::encode(&self.config.introduction));
             self.put(&third);
@@ -355,11 +408,18 @@ impl Session {
         self.introduced(sealer, &key, introduction)
     }
 
-    fn take_answer(&mut self, mut sealer: Sealer, key: [u8; 32], chunk: &[u8]) -> Result<(), SessionError> {
+    fn take_answer(
+        &mut self,
+        mut sealer: Sealer,
+        key: [u8; 32],
+        chunk: &[u8],
+    ) -> Result<(), SessionError> {
         let plain = sealer.open(chunk).map_err(|_| SessionError::Secret)?;
         let message = plain.strip_prefix(&[LAST]).unwrap_or_default();
         match Message::decode(message) {
-            Some(Message::Introduction(introduction)) => self.introduced(sealer, &key, introduction),
+            Some(Message::Introduction(introduction)) => {
+                self.introduced(sealer, &key, introduction)
+            }
             Some(refusal @ Message::Refused(_)) => {
                 self.refuser = Some(key);
                 self.received.push_back(Received::Message(refusal));
@@ -376,7 +436,9 @@ impl Session {
         introduction: Introduction,
     ) -> Result<(), SessionError> {
         if !introduction.is_valid(self.config.identity.scheme(), key) {
-            return Err(SessionError::Protocol("invalid signature in the peer's introduction"));
+            return Err(SessionError::Protocol(
+                "invalid signature in the peer's introduction",
+            ));
         }
         self.state = State::Deciding { sealer };
         self.received.push_back(Received::Introduced(introduction));
@@ -384,8 +446,9 @@ impl Session {
     }
 }
 
-/// Encrypts and decrypts the chunks of one session, rekeying after every chunk (Noise specification, section 11.3).
-/// So replayed, reordered or reflected chunks fail authentication, and a compromised host does not reveal past traffic.
+/// Encrypts and decrypts the chunks of one session, rekeying after every chunk (Noise
+/// specification, section 11.3). So replayed, reordered or reflected chunks fail authentication,
+/// and a compromised host does not reveal past traffic.
 pub struct Sealer(pub(crate) Box<TransportState>);
 
 impl Sealer {
@@ -411,7 +474,10 @@ impl Sealer {
     /// [`DecryptError`]; the session must then end.
     pub fn open(&mut self, chunk: &[u8]) -> Result<Vec<u8>, DecryptError> {
         let mut plain = vec![0; chunk.len()];
-        let length = self.0.read_message(chunk, &mut plain).map_err(|_| DecryptError)?;
+        let length = self
+            .0
+            .read_message(chunk, &mut plain)
+            .map_err(|_| DecryptError)?;
         self.0.rekey_incoming();
         plain.truncate(length);
         Ok(plain)

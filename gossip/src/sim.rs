@@ -1,11 +1,12 @@
-//! A deterministic simulator (feature `sim`): many production meshes in one process, in virtual time, with cheap keys.
+//! A deterministic simulator (feature `sim`): many production meshes in one process, in virtual
+//! time, with cheap keys.
 //!
-//! Every node has one address, unless there is an [`Underlay`].
-//! Connections model TCP: bytes arrive in order after some latency, a dead process refuses
-//! or resets them, and data stalls on a cut path. One seed determines every latency and key, so runs are reproducible.
+//! Every node has one address, unless there is an [`Underlay`]. Connections model TCP: bytes arrive
+//! in order after some latency, a dead process refuses or resets them, and data stalls on a cut
+//! path. One seed determines every latency and key, so runs are reproducible.
 //!
-//! The caller acts as the application of every node: [`Sim::step`] returns the events of the meshes, and [`Sim::act`]
-//! calls into a mesh.
+//! The caller acts as the application of every node: [`Sim::step`] returns the events of the
+//! meshes, and [`Sim::act`] calls into a mesh.
 
 pub mod measurements;
 mod network;
@@ -42,7 +43,8 @@ pub struct NodeOptions {
     pub keyring: Keyring,
     /// Whether it dials peers that it knows only from their records.
     pub discovery: bool,
-    /// The node whose identity it copies, to simulate a cloned machine; `None` for its own identity.
+    /// The node whose identity it copies, to simulate a cloned machine; `None` for its own
+    /// identity.
     pub identity: Option<NodeId>,
     /// The site it is in.
     pub site: String,
@@ -93,7 +95,8 @@ pub struct Sim {
     nodes: Vec<Node>,
     network: Network,
     underlay: Option<Underlay>,
-    /// A node whose mesh is told this address for the far end of every connection, and so repeats it.
+    /// A node whose mesh is told this address for the far end of every connection, and so repeats
+    /// it.
     liar: Option<(NodeId, IpAddr)>,
     /// The event queue, ordered by time and then by insertion.
     events: BinaryHeap<Reverse<(Instant, u64, Event)>>,
@@ -105,7 +108,8 @@ pub struct Sim {
 }
 
 impl Sim {
-    /// Creates an empty simulation with a one-way latency of 0.5 to 1 ms. `start` may be any instant.
+    /// Creates an empty simulation with a one-way latency of 0.5 to 1 ms. `start` may be any
+    /// instant.
     pub fn new(seed: u64, start: Instant) -> Self {
         Self {
             start,
@@ -159,9 +163,13 @@ impl Sim {
     }
 
     fn at_address(&self, address: SocketAddr) -> Option<NodeId> {
-        let IpAddr::V4(v4) = address.ip() else { return None };
+        let IpAddr::V4(v4) = address.ip() else {
+            return None;
+        };
         let [_, a, b, c] = v4.octets();
-        let node = usize::try_from(u32::from_be_bytes([0, a, b, c])).ok()?.checked_sub(1)?;
+        let node = usize::try_from(u32::from_be_bytes([0, a, b, c]))
+            .ok()?
+            .checked_sub(1)?;
         (node < self.nodes.len() && Self::address(node) == address).then_some(node)
     }
 
@@ -173,7 +181,12 @@ impl Sim {
     }
 
     fn boot(&mut self, node: NodeId) {
-        let Node { options, incarnation, directory, .. } = &self.nodes[node];
+        let Node {
+            options,
+            incarnation,
+            directory,
+            ..
+        } = &self.nodes[node];
         let config = MeshConfig {
             identity: self.identity(node),
             cluster_id: options.cluster_id,
@@ -189,7 +202,11 @@ impl Sim {
             known_addresses: self.nodes[node].known_addresses.clone(),
             listen_port: DEFAULT_PORT,
             discovery: options.discovery,
-            targets: options.targets.iter().map(|node| Target::tcp(Self::address(*node))).collect(),
+            targets: options
+                .targets
+                .iter()
+                .map(|node| Target::tcp(Self::address(*node)))
+                .collect(),
             cluster_entries: self.nodes[node].cluster_entries.clone(),
             directory: directory.clone(),
         };
@@ -209,16 +226,24 @@ impl Sim {
 
     fn show_nics(&mut self, node: NodeId) {
         if let Some((underlay, mesh)) = self.underlay.as_ref().zip(self.nodes[node].mesh.as_mut()) {
-            let nic =
-                |(interface, address)| Nic { address, is_tunnel: interface == "vpn", is_trusted: false };
-            mesh.set_nics(underlay.addresses(node).into_iter().map(nic).collect(), self.now);
+            let nic = |(interface, address)| Nic {
+                address,
+                is_tunnel: interface == "vpn",
+                is_trusted: false,
+            };
+            mesh.set_nics(
+                underlay.addresses(node).into_iter().map(nic).collect(),
+                self.now,
+            );
         }
         self.drain(node);
     }
 
     fn route(&self, from: NodeId, address: SocketAddr) -> Option<Route> {
         if let Some(underlay) = &self.underlay {
-            return underlay.route(from, address.ip()).filter(|route| route.to < self.nodes.len());
+            return underlay
+                .route(from, address.ip())
+                .filter(|route| route.to < self.nodes.len());
         }
         let local = [Self::address(from).ip(), address.ip()];
         Some(Route {
@@ -265,7 +290,10 @@ impl Sim {
     /// # Panics
     /// If the node does not run.
     pub fn act<T>(&mut self, node: NodeId, act: impl FnOnce(&mut Mesh, Instant) -> T) -> T {
-        let result = act(self.nodes[node].mesh.as_mut().expect("the node runs"), self.now);
+        let result = act(
+            self.nodes[node].mesh.as_mut().expect("the node runs"),
+            self.now,
+        );
         self.drain(node);
         result
     }
@@ -287,11 +315,18 @@ impl Sim {
         }
     }
 
-    /// Restarts a node. `with_memory` keeps its directory and increments its incarnation; otherwise both are lost.
+    /// Restarts a node. `with_memory` keeps its directory and increments its incarnation; otherwise
+    /// both are lost.
     pub fn restart(&mut self, node: NodeId, with_memory: bool) {
-        let before =
-            self.nodes[node].mesh.as_ref().map(|mesh| (mesh.own_record().incarnation, mesh.directory()));
-        let known = self.nodes[node].mesh.as_ref().filter(|_| with_memory).map(Mesh::known_addresses);
+        let before = self.nodes[node]
+            .mesh
+            .as_ref()
+            .map(|mesh| (mesh.own_record().incarnation, mesh.directory()));
+        let known = self.nodes[node]
+            .mesh
+            .as_ref()
+            .filter(|_| with_memory)
+            .map(Mesh::known_addresses);
         self.kill(node);
         let state = &mut self.nodes[node];
         state.known_addresses = known.unwrap_or_default();
@@ -301,7 +336,8 @@ impl Sim {
         self.boot(node);
     }
 
-    /// Cuts the path from one node to another, in this direction only. Data stalls until the path heals.
+    /// Cuts the path from one node to another, in this direction only. Data stalls until the path
+    /// heals.
     pub fn cut_one_way(&mut self, from: NodeId, to: NodeId) {
         self.network.cut(from, to);
     }
@@ -314,7 +350,8 @@ impl Sim {
 
     /// Cuts all paths between the nodes of two groups.
     pub fn partition(&mut self, left: &[NodeId], right: &[NodeId]) {
-        left.iter().for_each(|one| right.iter().for_each(|two| self.cut(*one, *two)));
+        left.iter()
+            .for_each(|one| right.iter().for_each(|two| self.cut(*one, *two)));
     }
 
     /// Restores all paths and delivers the stalled data.
@@ -337,7 +374,9 @@ impl Sim {
                     self.act(node, Mesh::handle_timeout);
                 }
                 _ if event.is_some_and(|at| at <= until) => {
-                    let Some(Reverse((at, _, event))) = self.events.pop() else { continue };
+                    let Some(Reverse((at, _, event))) = self.events.pop() else {
+                        continue;
+                    };
                     self.now = self.now.max(at);
                     self.happen(event);
                 }
@@ -355,10 +394,15 @@ impl Sim {
         std::iter::from_fn(|| self.step(until)).collect()
     }
 
-    /// Runs until a condition holds, discarding events. Returns the elapsed time; `None` if `limit` was reached.
+    /// Runs until a condition holds, discarding events. Returns the elapsed time; `None` if `limit`
+    /// was reached.
     ///
     /// The condition is checked every ten milliseconds.
-    pub fn run_until(&mut self, limit: Duration, holds: impl Fn(&Self) -> bool) -> Option<Duration> {
+    pub fn run_until(
+        &mut self,
+        limit: Duration,
+        holds: impl Fn(&Self) -> bool,
+    ) -> Option<Duration> {
         let start = self.now;
         while !holds(self) {
             if self.now >= start + limit {
@@ -372,7 +416,8 @@ impl Sim {
 
     fn plan(&mut self, wait: Duration, event: Event) {
         self.planned += 1;
-        self.events.push(Reverse((self.now + wait, self.planned, event)));
+        self.events
+            .push(Reverse((self.now + wait, self.planned, event)));
     }
 
     fn plan_timer(&mut self, node: NodeId) {

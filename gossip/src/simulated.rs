@@ -1,8 +1,10 @@
-//! Insecure stand-ins for the cryptographic primitives (feature `sim`), at a thousandth of the cost.
+//! Insecure stand-ins for the cryptographic primitives (feature `sim`), at a thousandth of the
+//! cost.
 //!
-//! They keep the properties that the mesh relies on: both sides of a handshake derive the same keys, other pairs derive
-//! different ones, altered or replayed messages fail authentication, and a signature matches one key and one message.
-//! The public keys reveal everything. Only `Identity::simulated` uses them, and it cannot talk to real identities.
+//! They keep the properties that the mesh relies on: both sides of a handshake derive the same
+//! keys, other pairs derive different ones, altered or replayed messages fail authentication, and a
+//! signature matches one key and one message. The public keys reveal everything. Only
+//! `Identity::simulated` uses them, and it cannot talk to real identities.
 
 use snow::types::{Cipher, Dh, Hash, Random};
 
@@ -14,20 +16,34 @@ pub(crate) struct Mixer([u64; 4]);
 
 impl Default for Mixer {
     fn default() -> Self {
-        Self([0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344, 0xa409_3822_299f_31d0, 0x082e_fa98_ec4e_6c89])
+        Self([
+            0x243f_6a88_85a3_08d3,
+            0x1319_8a2e_0370_7344,
+            0xa409_3822_299f_31d0,
+            0x082e_fa98_ec4e_6c89,
+        ])
     }
 }
 
 impl Mixer {
     fn word(&mut self, word: u64) {
         let [a, b, c, d] = self.0;
-        let mixed = (a ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
-        self.0 = [b ^ mixed, c.wrapping_add(mixed), d.rotate_left(17) ^ a, mixed ^ (mixed >> 31)];
+        let mixed = (a ^ word)
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .rotate_left(29);
+        self.0 = [
+            b ^ mixed,
+            c.wrapping_add(mixed),
+            d.rotate_left(17) ^ a,
+            mixed ^ (mixed >> 31),
+        ];
     }
 
     pub(crate) fn with(mut self, bytes: &[u8]) -> Self {
         let (words, rest) = bytes.as_chunks::<8>();
-        words.iter().for_each(|word| self.word(u64::from_le_bytes(*word)));
+        words
+            .iter()
+            .for_each(|word| self.word(u64::from_le_bytes(*word)));
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
         self.word(u64::from_le_bytes(last));
@@ -94,9 +110,15 @@ impl Dh for Exchange {
 
     fn dh(&self, theirs: &[u8], out: &mut [u8]) -> Result<(), snow::Error> {
         let (theirs, ours) = (theirs.get(..32).ok_or(snow::Error::Dh)?, &self.public[..]);
-        let (low, high) = if theirs < ours { (theirs, ours) } else { (ours, theirs) };
+        let (low, high) = if theirs < ours {
+            (theirs, ours)
+        } else {
+            (ours, theirs)
+        };
         let shared = Mixer::default().with(low).with(high).finish();
-        out.get_mut(..32).ok_or(snow::Error::Dh)?.copy_from_slice(&shared);
+        out.get_mut(..32)
+            .ok_or(snow::Error::Dh)?
+            .copy_from_slice(&shared);
         Ok(())
     }
 }
@@ -137,7 +159,12 @@ pub(crate) struct Tagged([u8; 32]);
 
 impl Tagged {
     fn tag(&self, nonce: u64, authtext: &[u8], text: &[u8]) -> [u8; 32] {
-        Mixer::default().with(&self.0).with(&nonce.to_le_bytes()).with(authtext).with(text).finish()
+        Mixer::default()
+            .with(&self.0)
+            .with(&nonce.to_le_bytes())
+            .with(authtext)
+            .with(text)
+            .finish()
     }
 }
 
@@ -169,7 +196,10 @@ impl Cipher for Tagged {
         ciphertext: &[u8],
         out: &mut [u8],
     ) -> Result<usize, snow::Error> {
-        let length = ciphertext.len().checked_sub(16).ok_or(snow::Error::Decrypt)?;
+        let length = ciphertext
+            .len()
+            .checked_sub(16)
+            .ok_or(snow::Error::Decrypt)?;
         let (text, tag) = ciphertext.split_at(length);
         if self.tag(nonce, authtext, text)[..16] != *tag {
             return Err(snow::Error::Decrypt);

@@ -1,7 +1,9 @@
-//! The start-up state machine. It answers two questions for IPAM, network policies and the cluster entries.
+//! The start-up state machine. It answers two questions for IPAM, network policies and the cluster
+//! entries.
 //!
-//! *Is the cluster new, and does this router have its entries?* That is the [`Stage`], which is saved with the entries.
-//! A router that has had the entries never loses that status, however stale they are.
+//! *Is the cluster new, and does this router have its entries?* That is the [`Stage`], which is
+//! saved with the entries. A router that has had the entries never loses that status, however stale
+//! they are.
 //!
 //! ```text
 //!                                     a cluster ID, or lost state
@@ -13,15 +15,16 @@
 //!                                     or a member's entries
 //! ```
 //!
-//! *Has this router caught up since it started?* That is the [`CatchUp`], which begins again in every run.
+//! *Has this router caught up since it started?* That is the [`CatchUp`], which begins again in
+//! every run.
 //!
 //! ```text
 //!  Waiting ─── 2 s ───► Isolated ─── an anti-entropy exchange ───► Done
 //!     └───────────────── an anti-entropy exchange ──────────────────┘
 //! ```
 //!
-//! `Waiting` is the only state that ends by a timer. `New` and `Joining` last until a peer answers or an administrator
-//! runs `weft found`, and the router's status says so.
+//! `Waiting` is the only state that ends by a timer. `New` and `Joining` last until a peer answers
+//! or an administrator runs `weft found`, and the router's status says so.
 
 use std::time::{Duration, Instant};
 
@@ -42,8 +45,8 @@ pub struct Startup {
     pub catch_up: CatchUp,
 }
 
-/// What a router knows about its cluster. It is also an entry of the router's record. The frozen envelope of
-/// cluster entries carries it, so there will be no other stage.
+/// What a router knows about its cluster. It is also an entry of the router's record. The frozen
+/// envelope of cluster entries carries it, so there will be no other stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// The router has no sign of a cluster, and has yet to ask its peers.
@@ -93,14 +96,16 @@ pub(crate) enum Evidence {
     ClusterId,
     /// The router is alone, or it has caught up and every known router is new.
     NoCluster,
-    /// All entries of a peer have arrived. `is_founded` says that the peer is a member of a cluster with an ID.
+    /// All entries of a peer have arrived. `is_founded` says that the peer is a member of a cluster
+    /// with an ID.
     PeerEntries { is_founded: bool },
     /// The router has founded the cluster.
     Founded,
 }
 
 impl Stage {
-    /// Whether the router's cluster entries are in force. Otherwise the cluster may have entries that it lacks.
+    /// Whether the router's cluster entries are in force. Otherwise the cluster may have entries
+    /// that it lacks.
     pub fn has_entries(self) -> bool {
         matches!(self, Self::Provisional | Self::Member)
     }
@@ -132,14 +137,17 @@ pub enum CatchUp {
     /// No peer has answered, and the router runs on its saved state.
     #[default]
     Isolated,
-    /// The router has completed an anti-entropy exchange, so it has the current records and cluster entries.
+    /// The router has completed an anti-entropy exchange, so it has the current records and cluster
+    /// entries.
     Done,
 }
 
 impl CatchUp {
     /// Starts the wait for the peers.
     pub fn begin(now: Instant) -> Self {
-        Self::Waiting { deadline: now + CATCH_UP_TIMEOUT }
+        Self::Waiting {
+            deadline: now + CATCH_UP_TIMEOUT,
+        }
     }
 
     /// Whether the router still waits for its peers.
@@ -155,12 +163,15 @@ impl CatchUp {
         }
     }
 
-    /// Returns the state at `now`. `has_exchanged` says whether an anti-entropy exchange has completed. A router that
-    /// `needs_all_peers` cannot rely on one of them, so it waits until the deadline in any case.
+    /// Returns the state at `now`. `has_exchanged` says whether an anti-entropy exchange has
+    /// completed. A router that `needs_all_peers` cannot rely on one of them, so it waits until the
+    /// deadline in any case.
     #[must_use]
     pub fn advance(self, has_exchanged: bool, needs_all_peers: bool, now: Instant) -> Self {
         match self {
-            Self::Waiting { deadline } if now < deadline && (needs_all_peers || !has_exchanged) => self,
+            Self::Waiting { deadline } if now < deadline && (needs_all_peers || !has_exchanged) => {
+                self
+            }
             Self::Waiting { .. } | Self::Isolated if !has_exchanged => Self::Isolated,
             Self::Waiting { .. } | Self::Isolated | Self::Done => Self::Done,
         }
@@ -171,7 +182,12 @@ impl CatchUp {
 mod tests {
     use super::*;
 
-    const STAGES: [Stage; 4] = [Stage::New, Stage::Provisional, Stage::Joining, Stage::Member];
+    const STAGES: [Stage; 4] = [
+        Stage::New,
+        Stage::Provisional,
+        Stage::Joining,
+        Stage::Member,
+    ];
     const EVIDENCE: [Evidence; 5] = [
         Evidence::ClusterId,
         Evidence::NoCluster,
@@ -182,10 +198,19 @@ mod tests {
 
     #[test]
     fn entries_stay_in_force_and_a_sign_of_a_cluster_is_never_forgotten() {
-        for (stage, evidence) in STAGES.into_iter().flat_map(|stage| EVIDENCE.map(|one| (stage, one))) {
+        for (stage, evidence) in STAGES
+            .into_iter()
+            .flat_map(|stage| EVIDENCE.map(|one| (stage, one)))
+        {
             let next = stage.after(evidence);
-            assert!(next.has_entries() || !stage.has_entries(), "{stage:?} after {evidence:?}");
-            assert!(stage.may_vote() || !next.may_vote(), "{stage:?} after {evidence:?}");
+            assert!(
+                next.has_entries() || !stage.has_entries(),
+                "{stage:?} after {evidence:?}"
+            );
+            assert!(
+                stage.may_vote() || !next.may_vote(),
+                "{stage:?} after {evidence:?}"
+            );
         }
     }
 

@@ -1,6 +1,7 @@
 //! Dial targets: `HOST`, `HOST:PORT` or `[IPV6]:PORT` for TCP, and `quic://HOST[:PORT]` for QUIC.
 //!
-//! A host name is stored unresolved. The I/O layer resolves it on every dial, so DNS changes take effect.
+//! A host name is stored unresolved. The I/O layer resolves it on every dial, so DNS changes take
+//! effect.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -34,16 +35,28 @@ pub struct Target {
 impl Target {
     /// An address to be dialled over TCP.
     pub fn tcp(address: SocketAddr) -> Self {
-        Self { transport: TransportKind::Tcp, host: address.ip().to_string(), port: address.port() }
+        Self {
+            transport: TransportKind::Tcp,
+            host: address.ip().to_string(),
+            port: address.port(),
+        }
     }
 
     /// An address to be dialled over QUIC.
     pub fn quic(address: SocketAddr) -> Self {
-        Self { transport: TransportKind::Quic, ..Self::tcp(address) }
+        Self {
+            transport: TransportKind::Quic,
+            ..Self::tcp(address)
+        }
     }
 
-    /// The target for a router with this mesh address: QUIC for a gateway outside `from_site`, and TCP otherwise.
-    pub(crate) fn of_router(address: SocketAddr, (site, gateway): Location<'_>, from_site: &str) -> Self {
+    /// The target for a router with this mesh address: QUIC for a gateway outside `from_site`, and
+    /// TCP otherwise.
+    pub(crate) fn of_router(
+        address: SocketAddr,
+        (site, gateway): Location<'_>,
+        from_site: &str,
+    ) -> Self {
         match gateway {
             Some(port) if site != from_site => Self::quic(SocketAddr::new(address.ip(), port)),
             Some(_) | None => Self::tcp(address),
@@ -67,13 +80,20 @@ impl Target {
 
     /// The socket address, if the host is an address and not a name.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.host.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, self.port))
+        self.host
+            .parse::<IpAddr>()
+            .ok()
+            .map(|ip| SocketAddr::new(ip, self.port))
     }
 }
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.transport == TransportKind::Quic { "quic://" } else { "" })?;
+        f.write_str(if self.transport == TransportKind::Quic {
+            "quic://"
+        } else {
+            ""
+        })?;
         if self.host.contains(':') {
             write!(f, "[{}]:{}", self.host, self.port)
         } else {
@@ -135,14 +155,20 @@ impl FromStr for Target {
             Some(rest) => bracketed(rest)?,
             None => plain(rest)?,
         };
-        Ok(Self { transport, host, port: port.unwrap_or(DEFAULT_PORT) })
+        Ok(Self {
+            transport,
+            host,
+            port: port.unwrap_or(DEFAULT_PORT),
+        })
     }
 }
 
 /// Parses the text after an opening bracket: `IPV6]` or `IPV6]:PORT`.
 fn bracketed(text: &str) -> Result<(String, Option<u16>), TargetError> {
     let (host, rest) = text.split_once(']').ok_or(TargetError::OpenBracket)?;
-    let address: Ipv6Addr = host.parse().map_err(|_| TargetError::Brackets(host.to_owned()))?;
+    let address: Ipv6Addr = host
+        .parse()
+        .map_err(|_| TargetError::Brackets(host.to_owned()))?;
     let port = match rest.strip_prefix(':') {
         Some(digits) => Some(port(digits)?),
         None if rest.is_empty() => None,
@@ -173,7 +199,8 @@ fn port(digits: &str) -> Result<u16, TargetError> {
     }
 }
 
-/// Whether this is a host name (RFC 1123, plus underscores) or an IPv4 address. A name cannot end in a numeric label.
+/// Whether this is a host name (RFC 1123, plus underscores) or an IPv4 address. A name cannot end
+/// in a numeric label.
 fn is_host(host: &str) -> bool {
     let name = host.strip_suffix('.').unwrap_or(host);
     let last = name.rsplit('.').next().unwrap_or_default();
@@ -184,7 +211,9 @@ fn is_host(host: &str) -> bool {
         (1..=63).contains(&label.len())
             && !label.starts_with('-')
             && !label.ends_with('-')
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
+            && label
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
     };
     name.len() <= 253 && name.split('.').all(label)
 }
@@ -194,7 +223,10 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> String {
-        text.parse::<Target>().map_or_else(|error| format!("error: {error}"), |target| target.to_string())
+        text.parse::<Target>().map_or_else(
+            |error| format!("error: {error}"),
+            |target| target.to_string(),
+        )
     }
 
     #[test]
@@ -203,7 +235,10 @@ mod tests {
         assert_eq!(shown("node_1"), "node_1:6783");
         assert_eq!(shown("10.0.0.2"), "10.0.0.2:6783");
         assert_eq!(shown("[fd00::2]"), "[fd00::2]:6783");
-        assert_eq!(shown("quic://far.example.org"), "quic://far.example.org:6783");
+        assert_eq!(
+            shown("quic://far.example.org"),
+            "quic://far.example.org:6783"
+        );
         assert_eq!(shown("quic://[fd00::2]"), "quic://[fd00::2]:6783");
     }
 
@@ -235,19 +270,40 @@ mod tests {
             ("host:1:2", "'1:2' is not a port number from 1 to 65535"),
             ("a b", "'a b' is neither a host name nor an IPv4 address"),
             ("a/b", "'a/b' is neither a host name nor an IPv4 address"),
-            ("-host", "'-host' is neither a host name nor an IPv4 address"),
-            ("host..x", "'host..x' is neither a host name nor an IPv4 address"),
-            ("10.0.0.300", "'10.0.0.300' is neither a host name nor an IPv4 address"),
-            ("10.0.0", "'10.0.0' is neither a host name nor an IPv4 address"),
+            (
+                "-host",
+                "'-host' is neither a host name nor an IPv4 address",
+            ),
+            (
+                "host..x",
+                "'host..x' is neither a host name nor an IPv4 address",
+            ),
+            (
+                "10.0.0.300",
+                "'10.0.0.300' is neither a host name nor an IPv4 address",
+            ),
+            (
+                "10.0.0",
+                "'10.0.0' is neither a host name nor an IPv4 address",
+            ),
             ("1", "'1' is neither a host name nor an IPv4 address"),
             ("fd00::1", "an IPv6 address goes in brackets: [fd00::1]"),
             ("::1", "an IPv6 address goes in brackets: [::1]"),
             ("[fd00::1", "the bracket '[' is never closed"),
             ("[fd00::1]6783", "'6783' after the bracket is not :PORT"),
             ("[host]:1", "'host' in brackets is not an IPv6 address"),
-            ("[10.0.0.1]:1", "'10.0.0.1' in brackets is not an IPv6 address"),
-            ("http://host", "'http://' is not supported: use quic://, or no scheme for TCP"),
-            ("tcp://host", "'tcp://' is not supported: use quic://, or no scheme for TCP"),
+            (
+                "[10.0.0.1]:1",
+                "'10.0.0.1' in brackets is not an IPv6 address",
+            ),
+            (
+                "http://host",
+                "'http://' is not supported: use quic://, or no scheme for TCP",
+            ),
+            (
+                "tcp://host",
+                "'tcp://' is not supported: use quic://, or no scheme for TCP",
+            ),
             ("quic://", "'' is neither a host name nor an IPv4 address"),
         ] {
             assert_eq!(shown(text), format!("error: {error}"), "{text:?}");

@@ -1,4 +1,5 @@
-//! A timer queue with one timer per key, such as a peer. Due timers are found without scanning all keys.
+//! A timer queue with one timer per key, such as a peer. Due timers are found without scanning all
+//! keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -12,7 +13,10 @@ pub struct Timers<K> {
 
 impl<K> Default for Timers<K> {
     fn default() -> Self {
-        Self { by_key: BTreeMap::new(), queue: BTreeSet::new() }
+        Self {
+            by_key: BTreeMap::new(),
+            queue: BTreeSet::new(),
+        }
     }
 }
 
@@ -58,11 +62,16 @@ impl<K: Clone + Ord> Timers<K> {
         self.queue.first().map(|(when, _)| *when)
     }
 
-    /// Returns the keys whose timers have expired, in key order. They stay expired until they are set again.
+    /// Returns the keys whose timers have expired, in key order. They stay expired until they are
+    /// set again.
     #[must_use]
     pub fn due(&self, now: Instant) -> Vec<K> {
-        let mut due: Vec<K> =
-            self.queue.iter().take_while(|(when, _)| *when <= now).map(|(_, key)| key.clone()).collect();
+        let mut due: Vec<K> = self
+            .queue
+            .iter()
+            .take_while(|(when, _)| *when <= now)
+            .map(|(_, key)| key.clone())
+            .collect();
         due.sort_unstable();
         due
     }

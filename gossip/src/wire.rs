@@ -1,7 +1,8 @@
 //! The messages of a session, and their wire format.
 //!
-//! A message is one byte for its kind and a body (bincode). An unknown kind is skipped; new kinds are appended, never
-//! renumbered. The bodies are frozen, except for the introduction and the refusal, which can gain fields.
+//! A message is one byte for its kind and a body (bincode). An unknown kind is skipped; new kinds
+//! are appended, never renumbered. The bodies are frozen, except for the introduction and the
+//! refusal, which can gain fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,8 @@ use crate::record::Signature;
 use crate::record_entries::Changes;
 use crate::schema::enveloped;
 
-/// Maximum message length, in bytes. A sender drops a longer message, and a receiver closes the session.
+/// Maximum message length, in bytes. A sender drops a longer message, and a receiver closes the
+/// session.
 pub(crate) const MESSAGE_LIMIT: usize = 8 << 20;
 /// Memory limit for decoding one message, in bytes.
 const BODY_LIMIT: usize = 32 << 20;
@@ -56,7 +58,10 @@ pub(crate) struct Hashes {
 
 /// The payload of a relayed message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "a message lives only while it is handled")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a message lives only while it is handled"
+)]
 pub(crate) enum Content {
     /// A reachability probe.
     Probe,
@@ -65,7 +70,8 @@ pub(crate) enum Content {
     Gossip(Gossip),
 }
 
-/// A source-routed message between two peers that may have no session. Relays only follow the path, so it cannot loop.
+/// A source-routed message between two peers that may have no session. Relays only follow the path,
+/// so it cannot loop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Relayed {
     /// The whole path: source, relays, destination.
@@ -76,7 +82,8 @@ pub(crate) struct Relayed {
 }
 
 impl Relayed {
-    /// Whether the path is within the length limit, and its current hop is from `sender` to `receiver`.
+    /// Whether the path is within the length limit, and its current hop is from `sender` to
+    /// `receiver`.
     pub(crate) fn is_hop(&self, sender: PeerName, receiver: PeerName) -> bool {
         let so_far = self.path.get(..=usize::from(self.at)).unwrap_or_default();
         so_far.ends_with(&[sender, receiver]) && self.path.len() <= RELAY_LIMIT + 2
@@ -84,7 +91,11 @@ impl Relayed {
 
     /// The reply to a probe, with the path reversed.
     pub(crate) fn answer(&self) -> Self {
-        Self { path: self.path.iter().rev().copied().collect(), at: 0, content: Content::ProbeReply }
+        Self {
+            path: self.path.iter().rev().copied().collect(),
+            at: 0,
+            content: Content::ProbeReply,
+        }
     }
 }
 
@@ -96,17 +107,20 @@ pub(crate) enum Message {
     Ping(u64),
     Pong(u64),
     Gossip(Gossip),
-    /// Starts an anti-entropy exchange. The receiver replies with its summary, after its decisions and cluster
-    /// entries if they differ.
+    /// Starts an anti-entropy exchange. The receiver replies with its summary, after its decisions
+    /// and cluster entries if they differ.
     Compare(Hashes),
-    /// The peer name and stamp of each entry in the sender's directory; empty if both directories have the same hash.
+    /// The peer name and stamp of each entry in the sender's directory; empty if both directories
+    /// have the same hash.
     Summary(Vec<(PeerName, Stamp)>),
     /// Requests the directory entries of these peers.
     Want(Vec<PeerName>),
-    /// Announces the sender's new hashes after an anti-entropy exchange. A receiver with other hashes starts its own.
+    /// Announces the sender's new hashes after an anti-entropy exchange. A receiver with other
+    /// hashes starts its own.
     Synced(Hashes),
     Relayed(Relayed),
-    /// All decisions that the sender has of this CA key. The receiver replies with those that are missing.
+    /// All decisions that the sender has of this CA key. The receiver replies with those that are
+    /// missing.
     Ledger(PublicKey, Vec<SignedDecision>),
 }
 
@@ -116,7 +130,10 @@ impl Message {
         matches!(
             self,
             Self::Gossip(Gossip::Update(_))
-                | Self::Relayed(Relayed { content: Content::Gossip(Gossip::Update(_)), .. })
+                | Self::Relayed(Relayed {
+                    content: Content::Gossip(Gossip::Update(_)),
+                    ..
+                })
         )
     }
 
@@ -139,8 +156,15 @@ mod tests {
     #[test]
     fn a_message_has_these_bytes() {
         assert_eq!(Message::Ping(5).encode(), [2, 5]);
-        let probe = Relayed { path: vec![PeerName::from_u64(1)], at: 4, content: Content::Probe };
-        assert_eq!(Message::Relayed(probe).encode(), [9, 1, 0, 0, 0, 0, 0, 0, 0, 1, 4, 0]);
+        let probe = Relayed {
+            path: vec![PeerName::from_u64(1)],
+            at: 4,
+            content: Content::Probe,
+        };
+        assert_eq!(
+            Message::Relayed(probe).encode(),
+            [9, 1, 0, 0, 0, 0, 0, 0, 0, 1, 4, 0]
+        );
     }
 
     #[test]

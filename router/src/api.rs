@@ -1,7 +1,8 @@
-//! Calls of the local API. The node retries a pending call after every event, until it succeeds or times out.
+//! Calls of the local API. The node retries a pending call after every event, until it succeeds or
+//! times out.
 //!
-//! Attempts are idempotent: a retry runs the whole call again and reuses whatever earlier attempts have created. The
-//! router therefore does not track the progress of a call.
+//! Attempts are idempotent: a retry runs the whole call again and reuses whatever earlier attempts
+//! have created. The router therefore does not track the progress of a call.
 
 pub mod io;
 
@@ -59,9 +60,12 @@ impl Call {
     pub(crate) fn is_undone_by(&self, request: &Request) -> bool {
         match (request, &self.request) {
             (Request::Detach { id: Some(id), .. }, Request::Attach(attach)) => *id == attach.id(),
-            (Request::Detach { netns, netns_inode, .. }, Request::Attach(attach)) => {
-                *netns == attach.netns || *netns_inode == Some(attach.netns_inode)
-            }
+            (
+                Request::Detach {
+                    netns, netns_inode, ..
+                },
+                Request::Attach(attach),
+            ) => *netns == attach.netns || *netns_inode == Some(attach.netns_inode),
             (Request::CniDel(name), Request::CniAdd(add)) => *name == add.name,
             (Request::CniRelease(name), Request::CniLease(lease)) => *name == lease.name,
             (

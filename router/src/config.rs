@@ -1,7 +1,8 @@
-//! The router's configuration. The flags of `weft launch` are validated once, here; no other module sees a raw flag.
+//! The router's configuration. The flags of `weft launch` are validated once, here; no other module
+//! sees a raw flag.
 //!
-//! Each flag is parsed and validated by a `FromStr` type in `config/`. Constraints that span several flags are checked
-//! by [`Ports::new`], and by the CLI when it builds a [`Config`].
+//! Each flag is parsed and validated by a `FromStr` type in `config/`. Constraints that span
+//! several flags are checked by [`Ports::new`], and by the CLI when it builds a [`Config`].
 
 mod init;
 mod ipv6;
@@ -50,17 +51,20 @@ impl From<TokenError> for ConfigError {
 pub struct Config {
     /// The human-readable name of this router; by default the hostname.
     pub nickname: Nickname,
-    /// The address that TCP, sleeve, VXLAN and QUIC bind to and send from; `None` for all addresses.
+    /// The address that TCP, sleeve, VXLAN and QUIC bind to and send from; `None` for all
+    /// addresses.
     pub listen: Option<IpAddr>,
     /// The ports to listen on.
     pub ports: Ports,
     /// The VXLAN network identifier. It must be the same on every host.
     pub vni: Vni,
-    /// The cluster to join; `None` leaves it to the saved state or to the first member that the router meets.
+    /// The cluster to join; `None` leaves it to the saved state or to the first member that the
+    /// router meets.
     pub cluster_id: Option<ClusterId>,
     /// The content of the secret file; `None` lets every router join.
     pub secret: Option<Keyring>,
-    /// The trusted underlay subnets. Two hosts may exchange unencrypted frames if each lists the other's subnet.
+    /// The trusted underlay subnets. Two hosts may exchange unencrypted frames if each lists the
+    /// other's subnet.
     pub trusted_subnets: Vec<IpNet>,
     /// The subnets whose machines may open connections to containers through this host.
     pub routed_subnets: Vec<IpNet>,
@@ -70,11 +74,13 @@ pub struct Config {
     pub range: Option<Ipv4Net>,
     /// The range whose saved ring `range` may replace.
     pub former_range: Option<Ipv4Net>,
-    /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for containers.
+    /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for
+    /// containers.
     pub ipv6: Option<Ipv6Addresses>,
     /// How many routers found a cluster.
     pub init: Init,
-    /// How long this router may be unreachable before its peers remove it; `None` disables automatic removal.
+    /// How long this router may be unreachable before its peers remove it; `None` disables
+    /// automatic removal.
     pub remove_after: Option<Duration>,
     /// Whether this router may use fastpath.
     pub fastpath: bool,
@@ -102,8 +108,8 @@ pub struct Config {
     pub dns: bool,
     /// Whether to dial peers learned through gossip.
     pub discovery: bool,
-    /// Whether `weft-kube` manages this router. Pods then wait for their network policies, the router founds no cluster
-    /// by election, and `cluster_id` applies only if the state has none.
+    /// Whether `weft-kube` manages this router. Pods then wait for their network policies, the
+    /// router founds no cluster by election, and `cluster_id` applies only if the state has none.
     pub managed: bool,
     /// The site (data centre) of this peer.
     pub site: Nickname,
@@ -138,48 +144,96 @@ impl Config {
     /// Returns the container address ranges: IPv4, and IPv6 if it is enabled.
     pub fn ranges(&self) -> impl Iterator<Item = IpNet> {
         let range6 = self.range.and_then(|range| self.ipv6?.of(range));
-        self.range.map(IpNet::V4).into_iter().chain(range6.map(IpNet::V6))
+        self.range
+            .map(IpNet::V4)
+            .into_iter()
+            .chain(range6.map(IpNet::V6))
     }
 
-    /// Returns the configuration as text, for a bug report. The secret is reported only as `set` or `none`.
+    /// Returns the configuration as text, for a bug report. The secret is reported only as `set` or
+    /// `none`.
     pub fn describe(&self) -> BTreeMap<String, String> {
         let Ports { mesh, vxlan } = self.ports;
-        let list = |subnets: &[IpNet]| subnets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        let list = |subnets: &[IpNet]| {
+            subnets
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
         let words = [
             ("nickname", self.nickname.to_string()),
-            ("listen", self.listen.map_or_else(|| "all addresses".to_owned(), |listen| listen.to_string())),
+            (
+                "listen",
+                self.listen
+                    .map_or_else(|| "all addresses".to_owned(), |listen| listen.to_string()),
+            ),
             ("ports", format!("mesh {mesh}, VXLAN {vxlan}")),
             ("vni", self.vni.get().to_string()),
-            ("cluster_id", self.cluster_id.map_or_else(|| "none".to_owned(), |id| id.to_string())),
-            ("secret", if self.has_secret() { "set" } else { "none" }.to_owned()),
+            (
+                "cluster_id",
+                self.cluster_id
+                    .map_or_else(|| "none".to_owned(), |id| id.to_string()),
+            ),
+            (
+                "secret",
+                if self.has_secret() { "set" } else { "none" }.to_owned(),
+            ),
             ("trusted_subnets", list(&self.trusted_subnets)),
             ("routed_subnets", list(&self.routed_subnets)),
             ("route_masquerade", self.route_masquerade.to_string()),
-            ("range", self.range.map_or_else(|| "none".to_owned(), |range| range.to_string())),
-            ("ipv6_prefix", self.ipv6.map_or_else(|| "none".to_owned(), |ipv6| ipv6.prefix.to_string())),
+            (
+                "range",
+                self.range
+                    .map_or_else(|| "none".to_owned(), |range| range.to_string()),
+            ),
+            (
+                "ipv6_prefix",
+                self.ipv6
+                    .map_or_else(|| "none".to_owned(), |ipv6| ipv6.prefix.to_string()),
+            ),
             ("init", self.init.to_string()),
             (
                 "remove_after",
-                self.remove_after.map_or_else(|| "never".to_owned(), |time| format!("{}s", time.as_secs())),
+                self.remove_after
+                    .map_or_else(|| "never".to_owned(), |time| format!("{}s", time.as_secs())),
             ),
             ("fastpath", self.fastpath.to_string()),
             (
                 "native_routing",
-                self.native_routing.as_ref().map_or_else(|| "off".to_owned(), ToString::to_string),
+                self.native_routing
+                    .as_ref()
+                    .map_or_else(|| "off".to_owned(), ToString::to_string),
             ),
             ("sleeve", self.sleeve.to_string()),
             ("capture", format!("{:?}", self.capture).to_lowercase()),
             ("cipher", self.cipher.to_string()),
-            ("threads", self.threads.map_or_else(|| "auto".to_owned(), |threads| threads.to_string())),
-            ("mtu", self.mtu.map_or_else(|| "measured".to_owned(), |mtu| mtu.get().to_string())),
+            (
+                "threads",
+                self.threads
+                    .map_or_else(|| "auto".to_owned(), |threads| threads.to_string()),
+            ),
+            (
+                "mtu",
+                self.mtu
+                    .map_or_else(|| "measured".to_owned(), |mtu| mtu.get().to_string()),
+            ),
             ("multicast_limit", self.limits.multicast.to_string()),
             ("broadcast_limit", self.limits.broadcast.to_string()),
             ("arp_limit", self.limits.arp.to_string()),
             ("dns_limit", self.limits.dns.to_string()),
             ("mac_limit", self.limits.macs.to_string()),
             ("dns_pending_limit", self.dns_pending_limit.to_string()),
-            ("downlink_rate", self.downlink_rate.map_or_else(|| "none".to_owned(), |rate| rate.to_string())),
-            ("uplink_rate", self.uplink_rate.map_or_else(|| "none".to_owned(), |rate| rate.to_string())),
+            (
+                "downlink_rate",
+                self.downlink_rate
+                    .map_or_else(|| "none".to_owned(), |rate| rate.to_string()),
+            ),
+            (
+                "uplink_rate",
+                self.uplink_rate
+                    .map_or_else(|| "none".to_owned(), |rate| rate.to_string()),
+            ),
             ("dns", self.dns.to_string()),
             ("discovery", self.discovery.to_string()),
             ("site", self.site.to_string()),
@@ -187,8 +241,18 @@ impl Config {
             ("bridge", self.bridge.as_str().to_owned()),
             ("state_dir", self.state_dir.display().to_string()),
             ("socket", self.socket.display().to_string()),
-            ("peers", self.peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
+            (
+                "peers",
+                self.peers
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            ),
         ];
-        words.into_iter().map(|(word, value)| (word.to_owned(), value)).collect()
+        words
+            .into_iter()
+            .map(|(word, value)| (word.to_owned(), value))
+            .collect()
     }
 }

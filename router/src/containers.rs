@@ -1,4 +1,5 @@
-//! The containers of this host: attaches and detaches them, derives their desired kernel state, and tracks their links.
+//! The containers of this host: attaches and detaches them, derives their desired kernel state, and
+//! tracks their links.
 //!
 //! ```text
 //!  attach call ──► allocate addresses ──► create the link and save the state ──► both done: reply
@@ -41,8 +42,8 @@ use weft_api::{ApiError, ContainerLabels, Installation, Response};
 use weft_fastpath::nat::{HostPort, Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
-    ContainerLink, Desired, HostRules, LocalPorts, MacAddr, Masquerade, PortId, SecondaryInterfaces, Sleeve,
-    SpoofCheck, SubnetRoutes,
+    ContainerLink, Desired, HostRules, LocalPorts, MacAddr, Masquerade, PortId,
+    SecondaryInterfaces, Sleeve, SpoofCheck, SubnetRoutes,
 };
 use weft_ipam::arbiter::Lease;
 
@@ -66,16 +67,18 @@ const NO_RANGE: &str = "cannot allocate an address: IPAM is off (--range none); 
 /// What has changed since [`Containers::take_changes`] was last called.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// Whether any container state changed, so that the state file, the kernel, the policies and this router's gossip
-    /// record must be updated.
+    /// Whether any container state changed, so that the state file, the kernel, the policies and
+    /// this router's gossip record must be updated.
     pub(crate) any: bool,
-    /// Whether a container has begun or ceased to serve, which concerns only this router's record and the VIPs.
+    /// Whether a container has begun or ceased to serve, which concerns only this router's record
+    /// and the VIPs.
     pub(crate) serving: bool,
     /// Attachments that were connected and are now removed.
     pub(crate) ended: Vec<Attachment>,
     /// Container links that must be removed.
     pub(crate) gone_links: Vec<PortId>,
-    /// Attachments that must be attached again, to get a default route through the new address of the bridge.
+    /// Attachments that must be attached again, to get a default route through the new address of
+    /// the bridge.
     pub(crate) need_route: Vec<Attachment>,
 }
 
@@ -83,7 +86,8 @@ pub(crate) struct Changes {
 pub(crate) enum AttachReply {
     /// A newly attached container. It is detached again if the state file cannot be written.
     New(LinkKey, Response),
-    /// The container was already connected, and stays connected even if the state cannot be written.
+    /// The container was already connected, and stays connected even if the state cannot be
+    /// written.
     Existing(Response),
 }
 
@@ -99,11 +103,14 @@ pub(crate) struct Containers {
     duplicates: Duplicates,
     /// The host veths of the containers that have no permit.
     closed: BTreeSet<String>,
-    /// The bridge addresses that have lost against another lease, each with the wait after which it is given up.
+    /// The bridge addresses that have lost against another lease, each with the wait after which it
+    /// is given up.
     losing: BTreeMap<Ipv4Addr, Range<Instant>>,
-    /// The bridge addresses that were given up as duplicates, and until when each stays in our record.
+    /// The bridge addresses that were given up as duplicates, and until when each stays in our
+    /// record.
     retired: BTreeMap<Ipv4Addr, (Lease, Instant)>,
-    /// The earliest time to look for a new bridge address again, after the range was found to be full.
+    /// The earliest time to look for a new bridge address again, after the range was found to be
+    /// full.
     retry_replacement_at: Option<Instant>,
     /// The listed addresses for which the state file is the only evidence.
     unconfirmed: BTreeSet<Ipv4Addr>,
@@ -117,8 +124,8 @@ pub(crate) struct Containers {
 }
 
 impl Containers {
-    /// Restores the saved attachments. Their addresses are registered with the allocator again, because its saved state
-    /// may belong to another range.
+    /// Restores the saved attachments. Their addresses are registered with the allocator again,
+    /// because its saved state may belong to another range.
     pub(crate) fn new(
         settings: Arc<Settings>,
         (attachments, mut host): (Vec<Attachment>, HostState),
@@ -129,11 +136,16 @@ impl Containers {
         host.end_leases_of_last_boot(settings.kernel.host_boot.as_ref(), addresses, now);
         host.adopt(addresses, now);
         if let Some(allocator) = &mut addresses.allocator {
-            host.stopped.iter().for_each(|stopped| allocator.note_released(stopped.address));
+            host.stopped
+                .iter()
+                .for_each(|stopped| allocator.note_released(stopped.address));
         }
         for attachment in &attachments {
             let id = attachment.key.allocation_id();
-            attachment.addresses.iter().for_each(|net| addresses.adopt(&id, net.addr(), now));
+            attachment
+                .addresses
+                .iter()
+                .for_each(|net| addresses.adopt(&id, net.addr(), now));
         }
         Self {
             mtu: mtu::ClusterMtu::new(&settings, host.mtu),
@@ -146,7 +158,10 @@ impl Containers {
             host,
             is_encrypted,
             connecting: BTreeMap::new(),
-            clock: WallClock { unix_time: Duration::ZERO, read_at: now },
+            clock: WallClock {
+                unix_time: Duration::ZERO,
+                read_at: now,
+            },
             duplicates: Duplicates::default(),
             closed: BTreeSet::new(),
             losing: BTreeMap::new(),
@@ -154,13 +169,19 @@ impl Containers {
             retry_replacement_at: None,
             has_seen_links: false,
             is_next_hop: false,
-            changes: Changes { any: true, ..Changes::default() },
+            changes: Changes {
+                any: true,
+                ..Changes::default()
+            },
         }
     }
 
     /// Sets the Unix time, with which new leases are dated.
     pub(crate) fn set_clock(&mut self, unix_time: Duration, now: Instant) {
-        self.clock = WallClock { unix_time, read_at: now };
+        self.clock = WallClock {
+            unix_time,
+            read_at: now,
+        };
     }
 
     pub(crate) fn duplicates(&self) -> &Duplicates {
@@ -178,14 +199,16 @@ impl Containers {
 
     /// Returns the attachments, except those whose port is down because of an address conflict.
     pub(crate) fn connected(&self) -> impl Iterator<Item = &Attachment> {
-        self.iter().filter(|attachment| attachment.conflicts.is_empty())
+        self.iter()
+            .filter(|attachment| attachment.conflicts.is_empty())
     }
 
     pub(crate) fn host(&self) -> &HostState {
         &self.host
     }
 
-    /// Applies `change` to the [`HostState`], and sets the change flag if the state differs afterwards.
+    /// Applies `change` to the [`HostState`], and sets the change flag if the state differs
+    /// afterwards.
     pub(crate) fn edit_host<T>(&mut self, change: impl FnOnce(&mut HostState) -> T) -> T {
         let before = self.host.clone();
         let result = change(&mut self.host);
@@ -196,21 +219,43 @@ impl Containers {
     /// Returns the local MAC addresses to announce to peers, each with its IP addresses.
     pub(crate) fn announced(&self) -> BTreeMap<MacAddr, Endpoint> {
         let endpoint = |nets: &[Ipv4Net], is_pinned| {
-            let addresses = self.settings.with_ipv6(nets).iter().map(IpNet::addr).collect();
-            Endpoint { addresses, attached: true, is_pinned, ..Endpoint::default() }
+            let addresses = self
+                .settings
+                .with_ipv6(nets)
+                .iter()
+                .map(IpNet::addr)
+                .collect();
+            Endpoint {
+                addresses,
+                attached: true,
+                is_pinned,
+                ..Endpoint::default()
+            }
         };
-        let containers = self.connected().map(|one| (one.mac, endpoint(&one.addresses, one.spoof_check)));
-        let host = Endpoint { is_exposed: !self.is_hidden(), ..endpoint(&self.host.exposed, true) };
-        let host = self.host.gateway().map(|_| (self.settings.bridge_mac(), host));
+        let containers = self
+            .connected()
+            .map(|one| (one.mac, endpoint(&one.addresses, one.spoof_check)));
+        let host = Endpoint {
+            is_exposed: !self.is_hidden(),
+            ..endpoint(&self.host.exposed, true)
+        };
+        let host = self
+            .host
+            .gateway()
+            .map(|_| (self.settings.bridge_mac(), host));
         containers.chain(host).collect()
     }
 
     /// Whether an attachment or the host itself uses the addresses allocated under `id`.
     pub(crate) fn uses(&self, id: &str) -> bool {
-        self.host.uses(id) || self.iter().any(|attachment| attachment.key.allocation_id() == id)
+        self.host.uses(id)
+            || self
+                .iter()
+                .any(|attachment| attachment.key.allocation_id() == id)
     }
 
-    /// Allocates a container's addresses, or keeps those it has. Returns the link for the reconciler to create.
+    /// Allocates a container's addresses, or keeps those it has. Returns the link for the
+    /// reconciler to create.
     pub(crate) fn add(
         &mut self,
         call: CallId,
@@ -220,7 +265,10 @@ impl Containers {
     ) -> Result<ContainerLink, Failure> {
         let (key, settings) = (request.attachment.key.clone(), Arc::clone(&self.settings));
         if self.connecting.values().any(|(other, _)| *other == key) {
-            return Err(Failure::NotYet(format!("{} is being attached by another call", key.id)));
+            return Err(Failure::NotYet(format!(
+                "{} is being attached by another call",
+                key.id
+            )));
         }
         let needs_host_address = request.needs_host_address();
         if let Some(pod) = &mut request.attachment.pod {
@@ -229,17 +277,29 @@ impl Containers {
         if needs_host_address {
             self.edit_host(|host| host.get_address_in_range(addresses, &settings, now))?;
         }
-        let has_identity = !request.attachment.names.is_empty() || !request.attachment.labels.is_empty();
+        let has_identity =
+            !request.attachment.names.is_empty() || !request.attachment.labels.is_empty();
         if let Some(known) = self.attachments.get(&key) {
             request.complete_from(known)?;
         } else {
             let (new, id) = (&mut request.attachment, key.allocation_id());
             if new.addresses.is_empty() {
-                new.addresses =
-                    settings.with_length(self.former_address(new, request.within, addresses).as_slice());
+                new.addresses = settings.with_length(
+                    self.former_address(new, request.within, addresses)
+                        .as_slice(),
+                );
             }
-            new.addresses = assign(addresses, &id, &new.addresses, request.within, &settings, now)?;
-            new.mac = request.mac.unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));
+            new.addresses = assign(
+                addresses,
+                &id,
+                &new.addresses,
+                request.within,
+                &settings,
+                now,
+            )?;
+            new.mac = request
+                .mac
+                .unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));
             new.since = self.leased_at(new.addresses[0].addr(), now);
             if new.names.is_empty() {
                 new.names = request.default_names.clone();
@@ -249,16 +309,27 @@ impl Containers {
             request.attachment.mark_named(self.clock.at(now));
         }
         let link = request.link(&self.host, self.leads_anywhere(), self.mtu(), &settings);
-        let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
-        self.connecting.insert(call, (key.clone(), request.answer(&link, &settings)));
+        let has_gateway = link
+            .default_routes
+            .iter()
+            .any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
+        self.connecting
+            .insert(call, (key.clone(), request.answer(&link, &settings)));
         self.host.outward |= request.outward;
         self.host.is_hidden &= !request.attachment.is_of_cni();
-        self.attachments.insert(key, Attachment { has_gateway, ..request.attachment });
+        self.attachments.insert(
+            key,
+            Attachment {
+                has_gateway,
+                ..request.attachment
+            },
+        );
         self.changes.any = true;
         Ok(link)
     }
 
-    /// Handles the result of creating a container's link. On failure, the reconciler has already rolled the link back.
+    /// Handles the result of creating a container's link. On failure, the reconciler has already
+    /// rolled the link back.
     pub(crate) fn handle_attached(
         &mut self,
         call: CallId,
@@ -266,7 +337,8 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) -> Result<AttachReply, ApiError> {
-        let detached = || ApiError::not_now("the container was detached before it was completely attached");
+        let detached =
+            || ApiError::not_now("the container was detached before it was completely attached");
         let (key, answer) = self.connecting.remove(&call).ok_or_else(detached)?;
         let attachment = self.attachments.get_mut(&key).ok_or_else(detached)?;
         if attachment.is_connected {
@@ -281,7 +353,13 @@ impl Containers {
         // A new link is up, even if its address has lost in the meantime.
         self.changes.any |= !attachment.conflicts.is_empty();
         let (netns, given) = (&attachment.netns, join(&attachment.addresses));
-        tracing::info!(id = key.id, ifname = key.ifname, netns, addresses = given, "container attached");
+        tracing::info!(
+            id = key.id,
+            ifname = key.ifname,
+            netns,
+            addresses = given,
+            "container attached"
+        );
         Ok(AttachReply::New(key, answer))
     }
 
@@ -289,14 +367,33 @@ impl Containers {
     pub(crate) fn desired_links(&self) -> Desired {
         let kernel = &self.settings.kernel;
         let exposed = self.settings.with_ipv6(&self.host.exposed).into_iter();
-        let fixed = self.iter().filter(|a| a.spoof_check && a.conflicts.is_empty());
+        let fixed = self
+            .iter()
+            .filter(|a| a.spoof_check && a.conflicts.is_empty());
         Desired {
-            neighbours: fixed.flat_map(|a| self.all_addresses(a).into_iter().map(|ip| (ip, a.mac))).collect(),
-            addresses: exposed.chain(kernel.dns.then_some(NAME_SERVER.into())).collect(),
-            ranges: self.settings.with_ipv6(self.settings.range.as_slice()).into_iter().collect(),
-            sleeve: kernel.sleeve.then_some(Sleeve { offloads: kernel.offloads }),
-            ports: self.iter().filter_map(|a| Some((a.key.port()?, a.bridge_port(self.mtu())))).collect(),
-            ..Desired::new(kernel.bridge.clone(), self.settings.bridge_mac(), self.mtu())
+            neighbours: fixed
+                .flat_map(|a| self.all_addresses(a).into_iter().map(|ip| (ip, a.mac)))
+                .collect(),
+            addresses: exposed
+                .chain(kernel.dns.then_some(NAME_SERVER.into()))
+                .collect(),
+            ranges: self
+                .settings
+                .with_ipv6(self.settings.range.as_slice())
+                .into_iter()
+                .collect(),
+            sleeve: kernel.sleeve.then_some(Sleeve {
+                offloads: kernel.offloads,
+            }),
+            ports: self
+                .iter()
+                .filter_map(|a| Some((a.key.port()?, a.bridge_port(self.mtu()))))
+                .collect(),
+            ..Desired::new(
+                kernel.bridge.clone(),
+                self.settings.bridge_mac(),
+                self.mtu(),
+            )
         }
     }
 
@@ -309,12 +406,21 @@ impl Containers {
         proxied: Vec<HostPort>,
     ) -> HostRules {
         let settings = &self.settings;
-        let spoof_checks = self.iter().filter(|attachment| attachment.spoof_check).filter_map(|attachment| {
-            let spoof_check = SpoofCheck { mac: attachment.mac, addresses: self.all_addresses(attachment) };
-            Some((attachment.key.host_veth(settings)?, spoof_check))
-        });
+        let spoof_checks = self
+            .iter()
+            .filter(|attachment| attachment.spoof_check)
+            .filter_map(|attachment| {
+                let spoof_check = SpoofCheck {
+                    mac: attachment.mac,
+                    addresses: self.all_addresses(attachment),
+                };
+                Some((attachment.key.host_veth(settings)?, spoof_check))
+            });
         let unchecked = self.iter().filter(|attachment| !attachment.spoof_check);
-        let addresses = self.connected().filter(|one| one.spoof_check).flat_map(|one| &one.addresses);
+        let addresses = self
+            .connected()
+            .filter(|one| one.spoof_check)
+            .flat_map(|one| &one.addresses);
         let exposed = &self.host.exposed;
         let name_server = settings.kernel.dns.then_some(&NAME_SERVER);
         let local_ports = LocalPorts {
@@ -326,7 +432,10 @@ impl Containers {
         HostRules {
             other_ingress: others.ingress.clone(),
             other_addresses: others.addresses(),
-            gateway_checks: self.iter().filter_map(|one| self.gateway_check(one, others)).collect(),
+            gateway_checks: self
+                .iter()
+                .filter_map(|one| self.gateway_check(one, others))
+                .collect(),
             gateway_bridge: others.gateway_bridge.clone(),
             masquerade,
             masquerade6,
@@ -338,15 +447,22 @@ impl Containers {
             vips,
             local_ports: Some(local_ports),
             spoof_checks: spoof_checks.collect(),
-            unchecked: unchecked.filter_map(|a| Some((a.key.host_veth(settings)?, a.mac))).collect(),
-            local_addresses: addresses.chain(exposed).chain(name_server).map(Ipv4Net::addr).collect(),
+            unchecked: unchecked
+                .filter_map(|a| Some((a.key.host_veth(settings)?, a.mac)))
+                .collect(),
+            local_addresses: addresses
+                .chain(exposed)
+                .chain(name_server)
+                .map(Ipv4Net::addr)
+                .collect(),
             forward: true,
             forward6: settings.ipv6.is_some(),
         }
     }
 
-    /// Returns a container's port on Docker's gateway bridge, with its spoof check. Replies to the clients of a VIP
-    /// follow the default route, so they leave there with the container's Weft address.
+    /// Returns a container's port on Docker's gateway bridge, with its spoof check. Replies to the
+    /// clients of a VIP follow the default route, so they leave there with the container's Weft
+    /// address.
     pub(crate) fn gateway_check(
         &self,
         attachment: &Attachment,
@@ -357,13 +473,14 @@ impl Containers {
         Some((port.host_veth.clone(), SpoofCheck { mac, addresses }))
     }
 
-    /// Whether containers get no external access through this host. Pods without `ipMasq` have it, with their own
-    /// addresses.
+    /// Whether containers get no external access through this host. Pods without `ipMasq` have it,
+    /// with their own addresses.
     pub(crate) fn are_confined(&self) -> bool {
         !self.host.outward && self.iter().all(|attachment| attachment.pod.is_none())
     }
 
-    /// Whether the host refuses new connections from the bridge. Only `weft expose` and CNI open it.
+    /// Whether the host refuses new connections from the bridge. Only `weft expose` and CNI open
+    /// it.
     pub(crate) fn is_hidden(&self) -> bool {
         let was_opened = self.host.outward || self.iter().any(Attachment::is_of_cni);
         self.settings.range.is_some() && (self.host.is_hidden || !was_opened)
@@ -375,7 +492,8 @@ impl Containers {
         self.host.outward || self.is_next_hop || !self.is_hidden()
     }
 
-    /// Sets whether there are subnet routes. Returns whether the host has just become their next hop.
+    /// Sets whether there are subnet routes. Returns whether the host has just become their next
+    /// hop.
     pub(crate) fn set_next_hop(&mut self, has_routes: bool) -> bool {
         let was_next_hop = self.is_next_hop;
         self.is_next_hop = has_routes && self.host.gateway().is_some();
@@ -397,20 +515,26 @@ impl Containers {
     /// Returns the masquerade rules for IPv4 and for IPv6.
     fn masquerades(&self, has_subnet_routes: bool) -> (Option<Masquerade>, Option<Masquerade>) {
         let exposed = self.host.exposed.first();
-        // In an encrypted cluster, always masquerade host-to-pod connections to the host's bridge address, so that
-        // replies return through the encrypted overlay.
+        // In an encrypted cluster, always masquerade host-to-pod connections to the host's bridge
+        // address, so that replies return through the encrypted overlay.
         let guards_answers = exposed.is_some() && self.is_encrypted && self.leads_anywhere();
         if !self.host.outward && !guards_answers && !self.iter().any(Attachment::is_docker) {
             return (None, None);
         }
         let masquerade = |range: IpNet| {
-            let here = self.connected().flat_map(|attachment| self.all_addresses(attachment));
-            let pods = self.connected().filter(|attachment| attachment.pod.is_some());
-            let networks =
-                pods.flat_map(|pod| &pod.addresses).filter(|net| self.host.address_in(**net).is_some());
+            let here = self
+                .connected()
+                .flat_map(|attachment| self.all_addresses(attachment));
+            let pods = self
+                .connected()
+                .filter(|attachment| attachment.pod.is_some());
+            let networks = pods
+                .flat_map(|pod| &pod.addresses)
+                .filter(|net| self.host.address_in(**net).is_some());
             let networks = networks.flat_map(|net| self.settings.with_ipv6(&[*net]));
-            let is_earlier =
-                |net: &IpNet| net.addr().is_ipv4() == range.addr().is_ipv4() && !range.contains(&net.addr());
+            let is_earlier = |net: &IpNet| {
+                net.addr().is_ipv4() == range.addr().is_ipv4() && !range.contains(&net.addr())
+            };
             Masquerade {
                 range,
                 earlier: networks.filter(is_earlier).map(|net| net.trunc()).collect(),
@@ -421,21 +545,34 @@ impl Containers {
         };
         let range = self.settings.range.or(exposed.map(Ipv4Net::trunc));
         let range6 = range.and_then(|range| self.settings.ipv6?.of(range));
-        (range.map(IpNet::V4).map(masquerade), range6.map(IpNet::V6).map(masquerade))
+        (
+            range.map(IpNet::V4).map(masquerade),
+            range6.map(IpNet::V6).map(masquerade),
+        )
     }
 
     fn nat(&self) -> Nat {
         let containers = self.connected().filter_map(|attachment| {
             let ports = attachment.ports().to_vec();
-            let target = NatTarget { addresses: self.all_addresses(attachment), ports };
+            let target = NatTarget {
+                addresses: self.all_addresses(attachment),
+                ports,
+            };
             Some((attachment.key.host_veth(&self.settings)?, target))
         });
-        Nat { reserved: self.settings.kernel.reserved.clone(), containers: containers.collect() }
+        Nat {
+            reserved: self.settings.kernel.reserved.clone(),
+            containers: containers.collect(),
+        }
     }
 
     /// Returns the IPv4 and IPv6 addresses of a container.
     pub(crate) fn all_addresses(&self, attachment: &Attachment) -> BTreeSet<IpAddr> {
-        self.settings.with_ipv6(&attachment.addresses).iter().map(IpNet::addr).collect()
+        self.settings
+            .with_ipv6(&attachment.addresses)
+            .iter()
+            .map(IpNet::addr)
+            .collect()
     }
 
     /// Detaches the attachments for which `chosen` returns true, and returns their keys.
@@ -445,7 +582,11 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) -> Vec<LinkKey> {
-        let keys: Vec<LinkKey> = self.iter().filter(|one| chosen(one)).map(|one| one.key.clone()).collect();
+        let keys: Vec<LinkKey> = self
+            .iter()
+            .filter(|one| chosen(one))
+            .map(|one| one.key.clone())
+            .collect();
         for key in &keys {
             tracing::info!(id = key.id, ifname = key.ifname, "container detached");
             self.changes.gone_links.extend(key.port());
@@ -455,14 +596,21 @@ impl Containers {
     }
 
     fn forget(&mut self, key: &LinkKey, addresses: &mut Addresses, now: Instant) {
-        let Some(attachment) = self.attachments.remove(key) else { return };
+        let Some(attachment) = self.attachments.remove(key) else {
+            return;
+        };
         attachment
             .addresses
             .iter()
             .for_each(|net| addresses.release(&key.allocation_id(), Some(net.addr()), now));
-        attachment.addresses.iter().for_each(|net| _ = self.host.listed.remove(&net.addr()));
+        attachment
+            .addresses
+            .iter()
+            .for_each(|net| _ = self.host.listed.remove(&net.addr()));
         self.note_stopped(&attachment);
-        self.changes.ended.extend(attachment.is_connected.then_some(attachment));
+        self.changes
+            .ended
+            .extend(attachment.is_connected.then_some(attachment));
         self.changes.any = true;
     }
 
@@ -474,13 +622,19 @@ impl Containers {
         labels: &ContainerLabels,
         now: Instant,
     ) -> Result<(), ApiError> {
-        let mut attached =
-            self.attachments.values_mut().filter(|attachment| attachment.key.id == id).peekable();
-        attached.peek().ok_or_else(|| ApiError::failed(format!("no attachment has the id {id}")))?;
+        let mut attached = self
+            .attachments
+            .values_mut()
+            .filter(|attachment| attachment.key.id == id)
+            .peekable();
+        attached
+            .peek()
+            .ok_or_else(|| ApiError::failed(format!("no attachment has the id {id}")))?;
         for attachment in
             attached.filter(|attachment| attachment.names != *names || attachment.labels != *labels)
         {
-            // Names alone do not identify an adopted container, which may have addresses that the kernel does not show.
+            // Names alone do not identify an adopted container, which may have addresses that the
+            // kernel does not show.
             if !attachment.is_adopted() {
                 attachment.mark_named(self.clock.at(now));
             }
@@ -513,15 +667,21 @@ impl Containers {
 
     /// Returns the error for an address that is leased to `id`, with the name that users recognise.
     pub(crate) fn in_use(&self, address: Ipv4Addr, id: String) -> ApiError {
-        let user = self.iter().find(|user| user.key.allocation_id() == id && !user.netns.is_empty());
-        let id = if id == host::EXPOSE_ID { "the bridge".to_owned() } else { id };
+        let user = self
+            .iter()
+            .find(|user| user.key.allocation_id() == id && !user.netns.is_empty());
+        let id = if id == host::EXPOSE_ID {
+            "the bridge".to_owned()
+        } else {
+            id
+        };
         let name = user.map_or(id, |user| user.shown(&self.settings).display_name());
         ApiError::failed(weft_ipam::IpamError::InUseHere(address, name).to_string())
     }
 }
 
-/// Claims the `wanted` addresses for an id, or allocates one from `within` if none is given. Without an allocator,
-/// the `wanted` addresses are accepted unchecked.
+/// Claims the `wanted` addresses for an id, or allocates one from `within` if none is given.
+/// Without an allocator, the `wanted` addresses are accepted unchecked.
 fn assign(
     addresses: &mut Addresses,
     id: &str,
@@ -531,15 +691,26 @@ fn assign(
     now: Instant,
 ) -> Result<Vec<Ipv4Net>, Failure> {
     if wanted.is_empty() {
-        addresses.allocator.as_ref().ok_or_else(|| ApiError::failed(NO_RANGE))?;
+        addresses
+            .allocator
+            .as_ref()
+            .ok_or_else(|| ApiError::failed(NO_RANGE))?;
         return Ok(settings.with_length(&[addresses.allocator()?.allocate(id, within, now)?]));
     }
     if addresses.allocator.is_some() {
-        addresses.allocator()?.claim(id, &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(), now)?;
+        addresses.allocator()?.claim(
+            id,
+            &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(),
+            now,
+        )?;
     }
     Ok(wanted.to_vec())
 }
 
 fn join(addresses: &[Ipv4Net]) -> String {
-    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    addresses
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -1,7 +1,8 @@
-//! Starts and runs the router: builds its components from the configuration and passes events between them.
+//! Starts and runs the router: builds its components from the configuration and passes events
+//! between them.
 //!
-//! One loop on a current-thread runtime runs the control plane ([`Node`]). The data plane has its own threads, and the
-//! reconciler its own task.
+//! One loop on a current-thread runtime runs the control plane ([`Node`]). The data plane has its
+//! own threads, and the reconciler its own task.
 //!
 //! ```text
 //!  start:  refuse or go on → lock and read the state → acquire sockets and bridge → set up the kernel → start the data plane
@@ -67,27 +68,32 @@ use weft_sleeve::dataplane::{Command, Event};
 use weft_sleeve::io::capture::CaptureKind;
 use weft_sleeve::io::dataplane::DataplaneHandle;
 
-/// The capacity of the data plane's event queue. While it is full, the data plane keeps further events in its own
-/// buffer, which drops the oldest on overflow.
+/// The capacity of the data plane's event queue. While it is full, the data plane keeps further
+/// events in its own buffer, which drops the oldest on overflow.
 const EVENTS: usize = 1024;
 
-/// How long the loop takes ready events from one source before it reconciles and turns to timers and other sources.
+/// How long the loop takes ready events from one source before it reconciles and turns to timers
+/// and other sources.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 
-/// The timeout for each of two shutdown steps: flushing gossip messages and finishing API responses.
+/// The timeout for each of two shutdown steps: flushing gossip messages and finishing API
+/// responses.
 const END_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How often the heap is trimmed, and the peers' records are considered for a write to disk.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs the router until a signal or `weft reset` ends it. SIGHUP reloads the configuration from `source`.
+/// Runs the router until a signal or `weft reset` ends it. SIGHUP reloads the configuration from
+/// `source`.
 ///
 /// # Errors
-/// If the router cannot start, which leaves the host unchanged, or if one of its threads dies. A refusal is a
-/// [`ConfigError`](crate::config::ConfigError); see [`check`].
+/// If the router cannot start, which leaves the host unchanged, or if one of its threads dies. A
+/// refusal is a [`ConfigError`](crate::config::ConfigError); see [`check`].
 pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
     // Capabilities are per thread, so this precedes the first thread.
-    let paths = [&config.state_dir, &config.socket].into_iter().chain(&source.files);
+    let paths = [&config.state_dir, &config.socket]
+        .into_iter()
+        .chain(&source.files);
     capabilities::restrict(&paths.map(|path| path.as_path()).collect::<Vec<_>>())
         .context("cannot drop unused capabilities")?;
     check(&config)?;
@@ -103,17 +109,22 @@ enum StopReason {
     Stop,
     /// A port that was in use at startup is free now, so the router restarts.
     PortFreed,
-    /// The reconciler has finished the teardown for `weft reset`. Holds the API call and any teardown errors.
+    /// The reconciler has finished the teardown for `weft reset`. Holds the API call and any
+    /// teardown errors.
     TornDown(CallId, Vec<String>),
 }
 
 fn run_once(reloader: &mut Reloader) -> anyhow::Result<StopReason> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let bridge = reloader.config.bridge.clone();
         let mut hangups = signal(SignalKind::hangup())?;
         let mut daemon = Daemon::start(reloader.config.clone()).await?;
-        daemon.node.show_config(&reloader.config, reloader.problem.clone());
+        daemon
+            .node
+            .show_config(&reloader.config, reloader.problem.clone());
         notify_service_manager(NotifyState::Ready);
         let reason = daemon.serve(&mut hangups, reloader).await?;
         log_stop(&reason);
@@ -126,21 +137,27 @@ fn log_stop(reason: &StopReason) {
     match reason {
         StopReason::Signal(signal) => tracing::info!(
             signal,
-            "router stopping; containers stay attached, but encrypted traffic is not forwarded until it restarts"
+            "router stopping; containers stay attached, but encrypted traffic is not forwarded \
+             until it restarts"
         ),
         StopReason::Stop => {
             tracing::info!("router stopping on an API request; containers stay attached");
         }
         StopReason::PortFreed => {
-            tracing::info!("a port that was in use at startup is now free; restarting the router to bind it")
+            tracing::info!(
+                "a port that was in use at startup is now free; restarting the router to bind it"
+            )
         }
         StopReason::TornDown(..) => {}
     }
 }
 
-/// Returns the error that ends the process when a component has died, so that the service manager starts a new one.
+/// Returns the error that ends the process when a component has died, so that the service manager
+/// starts a new one.
 fn died(component: &str) -> anyhow::Error {
-    anyhow::anyhow!("{component} has stopped unexpectedly; the router exits, and must be started again")
+    anyhow::anyhow!(
+        "{component} has stopped unexpectedly; the router exits, and must be started again"
+    )
 }
 
 struct Daemon {
@@ -173,25 +190,44 @@ struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the router. Exclusive host resources are acquired before anything is changed, and the changes are rolled
-    /// back if a later step fails.
+    /// Starts the router. Exclusive host resources are acquired before anything is changed, and the
+    /// changes are rolled back if a later step fails.
     async fn start(config: Config) -> anyhow::Result<Self> {
         let signals = signals::Signals::new()?;
-        // The state lock comes first, so that of two routers that start at once only one touches the sockets.
+        // The state lock comes first, so that of two routers that start at once only one touches
+        // the sockets.
         let (store, loaded) = Store::open(&config.state_dir)?;
         let (resources, parts) = match Parts::start(&config, &store, &loaded).await {
             Ok(started) => started,
             Err(error) => {
                 if let Err(undone) = store.abandon(&loaded) {
-                    tracing::warn!(error = %undone, "cannot restore the state directory after the failed launch");
+                    tracing::warn!(error = %undone, "cannot restore the state directory after the \
+                                                     failed launch");
                 }
                 return Err(error);
             }
         };
-        let Parts { node, desired, prober, data, events } = parts;
-        let HostResources { claim, fastpath, transport, servers, taken, .. } = resources;
-        let listening =
-            Listening { listen: config.listen, ports: config.ports, sleeve: config.sleeve, taken };
+        let Parts {
+            node,
+            desired,
+            prober,
+            data,
+            events,
+        } = parts;
+        let HostResources {
+            claim,
+            fastpath,
+            transport,
+            servers,
+            taken,
+            ..
+        } = resources;
+        let listening = Listening {
+            listen: config.listen,
+            ports: config.ports,
+            sleeve: config.sleeve,
+            taken,
+        };
         let store = Writer::spawn(store).context("cannot start the state writer thread")?;
         let name_server = name_server(&config).context("cannot start the DNS server")?;
         let firewalls = FirewallWatch::spawn(&config, &desired)
@@ -199,8 +235,10 @@ impl Daemon {
         firewalld::keep_trusted(config.bridge.to_string()).context("cannot watch firewalld")?;
         let (jobs, answers) = reconciler::spawn(fastpath, desired, listening, firewalls)
             .context("cannot start the reconciler")?;
-        let mut housekeeping =
-            interval_at((clock::now() + HOUSEKEEPING_INTERVAL).into(), HOUSEKEEPING_INTERVAL);
+        let mut housekeeping = interval_at(
+            (clock::now() + HOUSEKEEPING_INTERVAL).into(),
+            HOUSEKEEPING_INTERVAL,
+        );
         housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (servers, calls) = servers.serve();
         Ok(Self {
@@ -229,7 +267,11 @@ impl Daemon {
         })
     }
 
-    async fn serve(&mut self, hangups: &mut Signal, reloader: &mut Reloader) -> anyhow::Result<StopReason> {
+    async fn serve(
+        &mut self,
+        hangups: &mut Signal,
+        reloader: &mut Reloader,
+    ) -> anyhow::Result<StopReason> {
         let mut watchdog = Watchdog::new();
         let mut port_freed = std::pin::pin!(self.taken.freed());
         let mut secret_checks = tokio::time::interval(reload::SECRET_INTERVAL);
@@ -242,7 +284,8 @@ impl Daemon {
                 return Ok(StopReason::Stop);
             }
             let name_server = or_never(self.name_server.as_mut().map(NameServer::next_event));
-            // `select!` polls its branches in random order, so no event source can starve the others.
+            // `select!` polls its branches in random order, so no event source can starve the
+            // others.
             tokio::select! {
                 signal = self.signals.next() => return Ok(StopReason::Signal(signal)),
                 Some(()) = hangups.recv(), if !self.leaving => {
@@ -289,7 +332,12 @@ impl Daemon {
     }
 
     /// Handles `first`, and the events that are `ready` behind it, for at most [`BATCH_TIME`].
-    fn handle_batch<E>(&mut self, first: E, ready: fn(&mut Self) -> Option<E>, handle: fn(&mut Self, E)) {
+    fn handle_batch<E>(
+        &mut self,
+        first: E,
+        ready: fn(&mut Self) -> Option<E>,
+        handle: fn(&mut Self, E),
+    ) {
         let end = clock::now() + BATCH_TIME;
         handle(self, first);
         while clock::now() < end
@@ -307,12 +355,13 @@ impl Daemon {
         self.node.handle_probe(probe, clock::now());
     }
 
-    /// Handles expired timers. The loop calls this before it takes the next event, so that peer liveness checks run on
-    /// time even on a busy router.
+    /// Handles expired timers. The loop calls this before it takes the next event, so that peer
+    /// liveness checks run on time even on a busy router.
     fn handle_timers(&mut self) {
         let now = clock::now();
         if self.node.poll_timeout().is_some_and(|due| due <= now) {
-            // Handle queued ARP, NDP and probe replies first, so that a late timer does not count them as lost.
+            // Handle queued ARP, NDP and probe replies first, so that a late timer does not count
+            // them as lost.
             self.node.handle_address_claims(self.lan.read(), now);
             while let Some(probe) = self.prober.try_recv() {
                 self.node.handle_probe(probe, now);
@@ -322,11 +371,12 @@ impl Daemon {
         }
     }
 
-    /// Shuts down: saves the peer records, or erases the state after `weft reset`. Closes the sockets once the last
-    /// messages and responses are sent.
+    /// Shuts down: saves the peer records, or erases the state after `weft reset`. Closes the
+    /// sockets once the last messages and responses are sent.
     async fn end(mut self, reason: &StopReason, bridge: &InterfaceName) {
         if let StopReason::TornDown(call, errors) = reason {
-            // The heir reuses this host's addresses, so there is no tombstone while a container may be connected.
+            // The heir reuses this host's addresses, so there is no tombstone while a container may
+            // be connected.
             if errors.is_empty() {
                 self.node.leave(clock::now());
                 while let Some(output) = self.node.poll_output() {
@@ -342,7 +392,9 @@ impl Daemon {
                 .chain(self.store.erase().err().map(|error| error.to_string()))
                 .collect();
             let result = if errors.is_empty() {
-                Ok(Response::Done(vec!["left the cluster; the router has ended".to_owned()]))
+                Ok(Response::Done(vec![
+                    "left the cluster; the router has ended".to_owned(),
+                ]))
             } else {
                 Err(ApiError::failed(errors.join("; ")))
             };
@@ -356,7 +408,13 @@ impl Daemon {
         if self.leaving {
             firewalld::withdraw(bridge.as_str());
         }
-        let Self { calls, mut servers, callers, transport, .. } = self;
+        let Self {
+            calls,
+            mut servers,
+            callers,
+            transport,
+            ..
+        } = self;
         // After `weft reset`, the last messages notify the peers that this router has left.
         let _ = tokio::time::timeout(END_TIMEOUT, transport.flush()).await;
         drop((calls, callers));
@@ -375,31 +433,46 @@ impl Daemon {
             match output {
                 Output::Transport(output) => drop(self.transport.execute(output)),
                 Output::Data(command) => self.send_command(command),
-                Output::DnsClients(clients) => self.with_name_server(|server| server.set_clients(clients)),
-                Output::Names(peer, named) => self.with_name_server(|server| server.update(peer, named)),
+                Output::DnsClients(clients) => {
+                    self.with_name_server(|server| server.set_clients(clients))
+                }
+                Output::Names(peer, named) => {
+                    self.with_name_server(|server| server.update(peer, named))
+                }
                 Output::Reachable(peer, is_reachable) => {
                     self.with_name_server(|server| server.set_reachable(peer, is_reachable))
                 }
                 Output::Sites(sites) => self.with_name_server(|server| server.set_sites(sites)),
-                Output::Detached { attachment, was_last } => self.detached.add(*attachment, was_last),
+                Output::Detached {
+                    attachment,
+                    was_last,
+                } => self.detached.add(*attachment, was_last),
                 Output::Listen(listeners) => self.lan.listen(listeners),
                 Output::Snoop(receivers) => self.snooper.follow(receivers),
                 Output::Frame(listener, frame) => self.send_frame(listener, &frame),
                 Output::AttachAgain(attachment) => self.attach_again(&attachment),
-                Output::Persist => {
-                    self.store.write(self.node.state().encode(), self.node.directory_to_save())
-                }
+                Output::Persist => self
+                    .store
+                    .write(self.node.state().encode(), self.node.directory_to_save()),
                 Output::SavePods(write) => self.store.write_pods(write),
                 Output::KernelUpdate(update) => self.send_job(Job::Update(update)),
                 Output::Connect(call, link) => self.send_with_descriptors(call, link),
                 Output::Inspect(call, inspection) => self.inspect(call, inspection),
                 Output::Reply(call, result) => self.answer(call, result),
-                Output::Probe { mac, size: Size::Full, datapath } => {
-                    self.prober.send(mac, self.mtu, datapath)
-                }
-                Output::Probe { mac, size: Size::Small, datapath } => self.prober.send(mac, 0, datapath),
+                Output::Probe {
+                    mac,
+                    size: Size::Full,
+                    datapath,
+                } => self.prober.send(mac, self.mtu, datapath),
+                Output::Probe {
+                    mac,
+                    size: Size::Small,
+                    datapath,
+                } => self.prober.send(mac, 0, datapath),
                 Output::FindRoute { peer, address } => {
-                    if let Some(source) = host::address_towards(address, self.transport.local_addr().ip()) {
+                    if let Some(source) =
+                        host::address_towards(address, self.transport.local_addr().ip())
+                    {
                         self.node.handle_route(peer, source, clock::now());
                     }
                 }
@@ -411,8 +484,11 @@ impl Daemon {
 
     fn send_command(&mut self, command: Command) {
         if self.data.is_none() && matches!(command, Command::Counters) {
-            // With sleeve disabled there is no data plane. Reply with zero counters, so the waiting call completes.
-            return self.node.handle_data(Event::Counters(Box::default()), clock::now());
+            // With sleeve disabled there is no data plane. Reply with zero counters, so the waiting
+            // call completes.
+            return self
+                .node
+                .handle_data(Event::Counters(Box::default()), clock::now());
         }
         if let Some(Err(error)) = self.data.as_ref().map(|data| data.send(command)) {
             tracing::error!(%error, "cannot send a command to the data plane");
@@ -431,31 +507,46 @@ impl Daemon {
         }
     }
 
-    /// Asks the reconciler to inspect the host and to complete a partial API response with the results.
+    /// Asks the reconciler to inspect the host and to complete a partial API response with the
+    /// results.
     fn inspect(&self, call: CallId, mut inspection: Inspection) {
         if let Inspection::Report(report) = &mut inspection {
             report.log = journal::recent();
         }
-        let peers = self.node.targets().iter().filter_map(Target::address).map(|at| at.ip()).collect();
+        let peers = self
+            .node
+            .targets()
+            .iter()
+            .filter_map(Target::address)
+            .map(|at| at.ip())
+            .collect();
         self.send_job(Job::Inspect(call, inspection, peers));
     }
 
-    /// Asks the reconciler to create a container link, using the descriptors that came with the call.
+    /// Asks the reconciler to create a container link, using the descriptors that came with the
+    /// call.
     fn send_with_descriptors(&mut self, call: CallId, link: Box<ContainerLink>) {
         match self.callers.take_descriptors(call) {
             Some(descriptors) => self.send_job(Job::Connect(call, link, descriptors)),
             None => {
-                let result = Err(ApiError::failed("the attach request has no namespace file descriptors"));
-                self.node.handle_kernel(KernelReport::Attached(call, result), clock::now());
+                let result = Err(ApiError::failed(
+                    "the attach request has no namespace file descriptors",
+                ));
+                self.node
+                    .handle_kernel(KernelReport::Attached(call, result), clock::now());
             }
         }
     }
 
-    /// Re-attaches a container to update its default route, as `weft expose` does. This fails if the router lacks the
-    /// capability to enter network namespaces, as it does when it runs as a service.
+    /// Re-attaches a container to update its default route, as `weft expose` does. This fails if
+    /// the router lacks the capability to enter network namespaces, as it does when it runs as a
+    /// service.
     fn attach_again(&mut self, attachment: &Attachment) {
         let opened = capabilities::with_namespace_access(|| attachment.again());
-        match opened.map_err(anyhow::Error::from).and_then(|opened| Ok(opened?)) {
+        match opened
+            .map_err(anyhow::Error::from)
+            .and_then(|opened| Ok(opened?))
+        {
             Ok((request, descriptors)) => self.handle_call(IncomingCall {
                 request,
                 descriptors: Some(descriptors),
@@ -477,13 +568,20 @@ impl Daemon {
         if let Ok(Response::Metrics(metrics)) = &mut result {
             metrics.cni = self.callers.cni_times();
             metrics.detached = self.detached.list();
-            metrics.counters.extend(settings::crashes().map(counters::crashes));
+            metrics
+                .counters
+                .extend(settings::crashes().map(counters::crashes));
         }
         self.callers.answer(call, result);
     }
 
     fn handle_kernel(&mut self, report: KernelReport) {
-        if let KernelReport::Applied(KernelStatus { has_vxlan: true, links: Some(_), .. }) = &report {
+        if let KernelReport::Applied(KernelStatus {
+            has_vxlan: true,
+            links: Some(_),
+            ..
+        }) = &report
+        {
             self.prober.open();
         }
         self.node.handle_kernel(report, clock::now());
@@ -507,12 +605,15 @@ impl Daemon {
         }
     }
 
-    /// Handles `first` and all other queued API calls as a batch, so that they share one write of the state file.
+    /// Handles `first` and all other queued API calls as a batch, so that they share one write of
+    /// the state file.
     fn handle_calls(&mut self, first: IncomingCall, source: &ConfigSource) {
         self.node.set_clock(clock::unix_time(), clock::now());
         self.handle_request(first, source);
         for _ in 0..self.calls.len() {
-            let Ok(call) = self.calls.try_recv() else { return };
+            let Ok(call) = self.calls.try_recv() else {
+                return;
+            };
             self.handle_request(call, source);
         }
     }
@@ -520,7 +621,9 @@ impl Daemon {
     /// Answers a request for the settings, which the node does not have, and passes on any other.
     fn handle_request(&mut self, call: IncomingCall, source: &ConfigSource) {
         if matches!(call.request, Request::Settings) {
-            let _ = call.reply.send(source.launch.clone().map(Response::Settings));
+            let _ = call
+                .reply
+                .send(source.launch.clone().map(Response::Settings));
         } else {
             self.handle_call(call);
         }
@@ -528,7 +631,9 @@ impl Daemon {
 
     fn handle_call(&mut self, call: IncomingCall) {
         if self.leaving {
-            let _ = call.reply.send(Err(ApiError::failed("the router is leaving the cluster")));
+            let _ = call
+                .reply
+                .send(Err(ApiError::failed("the router is leaving the cluster")));
             return;
         }
         let now = clock::now();
@@ -547,8 +652,13 @@ struct Parts {
 }
 
 impl Parts {
-    /// Acquires the host's resources and starts the components. A failure removes the kernel objects that it created.
-    async fn start(config: &Config, store: &Store, loaded: &Loaded) -> anyhow::Result<(HostResources, Self)> {
+    /// Acquires the host's resources and starts the components. A failure removes the kernel
+    /// objects that it created.
+    async fn start(
+        config: &Config,
+        store: &Store,
+        loaded: &Loaded,
+    ) -> anyhow::Result<(HostResources, Self)> {
         let mut resources = HostResources::acquire(config, store.was_used()).await?;
         let parts = Self::new(config, &mut resources, store, loaded).await;
         if parts.is_err() {
@@ -604,12 +714,16 @@ impl Parts {
             remotes,
             native: native(config, me, resources.fastpath.native.neighbours()),
         };
-        if let Some(reason) = reconciler::disable_unguarded_vxlan(&mut resources.fastpath, &mut desired) {
+        if let Some(reason) =
+            reconciler::disable_unguarded_vxlan(&mut resources.fastpath, &mut desired)
+        {
             node.handle_no_fastpath(reason, clock::now());
         }
         let status = reconciler::apply_first(&mut resources.fastpath, &desired, found).await?;
         if !resources.has_containers {
-            status.check(Component::Bridge).map_err(anyhow::Error::msg)?;
+            status
+                .check(Component::Bridge)
+                .map_err(anyhow::Error::msg)?;
         }
         ensure!(status.links.is_some(), "cannot list the network interfaces");
         let range = config.range.filter(|_| config.native_routing.is_some());
@@ -626,16 +740,25 @@ impl Parts {
             tracing::error!(%error, "cannot record whether the next launch needs a secret");
         }
         node.handle_kernel(KernelReport::Applied(status), clock::now());
-        Ok(Self { node, desired, prober, data, events })
+        Ok(Self {
+            node,
+            desired,
+            prober,
+            data,
+            events,
+        })
     }
 }
 
 /// Removes the state and the kernel objects of a router that is not running.
 ///
 /// # Errors
-/// If a router is using the state directory, or if an object cannot be removed. The other objects are still removed.
+/// If a router is using the state directory, or if an object cannot be removed. The other objects
+/// are still removed.
 pub fn offline_reset(state_dir: &Path, bridge: &InterfaceName) -> anyhow::Result<Vec<String>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let bridge: BridgeName = bridge.as_str().parse()?;
     let _claim = BridgeClaim::take(bridge.as_str())?;
     let mut lines = Vec::new();
@@ -643,8 +766,18 @@ pub fn offline_reset(state_dir: &Path, bridge: &InterfaceName) -> anyhow::Result
         lines.push(format!("removed the state in {}", state_dir.display()));
     }
     firewalld::withdraw(bridge.as_str());
-    let torn_down = runtime.block_on(async { anyhow::Ok(Fastpath::new(bridge)?.teardown().await) })?;
-    lines.extend(torn_down.removed.iter().map(|object| format!("removed {object}")));
+    let torn_down =
+        runtime.block_on(async { anyhow::Ok(Fastpath::new(bridge)?.teardown().await) })?;
+    lines.extend(
+        torn_down
+            .removed
+            .iter()
+            .map(|object| format!("removed {object}")),
+    );
     let errors: Vec<String> = torn_down.errors.iter().map(ToString::to_string).collect();
-    if errors.is_empty() { Ok(lines) } else { bail!(errors.join("; ")) }
+    if errors.is_empty() {
+        Ok(lines)
+    } else {
+        bail!(errors.join("; "))
+    }
 }

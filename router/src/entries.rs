@@ -1,4 +1,5 @@
-//! What people read about cluster entries of any kind: their names, the log of their changes, and their conflicts.
+//! What people read about cluster entries of any kind: their names, the log of their changes, and
+//! their conflicts.
 
 pub mod kinds;
 
@@ -27,7 +28,11 @@ pub fn name(entry: &ClusterEntry) -> String {
     } else if let Some((at, protocol)) = entry.id::<Published>() {
         format!("publish/{at}/{}", protocol.name().to_lowercase())
     } else if let Some((name, is_ipv6)) = entry.id::<Egress>() {
-        format!("egress/{}/{}", name.escape_debug(), if is_ipv6 { "ipv6" } else { "ipv4" })
+        format!(
+            "egress/{}/{}",
+            name.escape_debug(),
+            if is_ipv6 { "ipv6" } else { "ipv4" }
+        )
     } else if let Some((peer, (address, length))) = entry.id::<RouteApproval>() {
         format!("route/{address}/{length}/{peer}")
     } else if let Some((peer, (address, length))) = entry.id::<RouteWithdrawal>() {
@@ -41,16 +46,27 @@ pub fn name(entry: &ClusterEntry) -> String {
 
 /// Returns the nickname of the host on which an entry was written.
 pub(crate) fn author(entry: &ClusterEntry) -> String {
-    entry.author().map_or_else(|| "an unknown host".to_owned(), |one| one.nickname.escape_debug().to_string())
+    entry.author().map_or_else(
+        || "an unknown host".to_owned(),
+        |one| one.nickname.escape_debug().to_string(),
+    )
 }
 
 /// Describes the concurrent writes that lost against an entry; `None` if there are none.
 pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
-    let losers: BTreeSet<_> = entry.discarded().map(|one| one.nickname.escape_debug().to_string()).collect();
-    let winner = if entry.is_tombstone() { "removal" } else { "change" };
+    let losers: BTreeSet<_> = entry
+        .discarded()
+        .map(|one| one.nickname.escape_debug().to_string())
+        .collect();
+    let winner = if entry.is_tombstone() {
+        "removal"
+    } else {
+        "change"
+    };
     (!losers.is_empty()).then(|| {
         format!(
-            "conflicting changes of {}: the {winner} made on {} is in force, and the change made on {} was discarded",
+            "conflicting changes of {}: the {winner} made on {} is in force, and the change made \
+             on {} was discarded",
             name(entry),
             author(entry),
             Vec::from_iter(losers).join(", ")
@@ -58,18 +74,23 @@ pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
     })
 }
 
-/// Reports entries that are unreadable or lack the current secret's signature, a map that is nearly full, and conflicts.
+/// Reports entries that are unreadable or lack the current secret's signature, a map that is nearly
+/// full, and conflicts.
 pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
     let entries = network.mesh.cluster_entries();
     let host = network.host();
     let renew = "`weft entries renew` on an admin";
-    let awaiting = entries.in_force().filter(|entry| !entry.is_tombstone() && !entries.is_trusted(entry));
+    let awaiting = entries
+        .in_force()
+        .filter(|entry| !entry.is_tombstone() && !entries.is_trusted(entry));
     let unsigned = match awaiting.count() {
         0 => None,
-        1 => Some("1 cluster entry is in force, but only an earlier secret has signed it".to_owned()),
-        count => {
-            Some(format!("{count} cluster entries are in force, but only an earlier secret has signed them"))
+        1 => {
+            Some("1 cluster entry is in force, but only an earlier secret has signed it".to_owned())
         }
+        count => Some(format!(
+            "{count} cluster entries are in force, but only an earlier secret has signed them"
+        )),
     };
     let unsigned = unsigned.map(|text| {
         let advice = format!(
@@ -79,36 +100,51 @@ pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
         Problem::warning(Code::EntriesUnsigned, "entries", text, advice)
     });
     let full = (entries.percent_full() >= NEARLY_FULL).then(|| {
-        let text =
-            format!("the cluster entries use {} % of their size limit", entries.percent_full().min(100));
-        let advice =
-            format!("remove the policies and VIPs that are not needed; {renew} then frees their room");
+        let text = format!(
+            "the cluster entries use {} % of their size limit",
+            entries.percent_full().min(100)
+        );
+        let advice = format!(
+            "remove the policies and VIPs that are not needed; {renew} then frees their room"
+        );
         Problem::warning(Code::EntriesFull, "entries", text, advice)
     });
     let conflicts = entries.in_force().filter_map(move |entry| {
         let text = conflict(entry)?;
-        let remedy =
-            match unreachable_peer(network) {
-                Some(peer) => Remedy::new(format!(
-                    "{peer} may have a later change, so solve the problem about it first"
-                )),
-                None if !network.mesh.can_sign() => Remedy::new("see the status of an admin"),
-                // Another host may have chosen the name.
-                None if !name(entry).chars().all(|c| c.is_ascii_alphanumeric() || "-_./:[]".contains(c)) => {
-                    Remedy::new("repeat the discarded change, or remove the entry")
-                }
-                None => Remedy::new("repeat the discarded change, or keep the one in force")
-                    .with(host.weft(["entries", "keep", &name(entry)])),
-            };
-        Some(Problem::warning(Code::EntryConflict, name(entry), text, remedy))
+        let remedy = match unreachable_peer(network) {
+            Some(peer) => Remedy::new(format!(
+                "{peer} may have a later change, so solve the problem about it first"
+            )),
+            None if !network.mesh.can_sign() => Remedy::new("see the status of an admin"),
+            // Another host may have chosen the name.
+            None if !name(entry)
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_./:[]".contains(c)) =>
+            {
+                Remedy::new("repeat the discarded change, or remove the entry")
+            }
+            None => Remedy::new("repeat the discarded change, or keep the one in force")
+                .with(host.weft(["entries", "keep", &name(entry)])),
+        };
+        Some(Problem::warning(
+            Code::EntryConflict,
+            name(entry),
+            text,
+            remedy,
+        ))
     });
-    kinds::problems(network).chain(unsigned).chain(full).chain(conflicts.take(CONFLICT_LIMIT))
+    kinds::problems(network)
+        .chain(unsigned)
+        .chain(full)
+        .chain(conflicts.take(CONFLICT_LIMIT))
 }
 
 /// Names a peer whose changes this router may lack.
 pub(crate) fn unreachable_peer(network: &Network) -> Option<&str> {
     let mesh = &network.mesh;
-    mesh.records().find(|record| !mesh.reaches(record.name)).map(|record| record.nickname.as_str())
+    mesh.records()
+        .find(|record| !mesh.reaches(record.name))
+        .map(|record| record.nickname.as_str())
 }
 
 /// Logs a change, with the host that made it.
@@ -119,7 +155,11 @@ pub(crate) fn log(change: &EntryChange, nickname: impl Fn(PeerName) -> String) {
             nickname = author(entry),
             peer = entry.author().map(|one| tracing::field::display(one.name)),
             "cluster entry {}",
-            if entry.is_tombstone() { "removed" } else { "written" }
+            if entry.is_tombstone() {
+                "removed"
+            } else {
+                "written"
+            }
         ),
         EntryChange::Conflict(entry) => tracing::warn!("{}", conflict(entry).unwrap_or_default()),
         EntryChange::Voided { entry, by } => tracing::info!(

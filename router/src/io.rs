@@ -1,4 +1,5 @@
-//! System calls that several features share: the clock, signals, directories, capabilities and the allocator.
+//! System calls that several features share: the clock, signals, directories, capabilities and the
+//! allocator.
 //!
 //! System calls that only one feature needs are in the `io` module of that feature.
 
@@ -6,7 +7,10 @@ pub(crate) mod capabilities;
 pub mod clock;
 pub(crate) mod directory;
 pub mod signals;
-#[expect(unsafe_code, reason = "the allocator; nothing else in this crate is unsafe")]
+#[expect(
+    unsafe_code,
+    reason = "the allocator; nothing else in this crate is unsafe"
+)]
 mod sys;
 #[cfg(test)]
 pub(crate) mod testing;

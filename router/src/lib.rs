@@ -1,7 +1,8 @@
-//! The router daemon. Its control plane combines gossip, IPAM, DNS and the datapaths; `weft launch` runs it.
+//! The router daemon. Its control plane combines gossip, IPAM, DNS and the datapaths; `weft launch`
+//! runs it.
 //!
-//! There is one directory for each feature. A module imports only those below it in this table, and keeps its system
-//! calls in its own `io`.
+//! There is one directory for each feature. A module imports only those below it in this table, and
+//! keeps its system calls in its own `io`.
 //!
 //! | module | responsibility |
 //! |---|---|

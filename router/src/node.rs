@@ -1,7 +1,7 @@
 //! The sans-IO control plane of a router.
 //!
-//! There is one [`Node`] per router. It passes the daemon's events to the features, propagates changes between them,
-//! and decides when an API call is answered.
+//! There is one [`Node`] per router. It passes the daemon's events to the features, propagates
+//! changes between them, and decides when an API call is answered.
 //!
 //! | field | responsibility |
 //! |---|---|
@@ -10,14 +10,15 @@
 //! | `UpdateTracker` | updates for the reconciler, and the calls that wait until an update is applied |
 //! | `Durability` | the outputs that wait until the state is on disk |
 //!
-//! A `handle_*` method only records its input. After a batch of inputs, a *reconcile pass* updates the features in this
-//! order, and repeats until nothing changes:
+//! A `handle_*` method only records its input. After a batch of inputs, a *reconcile pass* updates
+//! the features in this order, and repeats until nothing changes:
 //!
 //! ```text
 //!  network ──► removals, IPAM ──► waiting calls ──► containers ──► VIPs ──► our record
 //! ```
 //!
-//! Names and policies are then recomputed, and the results go to the reconciler and to the state file.
+//! Names and policies are then recomputed, and the results go to the reconciler and to the state
+//! file.
 
 mod calls;
 mod config;
@@ -48,7 +49,9 @@ use crate::containers::attachments::LinkKey;
 use crate::containers::{AttachReply, AttachRequest, names};
 use crate::peers::network::{ClusterChanges, Network};
 use crate::peers::{Peers, PeersConfig};
-use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
+use crate::reconcile::{
+    DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker,
+};
 use crate::status::counters::{Document, Observations};
 use crate::status::readiness::{Applicant, Blocker};
 use crate::status::reporter::Reporter;
@@ -58,10 +61,12 @@ pub use config::NodeConfig;
 use local::LocalHost;
 pub use output::Output;
 
-/// The maximum number of reconcile passes after one batch. The limit keeps a bug from blocking the event loop.
+/// The maximum number of reconcile passes after one batch. The limit keeps a bug from blocking the
+/// event loop.
 const MAX_PASSES: usize = 16;
 
-/// An output held back until the state is on disk, and the new container (if any) to detach if the write fails.
+/// An output held back until the state is on disk, and the new container (if any) to detach if the
+/// write fails.
 type Deferred = (Output, Option<LinkKey>);
 
 /// The control plane of a router.
@@ -82,7 +87,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates the control plane from its configuration and the saved state. It is idle until [`Self::start`].
+    /// Creates the control plane from its configuration and the saved state. It is idle until
+    /// [`Self::start`].
     #[must_use]
     pub fn new(config: NodeConfig, mut state: State, now: Instant) -> Self {
         let settings = Arc::new(config.settings());
@@ -105,7 +111,14 @@ impl Node {
             seed: config.seed,
         };
         let mut peers = Peers::new(Arc::clone(&settings), peers, now);
-        let local = LocalHost::new(settings, state, config.policies, config.seed, &mut peers, now);
+        let local = LocalHost::new(
+            settings,
+            state,
+            config.policies,
+            config.seed,
+            &mut peers,
+            now,
+        );
         Self {
             peers,
             local,
@@ -121,13 +134,19 @@ impl Node {
         }
     }
 
-    /// Runs the first reconcile pass. Returns the initial desired kernel state for this host and for every peer.
+    /// Runs the first reconcile pass. Returns the initial desired kernel state for this host and
+    /// for every peer.
     pub fn start(&mut self, now: Instant) -> (DesiredHost, BTreeMap<PeerName, Remote>) {
         self.last_input = Some(now);
         self.reconcile();
-        self.outputs.retain(|output| !matches!(output, Output::KernelUpdate(_)));
+        self.outputs
+            .retain(|output| !matches!(output, Output::KernelUpdate(_)));
         // The caller applies the result before it handles a timer.
-        self.peers.network.forwarding.datapaths.handle_applied(self.updates.next_generation(), now);
+        self.peers
+            .network
+            .forwarding
+            .datapaths
+            .handle_applied(self.updates.next_generation(), now);
         (self.desired_host(), self.peers.network.remotes())
     }
 
@@ -156,19 +175,26 @@ impl Node {
 
     /// Handles an event from the data plane.
     pub fn handle_data(&mut self, event: Event, now: Instant) {
-        let Network { forwarding, mesh, .. } = &mut self.peers.network;
+        let Network {
+            forwarding, mesh, ..
+        } = &mut self.peers.network;
         match event {
             Event::Handshake { reply_to, bytes } => {
                 let accepted = forwarding.handle_handshake(reply_to, &bytes, mesh, now);
                 self.observed.handshakes_rejected += u64::from(!accepted);
             }
             Event::KeysWanted { peer } => forwarding.keys_wanted(peer, mesh, now),
-            Event::Path { peer, path, state } => forwarding.datapaths.handle_path(peer, path, state, now),
+            Event::Path { peer, path, state } => {
+                forwarding.datapaths.handle_path(peer, path, state, now)
+            }
             Event::Link { peer, sample } => forwarding.handle_link(peer, sample, mesh, now),
             Event::Congested(congestion) => forwarding.congestion = Some((congestion, now)),
             Event::CpuWait(percent) => self.observed.starvation.handle_wait(percent, now),
             Event::Pong { peer, round_trip } => {
-                let answers = self.peers.pings.heartbeat_answered(peer, round_trip, &self.peers.network);
+                let answers =
+                    self.peers
+                        .pings
+                        .heartbeat_answered(peer, round_trip, &self.peers.network);
                 self.reply_all(answers);
             }
             Event::Counters(counters) => self.answer_with_counters(*counters, now),
@@ -182,19 +208,33 @@ impl Node {
         for (call, document) in std::mem::take(&mut self.observed.counting) {
             let overview = self.overview(now);
             self.outputs.push_back(match document {
-                Document::Metrics => Output::Reply(call, Ok(Response::Metrics(Box::new(overview.metrics())))),
-                Document::Health => {
-                    Output::Reply(call, Ok(Response::Done(overview.unready_reason().into_iter().collect())))
+                Document::Metrics => {
+                    Output::Reply(call, Ok(Response::Metrics(Box::new(overview.metrics()))))
                 }
-                Document::Report => Output::Inspect(call, Inspection::Report(Box::new(overview.report()))),
+                Document::Health => Output::Reply(
+                    call,
+                    Ok(Response::Done(
+                        overview.unready_reason().into_iter().collect(),
+                    )),
+                ),
+                Document::Report => {
+                    Output::Inspect(call, Inspection::Report(Box::new(overview.report())))
+                }
             });
         }
     }
 
     /// Handles a probe reply, or a probe from a peer.
     pub fn handle_probe(&mut self, probe: ProbeEvent, now: Instant) {
-        self.peers.network.forwarding.datapaths.handle_probe(probe, now);
-        let answers = self.peers.pings.handle_probe(probe, &self.peers.network, now);
+        self.peers
+            .network
+            .forwarding
+            .datapaths
+            .handle_probe(probe, now);
+        let answers = self
+            .peers
+            .pings
+            .handle_probe(probe, &self.peers.network, now);
         self.reply_all(answers);
         self.last_input = Some(now);
     }
@@ -209,20 +249,42 @@ impl Node {
 
     /// Executes an API call. The reply is emitted as an [`Output::Reply`].
     pub fn handle_call(&mut self, id: CallId, request: Request, now: Instant) {
-        // A call may allocate an address or admit a container, so it needs the effects of all earlier inputs.
+        // A call may allocate an address or admit a container, so it needs the effects of all
+        // earlier inputs.
         self.reconcile();
         self.cancel_calls_undone_by(&request);
-        if matches!(request, Request::PeerAdd { .. } | Request::PeerForget { .. }) {
+        if matches!(
+            request,
+            Request::PeerAdd { .. } | Request::PeerForget { .. }
+        ) {
             self.reporter.inputs_changed(now);
         }
-        self.attempt(Call { id, request, since: now }, now);
+        self.attempt(
+            Call {
+                id,
+                request,
+                since: now,
+            },
+            now,
+        );
         self.last_input = Some(now);
     }
 
-    /// Makes one attempt to execute a call, then schedules its reply, queues it for a retry, or rejects it.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "`Calls` looks at every other kind of request")]
+    /// Makes one attempt to execute a call, then schedules its reply, queues it for a retry, or
+    /// rejects it.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "`Calls` looks at every other kind of request"
+    )]
     fn attempt(&mut self, call: Call, now: Instant) {
-        let Self { peers, local, updates, observed, durability, .. } = self;
+        let Self {
+            peers,
+            local,
+            updates,
+            observed,
+            durability,
+            ..
+        } = self;
         let result = match &call.request {
             // Its heir gives out the same addresses.
             Request::Attach(_)
@@ -232,33 +294,49 @@ impl Node {
             | Request::IpamClaim { .. }
                 if peers.network.mesh.is_locked_out() =>
             {
-                Err(ApiError::failed("this host was removed from the cluster; see `weft status`").into())
+                Err(
+                    ApiError::failed("this host was removed from the cluster; see `weft status`")
+                        .into(),
+                )
             }
-            Request::Attach(asked) => {
-                self.begin_attach(&call, AttachRequest::container(asked, &self.local.settings), now)
-            }
+            Request::Attach(asked) => self.begin_attach(
+                &call,
+                AttachRequest::container(asked, &self.local.settings),
+                now,
+            ),
             Request::CniAdd(add) => self.begin_attach(
                 &call,
                 AttachRequest::pod(add, self.mtu().into(), &self.local.settings),
                 now,
             ),
-            _ => {
-                Calls { peers, local, updates, observed, durability, call: &call, now }.execute(&call.request)
+            _ => Calls {
+                peers,
+                local,
+                updates,
+                observed,
+                durability,
+                call: &call,
+                now,
             }
+            .execute(&call.request),
         };
         match result {
-            Ok(Success::Now(response)) => self.outputs.push_back(Output::Reply(call.id, Ok(response))),
+            Ok(Success::Now(response)) => {
+                self.outputs.push_back(Output::Reply(call.id, Ok(response)))
+            }
             Ok(Success::Saved(response)) => self.reply(call.id, Ok(response), now),
             Ok(Success::Applied(pending)) => self.updates.answer_when_applied(call.id, pending),
             Ok(Success::PassedOn(output)) => self.outputs.push_back(output),
-            Ok(Success::Stop) => self.outputs.extend([Output::Reply(call.id, Ok(done())), Output::Stop]),
+            Ok(Success::Stop) => self
+                .outputs
+                .extend([Output::Reply(call.id, Ok(done())), Output::Stop]),
             Ok(Success::Leave) => self.defer(Output::Leave(call.id), None, now),
             Err(failure) => self.retry_or_reject(call, failure, now),
         }
     }
 
-    /// Asks the reconciler to connect a container. [`Self::reconcile`] saves the new attachment in parallel, and
-    /// [`Self::finish_attach`] answers the call.
+    /// Asks the reconciler to connect a container. [`Self::reconcile`] saves the new attachment in
+    /// parallel, and [`Self::finish_attach`] answers the call.
     fn begin_attach(
         &mut self,
         call: &Call,
@@ -267,8 +345,11 @@ impl Node {
     ) -> Attempt {
         let request = request?;
         self.wait_for_blockers(&request, now)?;
-        let link = self.local.add_container(call, request, &mut self.peers, &mut self.outputs, now)?;
-        // Send the container's anti-spoofing rules and policies now, so they are applied before its link is created.
+        let link =
+            self.local
+                .add_container(call, request, &mut self.peers, &mut self.outputs, now)?;
+        // Send the container's anti-spoofing rules and policies now, so they are applied before its
+        // link is created.
         self.propagate_local_changes(now);
         self.send_update();
         Ok(Success::PassedOn(Output::Connect(call.id, Box::new(link))))
@@ -286,24 +367,32 @@ impl Node {
             // The attach tries the bridge and the disk again, and fails with their own error.
             Blocker::Problem(_) | Blocker::Bridge => Ok(()),
             Blocker::Policies(wait) => {
-                // A router without a ring names the peers that it waits for, and may have to start an election.
+                // A router without a ring names the peers that it waits for, and may have to start
+                // an election.
                 if let Some(allocator) = &mut self.peers.addresses.allocator {
                     allocator.prime(now)?;
                 }
-                Err(Failure::NotYet(format!("{}; {}", wait.reason(), wait.advice(&self.peers.network))))
+                Err(Failure::NotYet(format!(
+                    "{}; {}",
+                    wait.reason(),
+                    wait.advice(&self.peers.network)
+                )))
             }
-            Blocker::Sync => {
-                Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()))
-            }
+            Blocker::Sync => Err(Failure::NotYet(
+                "the router has not synced with the cluster yet".to_owned(),
+            )),
         })
     }
 
-    /// Queues a call for a retry if its failure is transient and its deadline has not passed. Otherwise rejects it.
+    /// Queues a call for a retry if its failure is transient and its deadline has not passed.
+    /// Otherwise rejects it.
     fn retry_or_reject(&mut self, call: Call, failure: Failure, now: Instant) {
         let is_transient = matches!(failure, Failure::NotYet(_) | Failure::IpamNotReady(_));
         let deadline = call.since + call.request.timeout();
         if is_transient && now < deadline && self.waiting.len() < CALL_LIMIT {
-            return self.waiting.push((call, deadline.min(now + RETRY_INTERVAL)));
+            return self
+                .waiting
+                .push((call, deadline.min(now + RETRY_INTERVAL)));
         }
         self.reject(&call, failure, now);
     }
@@ -314,7 +403,8 @@ impl Node {
         let error = match failure {
             Failure::Refused(error) => error,
             Failure::InUseHere(address, id) => self.local.containers.in_use(address, id),
-            // The container runtime will retry, and succeeds once another pod has released its address.
+            // The container runtime will retry, and succeeds once another pod has released its
+            // address.
             Failure::Exhausted(text) if is_for_pod => ApiError::not_now(text),
             Failure::Exhausted(text) => ApiError::failed(text),
             Failure::NotYet(text) => ApiError::not_now(text),
@@ -326,11 +416,16 @@ impl Node {
         self.outputs.push_back(Output::Reply(call.id, Err(error)));
     }
 
-    /// Rejects waiting calls that `request` supersedes (e.g. an attach followed by a detach), so no address leaks.
+    /// Rejects waiting calls that `request` supersedes (e.g. an attach followed by a detach), so no
+    /// address leaks.
     fn cancel_calls_undone_by(&mut self, request: &Request) {
-        for (call, _) in self.waiting.extract_if(.., |(call, _)| call.is_undone_by(request)) {
+        for (call, _) in self
+            .waiting
+            .extract_if(.., |(call, _)| call.is_undone_by(request))
+        {
             let rejection = ApiError::not_now("request cancelled by a later detach or release");
-            self.outputs.push_back(Output::Reply(call.id, Err(rejection)));
+            self.outputs
+                .push_back(Output::Reply(call.id, Err(rejection)));
         }
     }
 
@@ -339,8 +434,14 @@ impl Node {
         match report {
             KernelReport::Applied(status) => self.handle_kernel_status(status, now),
             KernelReport::Attached(call, result) => self.finish_attach(call, result, now),
-            KernelReport::Dropped(more) => self.observed.drops.add(more, &self.local.drop_subjects(), now),
-            KernelReport::Denied { time, connections } => self.local.record_denials(&time, connections),
+            KernelReport::Dropped(more) => {
+                self.observed
+                    .drops
+                    .add(more, &self.local.drop_subjects(), now)
+            }
+            KernelReport::Denied { time, connections } => {
+                self.local.record_denials(&time, connections)
+            }
             KernelReport::Learned { macs, is_complete } => {
                 self.peers.network.learned(&macs, is_complete, now)
             }
@@ -353,10 +454,14 @@ impl Node {
         if result.is_err() {
             self.observed.kernel_failure("attach");
         }
-        match self.local.containers.handle_attached(call, result, &mut self.peers.addresses, now) {
+        match self
+            .local
+            .containers
+            .handle_attached(call, result, &mut self.peers.addresses, now)
+        {
             Ok(AttachReply::New(key, answer)) => {
-                // Reply as soon as the new attachment is on disk. `is_connected` can be saved later, because a
-                // restarted router recovers it from the kernel.
+                // Reply as soon as the new attachment is on disk. `is_connected` can be saved
+                // later, because a restarted router recovers it from the kernel.
                 self.durability.note(now);
                 self.defer(Output::Reply(call, Ok(answer)), Some(key), now);
             }
@@ -368,27 +473,47 @@ impl Node {
     /// Passes the reconciler's status to the features that depend on it.
     fn handle_kernel_status(&mut self, mut status: KernelStatus, now: Instant) {
         for (part, problem) in status.problems.iter().filter(|(part, _)| part.is_ours()) {
-            // Count a failure if it is new, or if a full resync (the only status with `links`) hit it again.
+            // Count a failure if it is new, or if a full resync (the only status with `links`) hit
+            // it again.
             if status.links.is_some() || !self.updates.knows(problem) {
                 self.observed.kernel_failure(part.name());
             }
         }
-        self.peers.network.forwarding.datapaths.handle_applied(status.applied, now);
+        self.peers
+            .network
+            .forwarding
+            .datapaths
+            .handle_applied(status.applied, now);
         if let Some(ready) = status.fastpath() {
-            self.peers.network.forwarding.datapaths.handle_kernel(ready, now);
+            self.peers
+                .network
+                .forwarding
+                .datapaths
+                .handle_kernel(ready, now);
         }
         if let Some(nic) = status.native() {
-            self.peers.network.forwarding.datapaths.handle_native(nic, now);
+            self.peers
+                .network
+                .forwarding
+                .datapaths
+                .handle_native(nic, now);
         }
         if let Some(underlay) = &status.underlay {
             self.handle_underlay(underlay, now);
         }
         self.handle_other_interfaces(&status.others);
-        self.local.routes.follow_reach(&status.reach, &mut self.peers.network, now);
-        self.local.vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
+        self.local
+            .routes
+            .follow_reach(&status.reach, &mut self.peers.network, now);
+        self.local
+            .vips
+            .set_nics(status.nics.take(), status.check(Component::VipRules).err());
         self.local.vips.set_written(&status.vips);
         let links = status.links.take();
-        for (call, answer) in self.updates.applied(status, || self.local.policies.resolved().caveats()) {
+        for (call, answer) in self
+            .updates
+            .applied(status, || self.local.policies.resolved().caveats())
+        {
             self.reply(call, answer, now);
         }
         if let Some(links) = links {
@@ -402,7 +527,8 @@ impl Node {
         self.log_ready(now);
     }
 
-    /// Updates the containers' non-Weft interfaces. Pending policy calls wait until these interfaces have rules.
+    /// Updates the containers' non-Weft interfaces. Pending policy calls wait until these
+    /// interfaces have rules.
     pub fn handle_other_interfaces(&mut self, others: &SecondaryInterfaces) {
         if self.local.policies.set_others(others) {
             self.updates.postpone_policies();
@@ -416,8 +542,15 @@ impl Node {
     pub fn handle_persisted(&mut self, result: io::Result<()>, now: Instant) {
         match result {
             Ok(()) => {
-                self.peers.addresses.end_saving(&mut self.peers.network.mesh, now);
-                self.outputs.extend(self.durability.written().into_iter().map(|(output, _)| output));
+                self.peers
+                    .addresses
+                    .end_saving(&mut self.peers.network.mesh, now);
+                self.outputs.extend(
+                    self.durability
+                        .written()
+                        .into_iter()
+                        .map(|(output, _)| output),
+                );
             }
             Err(error) => self.reject_unsaved(&error, now),
         }
@@ -429,18 +562,26 @@ impl Node {
         tracing::error!(%error, "the state cannot be written: new containers are rejected");
         let is_reply = |(output, _): &Deferred| matches!(output, Output::Reply(..));
         for (output, new_container) in self.durability.failed(is_reply, now) {
-            let Output::Reply(call, _) = output else { continue };
-            let rejection = Err(ApiError::not_now(format!("the state cannot be written: {error}")));
+            let Output::Reply(call, _) = output else {
+                continue;
+            };
+            let rejection = Err(ApiError::not_now(format!(
+                "the state cannot be written: {error}"
+            )));
             if let Some(key) = new_container {
-                self.local.containers.detach(|one| one.key == key, &mut self.peers.addresses, now);
-                self.updates.answer_when_applied(call, Pending::Answer(rejection));
+                self.local
+                    .containers
+                    .detach(|one| one.key == key, &mut self.peers.addresses, now);
+                self.updates
+                    .answer_when_applied(call, Pending::Answer(rejection));
             } else {
                 self.outputs.push_back(Output::Reply(call, rejection));
             }
         }
     }
 
-    /// Gossips this router's tombstone. Call this once [`Output::Leave`] has disconnected every container.
+    /// Gossips this router's tombstone. Call this once [`Output::Leave`] has disconnected every
+    /// container.
     pub fn leave(&mut self, now: Instant) {
         self.peers.leave(now);
         self.last_input = Some(now);
@@ -454,20 +595,31 @@ impl Node {
         self.last_input = Some(now);
     }
 
-    /// Propagates changes between the features, then queues the outputs for the data plane, DNS, kernel and disk.
-    /// Does nothing without a new input. [`Self::poll_output`] calls it, so only a reader of the state has to.
+    /// Propagates changes between the features, then queues the outputs for the data plane, DNS,
+    /// kernel and disk. Does nothing without a new input. [`Self::poll_output`] calls it, so only a
+    /// reader of the state has to.
     pub fn reconcile(&mut self) {
-        let Some(now) = self.last_input.take() else { return };
+        let Some(now) = self.last_input.take() else {
+            return;
+        };
         self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now));
         if !self.has_converged {
             tracing::error!(
-                "the control plane did not settle and will resume at the next event; please report this bug"
+                "the control plane did not settle and will resume at the next event; please report \
+                 this bug"
             );
             self.update_names_and_rules();
         }
         self.send_update();
-        self.outputs.extend(self.local.changed_dns_clients().map(Output::DnsClients));
-        self.outputs.extend(self.local.policies.take_journal().into_iter().map(Output::SavePods));
+        self.outputs
+            .extend(self.local.changed_dns_clients().map(Output::DnsClients));
+        self.outputs.extend(
+            self.local
+                .policies
+                .take_journal()
+                .into_iter()
+                .map(Output::SavePods),
+        );
         if self.local.routes.take_unsaved() {
             self.durability.change();
         }
@@ -477,13 +629,16 @@ impl Node {
         }
     }
 
-    /// Recomputes names and policies. Returns whether a permit, the first route or a VIP needs another pass.
+    /// Recomputes names and policies. Returns whether a permit, the first route or a VIP needs
+    /// another pass.
     fn update_names_and_rules(&mut self) -> bool {
         let had_routes = self.local.has_routes();
         let changed = self.peers.network.distribute(&mut self.updates);
         self.take_peer_outputs();
-        self.local.update_names(changed, &self.peers.network, &mut self.outputs);
-        self.local.update_rules(&self.peers.network, &mut self.updates);
+        self.local
+            .update_names(changed, &self.peers.network, &mut self.outputs);
+        self.local
+            .update_rules(&self.peers.network, &mut self.updates);
         self.local.containers.has_serving_changed()
             || had_routes != self.local.has_routes()
             || self.local.vips.needs_pass()
@@ -491,20 +646,24 @@ impl Node {
 
     /// Updates each feature once, in dependency order. Returns whether another pass is needed.
     ///
-    /// Four results require another pass: the allocator gained addresses, which unblocks waiting calls; a VIP election
-    /// gave the host an address; our record changed, so the mesh has messages to send; or a permit changed.
+    /// Four results require another pass: the allocator gained addresses, which unblocks waiting
+    /// calls; a VIP election gave the host an address; our record changed, so the mesh has messages
+    /// to send; or a permit changed.
     fn pass(&mut self, now: Instant) -> bool {
         let changes = self.peers.network.advance(now);
         self.take_peer_outputs();
         self.propagate_cluster_changes(&changes, now);
         // This precedes the waiting calls, so that their containers get a gateway.
-        self.local.take_bridge_address(&mut self.peers, &mut self.outputs, now);
+        self.local
+            .take_bridge_address(&mut self.peers, &mut self.outputs, now);
         for (call, _) in std::mem::take(&mut self.waiting) {
             self.attempt(call, now);
         }
         let allocator_advanced = self.peers.addresses.advance(&self.peers.network, now);
         self.propagate_local_changes(now);
-        let vips_changed = self.local.advance_vips(&mut self.peers, &mut self.outputs, now);
+        let vips_changed = self
+            .local
+            .advance_vips(&mut self.peers, &mut self.outputs, now);
         if allocator_advanced || vips_changed {
             self.log_ready(now);
             return true;
@@ -524,27 +683,36 @@ impl Node {
             return false;
         }
         let cannot_save = self.durability.is_failing();
-        let overview = self.local.overview(&self.peers, &self.updates, &self.observed, cannot_save, now);
-        let Some(problems) = self.reporter.check(&overview) else { return false };
+        let overview =
+            self.local
+                .overview(&self.peers, &self.updates, &self.observed, cannot_save, now);
+        let Some(problems) = self.reporter.check(&overview) else {
+            return false;
+        };
         self.peers.network.mesh.set(&(), Some(&problems), now);
         self.peers.network.mesh.send_record_entries(now)
     }
 
-    /// Whether the reconcile passes converged after the last batch. `false` indicates a bug; the simulator checks it.
+    /// Whether the reconcile passes converged after the last batch. `false` indicates a bug; the
+    /// simulator checks it.
     #[must_use]
     pub fn has_converged(&self) -> bool {
         self.has_converged
     }
 
     fn take_peer_outputs(&mut self) {
-        self.outputs.extend(std::iter::from_fn(|| self.peers.network.poll_output()).map(Output::from));
+        self.outputs
+            .extend(std::iter::from_fn(|| self.peers.network.poll_output()).map(Output::from));
     }
 
-    /// Passes changes of membership and of cluster entries to IPAM, VIPs, policies and peer removal.
+    /// Passes changes of membership and of cluster entries to IPAM, VIPs, policies and peer
+    /// removal.
     fn propagate_cluster_changes(&mut self, changes: &ClusterChanges, now: Instant) {
         if !changes.peers.is_empty() || changes.targets {
             self.reporter.inputs_changed(now);
-            self.peers.addresses.peers_changed(&changes.peers, &self.peers.network.mesh, now);
+            self.peers
+                .addresses
+                .peers_changed(&changes.peers, &self.peers.network.mesh, now);
         }
         if changes.targets {
             self.local.routes.inputs_changed();
@@ -553,19 +721,29 @@ impl Node {
             self.save_addresses(now);
         }
         if changes.keys {
-            self.local.containers.set_encrypted(!self.peers.network.mesh.psk().is_open());
+            self.local
+                .containers
+                .set_encrypted(!self.peers.network.mesh.psk().is_open());
         }
-        self.local.containers.follow_mtu(&changes.peers, &mut self.peers.network, now);
+        self.local
+            .containers
+            .follow_mtu(&changes.peers, &mut self.peers.network, now);
         self.local.follow_leases(changes, &mut self.peers, now);
         self.local.policies.peers_changed(&changes.peers);
         let mesh = &self.peers.network.mesh;
-        self.local.vips.peers_changed(changes.peers.iter().copied(), mesh);
-        self.local.routes.peers_changed(&changes.peers, &self.peers.network, now);
+        self.local
+            .vips
+            .peers_changed(changes.peers.iter().copied(), mesh);
+        self.local
+            .routes
+            .peers_changed(&changes.peers, &self.peers.network, now);
         if changes.cluster_entries {
             self.reporter.inputs_changed(now);
-            self.local.reload_cluster_entries(changes, &mut self.peers, now);
+            self.local
+                .reload_cluster_entries(changes, &mut self.peers, now);
         }
-        // Persist our incarnation when it changes. Peers may force it up after we lost our state or were removed.
+        // Persist our incarnation when it changes. Peers may force it up after we lost our state or
+        // were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;
         let knows_more = self.local.policies.follow_startup(&self.peers.network.mesh);
         if self.observed.incarnation != incarnation || changes.must_be_saved() || knows_more {
@@ -575,14 +753,33 @@ impl Node {
         self.peers.remove_overdue(&changes.peers, now);
     }
 
-    /// Propagates changes of addresses and containers to the state file, the kernel, the policies and our record.
+    /// Propagates changes of addresses and containers to the state file, the kernel, the policies
+    /// and our record.
     fn propagate_local_changes(&mut self, now: Instant) {
-        let LocalHost { containers, policies, vips, routes, .. } = &mut self.local;
-        let ipam = self.peers.addresses.allocator.as_mut().map(Allocator::take_changes).unwrap_or_default();
+        let LocalHost {
+            containers,
+            policies,
+            vips,
+            routes,
+            ..
+        } = &mut self.local;
+        let ipam = self
+            .peers
+            .addresses
+            .allocator
+            .as_mut()
+            .map(Allocator::take_changes)
+            .unwrap_or_default();
         containers.update_leases(ipam.must_save, &mut self.peers, now);
         let changes = containers.take_changes();
-        changes.ended.iter().for_each(|ended| self.observed.drops.forget(&ended.key));
-        changes.gone_links.into_iter().for_each(|port| self.updates.remove_link(port));
+        changes
+            .ended
+            .iter()
+            .for_each(|ended| self.observed.drops.forget(&ended.key));
+        changes
+            .gone_links
+            .into_iter()
+            .for_each(|port| self.updates.remove_link(port));
         if changes.any {
             self.updates.change_host();
             policies.containers_changed();
@@ -600,27 +797,43 @@ impl Node {
             self.durability.note(now);
         }
         self.save_members(now);
-        self.outputs.extend(changes.ended.iter().map(|ended| self.local.detached(ended)));
-        self.outputs.extend(changes.need_route.iter().map(|one| self.local.attach_again(one)));
+        self.outputs
+            .extend(changes.ended.iter().map(|ended| self.local.detached(ended)));
+        self.outputs.extend(
+            changes
+                .need_route
+                .iter()
+                .map(|one| self.local.attach_again(one)),
+        );
     }
 
-    /// Gossips our record, holding back IPAM changes until they are on disk. Returns whether the mesh has new outputs.
+    /// Gossips our record, holding back IPAM changes until they are on disk. Returns whether the
+    /// mesh has new outputs.
     fn send_record(&mut self, now: Instant) -> bool {
         let (mesh, in_kernel) = (&mut self.peers.network.mesh, self.updates.policy_hash());
         self.local.denials.publish(mesh, now);
-        self.local.policies.publish_host_ports(self.local.has_routes(), mesh, now);
-        self.local.policies.publish(in_kernel, self.durability.is_saved(), mesh, now);
+        self.local
+            .policies
+            .publish_host_ports(self.local.has_routes(), mesh, now);
+        self.local
+            .policies
+            .publish(in_kernel, self.durability.is_saved(), mesh, now);
         if self.durability.is_saved() {
-            self.peers.addresses.publish_saved(&mut self.peers.network.mesh, now);
+            self.peers
+                .addresses
+                .publish_saved(&mut self.peers.network.mesh, now);
         }
         self.peers.network.mesh.send_record_entries(now)
     }
 
-    /// Sends the reconciler what has changed since the last update: peers, and this host's links and rules.
+    /// Sends the reconciler what has changed since the last update: peers, and this host's links
+    /// and rules.
     fn send_update(&mut self) {
-        self.local.update_rules(&self.peers.network, &mut self.updates);
+        self.local
+            .update_rules(&self.peers.network, &mut self.updates);
         let host = self.updates.needs_host().then(|| self.desired_host());
-        self.outputs.extend(self.updates.finish_next(host).map(Output::KernelUpdate));
+        self.outputs
+            .extend(self.updates.finish_next(host).map(Output::KernelUpdate));
     }
 
     /// Returns the desired links and firewall of this host.
@@ -639,25 +852,38 @@ impl Node {
 
     /// Sends replies immediately, for calls that do not depend on the state being written to disk.
     fn reply_all(&mut self, answers: Vec<Reply>) {
-        self.outputs.extend(answers.into_iter().map(|(call, answer)| Output::Reply(call, answer)));
+        self.outputs.extend(
+            answers
+                .into_iter()
+                .map(|(call, answer)| Output::Reply(call, answer)),
+        );
     }
 
-    /// Emits an output once all changes so far are on disk. If the write fails, `new_container` is detached.
+    /// Emits an output once all changes so far are on disk. If the write fails, `new_container` is
+    /// detached.
     fn defer(&mut self, output: Output, new_container: Option<LinkKey>, now: Instant) {
         self.propagate_local_changes(now);
-        self.outputs.extend(self.durability.pass((output, new_container)).map(|(output, _)| output));
+        self.outputs.extend(
+            self.durability
+                .pass((output, new_container))
+                .map(|(output, _)| output),
+        );
     }
 
     /// Logs once that containers can be attached.
     fn log_ready(&mut self, now: Instant) {
         if !self.observed.logged_ready && self.overview(now).is_ready() {
             self.observed.logged_ready = true;
-            let (nickname, bridge) = (&self.local.settings.nickname, &self.local.settings.kernel.bridge);
+            let (nickname, bridge) = (
+                &self.local.settings.nickname,
+                &self.local.settings.kernel.bridge,
+            );
             tracing::info!(nickname, %bridge, "ready");
         }
     }
 
-    /// Returns when [`Self::handle_timeout`] must be called. Call it once [`Self::poll_output`] has returned `None`.
+    /// Returns when [`Self::handle_timeout`] must be called. Call it once [`Self::poll_output`] has
+    /// returned `None`.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let parts = [

@@ -47,7 +47,11 @@ pub(crate) enum Output {
     /// Give the DNS server the sites, nearest first.
     Sites(Vec<weft_dns::SiteId>),
     /// Probe the kernel datapath to the peer whose VXLAN device has this MAC address.
-    Probe { mac: MacAddr, size: Size, datapath: ProbeDatapath },
+    Probe {
+        mac: MacAddr,
+        size: Size,
+        datapath: ProbeDatapath,
+    },
     /// Look up the source address of the route to a peer.
     FindRoute { peer: PeerName, address: IpAddr },
 }
@@ -70,7 +74,8 @@ pub(crate) struct PeersConfig {
     pub(crate) seed: u64,
 }
 
-/// The parts of the control plane that deal with other routers. They do not depend on the container modules.
+/// The parts of the control plane that deal with other routers. They do not depend on the container
+/// modules.
 pub(crate) struct Peers {
     settings: Arc<Settings>,
     /// The endpoints behind each router, and the datapath to it.
@@ -87,51 +92,105 @@ impl Peers {
     pub(crate) fn new(settings: Arc<Settings>, mut config: PeersConfig, now: Instant) -> Self {
         let joining = Joining {
             configured: config.mesh.targets.clone(),
-            added: config.launch.targets.iter().filter_map(|target| target.parse().ok()).collect(),
+            added: config
+                .launch
+                .targets
+                .iter()
+                .filter_map(|target| target.parse().ok())
+                .collect(),
         };
         config.mesh.targets.extend(joining.added.iter().cloned());
         config.mesh.known_addresses = config.launch.known_addresses;
-        let MeshConfig { incarnation, boot, .. } = config.mesh;
+        let MeshConfig {
+            incarnation, boot, ..
+        } = config.mesh;
         let identity = config.mesh.identity.clone();
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
         let suites = config.datapaths.suites;
-        let handshakes = HandshakeConfig { identity, psk: mesh.psk().clone(), incarnation, boot, suites };
+        let handshakes = HandshakeConfig {
+            identity,
+            psk: mesh.psk().clone(),
+            incarnation,
+            boot,
+            suites,
+        };
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
-        mesh.vacate_targets(config.launch.vacant_targets.iter().filter_map(|target| target.parse().ok()));
+        mesh.vacate_targets(
+            config
+                .launch
+                .vacant_targets
+                .iter()
+                .filter_map(|target| target.parse().ok()),
+        );
         mesh.set_hints(&config.launch.hints, now);
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
         let has_rates = config.link_rates != entries::LinkRates::default();
         mesh.set(&(), has_rates.then_some(&config.link_rates), now);
-        mesh.set(&(), Some(&Software { version: env!("CARGO_PKG_VERSION").to_owned() }), now);
-        let mut allocator = config
-            .ipam
-            .map(|ipam| Allocator::new(ipam, settings.me, settings.nickname.clone(), config.seed, now));
-        if let Some(Err(reason)) =
-            allocator.as_mut().zip(config.saved_ipam).map(|(allocator, saved)| allocator.restore(saved))
+        mesh.set(
+            &(),
+            Some(&Software {
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+            }),
+            now,
+        );
+        let mut allocator = config.ipam.map(|ipam| {
+            Allocator::new(
+                ipam,
+                settings.me,
+                settings.nickname.clone(),
+                config.seed,
+                now,
+            )
+        });
+        if let Some(Err(reason)) = allocator
+            .as_mut()
+            .zip(config.saved_ipam)
+            .map(|(allocator, saved)| allocator.restore(saved))
         {
             tracing::warn!(%reason, "ignoring part of the saved IPAM state");
         }
         // The cache of peer records may be missing, but the ring also shows that there are peers.
-        let mut owners = allocator.iter().flat_map(|allocator| allocator.owners().into_keys());
+        let mut owners = allocator
+            .iter()
+            .flat_map(|allocator| allocator.owners().into_keys());
         if owners.any(|owner| owner != settings.me) {
             mesh.expect_peers(now);
         }
         let forwarding = Forwarding::new(&mesh, config.datapaths, handshakes);
         let mut network = Network::new(Arc::clone(&settings), mesh, forwarding, joining, now);
         let addresses = Addresses::new(allocator, &mut network, now);
-        Self { settings, network, addresses, removals: Removals::default(), pings: Pings::default() }
+        Self {
+            settings,
+            network,
+            addresses,
+            removals: Removals::default(),
+            pings: Pings::default(),
+        }
     }
 
-    /// Returns the cluster ID, the incarnation and the dial targets, to be saved for the next start.
+    /// Returns the cluster ID, the incarnation and the dial targets, to be saved for the next
+    /// start.
     pub(crate) fn launch(&self, incarnation: u64) -> Launch {
-        let targets = self.network.joining.added.iter().map(ToString::to_string).collect();
+        let targets = self
+            .network
+            .joining
+            .added
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         Launch {
             cluster_id: self.network.mesh.cluster_id(),
             incarnation,
             targets,
             hints: self.network.mesh.hints(),
             known_addresses: self.network.mesh.known_addresses(),
-            vacant_targets: self.network.mesh.vacant_targets().iter().map(ToString::to_string).collect(),
+            vacant_targets: self
+                .network
+                .mesh
+                .vacant_targets()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
         }
     }
 
@@ -143,10 +202,12 @@ impl Peers {
         now: Instant,
     ) -> Result<(), ApiError> {
         let targets = targets(peers)?;
-        let dialled = |target: &&Target| target.transport() == TransportKind::Tcp || self.settings.gateway;
+        let dialled =
+            |target: &&Target| target.transport() == TransportKind::Tcp || self.settings.gateway;
         if let Some(target) = targets.iter().find(|target| !dialled(target)) {
             return Err(ApiError::failed(format!(
-                "{target}: only a gateway can dial QUIC targets, and this router is not one: set {}",
+                "{target}: only a gateway can dial QUIC targets, and this router is not one: set \
+                 {}",
                 self.settings.host.setting("gateway")
             )));
         }
@@ -155,26 +216,42 @@ impl Peers {
         self.network.mesh.forget_targets(&replaced, now);
         let Joining { configured, added } = &mut self.network.joining;
         added.retain(|target| !replaced.contains(target));
-        // A complete list repeats the configured peers, which must still go when the config drops them.
-        added.extend(targets.iter().filter(|target| !replace || !configured.contains(target)).cloned());
+        // A complete list repeats the configured peers, which must still go when the config drops
+        // them.
+        added.extend(
+            targets
+                .iter()
+                .filter(|target| !replace || !configured.contains(target))
+                .cloned(),
+        );
         self.network.mesh.add_targets(targets, now);
-        self.addresses.peers_changed(&BTreeSet::new(), &self.network.mesh, now);
+        self.addresses
+            .peers_changed(&BTreeSet::new(), &self.network.mesh, now);
         Ok(())
     }
 
     /// Stops dialling targets. Returns a note for each that the config will bring back.
-    pub(crate) fn forget_targets(&mut self, peers: &[String], now: Instant) -> Result<Vec<String>, ApiError> {
+    pub(crate) fn forget_targets(
+        &mut self,
+        peers: &[String],
+        now: Instant,
+    ) -> Result<Vec<String>, ApiError> {
         let (targets, known) = (targets(peers)?, self.network.mesh.targets());
         if let Some(unknown) = targets.iter().find(|target| !known.contains(target)) {
-            return Err(ApiError::failed(format!("{unknown} is not a dial target of this router")));
+            return Err(ApiError::failed(format!(
+                "{unknown} is not a dial target of this router"
+            )));
         }
         self.network.mesh.forget_targets(&targets, now);
-        self.addresses.peers_changed(&BTreeSet::new(), &self.network.mesh, now);
+        self.addresses
+            .peers_changed(&BTreeSet::new(), &self.network.mesh, now);
         let Joining { configured, added } = &mut self.network.joining;
         added.retain(|target| !targets.contains(target));
         let returning = targets.iter().filter(|target| configured.contains(target));
         Ok(returning
-            .map(|target| format!("{target} returns at a restart, unless you delete it from `peers`"))
+            .map(|target| {
+                format!("{target} returns at a restart, unless you delete it from `peers`")
+            })
             .collect())
     }
 
@@ -183,18 +260,29 @@ impl Peers {
         naming::resolve(&self.network.mesh, name)
     }
 
-    /// Starts a ping of a peer, given by name or nickname, over its current datapath. Returns the request to send.
-    pub(crate) fn ping(&mut self, call: &Call, name: &str, now: Instant) -> Result<Output, ApiError> {
+    /// Starts a ping of a peer, given by name or nickname, over its current datapath. Returns the
+    /// request to send.
+    pub(crate) fn ping(
+        &mut self,
+        call: &Call,
+        name: &str,
+        now: Instant,
+    ) -> Result<Output, ApiError> {
         let peer = self.resolve(name)?;
         if peer == self.settings.me {
-            return Err(ApiError::failed(format!("cannot ping {name}: it is this host")));
+            return Err(ApiError::failed(format!(
+                "cannot ping {name}: it is this host"
+            )));
         }
-        self.pings.begin(call.id, peer, &self.network, call.request.timeout(), now)
+        self.pings
+            .begin(call.id, peer, &self.network, call.request.timeout(), now)
     }
 }
 
 fn targets(peers: &[String]) -> Result<Vec<Target>, ApiError> {
-    let target =
-        |text: &String| text.parse().map_err(|error| ApiError::usage(format!("peer {text}: {error}")));
+    let target = |text: &String| {
+        text.parse()
+            .map_err(|error| ApiError::usage(format!("peer {text}: {error}")))
+    };
     peers.iter().map(target).collect()
 }

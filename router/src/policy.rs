@@ -6,12 +6,14 @@
 //!  attachments, names ─► Workloads ──────────────────────┘          └──► Resolved ──► CLI, DNS server, Denials
 //! ```
 //!
-//! The rules depend on the policies, the local containers and the identities of all other containers. A change of one of
-//! these sets a flag, and `PolicyEngine::update` recomputes them once, before the next kernel update. Any other change
-//! on another host only moves an address into sets or out of them (`PolicyEngine::move_addresses`).
+//! The rules depend on the policies, the local containers and the identities of all other
+//! containers. A change of one of these sets a flag, and `PolicyEngine::update` recomputes them
+//! once, before the next kernel update. Any other change on another host only moves an address into
+//! sets or out of them (`PolicyEngine::move_addresses`).
 //!
-//! A router enforces the last policies that it had, however stale, and `lagging` names the hosts on which they are. Only
-//! what it knows nothing about stays closed: a container has no network until `permits` has admitted it.
+//! A router enforces the last policies that it had, however stale, and `lagging` names the hosts on
+//! which they are. Only what it knows nothing about stays closed: a container has no network until
+//! `permits` has admitted it.
 
 mod applied;
 mod denials;
@@ -64,7 +66,8 @@ use permits::{Admission, Endpoints, Identification};
 pub(crate) use resolved::Outcome;
 use resolved::{Closed, Resolved};
 
-/// After this many changes of addresses and of set elements, the rules are recomputed, which checks their size limits.
+/// After this many changes of addresses and of set elements, the rules are recomputed, which checks
+/// their size limits.
 const MOVE_LIMIT: usize = 2000;
 
 /// Collects the policies from all sources, and compiles them into rules for the kernel.
@@ -85,14 +88,17 @@ pub(crate) struct PolicyEngine {
     others: SecondaryInterfaces,
     /// The ids of the containers whose DNS queries Docker forwards from the host.
     with_host_resolver: BTreeSet<String>,
-    /// The ports that Docker publishes, by container id; `None` while the plugin does not know them, or has not said.
+    /// The ports that Docker publishes, by container id; `None` while the plugin does not know
+    /// them, or has not said.
     docker_ports: Option<BTreeMap<String, Vec<String>>>,
     /// This host's addresses and published ports, and whether our record may have others.
     host_ports: HostPorts,
-    /// Whether there were subnet routes when the host ports were published; `None` if they have changed since.
+    /// Whether there were subnet routes when the host ports were published; `None` if they have
+    /// changed since.
     host_ports_published: Option<bool>,
-    /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the remote containers that
-    /// they name. Rules computed without those would interrupt allowed connections.
+    /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the
+    /// remote containers that they name. Rules computed without those would interrupt allowed
+    /// connections.
     may_inherit: bool,
     /// The entry in our record.
     published: PolicyState,
@@ -102,7 +108,8 @@ pub(crate) struct PolicyEngine {
     moves: usize,
     /// Counts the changes that can affect what a local container may connect to.
     egress_version: u64,
-    /// The results of the last [`Self::update`]: the resolved policies, and the rules for the kernel.
+    /// The results of the last [`Self::update`]: the resolved policies, and the rules for the
+    /// kernel.
     resolved: Resolved,
     enforcement: Arc<Enforcement>,
     /// The conntrack marks that identify allowed connections.
@@ -136,7 +143,8 @@ pub struct PolicyStart {
 /// All containers that policies can select.
 pub(crate) struct Workloads<'a> {
     here: Vec<LocalContainer>,
-    /// The containers on all hosts, except Kubernetes pods, which `weft-kube` reports with the policies.
+    /// The containers on all hosts, except Kubernetes pods, which `weft-kube` reports with the
+    /// policies.
     names: &'a NameIndex,
     /// The networks from which containers get their addresses.
     ranges: Vec<IpNet>,
@@ -158,7 +166,9 @@ impl<'a> Workloads<'a> {
             since: attachment.since,
             is_docker: attachment.is_docker(),
             identity: match attachment {
-                one if one.is_adopted() => Identification::Lost { has_all_addresses: one.spoof_check },
+                one if one.is_adopted() => Identification::Lost {
+                    has_all_addresses: one.spoof_check,
+                },
                 one if one.awaits_docker() => Identification::Pending,
                 _ => Identification::Final,
             },
@@ -167,14 +177,23 @@ impl<'a> Workloads<'a> {
             has_docker: containers.iter().any(Attachment::is_docker),
             here: containers.connected().map(local).collect(),
             names,
-            ranges: settings.with_ipv6(settings.range.as_slice()).into_iter().collect(),
+            ranges: settings
+                .with_ipv6(settings.range.as_slice())
+                .into_iter()
+                .collect(),
         }
     }
 
-    /// Whether an address is outside the range, and not that of a local container from a former range.
+    /// Whether an address is outside the range, and not that of a local container from a former
+    /// range.
     pub(crate) fn is_outside(&self, address: IpAddr) -> bool {
-        let is_local = self.here.iter().any(|container| container.addresses.contains(&address));
-        !is_local && !self.ranges.is_empty() && !self.ranges.iter().any(|range| range.contains(&address))
+        let is_local = self
+            .here
+            .iter()
+            .any(|container| container.addresses.contains(&address));
+        !is_local
+            && !self.ranges.is_empty()
+            && !self.ranges.iter().any(|range| range.contains(&address))
     }
 }
 
@@ -201,10 +220,22 @@ struct LocalContainer {
 
 impl PolicyEngine {
     /// Restores the saved policies. `version` is a random initial version for the conntrack marks.
-    pub(crate) fn new(saved: Option<SavedPolicies>, mesh: &Mesh, start: PolicyStart, version: u64) -> Self {
-        let SavedPolicies { kubernetes, nodes, fallbacks, isolation, had_policy } = saved.unwrap_or_default();
+    pub(crate) fn new(
+        saved: Option<SavedPolicies>,
+        mesh: &Mesh,
+        start: PolicyStart,
+        version: u64,
+    ) -> Self {
+        let SavedPolicies {
+            kubernetes,
+            nodes,
+            fallbacks,
+            isolation,
+            had_policy,
+        } = saved.unwrap_or_default();
         let kubernetes = Kubernetes::restore(kubernetes, nodes);
-        let applied = AppliedPolicies::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
+        let applied =
+            AppliedPolicies::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
         let mut engine = Self {
             had_policy: had_policy || start.stamp.is_some() || kubernetes.unreadable.is_some(),
             kubernetes,
@@ -237,7 +268,11 @@ impl PolicyEngine {
 
     /// Returns the policy state to write to the state file.
     pub(crate) fn saved(&self) -> SavedPolicies {
-        let encode = |policies| serde_json::to_vec(policies).expect("all maps have string keys").into();
+        let encode = |policies| {
+            serde_json::to_vec(policies)
+                .expect("all maps have string keys")
+                .into()
+        };
         let readable = self.kubernetes.policies.as_ref();
         let readable = readable.map(|policies| self.encoded.get_or_init(|| encode(policies)));
         SavedPolicies {
@@ -249,12 +284,14 @@ impl PolicyEngine {
         }
     }
 
-    /// Decides whether this router has the cluster's applied policies. Returns whether the state file must be rewritten.
+    /// Decides whether this router has the cluster's applied policies. Returns whether the state
+    /// file must be rewritten.
     pub(crate) fn follow_startup(&mut self, mesh: &Mesh) -> bool {
         let startup = mesh.startup();
         let had_applied = mesh.cluster_entries().has_had::<AppliedPolicy>();
-        // A deleted policy leaves a tombstone, so the entries of a cluster that has had policies show that. If they do
-        // not, they are older than the kernel's rules, unless a peer that has lost nothing has the same.
+        // A deleted policy leaves a tombstone, so the entries of a cluster that has had policies
+        // show that. If they do not, they are older than the kernel's rules, unless a peer that has
+        // lost nothing has the same.
         let are_lost = self.had_policy && !had_applied && !self.kubernetes.is_in_use();
         let is_refuted = are_lost && startup.catch_up == CatchUp::Done && self.is_confirmed(mesh);
         let had_policy = had_applied || self.had_policy && !is_refuted;
@@ -263,18 +300,21 @@ impl PolicyEngine {
             false => Some(Wait::Peer),
         };
         let must_save = std::mem::replace(&mut self.had_policy, had_policy) != had_policy;
-        self.changed |= std::mem::replace(&mut self.missing_applied, missing_applied) != missing_applied;
+        self.changed |=
+            std::mem::replace(&mut self.missing_applied, missing_applied) != missing_applied;
         self.changed |= must_save;
         must_save
     }
 
     /// Whether a connected peer knows the cluster's policies, and has the same ones.
     fn is_confirmed(&self, mesh: &Mesh) -> bool {
-        mesh.records()
-            .any(|peer| mesh.has_session(peer.name) && PolicyState::of(peer).known == Some(self.hash))
+        mesh.records().any(|peer| {
+            mesh.has_session(peer.name) && PolicyState::of(peer).known == Some(self.hash)
+        })
     }
 
-    /// Publishes the host's addresses while there are policies or subnet routes, and its ports while there are policies.
+    /// Publishes the host's addresses while there are policies or subnet routes, and its ports
+    /// while there are policies.
     pub(crate) fn publish_host_ports(&mut self, has_routes: bool, mesh: &mut Mesh, now: Instant) {
         if self.host_ports_published.replace(has_routes) == Some(has_routes) {
             return;
@@ -287,8 +327,8 @@ impl PolicyEngine {
         mesh.set(&(), entry.as_ref(), now);
     }
 
-    /// Updates our record. `in_kernel` is the hash that the reconciler has reported. It is published only once the policies
-    /// are on disk too, so that a crash cannot take them back.
+    /// Updates our record. `in_kernel` is the hash that the reconciler has reported. It is
+    /// published only once the policies are on disk too, so that a crash cannot take them back.
     pub(crate) fn publish(
         &mut self,
         in_kernel: Option<PolicyHash>,
@@ -300,7 +340,11 @@ impl PolicyEngine {
         let is_final = in_kernel.is_none_or(|hash| is_saved && hash == self.hash);
         let state = PolicyState {
             known: self.known_hash(),
-            enforced: if is_final { in_kernel } else { self.published.enforced },
+            enforced: if is_final {
+                in_kernel
+            } else {
+                self.published.enforced
+            },
             has_unreadable: !self.applied.are_readable(),
         };
         if std::mem::replace(&mut self.published, state) != state {
@@ -308,14 +352,20 @@ impl PolicyEngine {
         }
     }
 
-    /// Returns the hash of the applied policies; `None` if they may never have been those of the cluster.
+    /// Returns the hash of the applied policies; `None` if they may never have been those of the
+    /// cluster.
     pub(crate) fn known_hash(&self) -> Option<PolicyHash> {
         self.missing_applied.is_none().then_some(self.hash)
     }
 
-    /// Returns what the router waits for if it lacks a policy that may select a container of this namespace.
+    /// Returns what the router waits for if it lacks a policy that may select a container of this
+    /// namespace.
     pub(crate) fn missing_applied(&self, namespace: Option<&str>) -> Option<Wait> {
-        self.missing_applied.or_else(|| self.applied.miss_policy_for(namespace).then_some(Wait::Readable))
+        self.missing_applied.or_else(|| {
+            self.applied
+                .miss_policy_for(namespace)
+                .then_some(Wait::Readable)
+        })
     }
 
     /// Whether pods get their policies from `weft-kube`, and not from applied policies.
@@ -325,7 +375,11 @@ impl PolicyEngine {
 
     /// Returns the hosts that do not enforce this router's applied policies.
     pub(crate) fn lagging(&self, network: &Network) -> Lagging {
-        if self.had_policy { Lagging::behind(self.hash, network) } else { Lagging::default() }
+        if self.had_policy {
+            Lagging::behind(self.hash, network)
+        } else {
+            Lagging::default()
+        }
     }
 
     /// Whether all policies that apply to a pod are known.
@@ -369,27 +423,38 @@ impl PolicyEngine {
         changed
     }
 
-    /// Notes the containers whose DNS queries Docker forwards from the host, and the ports that it publishes.
+    /// Notes the containers whose DNS queries Docker forwards from the host, and the ports that it
+    /// publishes.
     pub(crate) fn follow_docker(&mut self, heartbeat: &DockerHeartbeat) {
         let has_scanned = heartbeat.has_networks.is_some();
         let ports = has_scanned.then_some(&heartbeat.ports);
-        if self.with_host_resolver != heartbeat.with_host_resolver || self.docker_ports.as_ref() != ports {
-            self.with_host_resolver.clone_from(&heartbeat.with_host_resolver);
+        if self.with_host_resolver != heartbeat.with_host_resolver
+            || self.docker_ports.as_ref() != ports
+        {
+            self.with_host_resolver
+                .clone_from(&heartbeat.with_host_resolver);
             self.docker_ports = ports.cloned();
             self.containers_changed();
         }
     }
 
-    /// Returns this host's addresses and published ports. They are current only while there are policies.
+    /// Returns this host's addresses and published ports. They are current only while there are
+    /// policies.
     pub(crate) fn host_ports(&self) -> &HostPorts {
         &self.host_ports
     }
 
     /// Returns the ports that Docker publishes on all addresses of this host.
     pub(crate) fn docker_ports(&self) -> Vec<HostPort> {
-        let texts = self.docker_ports.iter().flat_map(BTreeMap::values).flatten();
+        let texts = self
+            .docker_ports
+            .iter()
+            .flat_map(BTreeMap::values)
+            .flatten();
         let ports = texts.filter_map(|text| Some(text.parse::<PublishedPort>().ok()?.host));
-        ports.filter(|port| port.address.is_none_or(|address| address.is_unspecified())).collect()
+        ports
+            .filter(|port| port.address.is_none_or(|address| address.is_unspecified()))
+            .collect()
     }
 
     /// Returns the local containers' non-Weft interfaces.
@@ -408,8 +473,8 @@ impl PolicyEngine {
         self.kubernetes.peers_changed(changed);
     }
 
-    /// Applies an update from `weft-kube`, whose `policies` are readable. Returns whether the state file must be
-    /// rewritten.
+    /// Applies an update from `weft-kube`, whose `policies` are readable. Returns whether the state
+    /// file must be rewritten.
     pub(crate) fn update_cluster(
         &mut self,
         policies: Option<&Policies>,
@@ -438,7 +503,8 @@ impl PolicyEngine {
         std::mem::take(&mut self.kubernetes.journal.writes)
     }
 
-    /// Notes that `weft-kube` has sent this JSON, which is unreadable. Returns whether the state file must be rewritten.
+    /// Notes that `weft-kube` has sent this JSON, which is unreadable. Returns whether the state
+    /// file must be rewritten.
     pub(crate) fn set_unreadable(&mut self, json: Vec<u8>) -> bool {
         let before = self.kubernetes.unreadable.replace(json.into());
         let closes_pods = before.is_none() && self.kubernetes.policies.is_none();
@@ -462,7 +528,8 @@ impl PolicyEngine {
         if before.is_published != exemptions.is_published || before.trusted != exemptions.trusted {
             self.containers_changed();
         } else if self.had_policy {
-            self.changed_backends.extend(before.backends.symmetric_difference(&exemptions.backends));
+            self.changed_backends
+                .extend(before.backends.symmetric_difference(&exemptions.backends));
         }
     }
 
@@ -477,15 +544,21 @@ impl PolicyEngine {
         self.may_inherit
     }
 
-    /// Stops keeping the previous run's rules, because gossip has delivered the remote containers or has timed out.
+    /// Stops keeping the previous run's rules, because gossip has delivered the remote containers
+    /// or has timed out.
     pub(crate) fn end_inheritance(&mut self) {
         self.changed |= std::mem::take(&mut self.may_inherit);
     }
 
     /// Returns the rules for the kernel.
     pub(crate) fn enforcement(&self) -> Arc<Enforcement> {
-        let inherits = self.may_inherit && (!self.enforcement.is_empty() || self.exemptions.is_published);
-        if inherits { Arc::new(Enforcement::inherited()) } else { self.enforcement.clone() }
+        let inherits =
+            self.may_inherit && (!self.enforcement.is_empty() || self.exemptions.is_published);
+        if inherits {
+            Arc::new(Enforcement::inherited())
+        } else {
+            self.enforcement.clone()
+        }
     }
 
     /// Whether an input has changed since the last [`Self::update`].
@@ -493,24 +566,36 @@ impl PolicyEngine {
         self.changed
     }
 
-    /// Brings the addresses of remote containers up to date, unless that needs an [`Self::update`]. Returns whether a
-    /// set in the kernel has changed.
+    /// Brings the addresses of remote containers up to date, unless that needs an [`Self::update`].
+    /// Returns whether a set in the kernel has changed.
     pub(crate) fn move_addresses(&mut self, network: &Network, settings: &Settings) -> bool {
         self.changed |= self.kubernetes.follow_leases(network, settings);
-        let sources = [&mut self.kubernetes.pods.addresses, &mut self.applied.remote.addresses];
+        let sources = [
+            &mut self.kubernetes.pods.addresses,
+            &mut self.applied.remote.addresses,
+        ];
         let mut moved = std::mem::take(&mut self.changed_backends);
-        moved.extend(sources.iter().flat_map(|source| source.changes()).take(MOVE_LIMIT));
+        moved.extend(
+            sources
+                .iter()
+                .flat_map(|source| source.changes())
+                .take(MOVE_LIMIT),
+        );
         if moved.is_empty() {
             return false;
         }
         self.moves += moved.len();
-        self.changed |=
-            self.moves >= MOVE_LIMIT || moved.iter().any(|address| self.resolved.has_rules_for(*address));
+        self.changed |= self.moves >= MOVE_LIMIT
+            || moved
+                .iter()
+                .any(|address| self.resolved.has_rules_for(*address));
         if self.changed {
             return false;
         }
         let policies = Arc::make_mut(&mut self.resolved.policies);
-        sources.into_iter().for_each(|source| source.apply_changes(policies));
+        sources
+            .into_iter()
+            .for_each(|source| source.apply_changes(policies));
         let mut elements = 0;
         for address in moved {
             let endpoints = self.resolved.policies.at(address);
@@ -548,7 +633,9 @@ impl PolicyEngine {
     /// Recomputes the rules for these containers.
     pub(crate) fn update(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
         let (mut policies, pods) = self.kubernetes.with_containers(&workloads.here);
-        let first = self.applied.add_to(&mut policies, workloads, self.kubernetes.is_in_use());
+        let first = self
+            .applied
+            .add_to(&mut policies, workloads, self.kubernetes.is_in_use());
         tracing::debug!(
             policies = policies.policies.len(),
             endpoints = policies.endpoints.len(),
@@ -564,8 +651,8 @@ impl PolicyEngine {
         self.changed = false;
     }
 
-    /// Builds the rules for the kernel. `pods` has the endpoint of each local container in the policies of Kubernetes,
-    /// and `first` is that of the first one in the applied policies.
+    /// Builds the rules for the kernel. `pods` has the endpoint of each local container in the
+    /// policies of Kubernetes, and `first` is that of the first one in the applied policies.
     fn compile(
         &self,
         mut policies: Policies,
@@ -591,21 +678,40 @@ impl PolicyEngine {
         if !aliases.is_empty() {
             open.to_mut().add_aliases(&aliases);
         }
-        let enforcement =
-            Enforcement::new(bridge, &workloads.ranges, &open, &members, &backends, &self.marks);
+        let enforcement = Enforcement::new(
+            bridge,
+            &workloads.ranges,
+            &open,
+            &members,
+            &backends,
+            &self.marks,
+        );
 
         // Collect the results that the CLI and `weft doctor` report.
         let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
         let mut gaps = others::gaps(&workloads.here, &enforcement, &self.others);
-        gaps.extend(docker::resolver_gaps(&workloads.here, &(&restricted_dns & &self.with_host_resolver)));
-        let restricts_egress =
-            members.values().any(|member| !policies.about(&member.endpoints, Direction::Egress).is_empty());
-        let local = workloads.here.iter().flat_map(|container| &container.addresses);
-        let backends =
-            backends.into_iter().filter_map(|backend| Some((*backend.addresses.first()?, backend.endpoints)));
+        gaps.extend(docker::resolver_gaps(
+            &workloads.here,
+            &(&restricted_dns & &self.with_host_resolver),
+        ));
+        let restricts_egress = members.values().any(|member| {
+            !policies
+                .about(&member.endpoints, Direction::Egress)
+                .is_empty()
+        });
+        let local = workloads
+            .here
+            .iter()
+            .flat_map(|container| &container.addresses);
+        let backends = backends
+            .into_iter()
+            .filter_map(|backend| Some((*backend.addresses.first()?, backend.endpoints)));
         let permitted = members.keys().cloned().collect();
-        let permits = self.had_policy.then(|| self.permits(members, &closed, workloads.has_docker));
-        // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no container here.
+        let permits = self
+            .had_policy
+            .then(|| self.permits(members, &closed, workloads.has_docker));
+        // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no
+        // container here.
         let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
         let resolved = Resolved {
             policies: Arc::new(policies),
@@ -618,7 +724,12 @@ impl PolicyEngine {
             closed,
             restricted_dns,
         };
-        (enforcement.with_permits(permits).with_protection(is_protected), resolved)
+        (
+            enforcement
+                .with_permits(permits)
+                .with_protection(is_protected),
+            resolved,
+        )
     }
 
     /// Sorts the local containers into those with a permit, by host veth, and those without.
@@ -635,9 +746,12 @@ impl PolicyEngine {
         };
         let (mut members, mut closed) = (BTreeMap::new(), Vec::new());
         for (one, endpoints) in containers {
-            let Some(host_veth) = one.host_veth.clone() else { continue };
+            let Some(host_veth) = one.host_veth.clone() else {
+                continue;
+            };
             let verdict = admission.admit(one, endpoints);
-            self.resolved.log_permit(one, &host_veth, verdict.as_ref().err().copied());
+            self.resolved
+                .log_permit(one, &host_veth, verdict.as_ref().err().copied());
             match verdict {
                 Ok(member) => _ = members.insert(host_veth, member),
                 Err(wait) => closed.push(Closed {
@@ -653,8 +767,15 @@ impl PolicyEngine {
     }
 
     /// Returns the permits for the kernel. A cluster that has never had a policy needs none.
-    fn permits(&self, members: BTreeMap<String, Member>, closed: &[Closed], has_docker: bool) -> Permits {
-        let closed_elsewhere = closed.iter().flat_map(|one| others::ports(&self.others, &one.host_veth));
+    fn permits(
+        &self,
+        members: BTreeMap<String, Member>,
+        closed: &[Closed],
+        has_docker: bool,
+    ) -> Permits {
+        let closed_elsewhere = closed
+            .iter()
+            .flat_map(|one| others::ports(&self.others, &one.host_veth));
         let may_restrict = !self.is_empty() || self.missing_applied.is_some() || !closed.is_empty();
         let closes_gateway = has_docker && may_restrict && !self.others.gateway_bridge.is_shared;
         let gateway = closes_gateway.then(|| docker::gateway_permits(&members, &self.others));

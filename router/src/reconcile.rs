@@ -1,7 +1,7 @@
 //! Desired kernel state, and the task that applies it.
 //!
-//! The features describe what they need, and the reconciler ([`io::reconciler`]) writes whatever differs in the kernel.
-//! It also restores what other processes remove.
+//! The features describe what they need, and the reconciler ([`io::reconciler`]) writes whatever
+//! differs in the kernel. It also restores what other processes remove.
 
 mod desired;
 pub mod io;

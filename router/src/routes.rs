@@ -30,7 +30,8 @@ use entries::{RouteApproval, RouteWithdrawal, RoutedSubnet, id_of, subnet_of};
 pub(crate) use known::Announcer;
 pub use known::SavedRoutes;
 
-/// How long a restarted router waits for the announcers that it used before, because a change ends connections.
+/// How long a restarted router waits for the announcers that it used before, because a change ends
+/// connections.
 const START_GRACE: Duration = Duration::from_secs(5);
 
 /// How far away an announcer is. The nearest is the least.
@@ -39,7 +40,8 @@ struct Distance {
     is_down: bool,
     reach: Reach,
     is_remote: bool,
-    /// A lower RTT is no reason to leave an announcer, which has the state of masqueraded connections.
+    /// A lower RTT is no reason to leave an announcer, which has the state of masqueraded
+    /// connections.
     is_unused: bool,
     round_trip: Duration,
 }
@@ -49,18 +51,22 @@ impl Distance {
         let is_remote = peer != network.mesh.name();
         let path = network.forwarding.datapaths.peer(peer);
         let has_datapath = path.is_some_and(|path| path.choice().datapath.is_some());
-        let is_up = has_datapath && network.mesh.reaches(peer) || network.is_reached_by_kernel(peer);
+        let is_up =
+            has_datapath && network.mesh.reaches(peer) || network.is_reached_by_kernel(peer);
         Self {
             is_down: is_remote && !is_up,
             reach: Reach::Route,
             is_remote,
             is_unused: true,
-            round_trip: path.and_then(|path| path.round_trip()).unwrap_or(Duration::MAX),
+            round_trip: path
+                .and_then(|path| path.round_trip())
+                .unwrap_or(Duration::MAX),
         }
     }
 }
 
-/// What the plan depends on about a peer, apart from its subnets and its RTT. Its containers do not matter.
+/// What the plan depends on about a peer, apart from its subnets and its RTT. Its containers do not
+/// matter.
 #[derive(Clone, PartialEq, Eq)]
 struct PeerInputs {
     announcer: Announcer,
@@ -81,9 +87,17 @@ impl PeerInputs {
             is_down: Distance::to(peer, network).is_down,
             is_gateway: record.gateway.is_some(),
             is_admin: network.mesh.is_admin(peer),
-            session: network.mesh.session_address(peer).map(|address| address.ip()),
+            session: network
+                .mesh
+                .session_address(peer)
+                .map(|address| address.ip()),
             advertised: record.addresses(),
-            nics: record.entries.get::<HostPorts>(&()).readable().unwrap_or_default().addresses,
+            nics: record
+                .entries
+                .get::<HostPorts>(&())
+                .readable()
+                .unwrap_or_default()
+                .addresses,
             bridge: network.bridge(peer).unwrap_or_default().addresses,
         })
     }
@@ -117,11 +131,20 @@ impl Routes {
         let own = &settings.kernel.routed_subnets;
         saved.linked.retain(|subnet| own.contains(subnet));
         let own = own.iter().map(|subnet| {
-            let reach = if saved.linked.contains(subnet) { Reach::Route } else { Reach::DefaultRoute };
+            let reach = if saved.linked.contains(subnet) {
+                Reach::Route
+            } else {
+                Reach::DefaultRoute
+            };
             (id_of(*subnet), announcement(reach, &settings))
         });
         network.mesh.set_all(own, now);
-        let all = network.mesh.records().map(|record| record.name).chain([settings.me]).collect();
+        let all = network
+            .mesh
+            .records()
+            .map(|record| record.name)
+            .chain([settings.me])
+            .collect();
         let mut routes = Self {
             settings,
             announced: BTreeMap::new(),
@@ -139,13 +162,22 @@ impl Routes {
     }
 
     /// Tells the peers how this host reaches its subnets.
-    pub(crate) fn follow_reach(&mut self, all: &BTreeMap<IpNet, Reach>, network: &mut Network, now: Instant) {
+    pub(crate) fn follow_reach(
+        &mut self,
+        all: &BTreeMap<IpNet, Reach>,
+        network: &mut Network,
+        now: Instant,
+    ) {
         for (subnet, reach) in all {
             if *reach == Reach::Route && self.saved.linked.insert(*subnet) {
                 self.is_unsaved = true;
                 self.needs_plan = true;
             }
-            network.mesh.set(&id_of(*subnet), Some(&announcement(*reach, &self.settings)), now);
+            network.mesh.set(
+                &id_of(*subnet),
+                Some(&announcement(*reach, &self.settings)),
+                now,
+            );
         }
         if !all.is_empty() {
             self.peers_changed(&[self.settings.me].into(), network, now);
@@ -171,10 +203,20 @@ impl Routes {
     }
 
     /// Reads the records of the `changed` routers. Every reconcile pass calls this.
-    pub(crate) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>, network: &Network, now: Instant) {
+    pub(crate) fn peers_changed(
+        &mut self,
+        changed: &BTreeSet<PeerName>,
+        network: &Network,
+        now: Instant,
+    ) {
         for peer in changed {
-            let entries = network.mesh.record_entries(*peer).filter(|_| !network.is_other_cluster(*peer));
-            let ids = entries.into_iter().flat_map(|entries| entries.readable::<RoutedSubnet>());
+            let entries = network
+                .mesh
+                .record_entries(*peer)
+                .filter(|_| !network.is_other_cluster(*peer));
+            let ids = entries
+                .into_iter()
+                .flat_map(|entries| entries.readable::<RoutedSubnet>());
             // One more than the limit, so that the excess is reported.
             let subnets: BTreeMap<_, _> = ids
                 .filter_map(|(id, entry)| Some((subnet_of(id)?, entry)))
@@ -189,7 +231,8 @@ impl Routes {
         self.needs_plan |= self.starting_until.take_if(|end| *end <= now).is_some();
     }
 
-    /// Asks for a new plan, which visits every host, if the `changed` routers differ in a way that matters to it.
+    /// Asks for a new plan, which visits every host, if the `changed` routers differ in a way that
+    /// matters to it.
     pub(crate) fn follow_peers(&mut self, changed: &BTreeSet<PeerName>, network: &Network) {
         for peer in changed {
             let inputs = PeerInputs::of(*peer, network);
@@ -222,11 +265,25 @@ impl Routes {
             return false;
         }
         let network = context.network;
-        let ranges: Vec<_> =
-            self.settings.range.iter().chain(&context.containers.host().exposed).copied().collect();
-        let ranges = IpNet::aggregate(&self.settings.with_ipv6(&ranges).iter().map(IpNet::trunc).collect());
+        let ranges: Vec<_> = self
+            .settings
+            .range
+            .iter()
+            .chain(&context.containers.host().exposed)
+            .copied()
+            .collect();
+        let ranges = IpNet::aggregate(
+            &self
+                .settings
+                .with_ipv6(&ranges)
+                .iter()
+                .map(IpNet::trunc)
+                .collect(),
+        );
         let withdrawals = network.mesh.cluster_entries().readable::<RouteWithdrawal>();
-        let withdrawn = withdrawals.filter_map(|((peer, id), _)| Some((peer, subnet_of(id)?))).collect();
+        let withdrawn = withdrawals
+            .filter_map(|((peer, id), _)| Some((peer, subnet_of(id)?)))
+            .collect();
         self.admit(&ranges, &withdrawn, &network.mesh);
         self.forget(&ranges, &withdrawn, &network.mesh);
         let announcers: BTreeSet<PeerName> = self.admitted.values().flatten().copied().collect();
@@ -235,31 +292,62 @@ impl Routes {
             .map(|peer| (peer, self.bridge_addresses(peer, &ranges, context)))
             .collect();
         self.choose(&hops, network);
-        let served = self.saved.known.keys().copied().filter(|subnet| self.is_served(subnet, &network.mesh));
+        let served = self
+            .saved
+            .known
+            .keys()
+            .copied()
+            .filter(|subnet| self.is_served(subnet, &network.mesh));
         let served = served.collect();
         self.is_unsaved |= served != self.saved.served;
         self.saved.served = served;
 
-        let used = self.saved.known.values().map(|announcer| announcer.peer).collect();
+        let used = self
+            .saved
+            .known
+            .values()
+            .map(|announcer| announcer.peer)
+            .collect();
         hops.retain(|peer, addresses| *peer != self.settings.me && !addresses.is_empty());
         let is_up = |peer: &PeerName| {
-            let has_link = self.announced[peer].values().any(|entry| entry.reach != Reach::CutOff);
+            let has_link = self.announced[peer]
+                .values()
+                .any(|entry| entry.reach != Reach::CutOff);
             has_link && !Distance::to(*peer, network).is_down
         };
-        let is_gateway = |peer| network.mesh.record(peer).is_some_and(|record| record.gateway.is_some());
-        let kept = next_hops(used, hops.keys().copied().filter(is_up).collect(), is_gateway);
+        let is_gateway = |peer| {
+            network
+                .mesh
+                .record(peer)
+                .is_some_and(|record| record.gateway.is_some())
+        };
+        let kept = next_hops(
+            used,
+            hops.keys().copied().filter(is_up).collect(),
+            is_gateway,
+        );
         hops.retain(|peer, _| kept.contains(peer));
         let is_idle = self.saved.known.is_empty() && self.settings.kernel.routed_subnets.is_empty();
-        let plan = if is_idle { SubnetRoutes::default() } else { self.kernel(hops, ranges, context) };
+        let plan = if is_idle {
+            SubnetRoutes::default()
+        } else {
+            self.kernel(hops, ranges, context)
+        };
         std::mem::replace(&mut self.plan, plan) != self.plan
     }
 
     /// Finds the announcers that may be used for each subnet, and notes why the others may not.
     fn admit(&mut self, ranges: &[IpNet], withdrawn: &BTreeSet<(PeerName, IpNet)>, mesh: &Mesh) {
-        let approvals: BTreeSet<_> =
-            mesh.cluster_entries().readable::<RouteApproval>().map(|(id, _)| id).collect();
-        let before: BTreeMap<_, _> =
-            self.refused.drain(..).map(|(peer, subnet, objection)| ((peer, subnet), objection)).collect();
+        let approvals: BTreeSet<_> = mesh
+            .cluster_entries()
+            .readable::<RouteApproval>()
+            .map(|(id, _)| id)
+            .collect();
+        let before: BTreeMap<_, _> = self
+            .refused
+            .drain(..)
+            .map(|(peer, subnet, objection)| ((peer, subnet), objection))
+            .collect();
         self.admitted.clear();
         for (peer, subnets) in &self.announced {
             let is_admin = mesh.is_admin(*peer);
@@ -284,16 +372,23 @@ impl Routes {
         }
     }
 
-    /// Forgets the subnets that their announcer or an admin has withdrawn. A host that is gone has withdrawn nothing.
+    /// Forgets the subnets that their announcer or an admin has withdrawn. A host that is gone has
+    /// withdrawn nothing.
     fn forget(&mut self, ranges: &[IpNet], withdrawn: &BTreeSet<(PeerName, IpNet)>, mesh: &Mesh) {
         for (subnet, last) in std::mem::take(&mut self.saved.known) {
             let has_restarted = last.peer == self.settings.me
-                || mesh.record(last.peer).is_some_and(|record| record.incarnation.0 > last.incarnation);
+                || mesh
+                    .record(last.peer)
+                    .is_some_and(|record| record.incarnation.0 > last.incarnation);
             let is_withdrawn = withdrawn.contains(&(last.peer, subnet))
                 || has_restarted && self.reach(last.peer, &subnet).is_none()
                 || admission::check(subnet, ranges).is_err();
             // A successor in the same site goes before any other site.
-            if is_withdrawn && !self.announcers(&subnet, mesh).any(|record| record.site == last.site) {
+            if is_withdrawn
+                && !self
+                    .announcers(&subnet, mesh)
+                    .any(|record| record.site == last.site)
+            {
                 tracing::info!(%subnet, peer = %last.peer, "route withdrawn");
                 self.is_unsaved = true;
             } else {
@@ -307,18 +402,30 @@ impl Routes {
         subnet: &IpNet,
         mesh: &'a Mesh,
     ) -> impl Iterator<Item = &'a Record> + use<'a> {
-        self.admitted.get(subnet).into_iter().flatten().filter_map(|peer| record_of(*peer, mesh))
+        self.admitted
+            .get(subnet)
+            .into_iter()
+            .flatten()
+            .filter_map(|peer| record_of(*peer, mesh))
     }
 
     fn is_admitted(&self, peer: PeerName, subnet: &IpNet) -> bool {
-        self.admitted.get(subnet).is_some_and(|peers| peers.contains(&peer))
+        self.admitted
+            .get(subnet)
+            .is_some_and(|peers| peers.contains(&peer))
     }
 
     /// Returns a peer's first usable bridge address of each IP version.
-    fn bridge_addresses(&self, peer: PeerName, ranges: &[IpNet], context: &PlanContext<'_>) -> Vec<IpAddr> {
+    fn bridge_addresses(
+        &self,
+        peer: PeerName,
+        ranges: &[IpNet],
+        context: &PlanContext<'_>,
+    ) -> Vec<IpAddr> {
         let own = self.settings.with_ipv6(&context.containers.host().exposed);
         let is_usable = |address: &IpAddr| {
-            let is_inside = |range: &IpNet| range.network() < *address && *address < range.broadcast();
+            let is_inside =
+                |range: &IpNet| range.network() < *address && *address < range.broadcast();
             ranges.iter().any(is_inside) && own.iter().all(|own| own.addr() != *address)
         };
         let endpoint = context.network.bridge(peer).unwrap_or_default();
@@ -327,8 +434,8 @@ impl Routes {
         addresses
     }
 
-    /// Selects the nearest announcer of each subnet. Equal prefixes in two sites are two networks, so a subnet stays
-    /// with its site, unless this site announces it.
+    /// Selects the nearest announcer of each subnet. Equal prefixes in two sites are two networks,
+    /// so a subnet stays with its site, unless this site announces it.
     fn choose(&mut self, hops: &BTreeMap<PeerName, Vec<IpAddr>>, network: &Network) {
         let mesh = &network.mesh;
         for subnet in self.admitted.keys() {
@@ -336,7 +443,9 @@ impl Routes {
             let is_used = |record: &Record| last.is_some_and(|last| last.peer == record.name);
             let is_in_this_site = |record: &Record| record.site == mesh.own_record().site;
             let is_eligible = |record: &&Record| {
-                is_in_this_site(record) || is_used(record) || last.is_none_or(|last| last.site == record.site)
+                is_in_this_site(record)
+                    || is_used(record)
+                    || last.is_none_or(|last| last.site == record.site)
             };
             let rank = |record: &&Record| {
                 let mut distance = Distance::to(record.name, network);
@@ -346,7 +455,11 @@ impl Routes {
                 distance.reach = self.reach(record.name, subnet).unwrap_or(Reach::CutOff);
                 (!is_in_this_site(record), distance)
             };
-            let Some(record) = self.announcers(subnet, mesh).filter(is_eligible).min_by_key(rank) else {
+            let Some(record) = self
+                .announcers(subnet, mesh)
+                .filter(is_eligible)
+                .min_by_key(rank)
+            else {
                 continue;
             };
             if !is_used(record) {
@@ -364,15 +477,22 @@ impl Routes {
         if self.saved.known[subnet].site != *site {
             return false;
         }
-        let near =
-            || self.announcers(subnet, mesh).filter(|record| record.site == *site).map(|record| record.name);
-        let sessions: Vec<_> = near().filter_map(|peer| mesh.session_address(peer)).collect();
+        let near = || {
+            self.announcers(subnet, mesh)
+                .filter(|record| record.site == *site)
+                .map(|record| record.name)
+        };
+        let sessions: Vec<_> = near()
+            .filter_map(|peer| mesh.session_address(peer))
+            .collect();
         let best = near().filter_map(|peer| self.reach(peer, subnet)).min();
         // The answer matters most while the announcers are down, so the last one stands.
         let was_served = sessions.is_empty() && self.saved.served.contains(subnet);
         was_served
             || best == Some(Reach::DefaultRoute)
-            || sessions.iter().any(|address| subnet.contains(&address.ip()))
+            || sessions
+                .iter()
+                .any(|address| subnet.contains(&address.ip()))
     }
 
     /// Returns the TCP servers that the router needs in order to start, and that have no mesh port.
@@ -393,10 +513,22 @@ impl Routes {
         let mut peers = mesh.targets();
         peers.retain(|peer| peer.transport() == TransportKind::Tcp && !is_mesh_port(peer.port()));
         let peers = peers.iter().map(|peer| tcp(peer.address(), peer.port()));
-        peers.chain(self.saved.api_servers.iter().map(|server| tcp(Some(*server), server.port()))).collect()
+        peers
+            .chain(
+                self.saved
+                    .api_servers
+                    .iter()
+                    .map(|server| tcp(Some(*server), server.port())),
+            )
+            .collect()
     }
 
-    fn next_hop(&self, peer: PeerName, subnet: &IpNet, hops: &BTreeMap<PeerName, Vec<IpAddr>>) -> NextHop {
+    fn next_hop(
+        &self,
+        peer: PeerName,
+        subnet: &IpNet,
+        hops: &BTreeMap<PeerName, Vec<IpAddr>>,
+    ) -> NextHop {
         let mut addresses = hops.get(&peer).into_iter().flatten();
         if !self.is_admitted(peer, subnet) {
             NextHop::Nowhere
@@ -415,13 +547,21 @@ impl Routes {
         ranges: Vec<IpNet>,
         context: &PlanContext<'_>,
     ) -> SubnetRoutes {
-        let PlanContext { network, containers, others, .. } = context;
+        let PlanContext {
+            network,
+            containers,
+            others,
+            ..
+        } = context;
         let mesh = &network.mesh;
         let me = self.settings.me;
         let known = &self.saved.known;
         let own = &self.settings.kernel.routed_subnets;
-        let approvals: BTreeSet<_> =
-            mesh.cluster_entries().readable::<RouteApproval>().map(|(id, _)| id).collect();
+        let approvals: BTreeSet<_> = mesh
+            .cluster_entries()
+            .readable::<RouteApproval>()
+            .map(|(id, _)| id)
+            .collect();
         let state = |subnet: &IpNet| OwnSubnet {
             is_approved: (mesh.is_admin(me) || approvals.contains(&(me, id_of(*subnet))))
                 && !self.refused.contains(&(me, *subnet, Objection::Withdrawn)),
@@ -439,7 +579,10 @@ impl Routes {
                 .map(|(subnet, last)| (*subnet, self.next_hop(last.peer, subnet, &hops)))
                 .collect(),
             own: own.iter().map(|subnet| (*subnet, state(subnet))).collect(),
-            announcers: hops.into_iter().map(|(peer, addresses)| (bridge_mac(peer), addresses)).collect(),
+            announcers: hops
+                .into_iter()
+                .map(|(peer, addresses)| (bridge_mac(peer), addresses))
+                .collect(),
             ranges,
             // A member could claim any address, and so take it out of the overlay.
             neighbours: site_addresses(mesh, &far, |peer| peer == me || mesh.is_admin(peer)),
@@ -457,12 +600,19 @@ impl Routes {
         };
         for container in containers.connected() {
             let own = containers.all_addresses(container);
-            let interfaces =
-                container.key.host_veth(&self.settings).and_then(|veth| others.containers.get(&veth));
+            let interfaces = container
+                .key
+                .host_veth(&self.settings)
+                .and_then(|veth| others.containers.get(&veth));
             for interface in interfaces.into_iter().flatten() {
-                let SecondaryInterface::Bridged(port) = interface else { continue };
+                let SecondaryInterface::Bridged(port) = interface else {
+                    continue;
+                };
                 let like = |other: &IpAddr| {
-                    Some((*other, *own.iter().find(|own| own.is_ipv4() == other.is_ipv4())?))
+                    Some((
+                        *other,
+                        *own.iter().find(|own| own.is_ipv4() == other.is_ipv4())?,
+                    ))
                 };
                 plan.other_bridges.insert(port.bridge.clone());
                 plan.clients.extend(port.addresses.iter().filter_map(like));
@@ -475,11 +625,19 @@ impl Routes {
     /// Returns the addresses that the hosts of this site have in this host's subnets.
     fn peer_addresses(&self, mesh: &Mesh) -> BTreeSet<IpAddr> {
         let own = &self.settings.kernel.routed_subnets;
-        let peers = self.inputs.values().filter(|peer| peer.announcer.site == mesh.own_record().site);
+        let peers = self
+            .inputs
+            .values()
+            .filter(|peer| peer.announcer.site == mesh.own_record().site);
         let addresses = peers.flat_map(|peer| {
-            peer.advertised.iter().map(SocketAddr::ip).chain(peer.nics.iter().map(IpNet::addr))
+            peer.advertised
+                .iter()
+                .map(SocketAddr::ip)
+                .chain(peer.nics.iter().map(IpNet::addr))
         });
-        addresses.filter(|address| own.iter().any(|subnet| subnet.contains(address))).collect()
+        addresses
+            .filter(|address| own.iter().any(|subnet| subnet.contains(address)))
+            .collect()
     }
 
     /// Returns the routes in use, for `weft status`.
@@ -500,15 +658,26 @@ impl Routes {
 
     /// Returns the announcers of the longest subnet that covers an address.
     pub(crate) fn announcers_for(&self, address: IpAddr) -> &[PeerName] {
-        self.admitted.iter().rfind(|(subnet, _)| subnet.contains(&address)).map_or(&[], |(_, peers)| peers)
+        self.admitted
+            .iter()
+            .rfind(|(subnet, _)| subnet.contains(&address))
+            .map_or(&[], |(_, peers)| peers)
     }
 
-    /// Returns the announcer that had this nickname, if there is exactly one, and no host has the nickname now.
+    /// Returns the announcer that had this nickname, if there is exactly one, and no host has the
+    /// nickname now.
     pub(crate) fn former_announcer(&self, nickname: &str, network: &Network) -> Option<PeerName> {
         let mesh = &network.mesh;
-        let is_taken = mesh.records().chain([mesh.own_record()]).any(|record| record.nickname == nickname);
-        let mut peers =
-            self.saved.known.values().filter(|last| last.nickname == nickname).map(|last| last.peer);
+        let is_taken = mesh
+            .records()
+            .chain([mesh.own_record()])
+            .any(|record| record.nickname == nickname);
+        let mut peers = self
+            .saved
+            .known
+            .values()
+            .filter(|last| last.nickname == nickname)
+            .map(|last| last.peer);
         let first = peers.next()?;
         (!is_taken && peers.all(|peer| peer == first)).then_some(first)
     }
@@ -519,37 +688,52 @@ fn is_uniform(settings: &Settings) -> bool {
     matches!(settings.host.installation, Installation::DaemonSet { .. })
 }
 
-/// Returns the entry for a subnet of this host. If all hosts announce it, none yields for having only a default route.
+/// Returns the entry for a subnet of this host. If all hosts announce it, none yields for having
+/// only a default route.
 fn announcement(reach: Reach, settings: &Settings) -> RoutedSubnet {
     let is_as_good = reach == Reach::DefaultRoute && is_uniform(settings);
-    RoutedSubnet { reach: if is_as_good { Reach::Route } else { reach } }
+    RoutedSubnet {
+        reach: if is_as_good { Reach::Route } else { reach },
+    }
 }
 
 fn record_of(peer: PeerName, mesh: &Mesh) -> Option<&Record> {
-    if peer == mesh.name() { Some(mesh.own_record()) } else { mesh.record(peer) }
+    if peer == mesh.name() {
+        Some(mesh.own_record())
+    } else {
+        mesh.record(peer)
+    }
 }
 
 fn bridge_mac(peer: PeerName) -> MacAddr {
     MacAddr::from_peer(peer.as_u64())
 }
 
-/// Returns the underlay addresses in `subnets` of the `chosen` hosts of this site, which may include this one.
-fn site_addresses(mesh: &Mesh, subnets: &[IpNet], chosen: impl Fn(PeerName) -> bool) -> BTreeSet<IpAddr> {
+/// Returns the underlay addresses in `subnets` of the `chosen` hosts of this site, which may
+/// include this one.
+fn site_addresses(
+    mesh: &Mesh,
+    subnets: &[IpNet],
+    chosen: impl Fn(PeerName) -> bool,
+) -> BTreeSet<IpAddr> {
     let own = mesh.own_record();
     let mut found = BTreeSet::new();
-    for record in mesh.records().filter(|record| record.site == own.site).chain([own]) {
+    for record in mesh
+        .records()
+        .filter(|record| record.site == own.site)
+        .chain([own])
+    {
         let addresses = record.addresses().into_iter().map(|address| address.ip());
-        found.extend(
-            addresses.filter(|address| {
-                subnets.iter().any(|subnet| subnet.contains(address)) && chosen(record.name)
-            }),
-        );
+        found.extend(addresses.filter(|address| {
+            subnets.iter().any(|subnet| subnet.contains(address)) && chosen(record.name)
+        }));
     }
     found
 }
 
-/// Returns the announcers that packets may be sent to: those in use, and for replies as many `others` as the kernel can
-/// tell apart. Gateways come first, so that an administrator can choose among more announcers than that.
+/// Returns the announcers that packets may be sent to: those in use, and for replies as many
+/// `others` as the kernel can tell apart. Gateways come first, so that an administrator can choose
+/// among more announcers than that.
 fn next_hops(
     mut used: BTreeSet<PeerName>,
     mut others: Vec<PeerName>,
@@ -568,8 +752,9 @@ mod tests {
 
     #[test]
     fn a_gateway_gets_its_replies_among_any_number_of_announcers() {
-        let all: Vec<PeerName> =
-            (1..=500_u64).map(|number| format!("{number:016x}").parse().unwrap()).collect();
+        let all: Vec<PeerName> = (1..=500_u64)
+            .map(|number| format!("{number:016x}").parse().unwrap())
+            .collect();
         let kept = next_hops([all[300]].into(), all.clone(), |peer| peer == all[400]);
         assert!(kept.contains(&all[300]) && kept.contains(&all[400]));
         assert_eq!(kept.len(), usize::from(SubnetRoutes::SYMMETRIC));

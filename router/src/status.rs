@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{
-    Attachment, Code, Counter, Diagnosis, Endpoint, Ipam, IpamState, Metrics, Owner, Problem, Report, Status,
-    ThisPeer,
+    Attachment, Code, Counter, Diagnosis, Endpoint, Ipam, IpamState, Metrics, Owner, Problem,
+    Report, Status, ThisPeer,
 };
 use weft_gossip::PeerName;
 use weft_ipam::Allocator;
@@ -68,16 +68,30 @@ impl Overview<'_> {
                 incarnation: self.observed.incarnation,
                 site: self.settings.site.clone(),
                 gateway: self.settings.gateway,
-                bridge_addresses: self.bridge_addresses().iter().map(ipnet::IpNet::addr).collect(),
+                bridge_addresses: self
+                    .bridge_addresses()
+                    .iter()
+                    .map(ipnet::IpNet::addr)
+                    .collect(),
             },
             encryption: !self.network.mesh.psk().is_open(),
             rotating: self.network.mesh.psk().is_rotating(),
-            targets: self.network.mesh.targets().iter().map(ToString::to_string).collect(),
+            targets: self
+                .network
+                .mesh
+                .targets()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             connections: status::connections(self.network, self.now),
             peers: status::peers(self.network, &self.observed.data, self.now),
             ipam: self.ipam_status(),
             attachments: self.attachment_list(),
-            exposed: if self.containers.is_hidden() { Vec::new() } else { self.bridge_addresses() },
+            exposed: if self.containers.is_hidden() {
+                Vec::new()
+            } else {
+                self.bridge_addresses()
+            },
             confined: self.containers.are_confined(),
             drops: drops::unintended(self.observed),
             container_drops: self.container_drops().list(),
@@ -101,8 +115,18 @@ impl Overview<'_> {
     }
 
     fn vip_context(&self) -> PlanContext<'_> {
-        let Self { network, containers, names, .. } = self;
-        PlanContext { network, containers, names, others: self.policies.other_interfaces() }
+        let Self {
+            network,
+            containers,
+            names,
+            ..
+        } = self;
+        PlanContext {
+            network,
+            containers,
+            names,
+            others: self.policies.other_interfaces(),
+        }
     }
 
     fn container_drops(&self) -> ByContainer {
@@ -116,7 +140,10 @@ impl Overview<'_> {
         let ranges = ranges.map(|(peer, theirs)| {
             let name = self.network.nickname(peer);
             let text = format!("{name}: uses the range {theirs}, but this router uses {ours}");
-            let remedy = format!("give all routers the same {}", self.settings.host.setting("range"));
+            let remedy = format!(
+                "give all routers the same {}",
+                self.settings.host.setting("range")
+            );
             Problem::warning(Code::SettingMismatch, name, text, remedy).about([peer])
         });
         ranges.chain(status::other_prefixes(self.network)).collect()
@@ -129,25 +156,33 @@ impl Overview<'_> {
 
     /// Returns every MAC address in the container network, with the peer that owns it.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
-        let endpoints = self.network.all_endpoints().map(|(peer, mac, endpoint)| Endpoint {
-            mac: mac.to_string(),
-            addresses: endpoint.addresses.iter().copied().collect(),
-            peer: peer.to_string(),
-            nickname: self.network.nickname(peer),
-            names: names::published(&self.network.mesh, peer, mac),
-            out_of_rotation: self
-                .names
-                .get(peer, mac)
-                .and_then(|listed| listed.out_of_rotation(peer, self.network)),
-        });
+        let endpoints = self
+            .network
+            .all_endpoints()
+            .map(|(peer, mac, endpoint)| Endpoint {
+                mac: mac.to_string(),
+                addresses: endpoint.addresses.iter().copied().collect(),
+                peer: peer.to_string(),
+                nickname: self.network.nickname(peer),
+                names: names::published(&self.network.mesh, peer, mac),
+                out_of_rotation: self
+                    .names
+                    .get(peer, mac)
+                    .and_then(|listed| listed.out_of_rotation(peer, self.network)),
+            });
         endpoints.collect()
     }
 
     /// Returns all attachments, sorted by namespace and interface.
     fn attachment_list(&self) -> Vec<Attachment> {
-        let mut list: Vec<_> =
-            self.containers.iter().map(|attachment| attachment.shown(self.settings)).collect();
-        list.sort_by(|one, other| (&one.netns, &one.interface).cmp(&(&other.netns, &other.interface)));
+        let mut list: Vec<_> = self
+            .containers
+            .iter()
+            .map(|attachment| attachment.shown(self.settings))
+            .collect();
+        list.sort_by(|one, other| {
+            (&one.netns, &one.interface).cmp(&(&other.netns, &other.interface))
+        });
         list
     }
 
@@ -172,13 +207,20 @@ impl Overview<'_> {
             _ if self.network.mesh.is_refused_as_clone() => {
                 (IpamState::Waiting, Some(CLONE_REASON.to_owned()))
             }
-            (Some(split), _) => (IpamState::Split, Some(format!("{}: {}", split.message, split.remedy))),
+            (Some(split), _) => (
+                IpamState::Split,
+                Some(format!("{}: {}", split.message, split.remedy)),
+            ),
             (None, weft_ipam::IpamState::Waiting(obstacle)) => {
                 (IpamState::Waiting, Some(self.waiting_reason(&obstacle)))
             }
             (None, weft_ipam::IpamState::Ready) => (IpamState::Ready, None),
         };
-        let owners = status.owners.iter().map(|(name, addresses)| self.owner(*name, *addresses)).collect();
+        let owners = status
+            .owners
+            .iter()
+            .map(|(name, addresses)| self.owner(*name, *addresses))
+            .collect();
         Ipam {
             state,
             reason,
@@ -195,14 +237,23 @@ impl Overview<'_> {
 
     fn owner(&self, name: PeerName, addresses: u64) -> Owner {
         let reachable = name == self.settings.me || self.network.mesh.reaches(name);
-        Owner { peer: name.to_string(), nickname: self.network.nickname(name), addresses, reachable }
+        Owner {
+            peer: name.to_string(),
+            nickname: self.network.nickname(name),
+            addresses,
+            reachable,
+        }
     }
 
-    /// Returns the snapshot for `/metrics`. The daemon adds the CNI latencies and the detached containers.
+    /// Returns the snapshot for `/metrics`. The daemon adds the CNI latencies and the detached
+    /// containers.
     pub(crate) fn metrics(&self) -> Metrics {
         let mut counters = self.counter_list();
         counters.extend(counters::sleeve_traffic(&self.observed.data));
-        let age = self.observed.last_contact.map(|at| self.now.saturating_duration_since(at));
+        let age = self
+            .observed
+            .last_contact
+            .map(|at| self.now.saturating_duration_since(at));
         let last_contact_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         Metrics {
             status: self.status(),
@@ -216,7 +267,8 @@ impl Overview<'_> {
         }
     }
 
-    /// Returns the document of `weft report`, without the parts that the reconciler and the daemon add.
+    /// Returns the document of `weft report`, without the parts that the reconciler and the daemon
+    /// add.
     pub(crate) fn report(&self) -> Report {
         Report {
             status: self.status(),
@@ -241,12 +293,15 @@ impl Overview<'_> {
 
     /// Returns the internal state of the components, for `weft report`.
     fn views(&self) -> BTreeMap<String, serde_json::Value> {
-        let known =
-            self.network.mesh.records().filter_map(|record| {
-                Some((record.name, self.network.forwarding.datapaths.peer(record.name)?))
-            });
-        let datapaths: BTreeMap<String, serde_json::Value> =
-            known.map(|(name, peer)| (name.to_string(), peer.report())).collect();
+        let known = self.network.mesh.records().filter_map(|record| {
+            Some((
+                record.name,
+                self.network.forwarding.datapaths.peer(record.name)?,
+            ))
+        });
+        let datapaths: BTreeMap<String, serde_json::Value> = known
+            .map(|(name, peer)| (name.to_string(), peer.report()))
+            .collect();
         let mut views = BTreeMap::new();
         views.insert("datapaths".to_owned(), serde_json::json!(datapaths));
         views.insert("sleeve".to_owned(), serde_json::json!(self.observed.data));

@@ -1,4 +1,5 @@
-//! The state that a router keeps across restarts: its contents, when it is written, and the files that hold it.
+//! The state that a router keeps across restarts: its contents, when it is written, and the files
+//! that hold it.
 
 mod durability;
 pub mod io;

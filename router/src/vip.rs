@@ -1,4 +1,5 @@
-//! Virtual IPs (VIPs): addresses in the hosts' LAN that give containers ingress and egress, with failover.
+//! Virtual IPs (VIPs): addresses in the hosts' LAN that give containers ingress and egress, with
+//! failover.
 //!
 //! ```text
 //!  cluster entries, Kubernetes ──► VipConfig ──► one Elector per VIP in a local subnet ◄──► ARP and NDP on the LAN
@@ -39,8 +40,8 @@ use election::{Action, Candidate, CandidateState, Elector, Quorum};
 use entries::{EgressUsers, Inquiry};
 use hosts::RemoteHosts;
 
-/// How long an inquiry stays in our record after the last retry of its API call. An inquiry asks other hosts to probe
-/// whether an address is in use.
+/// How long an inquiry stays in our record after the last retry of its API call. An inquiry asks
+/// other hosts to probe whether an address is in use.
 const INQUIRY_LIFETIME: Duration = Duration::from_secs(1);
 
 /// An effect that [`VipController`] asks for.
@@ -76,7 +77,11 @@ struct Outdated {
 }
 
 /// Sets or removes the value of a peer. Returns whether it differs from the previous one.
-fn replace_entry<T: PartialEq>(map: &mut BTreeMap<PeerName, T>, peer: PeerName, value: Option<T>) -> bool {
+fn replace_entry<T: PartialEq>(
+    map: &mut BTreeMap<PeerName, T>,
+    peer: PeerName,
+    value: Option<T>,
+) -> bool {
     let has_changed = map.get(&peer) != value.as_ref();
     match value {
         Some(value) => map.insert(peer, value),
@@ -85,11 +90,13 @@ fn replace_entry<T: PartialEq>(map: &mut BTreeMap<PeerName, T>, peer: PeerName, 
     has_changed
 }
 
-/// The VIPs of the cluster, and this host's part in electing their owners and forwarding their traffic.
+/// The VIPs of the cluster, and this host's part in electing their owners and forwarding their
+/// traffic.
 pub(crate) struct VipController {
     settings: Arc<Settings>,
     config: VipConfig,
-    /// The addresses that local API calls are probing for conflicts, each with the time at which its inquiry expires.
+    /// The addresses that local API calls are probing for conflicts, each with the time at which
+    /// its inquiry expires.
     inquiries: BTreeMap<IpAddr, Instant>,
     advertisements: Advertisements,
     hosts: RemoteHosts,
@@ -99,7 +106,8 @@ pub(crate) struct VipController {
     failure: Option<String>,
     /// The VIPs whose rules are in the kernel.
     written: BTreeSet<IpAddr>,
-    /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to enforce them.
+    /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to
+    /// enforce them.
     has_policies: bool,
     is_locked_out: bool,
     is_catching_up: bool,
@@ -144,7 +152,12 @@ impl VipController {
     }
 
     fn read_everything(&mut self, mesh: &Mesh) {
-        self.peers_changed(mesh.records().map(|record| record.name).chain([mesh.name()]), mesh);
+        self.peers_changed(
+            mesh.records()
+                .map(|record| record.name)
+                .chain([mesh.name()]),
+            mesh,
+        );
         self.outdated.everything = true;
     }
 
@@ -176,7 +189,10 @@ impl VipController {
 
     /// Notes that containers on another host have changed.
     pub(crate) fn remote_containers_changed(&mut self, Difference { added, removed }: &Difference) {
-        let mut names = added.iter().chain(removed).flat_map(|container| &container.named.names);
+        let mut names = added
+            .iter()
+            .chain(removed)
+            .flat_map(|container| &container.named.names);
         self.outdated.plan |= names.any(|name| self.config.publishes(name));
     }
 
@@ -185,7 +201,8 @@ impl VipController {
         peers.iter().for_each(|peer| self.hosts.peer_changed(*peer));
     }
 
-    /// Stores the NICs that the reconciler has read, and the error, if any, from writing the VIP rules to the kernel.
+    /// Stores the NICs that the reconciler has read, and the error, if any, from writing the VIP
+    /// rules to the kernel.
     pub(crate) fn set_nics(&mut self, nics: Option<Nics>, failure: Option<String>) {
         self.outdated.everything |= nics != self.nics || failure != self.failure;
         (self.nics, self.failure) = (nics, failure);
@@ -193,7 +210,9 @@ impl VipController {
 
     /// Stores for which VIPs the reconciler has written the rules.
     pub(crate) fn set_written(&mut self, written: &BTreeSet<IpAddr>) {
-        self.outdated.elections.extend(written.symmetric_difference(&self.written));
+        self.outdated
+            .elections
+            .extend(written.symmetric_difference(&self.written));
         self.written.clone_from(written);
     }
 
@@ -205,32 +224,50 @@ impl VipController {
 
     /// Asks the hosts in an address's subnet to probe whether it is in use.
     fn inquire(&mut self, address: IpAddr, now: Instant) {
-        self.outdated.everything |= self.inquiries.insert(address, now + INQUIRY_LIFETIME).is_none();
+        self.outdated.everything |= self
+            .inquiries
+            .insert(address, now + INQUIRY_LIFETIME)
+            .is_none();
     }
 
-    /// Whether this host must act as the containers' gateway, because it is a candidate to own a VIP or has containers
-    /// that use an egress VIP.
+    /// Whether this host must act as the containers' gateway, because it is a candidate to own a
+    /// VIP or has containers that use an egress VIP.
     pub(crate) fn needs_gateway(&self, containers: &Containers) -> bool {
-        let is_candidate = self.electors.keys().any(|address| self.config.has(*address));
+        let is_candidate = self
+            .electors
+            .keys()
+            .any(|address| self.config.has(*address));
         is_candidate || !self.config.egress_users(containers).is_empty()
     }
 
     /// Whether a container has an egress VIP.
     pub(crate) fn has_egress_for(&self, container: &Attachment) -> bool {
-        self.config.egress.iter().any(|(name, _)| container.names.contains(name))
+        self.config
+            .egress
+            .iter()
+            .any(|(name, _)| container.names.contains(name))
     }
 
     /// Handles an ARP or NDP packet that claims an address, received on the NIC with this ifindex.
     pub(crate) fn handle_address_claim(&mut self, nic: u32, claim: AddressClaim, now: Instant) {
         // A host with two NICs in one LAN answers on both, so ignore our own MAC addresses.
-        let is_own = self.nics.iter().flat_map(|nics| nics.all.values()).any(|own| own.mac == claim.mac);
-        if let Some((_, elector)) =
-            self.electors.get_mut(&claim.address).filter(|(binding, _)| binding.nic == nic && !is_own)
+        let is_own = self
+            .nics
+            .iter()
+            .flat_map(|nics| nics.all.values())
+            .any(|own| own.mac == claim.mac);
+        if let Some((_, elector)) = self
+            .electors
+            .get_mut(&claim.address)
+            .filter(|(binding, _)| binding.nic == nic && !is_own)
         {
             let before = elector.state();
             elector.handle_address_claim(claim.mac, claim.term, now);
-            self.timers.set(claim.address, Some(elector.due().unwrap_or(now)));
-            self.outdated.elections.extend((elector.state() != before).then_some(claim.address));
+            self.timers
+                .set(claim.address, Some(elector.due().unwrap_or(now)));
+            self.outdated
+                .elections
+                .extend((elector.state() != before).then_some(claim.address));
         }
     }
 
@@ -240,7 +277,11 @@ impl VipController {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next().into_iter().chain(self.inquiries.values().copied()).min()
+        self.timers
+            .next()
+            .into_iter()
+            .chain(self.inquiries.values().copied())
+            .min()
     }
 
     /// Returns the next effect that [`Self::advance`] has queued.
@@ -249,8 +290,17 @@ impl VipController {
     }
 
     /// Processes pending changes and expired timers. Returns whether anything has changed.
-    pub(crate) fn advance(&mut self, containers: &Containers, mesh: &mut Mesh, now: Instant) -> bool {
-        self.outdated.everything |= self.inquiries.extract_if(.., |_, until| *until <= now).count() > 0;
+    pub(crate) fn advance(
+        &mut self,
+        containers: &Containers,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) -> bool {
+        self.outdated.everything |= self
+            .inquiries
+            .extract_if(.., |_, until| *until <= now)
+            .count()
+            > 0;
         self.outdated.everything |= self.is_locked_out != mesh.is_locked_out();
         self.is_locked_out = mesh.is_locked_out();
         let is_everything = std::mem::take(&mut self.outdated.everything);
@@ -259,13 +309,22 @@ impl VipController {
             self.publish_requests(containers, mesh, now);
             elections.extend(self.config.addresses().chain(self.inquired()));
             // These include the addresses that are no VIPs any more.
-            elections.extend(mesh.own_record().entries.readable::<Candidate>().map(|(address, _)| address));
+            elections.extend(
+                mesh.own_record()
+                    .entries
+                    .readable::<Candidate>()
+                    .map(|(address, _)| address),
+            );
         }
         for &address in &elections {
             let candidate = self.sync_elector(address, containers, now);
             mesh.set(&address, candidate.as_ref(), now);
-            self.timers
-                .set(address, self.electors.get(&address).map(|(_, elector)| elector.due().unwrap_or(now)));
+            self.timers.set(
+                address,
+                self.electors
+                    .get(&address)
+                    .map(|(_, elector)| elector.due().unwrap_or(now)),
+            );
         }
         if is_everything {
             self.update_listeners();
@@ -273,19 +332,31 @@ impl VipController {
         }
         let has_changed = is_everything || !elections.is_empty();
         if has_changed {
-            self.advertisements.read(self.settings.me, mesh, &mut self.outdated);
+            self.advertisements
+                .read(self.settings.me, mesh, &mut self.outdated);
             self.outdated.owners.extend(elections);
         }
         self.handle_timers(mesh, now);
         has_changed || !self.outdated.elections.is_empty()
     }
 
-    /// Publishes what this host asks of the candidates: its inquiries, and its users of egress VIPs.
+    /// Publishes what this host asks of the candidates: its inquiries, and its users of egress
+    /// VIPs.
     fn publish_requests(&self, containers: &Containers, mesh: &mut Mesh, now: Instant) {
-        mesh.set_all(self.inquiries.keys().map(|address| (*address, Inquiry)), now);
-        let users = self.config.egress_users(containers).into_iter().map(|(address, users)| {
-            (address, EgressUsers(desired::addresses_of(address, &users, containers)))
-        });
+        mesh.set_all(
+            self.inquiries.keys().map(|address| (*address, Inquiry)),
+            now,
+        );
+        let users = self
+            .config
+            .egress_users(containers)
+            .into_iter()
+            .map(|(address, users)| {
+                (
+                    address,
+                    EgressUsers(desired::addresses_of(address, &users, containers)),
+                )
+            });
         mesh.set_all(users, now);
     }
 
@@ -293,42 +364,65 @@ impl VipController {
         let listeners = self
             .electors
             .iter()
-            .map(|(address, (binding, _))| Listener { nic: binding.nic, address: *address });
+            .map(|(address, (binding, _))| Listener {
+                nic: binding.nic,
+                address: *address,
+            });
         if std::mem::replace(&mut self.listeners, listeners.collect()) != self.listeners {
-            self.outputs.push_back(Output::Listen(self.listeners.clone()));
+            self.outputs
+                .push_back(Output::Listen(self.listeners.clone()));
         }
     }
 
     fn handle_timers(&mut self, mesh: &mut Mesh, now: Instant) {
         while let Some(address) = self.timers.take_due(now) {
-            let Some((binding, elector)) = self.electors.get_mut(&address) else { continue };
+            let Some((binding, elector)) = self.electors.get_mut(&address) else {
+                continue;
+            };
             let before = elector.state();
             for action in elector.advance(now) {
                 match action {
                     Action::Verify(peer) => mesh.verify(peer, now),
                     Action::Send(message) => self.outputs.push_back(Output::Frame(
-                        Listener { nic: binding.nic, address },
+                        Listener {
+                            nic: binding.nic,
+                            address,
+                        },
                         message.frame(address, binding.mac, Some(binding.own)),
                     )),
                 }
             }
             self.timers.set(address, elector.due());
-            self.outdated.elections.extend((elector.state() != before).then_some(address));
+            self.outdated
+                .elections
+                .extend((elector.state() != before).then_some(address));
         }
     }
 
-    /// Keeps an elector for `address` if this host could own it, and counts the votes. Returns what to advertise.
-    fn sync_elector(&mut self, address: IpAddr, containers: &Containers, now: Instant) -> Option<Candidate> {
+    /// Keeps an elector for `address` if this host could own it, and counts the votes. Returns what
+    /// to advertise.
+    fn sync_elector(
+        &mut self,
+        address: IpAddr,
+        containers: &Containers,
+        now: Instant,
+    ) -> Option<Candidate> {
         let before = self.electors.remove(&address);
         if !self.config.has(address) && !self.inquired().any(|inquired| inquired == address) {
             return None;
         }
         let (name, nic, net) = self.nics.as_ref()?.towards(address)?;
-        // A move breaks all established connections. An owner that has had a backend therefore keeps the VIP while
-        // that backend is replaced, unless it cannot forward to other hosts meanwhile.
-        let keeps = before.as_ref().is_some_and(|(_, elector)| elector.is_owner())
+        // A move breaks all established connections. An owner that has had a backend therefore
+        // keeps the VIP while that backend is replaced, unless it cannot forward to other hosts
+        // meanwhile.
+        let keeps = before
+            .as_ref()
+            .is_some_and(|(_, elector)| elector.is_owner())
             && !self.config.has_local_port(address)
-            && self.advertisements.candidate(address, self.settings.me).is_some_and(|was| was.has_container);
+            && self
+                .advertisements
+                .candidate(address, self.settings.me)
+                .is_some_and(|was| was.has_container);
         let own = Candidate {
             mac: nic.mac,
             state: CandidateState::Probing,
@@ -338,28 +432,47 @@ impl VipController {
         if let Some(state) = self.ineligible_state(address, (name, nic, net)) {
             return Some(Candidate { state, ..own });
         }
-        let binding = Binding { name: name.to_owned(), nic: nic.index, mac: nic.mac, own: net.addr() };
-        let known = before.filter(|(known, _)| *known == binding).map(|(_, elector)| elector);
-        let mut elector = known.unwrap_or_else(|| Elector::new(nic.mac, nic.vips.contains(&address), now));
+        let binding = Binding {
+            name: name.to_owned(),
+            nic: nic.index,
+            mac: nic.mac,
+            own: net.addr(),
+        };
+        let known = before
+            .filter(|(known, _)| *known == binding)
+            .map(|(_, elector)| elector);
+        let mut elector =
+            known.unwrap_or_else(|| Elector::new(nic.mac, nic.vips.contains(&address), now));
         let quorum = Quorum::of(address, &own, self.advertisements.voters(address));
-        elector.set_quorum(quorum, self.config.has(address) && containers.host().is_gateway(), now);
+        elector.set_quorum(
+            quorum,
+            self.config.has(address) && containers.host().is_gateway(),
+            now,
+        );
         elector.set_can_serve(!self.unserved.contains(&address), now);
         let state = elector.state();
         self.electors.insert(address, (binding, elector));
         Some(Candidate { state, ..own })
     }
 
-    /// Returns the `Ineligible` state to advertise if this host is in the subnet of `address` but cannot own it.
+    /// Returns the `Ineligible` state to advertise if this host is in the subnet of `address` but
+    /// cannot own it.
     fn ineligible_state(
         &self,
         address: IpAddr,
         (name, nic, net): (&str, &LanNic, IpNet),
     ) -> Option<CandidateState> {
         let nics = self.nics.as_ref()?;
-        if nics.all.values().flat_map(|nic| &nic.addresses).any(|own| own.addr() == address) {
+        if nics
+            .all
+            .values()
+            .flat_map(|nic| &nic.addresses)
+            .any(|own| own.addr() == address)
+        {
             return Some(CandidateState::InUse(nic.mac));
         }
-        let reason = if address == net.network() || address.is_ipv4() && address == net.broadcast() {
+        let reason = if address == net.network() || address.is_ipv4() && address == net.broadcast()
+        {
             format!("it is the network or broadcast address of {}", net.trunc())
         } else if self.is_locked_out {
             "the host was removed from the cluster".to_owned()
@@ -381,19 +494,35 @@ impl VipController {
 
     /// Whether any VIP or inquiry exists, in which case the reconciler must read the host's NICs.
     fn is_watched(&self) -> bool {
-        self.config.addresses().chain(self.inquired()).next().is_some()
+        self.config
+            .addresses()
+            .chain(self.inquired())
+            .next()
+            .is_some()
     }
 
     /// The addresses that any router wants probed for conflicts.
     fn inquired(&self) -> impl Iterator<Item = IpAddr> {
-        self.inquiries.keys().copied().chain(self.advertisements.inquiries())
+        self.inquiries
+            .keys()
+            .copied()
+            .chain(self.advertisements.inquiries())
     }
 }
 
 #[cfg(test)]
 impl VipController {
     pub(crate) fn derived_state(&self) -> String {
-        format!("{:?}", (&self.advertisements, &self.hosts, &self.electors, &self.timers, &self.plan))
+        format!(
+            "{:?}",
+            (
+                &self.advertisements,
+                &self.hosts,
+                &self.electors,
+                &self.timers,
+                &self.plan
+            )
+        )
     }
 
     /// Makes the next reconcile pass compute everything from the records.

@@ -1,5 +1,5 @@
-//! `make bench`: wall-clock benchmarks. All systems run at once, and each sample is paired with a sample of its
-//! reference taken right before or after.
+//! `make bench`: wall-clock benchmarks. All systems run at once, and each sample is paired with a
+//! sample of its reference taken right before or after.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,13 +31,21 @@ const COMPARISONS: [[System; 2]; 9] = [
 ];
 
 pub(crate) fn run(settings: &Settings) -> Result<()> {
-    let mut rows: Vec<&str> = COMPARISONS.iter().map(|[system, _]| system.name()).collect();
+    let mut rows: Vec<&str> = COMPARISONS
+        .iter()
+        .map(|[system, _]| system.name())
+        .collect();
     rows.dedup();
     rows.extend(["cni", "threads"]);
     settings.check_rows(&rows)?;
     let rounds = settings.rounds.unwrap_or(ROUNDS);
-    say(&format!("Medians of {rounds} rounds. Sleeve uses {}, and WireGuard ChaCha20-Poly1305.", cipher()));
-    let comparisons = COMPARISONS.into_iter().filter(|[system, _]| settings.wants(system.name()));
+    say(&format!(
+        "Medians of {rounds} rounds. Sleeve uses {}, and WireGuard ChaCha20-Poly1305.",
+        cipher()
+    ));
+    let comparisons = COMPARISONS
+        .into_iter()
+        .filter(|[system, _]| settings.wants(system.name()));
     compare(comparisons.collect(), rounds)?;
     if settings.wants("cni") {
         pods::compare(rounds * 5)?;
@@ -55,14 +63,18 @@ fn compare(mut comparisons: Vec<[System; 2]>, rounds: usize) -> Result<()> {
         return Ok(());
     }
     let table = |title: &str, cable, rounds, sample: &dyn Fn(&Stage) -> Result<f64>| {
-        stages.values().try_for_each(|stage| stage.set_cable(cable))?;
+        stages
+            .values()
+            .try_for_each(|stage| stage.set_cable(cable))?;
         let mut found: Vec<Pairs> = comparisons.iter().map(|_| Pairs::default()).collect();
         for _ in 0..rounds {
             for (systems, pairs) in comparisons.iter().zip(&mut found) {
                 pairs.take(|side| sample(&stages[&systems[side]]))?;
             }
         }
-        stages.iter().try_for_each(|(system, stage)| system.verify(stage))?;
+        stages
+            .iter()
+            .try_for_each(|(system, stage)| system.verify(stage))?;
         heading(title);
         for ([system, reference], pairs) in comparisons.iter().zip(&found) {
             row(system.name(), reference.name(), pairs);
@@ -74,20 +86,37 @@ fn compare(mut comparisons: Vec<[System; 2]>, rounds: usize) -> Result<()> {
             Measure::RoundTrip => (Cable::Whole, "µs"),
             Measure::Stream(cable) => (cable, "Gbit/s"),
         };
-        table(&format!("{}, {unit}", measure.name()), cable, rounds, &|stage| sample(stage, measure))?;
+        table(
+            &format!("{}, {unit}", measure.name()),
+            cable,
+            rounds,
+            &|stage| sample(stage, measure),
+        )?;
     }
-    table("64-byte UDP, kpps", Cable::Nic, rounds, &|stage| traffic::small_packets(stage, STREAM))?;
-    table("TCP request/response, 1000/s", Cable::Nic, rounds, &|stage| {
-        traffic::request_response(stage, STREAM)
+    table("64-byte UDP, kpps", Cable::Nic, rounds, &|stage| {
+        traffic::small_packets(stage, STREAM)
     })?;
-    table("round trip under load, p90, ms", Cable::Nic, rounds.div_ceil(3), &traffic::loaded_round_trip)
+    table(
+        "TCP request/response, 1000/s",
+        Cable::Nic,
+        rounds,
+        &|stage| traffic::request_response(stage, STREAM),
+    )?;
+    table(
+        "round trip under load, p90, ms",
+        Cable::Nic,
+        rounds.div_ceil(3),
+        &traffic::loaded_round_trip,
+    )
 }
 
 /// Builds every system once. A machine may lack WireGuard; all others must work.
 fn build(comparisons: &[[System; 2]]) -> Result<BTreeMap<System, Stage>> {
     let mut stages = BTreeMap::new();
     for system in comparisons.as_flattened() {
-        let Entry::Vacant(place) = stages.entry(*system) else { continue };
+        let Entry::Vacant(place) = stages.entry(*system) else {
+            continue;
+        };
         match system.build(Stage::new()?) {
             Ok(stage) => drop(place.insert(stage)),
             Err(error) if matches!(system, System::Wireguard | System::WireguardGo) => {
@@ -108,10 +137,17 @@ fn sample(stage: &Stage, measure: Measure) -> Result<f64> {
 
 /// Begins a table.
 pub(crate) fn heading(title: &str) {
-    say(&format!("\n{title:<40} {:>9} {:>9} {:>7}  (middle half)", "first", "second", "ratio"));
+    say(&format!(
+        "\n{title:<40} {:>9} {:>9} {:>7}  (middle half)",
+        "first", "second", "ratio"
+    ));
 }
 
 /// Prints a row of a table.
 pub(crate) fn row(system: &str, reference: &str, pairs: &Pairs) {
-    say(&format!("{:<40} {}", format!("  {system} / {reference}"), pairs.summary()));
+    say(&format!(
+        "{:<40} {}",
+        format!("  {system} / {reference}"),
+        pairs.summary()
+    ));
 }

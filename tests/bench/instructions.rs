@@ -1,9 +1,9 @@
-//! `make bench-instructions`: the instructions per kilobyte and per round trip, in a VM whose clock counts
-//! instructions.
+//! `make bench-instructions`: the instructions per kilobyte and per round trip, in a VM whose clock
+//! counts instructions.
 //!
-//! The VM has one CPU, which is never idle during a sample, so one nanosecond is one instruction on any host or
-//! container. Kernels and emulators differ, so each count is divided by that of plain VXLAN in the same run before it
-//! is compared with `instructions.txt`.
+//! The VM has one CPU, which is never idle during a sample, so one nanosecond is one instruction on
+//! any host or container. Kernels and emulators differ, so each count is divided by that of plain
+//! VXLAN in the same run before it is compared with `instructions.txt`.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -23,7 +23,8 @@ const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kernels/run.sh");
 
 /// The allowed ratio of a Weft row to its recorded value.
 const TOLERANCE: f64 = 1.03;
-/// How often a row is measured before it fails. TCP counts vary by about 1 % with thread scheduling.
+/// How often a row is measured before it fails. TCP counts vary by about 1 % with thread
+/// scheduling.
 const ATTEMPTS: usize = 3;
 const ROUNDS: usize = 5;
 const STREAM: Duration = Duration::from_millis(150);
@@ -31,25 +32,46 @@ const PINGS: u16 = 200;
 /// The time for routers to gossip the new containers and program their kernels.
 const SETTLE: Duration = Duration::from_secs(3);
 
-const OTHERS: [System; 5] =
-    [System::Vxlan, System::Routed, System::NoRules, System::Wireguard, System::WireguardGo];
-const OURS: [System; 6] =
-    [System::Fastpath, System::Native, System::Policies, System::Sleeve, System::Pcap, System::SleeveChaCha];
+const OTHERS: [System; 5] = [
+    System::Vxlan,
+    System::Routed,
+    System::NoRules,
+    System::Wireguard,
+    System::WireguardGo,
+];
+const OURS: [System; 6] = [
+    System::Fastpath,
+    System::Native,
+    System::Policies,
+    System::Sleeve,
+    System::Pcap,
+    System::SleeveChaCha,
+];
 
 /// For each row and each of [`Measure::ALL`]: the instructions for a round trip, or for a kilobyte.
 type Counts = BTreeMap<String, Vec<f64>>;
 
-/// Counts in emulated machines, and prints the table. Fails if a row of Weft has become more expensive.
+/// Counts in emulated machines, and prints the table. Fails if a row of Weft has become more
+/// expensive.
 pub(crate) fn run(settings: &Settings) -> Result<()> {
-    let mut rows: Vec<&str> = OTHERS.iter().chain(&OURS).map(|system| system.name()).collect();
+    let mut rows: Vec<&str> = OTHERS
+        .iter()
+        .chain(&OURS)
+        .map(|system| system.name())
+        .collect();
     settings.check_rows(&rows)?;
-    ensure!(!settings.write || settings.only.is_empty(), "WRITE=1 needs all rows; leave ONLY out");
+    ensure!(
+        !settings.write || settings.only.is_empty(),
+        "WRITE=1 needs all rows; leave ONLY out"
+    );
     rows.retain(|row| settings.wants(row) || *row == System::Vxlan.name());
     let recorded = parse(&std::fs::read_to_string(RECORDED)?);
     let mut counts = count_rows(&rows, settings)?;
     for _ in (1..ATTEMPTS).filter(|_| !settings.write) {
-        let mut doubtful: Vec<&str> =
-            regressions(&counts, &recorded).into_iter().map(|(row, _)| row).collect();
+        let mut doubtful: Vec<&str> = regressions(&counts, &recorded)
+            .into_iter()
+            .map(|(row, _)| row)
+            .collect();
         doubtful.dedup();
         for (row, again) in count_rows(&doubtful, settings)? {
             say(&format!("{row} was counted again."));
@@ -66,8 +88,10 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
     if settings.write {
         return Ok(std::fs::write(RECORDED, table)?);
     }
-    let worse: Vec<String> =
-        regressions(&counts, &recorded).into_iter().map(|(_, sentence)| sentence).collect();
+    let worse: Vec<String> = regressions(&counts, &recorded)
+        .into_iter()
+        .map(|(_, sentence)| sentence)
+        .collect();
     ensure!(
         worse.is_empty(),
         "{}\nIf that is intended, record it with `make bench-instructions WRITE=1`.",
@@ -78,13 +102,20 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
 
 /// Counts in two machines at the same time, which take about half of the rows each.
 fn count_rows(rows: &[&str], settings: &Settings) -> Result<Counts> {
-    let in_first = |system: &System| system.is_carried_by_kernel() || *system == System::SleeveChaCha;
-    let (first, second): (Vec<&str>, Vec<&str>) =
-        rows.iter().partition(|row| OURS.iter().any(|system| system.name() == **row && in_first(system)));
+    let in_first =
+        |system: &System| system.is_carried_by_kernel() || *system == System::SleeveChaCha;
+    let (first, second): (Vec<&str>, Vec<&str>) = rows.iter().partition(|row| {
+        OURS.iter()
+            .any(|system| system.name() == **row && in_first(system))
+    });
     std::thread::scope(|scope| {
         let other = scope.spawn(|| emulate(&second.join(","), settings));
         let mut counts = emulate(&first.join(","), settings)?;
-        counts.extend(other.join().map_err(|_| anyhow!("the thread of a machine panicked"))??);
+        counts.extend(
+            other
+                .join()
+                .map_err(|_| anyhow!("the thread of a machine panicked"))??,
+        );
         Ok(counts)
     })
 }
@@ -95,19 +126,29 @@ fn emulate(rows: &str, settings: &Settings) -> Result<Counts> {
         return Ok(Counts::new());
     }
     let mut machine = Command::new(MACHINE);
-    machine.arg("12").arg(std::env::current_exe()?).args(["count", &format!("only={rows}")]);
+    machine
+        .arg("12")
+        .arg(std::env::current_exe()?)
+        .args(["count", &format!("only={rows}")]);
     machine.args(settings.rounds.map(|rounds| format!("rounds={rounds}")));
     machine.env("CLOCK", "instructions").env("HARDENED", "1");
-    let output = machine.stderr(Stdio::inherit()).output().context("cannot start the emulated machine")?;
+    let output = machine
+        .stderr(Stdio::inherit())
+        .output()
+        .context("cannot start the emulated machine")?;
     let printed = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success(), "counting has failed:\n{printed}");
     Ok(parse(&printed))
 }
 
-/// Runs inside the VM and prints a line of counts per system. Systems run one at a time, and routers that forward
-/// nothing are suspended, because even an idle one would be counted.
+/// Runs inside the VM and prints a line of counts per system. Systems run one at a time, and
+/// routers that forward nothing are suspended, because even an idle one would be counted.
 pub(crate) fn count(settings: &Settings) -> Result<()> {
-    for system in OTHERS.into_iter().chain(OURS).filter(|system| settings.wants(system.name())) {
+    for system in OTHERS
+        .into_iter()
+        .chain(OURS)
+        .filter(|system| settings.wants(system.name()))
+    {
         let mut stage = system.build(Stage::new()?)?;
         if system.is_carried_by_kernel() {
             deadline::pause(SETTLE);
@@ -115,7 +156,10 @@ pub(crate) fn count(settings: &Settings) -> Result<()> {
             stage.hosts.iter_mut().try_for_each(Host::freeze)?;
         }
         if system == System::NoRules {
-            stage.hosts.iter().try_for_each(|host| stage::run(host, "nft flush ruleset", "").map(drop))?;
+            stage
+                .hosts
+                .iter()
+                .try_for_each(|host| stage::run(host, "nft flush ruleset", "").map(drop))?;
         }
         let mut line = system.name().to_owned();
         for measure in Measure::ALL {
@@ -144,7 +188,9 @@ fn sample(stage: &Stage, measure: Measure) -> Result<f64> {
 /// Reads the lines that have a name and a number for each measure. Ratios in brackets are skipped.
 fn parse(text: &str) -> Counts {
     let row = |line: &str| {
-        let mut words = line.split_whitespace().filter(|word| !word.starts_with('('));
+        let mut words = line
+            .split_whitespace()
+            .filter(|word| !word.starts_with('('));
         let name = words.next()?.to_owned();
         let counts: Vec<f64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
         (counts.len() == Measure::ALL.len()).then_some((name, counts))
@@ -160,15 +206,20 @@ fn ratio(counts: &Counts, row: &str, column: usize) -> f64 {
 
 fn table(rows: &[&str], counts: &Counts) -> String {
     let mut text =
-        "Instructions for a round trip and for a kilobyte of TCP; in brackets, divided by those of vxlan.\n"
+        "Instructions for a round trip and for a kilobyte of TCP; in brackets, divided by those of \
+         vxlan.\n"
             .to_owned();
-    text += "sleeve and pcap use AES-256-GCM; sleeve-chacha and WireGuard use ChaCha20-Poly1305.\n\n";
+    text +=
+        "sleeve and pcap use AES-256-GCM; sleeve-chacha and WireGuard use ChaCha20-Poly1305.\n\n";
     text += &" ".repeat(14);
     text.extend(Measure::ALL.map(|measure| format!("{:>19}", measure.name())));
     for row in rows {
         text += &format!("\n{row:<14}");
         for (column, count) in counts.get(*row).into_iter().flatten().enumerate() {
-            text += &format!("{:>19}", format!("{count} ({:.3})", ratio(counts, row, column)));
+            text += &format!(
+                "{:>19}",
+                format!("{count} ({:.3})", ratio(counts, row, column))
+            );
         }
     }
     text + "\n"
@@ -177,13 +228,17 @@ fn table(rows: &[&str], counts: &Counts) -> String {
 /// The row and a message for each Weft count that exceeds its recorded value or has none.
 fn regressions<'a>(counts: &'a Counts, recorded: &Counts) -> Vec<(&'a str, String)> {
     let mut found = Vec::new();
-    for row in counts.keys().filter(|row| OTHERS.iter().all(|other| other.name() != *row)) {
+    for row in counts
+        .keys()
+        .filter(|row| OTHERS.iter().all(|other| other.name() != *row))
+    {
         for (column, measure) in Measure::ALL.iter().enumerate() {
             let (now, before) = (ratio(counts, row, column), ratio(recorded, row, column));
             if now > before * TOLERANCE || (now / before).is_nan() {
                 let name = measure.name();
                 let sentence = format!(
-                    "{row}, {name}: {now:.3} times the instructions of vxlan, and it was {before:.3}"
+                    "{row}, {name}: {now:.3} times the instructions of vxlan, and it was \
+                     {before:.3}"
                 );
                 found.push((row.as_str(), sentence));
             }
@@ -198,15 +253,18 @@ mod tests {
 
     #[test]
     fn only_a_row_of_weft_that_is_worse_beside_vxlan_fails() {
-        let before = parse("vxlan 100 100 100 100\nwireguard 200 200 200 200\nsleeve 300 300 300 300");
+        let before =
+            parse("vxlan 100 100 100 100\nwireguard 200 200 200 200\nsleeve 300 300 300 300");
         let recorded = parse(&table(&["vxlan", "wireguard", "sleeve"], &before));
         assert_eq!(recorded, before);
-        let other_kernel = parse("vxlan 200 200 200 200\nwireguard 900 900 900 900\nsleeve 612 500 624 600");
+        let other_kernel =
+            parse("vxlan 200 200 200 200\nwireguard 900 900 900 900\nsleeve 612 500 624 600");
         assert_eq!(
             regressions(&other_kernel, &recorded),
             [(
                 "sleeve",
-                "sleeve, TCP on the wire: 3.120 times the instructions of vxlan, and it was 3.000".to_owned()
+                "sleeve, TCP on the wire: 3.120 times the instructions of vxlan, and it was 3.000"
+                    .to_owned()
             )]
         );
         assert_eq!(

@@ -1,6 +1,8 @@
-//! Benchmarks of this build against kernel VXLAN and WireGuard. `docs/benchmarks.md` explains the method.
+//! Benchmarks of this build against kernel VXLAN and WireGuard. `docs/benchmarks.md` explains the
+//! method.
 //!
-//! Each [`system`] connects two containers on a [`stage`], and [`traffic`] takes samples there. Four commands use them:
+//! Each [`system`] connects two containers on a [`stage`], and [`traffic`] takes samples there.
+//! Four commands use them:
 //!
 //! | command | what it does | file |
 //! |---|---|---|
@@ -45,7 +47,9 @@ impl Settings {
         for argument in arguments {
             match argument.split_once('=') {
                 Some((_, "")) => {}
-                Some(("only", names)) => settings.only = names.split(',').map(str::to_owned).collect(),
+                Some(("only", names)) => {
+                    settings.only = names.split(',').map(str::to_owned).collect()
+                }
                 Some(("rounds", count)) => {
                     let count = count.parse().ok().filter(|count| *count > 0);
                     settings.rounds = Some(count.context("ROUNDS must be a positive number")?);
@@ -54,7 +58,9 @@ impl Settings {
                     settings.megabits = Some(speed.parse().context("MBITS must be a number")?);
                 }
                 Some(("write", flag)) => settings.write = flag != "0",
-                _ => bail!("unknown argument `{argument}`; there are only=, rounds=, mbits= and write="),
+                _ => bail!(
+                    "unknown argument `{argument}`; there are only=, rounds=, mbits= and write="
+                ),
             }
         }
         Ok(settings)

@@ -1,4 +1,5 @@
-//! CNI ADD latency, including process start, of Weft's plugin and the reference plugins in alternation.
+//! CNI ADD latency, including process start, of Weft's plugin and the reference plugins in
+//! alternation.
 
 use anyhow::Result;
 use serde_json::json;
@@ -20,9 +21,12 @@ pub(crate) fn compare(count: usize) -> Result<()> {
         "ipam": {"type": "host-local", "dataDir": fabric.home().join("host-local"),
                  "ranges": [[{"subnet": "10.77.0.0/16"}]]},
     });
-    let lists = [Conflist::of("1.0.0", "reference", json!([bridge]))?, network(host, "1.0.0")?];
-    // The first pod of each network stays attached. It pays the one-time costs, such as the bridge and the host's
-    // address.
+    let lists = [
+        Conflist::of("1.0.0", "reference", json!([bridge]))?,
+        network(host, "1.0.0")?,
+    ];
+    // The first pod of each network stays attached. It pays the one-time costs, such as the bridge
+    // and the host's address.
     for (list, container) in lists.iter().zip(&stage.containers) {
         runtime.add(list, &Attachment::new(container.name(), container.netns()))?;
     }
@@ -38,9 +42,13 @@ pub(crate) fn compare(count: usize) -> Result<()> {
         pairs.take(add)?;
         // VERSION is the lower bound for any plugin call.
         let version = runtime.prepare(Verb::Version, &lists[1], 0, None)?;
-        starts.take(
-            |side| if side == 0 { add(0) } else { Ok(runtime.run(&version)?.took.as_secs_f64() * 1e3) },
-        )?;
+        starts.take(|side| {
+            if side == 0 {
+                add(0)
+            } else {
+                Ok(runtime.run(&version)?.took.as_secs_f64() * 1e3)
+            }
+        })?;
     }
     heading("CNI ADD, ms");
     row("bridge + host-local", "weft-net", &pairs);

@@ -1,13 +1,16 @@
-//! Summary statistics. A shared machine's speed changes within seconds, so only adjacent samples are compared.
+//! Summary statistics. A shared machine's speed changes within seconds, so only adjacent samples
+//! are compared.
 
 use anyhow::Result;
 
-/// Pairs of samples: one of a system, and one of its reference that was taken right before or after.
+/// Pairs of samples: one of a system, and one of its reference that was taken right before or
+/// after.
 #[derive(Debug, Default)]
 pub(crate) struct Pairs(Vec<[f64; 2]>);
 
 impl Pairs {
-    /// Takes another pair. `sample` receives 0 for the system and 1 for the reference, and the order alternates.
+    /// Takes another pair. `sample` receives 0 for the system and 1 for the reference, and the
+    /// order alternates.
     pub(crate) fn take(&mut self, mut sample: impl FnMut(usize) -> Result<f64>) -> Result<()> {
         let first = self.0.len() % 2;
         let mut pair = [0.0; 2];
@@ -17,7 +20,8 @@ impl Pairs {
         Ok(())
     }
 
-    /// The medians of the system, the reference and their ratios, and the interquartile range of the ratios.
+    /// The medians of the system, the reference and their ratios, and the interquartile range of
+    /// the ratios.
     pub(crate) fn summary(&self) -> String {
         let [own, reference] = [0, 1].map(|side| median(self.0.iter().map(|pair| pair[side])));
         let ratios = || self.0.iter().map(|[own, reference]| own / reference);
@@ -35,7 +39,9 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 pub(crate) fn percentile(values: impl IntoIterator<Item = f64>, percent: usize) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
-    let Some(last) = values.len().checked_sub(1) else { return f64::NAN };
+    let Some(last) = values.len().checked_sub(1) else {
+        return f64::NAN;
+    };
     let place = last * percent;
     values[place / 100].midpoint(values[place.div_ceil(100)])
 }
@@ -50,7 +56,10 @@ mod tests {
         for machine in [10.0, 30.0, 20.0, 50.0, 40.0] {
             pairs.take(|side| Ok(machine * [0.9, 1.0][side])).unwrap();
         }
-        assert_eq!(pairs.summary(), "    27.00     30.00    0.90  (0.90 to 0.90)");
+        assert_eq!(
+            pairs.summary(),
+            "    27.00     30.00    0.90  (0.90 to 0.90)"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The topology that every system is measured on: two hosts on one link, with a container behind each.
+//! The topology that every system is measured on: two hosts on one link, with a container behind
+//! each.
 //!
 //! ```text
 //!   c1 ── host1 ── eth0 ════════════ eth0 ── host2 ── c2          one veth pair, MTU 1500
@@ -24,7 +25,8 @@ pub(crate) enum Cable {
     Nic,
 }
 
-/// Two hosts, two containers and the processes of a system. Everything vanishes when this is dropped.
+/// Two hosts, two containers and the processes of a system. Everything vanishes when this is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct Stage {
     pub(crate) daemons: Vec<Process>,
@@ -48,10 +50,13 @@ impl Stage {
             host.netns().ip("link del dev eth0")?;
         }
         let far = hosts[1].netns().name();
-        hosts[0].netns().ip(&format!("link add name eth0 type veth peer name eth0 netns {far}"))?;
+        hosts[0].netns().ip(&format!(
+            "link add name eth0 type veth peer name eth0 netns {far}"
+        ))?;
         for host in &hosts {
             host.netns().ip("link set dev eth0 mtu 1500 up")?;
-            host.netns().ip(&format!("addr add {}/24 dev eth0", host.address()))?;
+            host.netns()
+                .ip(&format!("addr add {}/24 dev eth0", host.address()))?;
         }
         Self::between(fabric, hosts, None)
     }
@@ -88,36 +93,48 @@ impl Stage {
     pub(crate) fn set_cable(&self, cable: Cable) -> Result<()> {
         let segments = if cable == Cable::Whole { 65_535 } else { 1 };
         // A veth applies GRO only if its peer has TSO off.
-        let features = if cable == Cable::Nic { "tso off gro on" } else { "tso on gro off" };
+        let features = if cable == Cable::Nic {
+            "tso off gro on"
+        } else {
+            "tso on gro off"
+        };
         for host in &self.hosts {
-            host.netns().ip(&format!("link set dev eth0 gso_max_segs {segments}"))?;
+            host.netns()
+                .ip(&format!("link set dev eth0 gso_max_segs {segments}"))?;
             run(host, &format!("ethtool -K eth0 {features}"), "")?;
         }
         Ok(())
     }
 
-    /// Gives the container of a host the interface `eth0` with this address in a /24. The other end is `port` on the
-    /// host.
+    /// Gives the container of a host the interface `eth0` with this address in a /24. The other end
+    /// is `port` on the host.
     pub(crate) fn plug_in(&mut self, index: usize, address: &str, mtu: u16) -> Result<()> {
         let (host, container) = (self.hosts[index].netns(), &mut self.containers[index]);
         let inside = container.netns().name();
         host.ip(&format!(
             "link add name port mtu {mtu} up type veth peer name eth0 mtu {mtu} netns {inside}"
         ))?;
-        container.netns().ip(&format!("addr add {address}/24 dev eth0"))?;
+        container
+            .netns()
+            .ip(&format!("addr add {address}/24 dev eth0"))?;
         container.netns().ip("link set dev eth0 up")?;
         container.set_address(address.parse()?);
         Ok(())
     }
 
-    /// Puts each container into a subnet of its own ([`Self::subnet`]), with its host as the router.
+    /// Puts each container into a subnet of its own ([`Self::subnet`]), with its host as the
+    /// router.
     pub(crate) fn route_containers(&mut self, mtu: u16) -> Result<()> {
         for index in [0, 1] {
             self.plug_in(index, &format!("10.77.{index}.2"), mtu)?;
-            self.containers[index].netns().ip(&format!("route add default via 10.77.{index}.1"))?;
+            self.containers[index]
+                .netns()
+                .ip(&format!("route add default via 10.77.{index}.1"))?;
             let host = self.hosts[index].netns();
             host.ip(&format!("addr add 10.77.{index}.1/24 dev port"))?;
-            host.run(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot forward"))?;
+            host.run(|| {
+                std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("cannot forward")
+            })?;
         }
         Ok(())
     }
@@ -132,7 +149,9 @@ impl Stage {
 pub(crate) fn run(host: &Host, words: &str, input: &str) -> Result<String> {
     let mut split = words.split_whitespace();
     let mut command = Command::new(split.next().unwrap_or_default());
-    host.netns().execute(command.args(split), input, Duration::from_secs(20))?.success(words)
+    host.netns()
+        .execute(command.args(split), input, Duration::from_secs(20))?
+        .success(words)
 }
 
 impl Drop for Stage {

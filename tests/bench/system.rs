@@ -1,4 +1,5 @@
-//! The systems that are compared. Each connects the two containers of a stage, by the commands that its users type.
+//! The systems that are compared. Each connects the two containers of a stage, by the commands that
+//! its users type.
 
 mod policies;
 mod weft;
@@ -22,7 +23,8 @@ pub(crate) enum System {
     Vxlan,
     /// Weft's unencrypted VXLAN datapath.
     Fastpath,
-    /// Fastpath with the routers suspended and their nftables rules flushed, which the caller must do.
+    /// Fastpath with the routers suspended and their nftables rules flushed, which the caller must
+    /// do.
     NoRules,
     /// Fastpath on hosts with conntrack enabled, as on any host with Docker or Kubernetes.
     Tracked,
@@ -66,8 +68,13 @@ impl System {
 
     /// Builds the system on a fresh stage, and waits until the containers reach each other.
     pub(crate) fn build(self, mut stage: Stage) -> Result<Stage> {
-        self.connect(&mut stage).with_context(|| format!("cannot set up {}", self.name()))?;
-        wait_reaches(stage.containers[0].netns(), stage.containers[1].address(), Duration::from_secs(20))?;
+        self.connect(&mut stage)
+            .with_context(|| format!("cannot set up {}", self.name()))?;
+        wait_reaches(
+            stage.containers[0].netns(),
+            stage.containers[1].address(),
+            Duration::from_secs(20),
+        )?;
         Ok(stage)
     }
 
@@ -76,7 +83,9 @@ impl System {
             Self::Routed => routed(stage),
             Self::Vxlan => vxlan(stage),
             Self::Fastpath | Self::NoRules => weft::clear(stage, &[], "fastpath"),
-            Self::Tracked => weft::clear(stage, &[], "fastpath").and_then(|()| track_connections(stage)),
+            Self::Tracked => {
+                weft::clear(stage, &[], "fastpath").and_then(|()| track_connections(stage))
+            }
             Self::Policies => {
                 weft::clear(stage, &[], "fastpath").and_then(|()| policies::enforce(stage, 1000))
             }
@@ -85,23 +94,33 @@ impl System {
             Self::WireguardGo => wireguard::in_user_space(stage),
             Self::Sleeve => encrypted(stage, &["--capture", "vnet"]),
             Self::Pcap => encrypted(stage, &["--capture", "pcap"]),
-            Self::SleeveChaCha => encrypted(stage, &["--capture", "vnet", "--cipher", "chacha20-poly1305"]),
+            Self::SleeveChaCha => encrypted(
+                stage,
+                &["--capture", "vnet", "--cipher", "chacha20-poly1305"],
+            ),
             Self::Sites => weft::gateways(stage),
         }
     }
 
     /// Whether this is a Weft system whose packets never pass through a router process.
     pub(crate) fn is_carried_by_kernel(self) -> bool {
-        matches!(self, Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies | Self::Native)
+        matches!(
+            self,
+            Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies | Self::Native
+        )
     }
 
     /// Fails if Weft switched datapaths during the measurement.
     pub(crate) fn verify(self, stage: &Stage) -> Result<()> {
         match self {
             Self::Routed | Self::Vxlan | Self::Wireguard | Self::WireguardGo => Ok(()),
-            Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies => weft::is_on(stage, "fastpath"),
+            Self::Fastpath | Self::NoRules | Self::Tracked | Self::Policies => {
+                weft::is_on(stage, "fastpath")
+            }
             Self::Native => weft::is_on(stage, "native"),
-            Self::Sleeve | Self::Pcap | Self::SleeveChaCha | Self::Sites => weft::is_on(stage, "sleeve"),
+            Self::Sleeve | Self::Pcap | Self::SleeveChaCha | Self::Sites => {
+                weft::is_on(stage, "sleeve")
+            }
         }
     }
 }
@@ -109,8 +128,16 @@ impl System {
 fn routed(stage: &mut Stage) -> Result<()> {
     stage.route_containers(1500)?;
     for (near, far) in [(0, 1), (1, 0)] {
-        let router = if stage.wan.is_some() { stage.fabric.netns() } else { stage.hosts[near].netns() };
-        router.ip(&format!("route add {} via {}", Stage::subnet(far), stage.hosts[far].address()))?;
+        let router = if stage.wan.is_some() {
+            stage.fabric.netns()
+        } else {
+            stage.hosts[near].netns()
+        };
+        router.ip(&format!(
+            "route add {} via {}",
+            Stage::subnet(far),
+            stage.hosts[far].address()
+        ))?;
     }
     Ok(())
 }
@@ -118,12 +145,15 @@ fn routed(stage: &mut Stage) -> Result<()> {
 fn vxlan(stage: &mut Stage) -> Result<()> {
     for (near, far) in [(0, 1), (1, 0)] {
         stage.plug_in(near, &format!("10.77.0.{}", near + 1), 1450)?;
-        let (host, local, remote) =
-            (stage.hosts[near].netns(), stage.hosts[near].address(), stage.hosts[far].address());
+        let (host, local, remote) = (
+            stage.hosts[near].netns(),
+            stage.hosts[near].address(),
+            stage.hosts[far].address(),
+        );
         host.ip("link add name br0 up type bridge")?;
         host.ip(&format!(
-            "link add name vx0 mtu 1450 master br0 up type vxlan id 77 local {local} remote {remote} dstport 4789 \
-             nolearning noudpcsum"
+            "link add name vx0 mtu 1450 master br0 up type vxlan id 77 local {local} remote \
+             {remote} dstport 4789 nolearning noudpcsum"
         ))?;
         host.ip("link set dev port master br0")?;
     }
@@ -131,7 +161,14 @@ fn vxlan(stage: &mut Stage) -> Result<()> {
 }
 
 fn track_connections(stage: &Stage) -> Result<()> {
-    let rules =
-        "table ip bench {\nchain in {\ntype filter hook input priority 0;\nct state new accept\n}\n}\n";
-    stage.hosts.iter().try_for_each(|host| run(host, "nft -f -", rules).map(drop))
+    let rules = "table ip bench {\n\
+         chain in {\n\
+         type filter hook input priority 0;\n\
+         ct state new accept\n\
+         }\n\
+         }\n";
+    stage
+        .hosts
+        .iter()
+        .try_for_each(|host| run(host, "nft -f -", rules).map(drop))
 }

@@ -1,6 +1,7 @@
 //! Measures whether traffic between two hosts scales across CPUs, on a machine that has few.
 //!
-//! Each data plane thread is limited to a fifth of a CPU, as if it had a slow core to itself. This needs cgroup v1.
+//! Each data plane thread is limited to a fifth of a CPU, as if it had a slow core to itself. This
+//! needs cgroup v1.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,9 @@ const TIME: Duration = Duration::from_secs(2);
 /// Compares routers with four threads and routers with one.
 pub(crate) fn compare(rounds: usize) -> Result<()> {
     if let Err(error) = fs::create_dir(groups()) {
-        say(&format!("\nThreads are not measured, which needs root and cgroup v1: {CONTROLLER}: {error}"));
+        say(&format!(
+            "\nThreads are not measured, which needs root and cgroup v1: {CONTROLLER}: {error}"
+        ));
         return Ok(());
     }
     let measured = measure(rounds);
@@ -51,7 +54,9 @@ fn slow_routers(threads: usize) -> Result<Stage> {
         let mut limited = 0;
         for thread in fs::read_dir(format!("/proc/{}/task", host.running()?.pid()))? {
             let thread = thread?;
-            if fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.trim() == "weft-data") {
+            if fs::read_to_string(thread.path().join("comm"))
+                .is_ok_and(|name| name.trim() == "weft-data")
+            {
                 let group = groups().join(thread.file_name());
                 fs::create_dir(&group)?;
                 fs::write(group.join("cpu.cfs_quota_us"), QUOTA)?;
@@ -59,7 +64,10 @@ fn slow_routers(threads: usize) -> Result<Stage> {
                 limited += 1;
             }
         }
-        ensure!(limited == threads, "the router has {limited} threads for frames, and not {threads}");
+        ensure!(
+            limited == threads,
+            "the router has {limited} threads for frames, and not {threads}"
+        );
     }
     Ok(stage)
 }
@@ -71,7 +79,10 @@ fn groups() -> PathBuf {
 /// Removes the benchmark's cgroups, after moving any remaining threads to the root.
 pub(crate) fn remove_groups() {
     for group in fs::read_dir(groups()).into_iter().flatten().flatten() {
-        for thread in fs::read_to_string(group.path().join("tasks")).unwrap_or_default().lines() {
+        for thread in fs::read_to_string(group.path().join("tasks"))
+            .unwrap_or_default()
+            .lines()
+        {
             let _ = fs::write(Path::new(CONTROLLER).join("tasks"), thread);
         }
         let _ = fs::remove_dir(group.path());

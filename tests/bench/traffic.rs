@@ -1,11 +1,14 @@
-//! The traffic that samples are taken with: TCP, UDP and pings, from the first container to the second.
+//! The traffic that samples are taken with: TCP, UDP and pings, from the first container to the
+//! second.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket, sockopt,
+};
 use weft_tests::deadline;
 
 use crate::samples::{median, percentile};
@@ -29,8 +32,12 @@ pub(crate) enum Measure {
 
 impl Measure {
     /// All, in the order of the tables.
-    pub(crate) const ALL: [Self; 4] =
-        [Self::RoundTrip, Self::Stream(Cable::Whole), Self::Stream(Cable::Wire), Self::Stream(Cable::Nic)];
+    pub(crate) const ALL: [Self; 4] = [
+        Self::RoundTrip,
+        Self::Stream(Cable::Whole),
+        Self::Stream(Cable::Wire),
+        Self::Stream(Cable::Nic),
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -42,9 +49,12 @@ impl Measure {
     }
 }
 
-/// Sends on this many new connections for some time, and waits until everything has arrived. Returns Gbit/s.
+/// Sends on this many new connections for some time, and waits until everything has arrived.
+/// Returns Gbit/s.
 pub(crate) fn streams(stage: &Stage, count: u32, time: Duration) -> Result<f64> {
-    let connections = (0..count).map(|_| connect(stage)).collect::<Result<Vec<_>>>()?;
+    let connections = (0..count)
+        .map(|_| connect(stage))
+        .collect::<Result<Vec<_>>>()?;
     saturate(&connections, time)
 }
 
@@ -59,8 +69,10 @@ fn saturate(connections: &[(TcpStream, TcpStream)], time: Duration) -> Result<f6
         }
         let mut bytes = 0;
         for receiver in receivers {
-            bytes +=
-                receiver.join().map_err(|_| anyhow!("a receiver panicked"))?.context("a stream failed")?;
+            bytes += receiver
+                .join()
+                .map_err(|_| anyhow!("a receiver panicked"))?
+                .context("a stream failed")?;
         }
         anyhow::Ok(bytes)
     })?;
@@ -69,9 +81,15 @@ fn saturate(connections: &[(TcpStream, TcpStream)], time: Duration) -> Result<f6
 
 fn connect(stage: &Stage) -> Result<(TcpStream, TcpStream)> {
     let (from, to) = (&stage.containers[0], &stage.containers[1]);
-    let listener = to.netns().run(|| Ok(TcpListener::bind((to.address(), 0))?))?;
-    let near =
-        from.netns().run(|| Ok(TcpStream::connect_timeout(&listener.local_addr()?, STREAM_TIMEOUT)?))?;
+    let listener = to
+        .netns()
+        .run(|| Ok(TcpListener::bind((to.address(), 0))?))?;
+    let near = from.netns().run(|| {
+        Ok(TcpStream::connect_timeout(
+            &listener.local_addr()?,
+            STREAM_TIMEOUT,
+        )?)
+    })?;
     let (far, _) = listener.accept()?;
     near.set_write_timeout(Some(STREAM_TIMEOUT))?;
     far.set_read_timeout(Some(STREAM_TIMEOUT))?;
@@ -98,19 +116,30 @@ fn receive(mut stream: &TcpStream) -> io::Result<usize> {
 
 /// Sends 56-byte pings one at a time, with a pause before each. Returns the median RTT in µs.
 pub(crate) fn round_trip(stage: &Stage, count: u16, pause: Duration) -> Result<f64> {
-    let times: Vec<_> = pings(stage, count, pause, None)?.into_iter().flatten().collect();
-    ensure!(times.len() * 2 > count.into(), "only {} of {count} pings were answered", times.len());
+    let times: Vec<_> = pings(stage, count, pause, None)?
+        .into_iter()
+        .flatten()
+        .collect();
+    ensure!(
+        times.len() * 2 > count.into(),
+        "only {} of {count} pings were answered",
+        times.len()
+    );
     Ok(median(times.iter().map(|time| time.as_secs_f64() * 1e6)))
 }
 
-/// Pings beside eight streams with CUBIC, which fills every queue on its path. Returns the 90th percentile in ms.
+/// Pings beside eight streams with CUBIC, which fills every queue on its path. Returns the 90th
+/// percentile in ms.
 pub(crate) fn loaded_round_trip(stage: &Stage) -> Result<f64> {
     Ok(beside_cubic(stage, 8, Duration::from_millis(1500))?.1)
 }
 
-/// Pings beside this many CUBIC streams. Returns their Gbit/s, and the 90th percentile of the RTT in ms.
+/// Pings beside this many CUBIC streams. Returns their Gbit/s, and the 90th percentile of the RTT
+/// in ms.
 pub(crate) fn beside_cubic(stage: &Stage, count: u32, time: Duration) -> Result<(f64, f64)> {
-    let connections = (0..count).map(|_| connect(stage)).collect::<Result<Vec<_>>>()?;
+    let connections = (0..count)
+        .map(|_| connect(stage))
+        .collect::<Result<Vec<_>>>()?;
     for (near, _) in &connections {
         setsockopt(near, sockopt::TcpCongestion, &"cubic".into()).context("cannot select CUBIC")?;
     }
@@ -119,21 +148,32 @@ pub(crate) fn beside_cubic(stage: &Stage, count: u32, time: Duration) -> Result<
         let load = scope.spawn(|| saturate(&connections, time));
         deadline::pause(time / 3);
         let slow = slow_round_trip(stage, end)?;
-        Ok((load.join().map_err(|_| anyhow!("the load panicked"))??, slow))
+        Ok((
+            load.join().map_err(|_| anyhow!("the load panicked"))??,
+            slow,
+        ))
     })
 }
 
 /// Pings until `end`. Returns the 90th percentile of the RTT in ms.
 pub(crate) fn slow_round_trip(stage: &Stage, end: Instant) -> Result<f64> {
     let times = pings(stage, u16::MAX, Duration::from_millis(5), Some(end))?;
-    Ok(percentile(times.iter().map(|time| time.unwrap_or(PING_TIMEOUT).as_secs_f64() * 1e3), 90))
+    Ok(percentile(
+        times
+            .iter()
+            .map(|time| time.unwrap_or(PING_TIMEOUT).as_secs_f64() * 1e3),
+        90,
+    ))
 }
 
-/// Sends UDP datagrams with 64 bytes of payload as fast as possible. Returns how many thousands arrive per second.
+/// Sends UDP datagrams with 64 bytes of payload as fast as possible. Returns how many thousands
+/// arrive per second.
 pub(crate) fn small_packets(stage: &Stage, time: Duration) -> Result<f64> {
     let [near, far] = [0, 1].map(|side| {
         let container = &stage.containers[side];
-        container.netns().run(|| Ok(UdpSocket::bind((container.address(), 0))?))
+        container
+            .netns()
+            .run(|| Ok(UdpSocket::bind((container.address(), 0))?))
     });
     let (near, far) = (near?, far?);
     near.connect(far.local_addr()?)?;
@@ -150,12 +190,19 @@ pub(crate) fn small_packets(stage: &Stage, time: Duration) -> Result<f64> {
     Ok(f64::from(arrived) / time.as_secs_f64() / 1e3)
 }
 
-/// Exchanges one byte at a time on a TCP connection, like netperf's `TCP_RR`. Returns thousands of exchanges per second.
+/// Exchanges one byte at a time on a TCP connection, like netperf's `TCP_RR`. Returns thousands of
+/// exchanges per second.
 pub(crate) fn request_response(stage: &Stage, time: Duration) -> Result<f64> {
     let (mut near, far) = connect(stage)?;
     near.set_read_timeout(Some(STREAM_TIMEOUT))?;
     std::thread::scope(|scope| {
-        scope.spawn(|| while (&far).read_exact(&mut [0]).and_then(|()| (&far).write_all(&[1])).is_ok() {});
+        scope.spawn(|| {
+            while (&far)
+                .read_exact(&mut [0])
+                .and_then(|()| (&far).write_all(&[1]))
+                .is_ok()
+            {}
+        });
         let (begin, mut exchanges) = (deadline::now(), 0);
         while begin.elapsed() < time {
             near.write_all(&[1])?;
@@ -167,9 +214,17 @@ pub(crate) fn request_response(stage: &Stage, time: Duration) -> Result<f64> {
     })
 }
 
-/// Sends `count` pings, or as many as fit before `end`. Returns the RTT of each, or `None` if it is lost.
-fn pings(stage: &Stage, count: u16, pause: Duration, end: Option<Instant>) -> Result<Vec<Option<Duration>>> {
-    let socket = stage.containers[0].netns().run(|| ping_socket(stage.containers[1].address()))?;
+/// Sends `count` pings, or as many as fit before `end`. Returns the RTT of each, or `None` if it is
+/// lost.
+fn pings(
+    stage: &Stage,
+    count: u16,
+    pause: Duration,
+    end: Option<Instant>,
+) -> Result<Vec<Option<Duration>>> {
+    let socket = stage.containers[0]
+        .netns()
+        .run(|| ping_socket(stage.containers[1].address()))?;
     let mut times = Vec::new();
     for number in (0..count).take_while(|_| end.is_none_or(|end| deadline::now() + pause < end)) {
         deadline::pause(pause);
@@ -182,7 +237,12 @@ fn pings(stage: &Stage, count: u16, pause: Duration, end: Option<Instant>) -> Re
 fn ping_socket(to: Ipv4Addr) -> Result<UdpSocket> {
     std::fs::write("/proc/sys/net/ipv4/ping_group_range", "0 0")?;
     let flags = SockFlag::SOCK_CLOEXEC;
-    let socket = UdpSocket::from(socket(AddressFamily::Inet, SockType::Datagram, flags, SockProtocol::Icmp)?);
+    let socket = UdpSocket::from(socket(
+        AddressFamily::Inet,
+        SockType::Datagram,
+        flags,
+        SockProtocol::Icmp,
+    )?);
     socket.connect((to, 0))?;
     socket.set_read_timeout(Some(PING_TIMEOUT))?;
     Ok(socket)

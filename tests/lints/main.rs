@@ -1,4 +1,5 @@
-//! Lints that read the source and the manifests, and run none of the product. `make check` runs them.
+//! Lints that read the source and the manifests, and run none of the product. `make check` runs
+//! them.
 
 mod architecture;
 mod layers;

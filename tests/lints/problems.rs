@@ -1,4 +1,5 @@
-//! Every problem code has a test that provokes it, and every code with commands a test that runs them.
+//! Every problem code has a test that provokes it, and every code with commands a test that runs
+//! them.
 
 use std::path::Path;
 
@@ -14,7 +15,9 @@ fn read_sources(directory: &Path, text: &mut String) -> Result<()> {
             read_sources(&path, text)?;
         } else if name.ends_with(".rs") {
             let source = std::fs::read_to_string(&path)?;
-            let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
+            let code = source
+                .lines()
+                .filter(|line| !line.trim_start().starts_with("//"));
             text.extend(code.flat_map(str::split_whitespace));
         }
     }
@@ -24,19 +27,34 @@ fn read_sources(directory: &Path, text: &mut String) -> Result<()> {
 /// Whether a statement passes the code to this function.
 fn is_passed(sources: &str, function: &str, code: Code) -> bool {
     let start = format!("{function}(");
-    let mut calls = sources.split(&start).skip(1).filter_map(|rest| rest.split(';').next());
-    calls.any(|call| [')', ','].iter().any(|end| call.contains(&format!("Code::{code:?}{end}"))))
+    let mut calls = sources
+        .split(&start)
+        .skip(1)
+        .filter_map(|rest| rest.split(';').next());
+    calls.any(|call| {
+        [')', ',']
+            .iter()
+            .any(|end| call.contains(&format!("Code::{code:?}{end}")))
+    })
 }
 
 #[test]
 fn every_code_is_provoked_and_every_command_is_run() -> Result<()> {
     let mut sources = String::new();
-    read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut sources)?;
+    read_sources(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
+        &mut sources,
+    )?;
     let is_tested = |code: Code| {
-        let is_provoked = ["wait_problem", "assert_problem"].iter().any(|one| is_passed(&sources, one, code));
+        let is_provoked = ["wait_problem", "assert_problem"]
+            .iter()
+            .any(|one| is_passed(&sources, one, code));
         is_passed(&sources, "follow_remedy", code) || is_provoked && !code.has_commands()
     };
     let untested: Vec<_> = Code::ALL.iter().filter(|code| !is_tested(**code)).collect();
-    ensure!(untested.is_empty(), "these codes lack a test; see tests/support/problems.rs: {untested:?}");
+    ensure!(
+        untested.is_empty(),
+        "these codes lack a test; see tests/support/problems.rs: {untested:?}"
+    );
     Ok(())
 }

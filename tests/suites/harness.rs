@@ -1,4 +1,5 @@
-//! Tests of the harness itself: every injected fault must have its effect, and every counter must count.
+//! Tests of the harness itself: every injected fault must have its effect, and every counter must
+//! count.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
@@ -10,7 +11,8 @@ use weft_tests::kernel::{self, Kernel};
 use weft_tests::process::Process;
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{
-    self, Copies, Echo, Flow, Pinger, Stream, TcpFlow, carry, pattern, ping, reaches, udp_round_trip,
+    self, Copies, Echo, Flow, Pinger, Stream, TcpFlow, carry, pattern, ping, reaches,
+    udp_round_trip,
 };
 use weft_tests::{Container, Fabric, deadline, ensure_in_time, frames, netns, scenario};
 
@@ -21,10 +23,15 @@ use weft_tests::{Container, Fabric, deadline, ensure_in_time, frames, netns, sce
 /// ```
 fn cabled(fabric: &Fabric) -> Result<(Container, Container)> {
     let (mut one, mut two) = (fabric.container("one")?, fabric.container("two")?);
-    one.netns().ip(&format!("link add name eth0 type veth peer name eth0 netns {}", two.netns().name()))?;
+    one.netns().ip(&format!(
+        "link add name eth0 type veth peer name eth0 netns {}",
+        two.netns().name()
+    ))?;
     for (container, last) in [(&mut one, 1), (&mut two, 2)] {
         let address = Ipv4Addr::new(192, 0, 2, last);
-        container.netns().ip(&format!("addr add {address}/24 dev eth0"))?;
+        container
+            .netns()
+            .ip(&format!("addr add {address}/24 dev eth0"))?;
         container.netns().ip("link set dev eth0 up")?;
         container.set_address(address);
     }
@@ -36,14 +43,28 @@ fn cabled(fabric: &Fabric) -> Result<(Container, Container)> {
 fn hosts_reach_each_other_until_the_cable_is_cut_and_again_when_it_is_restored() -> Result<()> {
     scenario(|fabric| {
         let hosts = fabric.hosts(3)?;
-        let [one, two, three] = &hosts[..] else { anyhow::bail!("three hosts") };
+        let [one, two, three] = &hosts[..] else {
+            anyhow::bail!("three hosts")
+        };
         ensure!(reaches(one.netns(), two.address())?);
         fabric.cut(one, two)?;
-        ensure!(!reaches(one.netns(), two.address())?, "the cut cable still carries");
-        ensure!(!reaches(two.netns(), one.address())?, "the cut cable still carries backwards");
-        ensure!(reaches(one.netns(), three.address())?, "a cut between two took the third along");
+        ensure!(
+            !reaches(one.netns(), two.address())?,
+            "the cut cable still carries"
+        );
+        ensure!(
+            !reaches(two.netns(), one.address())?,
+            "the cut cable still carries backwards"
+        );
+        ensure!(
+            reaches(one.netns(), three.address())?,
+            "a cut between two took the third along"
+        );
         fabric.reconnect(two, one)?;
-        ensure!(reaches(one.netns(), two.address())?, "still unreachable after the link was restored");
+        ensure!(
+            reaches(one.netns(), two.address())?,
+            "still unreachable after the link was restored"
+        );
         fabric.partition(&[one], &[two, three])?;
         ensure!(!reaches(one.netns(), three.address())? && reaches(two.netns(), three.address())?);
         fabric.heal()?;
@@ -77,14 +98,26 @@ fn limits_on_size_ports_and_loss_do_what_they_say() -> Result<()> {
         ensure!(udp_round_trip(from, to, &pattern(1000))?);
 
         fabric.limit_udp(700)?;
-        ensure!(udp_round_trip(from, to, &pattern(700))?, "700 bytes must pass");
-        ensure!(!udp_round_trip(from, to, &pattern(701))?, "701 bytes must not pass");
+        ensure!(
+            udp_round_trip(from, to, &pattern(700))?,
+            "700 bytes must pass"
+        );
+        ensure!(
+            !udp_round_trip(from, to, &pattern(701))?,
+            "701 bytes must not pass"
+        );
         fabric.heal()?;
 
         fabric.limit_packet(1300)?;
         // 1300 = 20 (IP) + 8 (ICMP) + 1272.
-        ensure!(ping(from, to, 1, 1272)?.received == 1, "1300 bytes must pass");
-        ensure!(ping(from, to, 1, 1273)?.received == 0, "1301 bytes must not pass");
+        ensure!(
+            ping(from, to, 1, 1272)?.received == 1,
+            "1300 bytes must pass"
+        );
+        ensure!(
+            ping(from, to, 1, 1273)?.received == 0,
+            "1301 bytes must not pass"
+        );
         fabric.heal()?;
 
         fabric.block_udp(&[traffic::ECHO_PORT])?;
@@ -93,13 +126,19 @@ fn limits_on_size_ports_and_loss_do_what_they_say() -> Result<()> {
         fabric.heal()?;
 
         fabric.block_udp_one_way(two, one, traffic::ECHO_PORT)?;
-        ensure!(udp_round_trip(from, to, b"the other way")?, "blocked in the wrong direction");
+        ensure!(
+            udp_round_trip(from, to, b"the other way")?,
+            "blocked in the wrong direction"
+        );
         fabric.block_udp_one_way(one, two, traffic::ECHO_PORT)?;
         ensure!(!udp_round_trip(from, to, b"blocked on this way")?);
         fabric.heal()?;
 
         fabric.lose(1000)?;
-        ensure!(ping(from, to, 1, 56)?.received == 0, "everything must be lost");
+        ensure!(
+            ping(from, to, 1, 56)?.received == 0,
+            "everything must be lost"
+        );
         fabric.lose(0)?;
         ensure!(ping(from, to, 1, 56)?.received == 1, "nothing must be lost");
         Ok(())
@@ -111,12 +150,21 @@ fn receivers_count_each_copy_of_a_broadcast_and_a_multicast() -> Result<()> {
     scenario(|fabric| {
         let (one, two) = cabled(fabric)?;
         let group = Ipv4Addr::new(239, 1, 2, 3);
-        let (shouts, talks) = (Copies::start(&two, 7100, None)?, Copies::start(&two, 7101, Some(group))?);
+        let (shouts, talks) = (
+            Copies::start(&two, 7100, None)?,
+            Copies::start(&two, 7101, Some(group))?,
+        );
         traffic::broadcast(&one, 7100, b"to all")?;
         traffic::broadcast(&one, 7100, b"twice")?;
         traffic::broadcast(&one, 7100, b"twice")?;
         traffic::multicast(&one, group, 7101, b"to some")?;
-        let counted = || Ok((shouts.of(b"to all"), shouts.of(b"twice"), talks.of(b"to some")) == (1, 2, 1));
+        let counted = || {
+            Ok((
+                shouts.of(b"to all"),
+                shouts.of(b"twice"),
+                talks.of(b"to some"),
+            ) == (1, 2, 1))
+        };
         deadline::until_true("all copies are counted", Duration::from_secs(2), counted)?;
         ensure!(shouts.of(b"never sent") == 0);
         Ok(())
@@ -134,8 +182,12 @@ fn the_sniffer_sees_a_plaintext_marker_and_only_that() -> Result<()> {
         traffic::udp_send(hosts[0].netns(), to, b"nothing of interest")?;
         deadline::pause(Duration::from_millis(200));
         let seen = sniffer.finish()?;
-        // Each frame passes two ports of the bridge, and the ICMP error quotes the marker once more.
-        ensure!((2..=4).contains(&seen.marked) && seen.frames > 4, "{seen:?}");
+        // Each frame passes two ports of the bridge, and the ICMP error quotes the marker once
+        // more.
+        ensure!(
+            (2..=4).contains(&seen.marked) && seen.frames > 4,
+            "{seen:?}"
+        );
         ensure!(seen.udp.get(&9) == Some(&4), "{seen:?}");
         let other = other.finish()?;
         ensure!(other.marked == 0 && other.frames > 0, "{other:?}");
@@ -148,7 +200,11 @@ fn a_flow_reports_what_was_lost_and_for_how_long() -> Result<()> {
     scenario(|fabric| {
         let hosts = fabric.hosts(2)?;
         let _echo = Echo::start(hosts[1].netns())?;
-        let flow = Flow::start(hosts[0].netns(), hosts[1].address(), Duration::from_millis(10))?;
+        let flow = Flow::start(
+            hosts[0].netns(),
+            hosts[1].address(),
+            Duration::from_millis(10),
+        )?;
         deadline::pause(Duration::from_secs(1));
         let cut = deadline::now();
         fabric.cut(&hosts[0], &hosts[1])?;
@@ -157,18 +213,40 @@ fn a_flow_reports_what_was_lost_and_for_how_long() -> Result<()> {
         let healed = deadline::now();
         deadline::pause(Duration::from_secs(1));
         let report = flow.finish()?;
-        ensure!(report.lost() > 20 && report.sent() > 80, "{} of {} lost", report.lost(), report.sent());
+        ensure!(
+            report.lost() > 20 && report.sent() > 80,
+            "{} of {} lost",
+            report.lost(),
+            report.sent()
+        );
         let silence = report.longest_silence();
         ensure!(silence > Duration::from_millis(400), "{silence:?}");
-        ensure_in_time!(silence < healed - cut + Duration::from_secs(1), "{silence:?}");
-        let back = report.first_answer_after(healed).map(|moment| moment - healed);
+        ensure_in_time!(
+            silence < healed - cut + Duration::from_secs(1),
+            "{silence:?}"
+        );
+        let back = report
+            .first_answer_after(healed)
+            .map(|moment| moment - healed);
         ensure!(back.is_some(), "{back:?}");
-        ensure_in_time!(back.is_some_and(|after| after < Duration::from_millis(800)), "{back:?}");
+        ensure_in_time!(
+            back.is_some_and(|after| after < Duration::from_millis(800)),
+            "{back:?}"
+        );
 
-        let flow = Flow::start(hosts[0].netns(), hosts[1].address(), Duration::from_millis(10))?;
+        let flow = Flow::start(
+            hosts[0].netns(),
+            hosts[1].address(),
+            Duration::from_millis(10),
+        )?;
         deadline::pause(Duration::from_secs(1));
         let report = flow.finish()?;
-        ensure!(report.lost() == 0 && report.sent() > 15, "{} of {} lost", report.lost(), report.sent());
+        ensure!(
+            report.lost() == 0 && report.sent() > 15,
+            "{} of {} lost",
+            report.lost(),
+            report.sent()
+        );
         Ok(())
     })
 }
@@ -188,12 +266,23 @@ fn a_trail_reports_what_was_lost_and_for_how_long() -> Result<()> {
         let back = deadline::now();
         deadline::pause(Duration::from_secs(1));
         for trail in [pulse.finish()?, stream.finish()?] {
-            let (before, after) =
-                (trail.between(quiet - Duration::from_secs(1), quiet), trail.between(back, deadline::now()));
-            ensure!(before.sent() > 20 && before.lost() <= 1 && before.doubled() == 0, "before: {before}");
+            let (before, after) = (
+                trail.between(quiet - Duration::from_secs(1), quiet),
+                trail.between(back, deadline::now()),
+            );
+            ensure!(
+                before.sent() > 20 && before.lost() <= 1 && before.doubled() == 0,
+                "before: {before}"
+            );
             let away = trail.between(quiet, back);
-            ensure!(away.lost() > 30 && away.longest_gap() > Duration::from_millis(400), "away: {away}");
-            ensure!(after.lost() == 0 && after.first_arrival().is_some(), "after: {after}");
+            ensure!(
+                away.lost() > 30 && away.longest_gap() > Duration::from_millis(400),
+                "away: {away}"
+            );
+            ensure!(
+                after.lost() == 0 && after.first_arrival().is_some(),
+                "after: {after}"
+            );
             ensure!(
                 trail.lost() >= away.lost() && trail.longest_gap() > Duration::from_millis(400),
                 "{trail}"
@@ -235,7 +324,11 @@ fn a_frame_made_by_hand_is_sent_as_it_is_and_counted() -> Result<()> {
         frames::send_frame(one.netns(), "eth0", &frame)?;
         deadline::pause(Duration::from_millis(200));
         let seen = sniffer.finish()?;
-        ensure!(seen.handmade.get(&b"unknown MAC"[..]) == Some(&2), "{:?}", seen.handmade);
+        ensure!(
+            seen.handmade.get(&b"unknown MAC"[..]) == Some(&2),
+            "{:?}",
+            seen.handmade
+        );
         Ok(())
     })
 }
@@ -248,14 +341,26 @@ fn a_kernel_dump_finds_links_fdb_entries_and_the_vni_of_a_tunnel() -> Result<()>
         inside.ip("link add name vx type vxlan id 77 dstport 4000")?;
         inside.ip("link set dev vx up")?;
         let before = Kernel::look(inside)?;
-        ensure!(kernel::vni(inside, "vx")? == 77 && before.links.contains_key("vx"), "{before:?}");
+        ensure!(
+            kernel::vni(inside, "vx")? == 77 && before.links.contains_key("vx"),
+            "{before:?}"
+        );
         kernel::bridge(inside, "fdb append 00:00:00:00:00:00 dev vx dst 10.99.0.9")?;
         let after = Kernel::look(inside)?;
         ensure!(after != before && after.links == before.links, "{after:?}");
-        ensure!(after.written.iter().any(|entry| entry.contains("10.99.0.9")), "{after:?}");
+        ensure!(
+            after
+                .written
+                .iter()
+                .any(|entry| entry.contains("10.99.0.9")),
+            "{after:?}"
+        );
         inside.ip("link del dev vx")?;
         inside.ip("link add name vx type vxlan id 77 dstport 4000")?;
-        ensure!(Kernel::look(inside)?.links != before.links, "made anew, and not seen");
+        ensure!(
+            Kernel::look(inside)?.links != before.links,
+            "made anew, and not seen"
+        );
         Ok(())
     })
 }
@@ -279,8 +384,13 @@ fn a_process_can_be_stopped_continued_measured_and_killed() -> Result<()> {
         sleep.arg("60");
         let mut process = Process::start(host.netns(), sleep, &fabric.home().join("sleep.log"))?;
         let inside = std::fs::read_link(format!("/proc/{}/ns/net", process.pid()))?;
-        let expected = host.netns().run(|| Ok(std::fs::read_link("/proc/thread-self/ns/net")?))?;
-        ensure!(inside == expected, "it runs in {inside:?}, not {expected:?}");
+        let expected = host
+            .netns()
+            .run(|| Ok(std::fs::read_link("/proc/thread-self/ns/net")?))?;
+        ensure!(
+            inside == expected,
+            "it runs in {inside:?}, not {expected:?}"
+        );
         process.signal(Signal::SIGSTOP)?;
         let stat = format!("/proc/{}/stat", process.pid());
         let stopped = || Ok(std::fs::read_to_string(&stat)?.contains(") T "));

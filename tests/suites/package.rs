@@ -1,5 +1,5 @@
-//! The contents and consistency of the Debian package, built from the binaries under test. Also checks the links in the
-//! guides, and the problem codes that they explain.
+//! The contents and consistency of the Debian package, built from the binaries under test. Also
+//! checks the links in the guides, and the problem codes that they explain.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -27,13 +27,24 @@ impl Unpacked {
         let dir = std::env::temp_dir().join(format!("weft-package-{}", std::process::id()));
         let unpacked = Self(dir);
         let mut build = Command::new(root().join("packages/build.sh"));
-        build.arg(&unpacked.0).env("PROGRAMS", host::binary()?.parent().context("a directory")?);
+        build
+            .arg(&unpacked.0)
+            .env("PROGRAMS", host::binary()?.parent().context("a directory")?);
         build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
         command::run(&mut build, "", LIMIT)?.success("packages/build.sh")?;
         let entries = std::fs::read_dir(&unpacked.0)?.collect::<Result<Vec<_>, _>>()?;
-        let [package] = entries.as_slice() else { anyhow::bail!("not one package: {entries:?}") };
+        let [package] = entries.as_slice() else {
+            anyhow::bail!("not one package: {entries:?}")
+        };
         let (package, tree) = (package.path(), unpacked.path("tree"));
-        run("dpkg-deb", &["--raw-extract", &package.to_string_lossy(), &tree.to_string_lossy()])?;
+        run(
+            "dpkg-deb",
+            &[
+                "--raw-extract",
+                &package.to_string_lossy(),
+                &tree.to_string_lossy(),
+            ],
+        )?;
         Ok(unpacked)
     }
 
@@ -94,16 +105,37 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
         "usr/share/man/man1/weft.1.gz",
         "usr/share/zsh/vendor-completions/_weft",
     ];
-    ensure!(found == expected.map(str::to_owned).into(), "the package has {found:#?}");
-    for document in
-        ["copyright", "weft.cdx.json", "README.md", "docs/getting-started.md", "examples/daemonset/weft.yaml"]
-    {
-        ensure!(!package.read(&format!("usr/share/doc/weft/{document}"))?.is_empty(), "{document} is empty");
+    ensure!(
+        found == expected.map(str::to_owned).into(),
+        "the package has {found:#?}"
+    );
+    for document in [
+        "copyright",
+        "weft.cdx.json",
+        "README.md",
+        "docs/getting-started.md",
+        "examples/daemonset/weft.yaml",
+    ] {
+        ensure!(
+            !package
+                .read(&format!("usr/share/doc/weft/{document}"))?
+                .is_empty(),
+            "{document} is empty"
+        );
     }
     let control = package.read("DEBIAN/control")?;
-    ensure!(control.contains("libpcap0.8") && control.contains("libc6 (>= "), "{control}");
+    ensure!(
+        control.contains("libpcap0.8") && control.contains("libc6 (>= "),
+        "{control}"
+    );
     for script in ["postinst", "prerm", "postrm"] {
-        run("sh", &["-n", &package.path("tree/DEBIAN").join(script).to_string_lossy()])?;
+        run(
+            "sh",
+            &[
+                "-n",
+                &package.path("tree/DEBIAN").join(script).to_string_lossy(),
+            ],
+        )?;
     }
     let manual = package.path("tree/usr/share/man/man1/weft-launch.1.gz");
     ensure!(run("gzip", &["-dc", &manual.to_string_lossy()])?.contains("trusted\\-subnets"));
@@ -118,9 +150,16 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
     ensure!(proposed.len() >= 4, "{settings}");
     let file = package.path("weft.toml");
     std::fs::write(&file, proposed.join("\n"))?;
-    let weft = package.path("tree/usr/bin/weft").to_string_lossy().into_owned();
+    let weft = package
+        .path("tree/usr/bin/weft")
+        .to_string_lossy()
+        .into_owned();
     ensure!(run(&weft, &["--config", &file.to_string_lossy(), "version"])?.starts_with("weft "));
-    ensure!(package.read("lib/systemd/system/weft.service")?.contains("\nExecStart=/usr/bin/weft launch\n"));
+    ensure!(
+        package
+            .read("lib/systemd/system/weft.service")?
+            .contains("\nExecStart=/usr/bin/weft launch\n")
+    );
     Ok(())
 }
 
@@ -128,47 +167,84 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
 fn the_troubleshooting_guide_is_ordered_by_the_problem_codes() -> Result<()> {
     let page = std::fs::read_to_string(root().join("docs/troubleshooting.md"))?;
     // A heading of several words quotes an error message, not a code.
-    let headings = page.lines().filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`'));
+    let headings = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`'));
     let code = |name: &str| {
-        let found = weft_api::Code::ALL.iter().find(|code| code.as_str() == name);
+        let found = weft_api::Code::ALL
+            .iter()
+            .find(|code| code.as_str() == name);
         found.with_context(|| format!("{name} is not a problem code"))
     };
-    let codes = headings.filter(|name| !name.contains(' ')).map(code).collect::<Result<Vec<_>>>()?;
+    let codes = headings
+        .filter(|name| !name.contains(' '))
+        .map(code)
+        .collect::<Result<Vec<_>>>()?;
     let misplaced = codes.windows(2).find(|pair| pair[0] >= pair[1]);
-    ensure!(misplaced.is_none(), "these sections are not in the order of the codes: {misplaced:?}");
-    ensure!(codes.len() > 15, "the page explains only {} codes", codes.len());
+    ensure!(
+        misplaced.is_none(),
+        "these sections are not in the order of the codes: {misplaced:?}"
+    );
+    ensure!(
+        codes.len() > 15,
+        "the page explains only {} codes",
+        codes.len()
+    );
     Ok(())
 }
 
 #[test]
 fn every_link_in_the_guides_points_to_a_file() -> Result<()> {
-    let pages =
-        std::fs::read_dir(root().join("docs"))?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    let pages = std::fs::read_dir(root().join("docs"))?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<Result<Vec<_>>>()?;
     let (mut count, mut broken) = (0, Vec::new());
-    let pages = pages.into_iter().filter(|page| page.extension().is_some_and(|ending| ending == "md"));
+    let pages = pages
+        .into_iter()
+        .filter(|page| page.extension().is_some_and(|ending| ending == "md"));
     for page in pages.chain([root().join("README.md")]) {
         let text = std::fs::read_to_string(&page)?;
         let dir = page.parent().context("a directory")?;
-        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+        for target in text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split(')').next())
+        {
             let (file, heading) = target.split_once('#').unwrap_or((target, ""));
             if target.contains("://") {
                 continue;
             }
             count += 1;
-            let linked = if file.is_empty() { page.clone() } else { dir.join(file) };
+            let linked = if file.is_empty() {
+                page.clone()
+            } else {
+                dir.join(file)
+            };
             let anchor = |line: &str| {
-                let words = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-                words.chars().filter(|c| c.is_alphanumeric() || *c == '-').collect::<String>() == heading
+                let words = line
+                    .trim_start_matches('#')
+                    .trim()
+                    .to_lowercase()
+                    .replace(' ', "-");
+                words
+                    .chars()
+                    .filter(|c| c.is_alphanumeric() || *c == '-')
+                    .collect::<String>()
+                    == heading
             };
             let has_heading = || {
                 let text = std::fs::read_to_string(&linked).unwrap_or_default();
-                text.lines().any(|line| line.starts_with('#') && anchor(line))
+                text.lines()
+                    .any(|line| line.starts_with('#') && anchor(line))
             };
             if !linked.exists() || !heading.is_empty() && !has_heading() {
                 broken.push(format!("{}: {target}", page.display()));
             }
         }
     }
-    ensure!(broken.is_empty() && count > 15, "{count} links, of which these lead nowhere: {broken:#?}");
+    ensure!(
+        broken.is_empty() && count > 15,
+        "{count} links, of which these lead nowhere: {broken:#?}"
+    );
     Ok(())
 }

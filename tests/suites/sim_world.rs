@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use rayon::prelude::*;
 use weft_tests::world::{
-    Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition, detour_appears_late,
-    partition_beyond_remove_after, relays_fail_in_turn, removed_while_running, replaced_machines,
-    replaced_plain_hosts, restarted_with_stale_records, rolled_back_beside_one_member, run,
-    sites_apart_for_minutes,
+    Policies, Sabotage, Shape, blocked_udp, booted_alone, deleted_node_and_partition,
+    detour_appears_late, partition_beyond_remove_after, relays_fail_in_turn, removed_while_running,
+    replaced_machines, replaced_plain_hosts, restarted_with_stale_records,
+    rolled_back_beside_one_member, run, sites_apart_for_minutes,
 };
 
 #[global_allocator]
@@ -31,7 +31,12 @@ const SMALL: Shape = Shape {
     verbose: false,
 };
 /// A few hosts in two or three sites.
-const SITES: Shape = Shape { least: 4, most: 10, sites: true, ..SMALL };
+const SITES: Shape = Shape {
+    least: 4,
+    most: 10,
+    sites: true,
+    ..SMALL
+};
 /// From a few to fifty hosts, biased towards small clusters.
 const MIXED: Shape = Shape { most: 50, ..SMALL };
 
@@ -43,7 +48,11 @@ fn number(name: &str) -> Option<u64> {
 fn seeds(count: u64) -> impl Iterator<Item = u64> {
     let alone = number("WEFT_SEED");
     let first = alone.or(number("WEFT_FIRST")).unwrap_or(0);
-    let count = if alone.is_some() { 1 } else { number("WEFT_SEEDS").unwrap_or(count) };
+    let count = if alone.is_some() {
+        1
+    } else {
+        number("WEFT_SEEDS").unwrap_or(count)
+    };
     first..first + count
 }
 
@@ -53,13 +62,19 @@ fn clock() -> Instant {
 }
 
 /// Runs the simulations, and prints their results.
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "seeds that fail, and how fast it went")]
+#[expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "seeds that fail, and how fast it went"
+)]
 fn simulate(worlds: impl Iterator<Item = (u64, Shape)>) -> Result<()> {
     let (began, mut failed, mut outcomes) = (clock(), Vec::new(), Vec::new());
     let verbose = number("WEFT_SEED").is_some();
     let worlds: Vec<_> = worlds.collect();
-    let ended: Vec<_> =
-        worlds.into_par_iter().map(|(seed, shape)| (seed, run(seed, Shape { verbose, ..shape }))).collect();
+    let ended: Vec<_> = worlds
+        .into_par_iter()
+        .map(|(seed, shape)| (seed, run(seed, Shape { verbose, ..shape })))
+        .collect();
     for (seed, result) in ended {
         match result {
             Ok(outcome) => outcomes.push(outcome),
@@ -71,20 +86,26 @@ fn simulate(worlds: impl Iterator<Item = (u64, Shape)>) -> Result<()> {
     }
     outcomes.sort_by_key(|outcome| outcome.recovered);
     println!(
-        "{} worlds held and {} failed in {:?}: {} hosts, {} packets, {} events; recovered after {:?} in the middle and \
-         {:?} at most; {} messages arrived more than once, and {} were routed natively",
+        "{} worlds held and {} failed in {:?}: {} hosts, {} packets, {} events; recovered after \
+         {:?} in the middle and {:?} at most; {} messages arrived more than once, and {} were \
+         routed natively",
         outcomes.len(),
         failed.len(),
         began.elapsed(),
         outcomes.iter().map(|outcome| outcome.hosts).sum::<usize>(),
         outcomes.iter().map(|outcome| outcome.packets).sum::<u64>(),
         outcomes.iter().map(|outcome| outcome.steps).sum::<u64>(),
-        outcomes.get(outcomes.len() / 2).map(|outcome| outcome.recovered),
+        outcomes
+            .get(outcomes.len() / 2)
+            .map(|outcome| outcome.recovered),
         outcomes.last().map(|outcome| outcome.recovered),
         outcomes.iter().map(|outcome| outcome.doubled).sum::<u64>(),
         outcomes.iter().map(|outcome| outcome.native).sum::<u64>(),
     );
-    ensure!(failed.is_empty(), "these seeds fail: {failed:?}; WEFT_SEED=N replays one");
+    ensure!(
+        failed.is_empty(),
+        "these seeds fail: {failed:?}; WEFT_SEED=N replays one"
+    );
     Ok(())
 }
 
@@ -120,14 +141,30 @@ fn regression_a_gateway_leaves_its_lossy_link_for_a_detour_that_appears_later() 
 
 #[test]
 fn no_container_is_less_restricted_than_the_policies_that_its_router_has_saved() -> Result<()> {
-    simulate(seeds(16).map(|seed| (seed, Shape { policies: Policies::Changing, ..SMALL })))
+    simulate(seeds(16).map(|seed| {
+        (
+            seed,
+            Shape {
+                policies: Policies::Changing,
+                ..SMALL
+            },
+        )
+    }))
 }
 
 #[test]
 fn a_kernel_that_loses_its_policies_is_detected() -> Result<()> {
-    let shape = Shape { policies: Policies::LostWithTheRouter, ..SMALL };
+    let shape = Shape {
+        policies: Policies::LostWithTheRouter,
+        ..SMALL
+    };
     let failure = (0..16).find_map(|seed| run(seed, shape).err());
-    ensure!(failure.as_ref().is_some_and(|failure| failure.what.contains("is open")), "{failure:?}");
+    ensure!(
+        failure
+            .as_ref()
+            .is_some_and(|failure| failure.what.contains("is open")),
+        "{failure:?}"
+    );
     Ok(())
 }
 
@@ -139,20 +176,33 @@ fn a_host_that_restarts_and_boots_alone_keeps_its_containers_open() -> Result<()
 #[test]
 fn a_host_that_causes_its_own_outage_is_detected() -> Result<()> {
     for (sabotage, words) in [
-        (Sabotage::ClosedAfterRestart, "has policies and knows its identity"),
-        (Sabotage::ClosedAfterBoot, "although its attach has succeeded"),
-        (Sabotage::ForgetsPolicies, "has policies and addresses, but refuses"),
+        (
+            Sabotage::ClosedAfterRestart,
+            "has policies and knows its identity",
+        ),
+        (
+            Sabotage::ClosedAfterBoot,
+            "although its attach has succeeded",
+        ),
+        (
+            Sabotage::ForgetsPolicies,
+            "has policies and addresses, but refuses",
+        ),
     ] {
         let failure = booted_alone(Some(sabotage)).err();
-        ensure!(failure.as_ref().is_some_and(|what| what.contains(words)), "{sabotage:?}: {failure:?}");
+        ensure!(
+            failure.as_ref().is_some_and(|what| what.contains(words)),
+            "{sabotage:?}: {failure:?}"
+        );
     }
     Ok(())
 }
 
 #[test]
 fn duplicates_are_settled_for_the_older_lease_within_five_seconds_of_contact() -> Result<()> {
-    seeds(12)
-        .try_for_each(|seed| removed_while_running(seed).map_err(|error| anyhow!("seed {seed}: {error}")))
+    seeds(12).try_for_each(|seed| {
+        removed_while_running(seed).map_err(|error| anyhow!("seed {seed}: {error}"))
+    })
 }
 
 #[test]
@@ -167,22 +217,36 @@ fn an_admin_that_is_rolled_back_learns_what_it_has_granted_to_its_only_member() 
 
 #[test]
 fn a_seed_replays_exactly() -> Result<()> {
-    let twice = [run(3, SITES), run(3, SITES)].map(|result| result.map_err(|failure| failure.to_string()));
+    let twice =
+        [run(3, SITES), run(3, SITES)].map(|result| result.map_err(|failure| failure.to_string()));
     ensure!(twice[0] == twice[1], "{twice:?}");
     Ok(())
 }
 
 #[test]
 fn a_disk_that_lies_is_detected() -> Result<()> {
-    let failure = run(3, Shape { lying_disks: true, ..SMALL }).err();
-    let found = |what: &str| what.contains("before it was persisted") || what.contains("is used twice");
-    ensure!(failure.as_ref().is_some_and(|failure| found(&failure.what)), "{failure:?}");
+    let failure = run(
+        3,
+        Shape {
+            lying_disks: true,
+            ..SMALL
+        },
+    )
+    .err();
+    let found =
+        |what: &str| what.contains("before it was persisted") || what.contains("is used twice");
+    ensure!(
+        failure.as_ref().is_some_and(|failure| found(&failure.what)),
+        "{failure:?}"
+    );
     Ok(())
 }
 
 #[test]
-fn traffic_takes_another_path_soon_when_udp_is_blocked_between_two_of_a_hundred_hosts() -> Result<()> {
-    // Among 100 hosts, the next probe of fastpath is due in up to 0.8 s. Three retries and the relay take another second.
+fn traffic_takes_another_path_soon_when_udp_is_blocked_between_two_of_a_hundred_hosts() -> Result<()>
+{
+    // Among 100 hosts, the next probe of fastpath is due in up to 0.8 s. Three retries and the
+    // relay take another second.
     for (secret, limit) in [(false, 1800), (true, 1500)] {
         let lost = blocked_udp(100, secret).map_err(|error| anyhow!(error))?;
         ensure!(
@@ -196,7 +260,10 @@ fn traffic_takes_another_path_soon_when_udp_is_blocked_between_two_of_a_hundred_
 #[test]
 fn after_sixty_replaced_kubernetes_nodes_no_address_is_lost() -> Result<()> {
     let longest = replaced_machines(60).map_err(|error| anyhow!(error))?;
-    ensure!(longest <= Duration::from_secs(8), "the addresses of a deleted node were free after {longest:?}");
+    ensure!(
+        longest <= Duration::from_secs(8),
+        "the addresses of a deleted node were free after {longest:?}"
+    );
     Ok(())
 }
 
@@ -204,16 +271,23 @@ fn after_sixty_replaced_kubernetes_nodes_no_address_is_lost() -> Result<()> {
 fn beside_one_host_that_stays_two_hundred_are_replaced_and_the_living_own_most() -> Result<()> {
     let shares = replaced_plain_hosts(200, 3, 1, None).map_err(|error| anyhow!(error))?;
     let least = shares.into_iter().fold(1.0, f64::min);
-    ensure!(least > 0.5, "the living have owned only {least} of all addresses");
+    ensure!(
+        least > 0.5,
+        "the living have owned only {least} of all addresses"
+    );
     Ok(())
 }
 
 #[test]
 fn with_remove_after_two_hundred_hosts_are_replaced_and_the_living_own_most() -> Result<()> {
-    let shares =
-        replaced_plain_hosts(200, 6, 0, Some(Duration::from_secs(90))).map_err(|error| anyhow!(error))?;
-    // The addresses of a host that has just died are stranded until it is removed, but none stay so.
-    ensure!(shares.last().is_some_and(|share| *share >= 1.0), "the living have owned {shares:?}");
+    let shares = replaced_plain_hosts(200, 6, 0, Some(Duration::from_secs(90)))
+        .map_err(|error| anyhow!(error))?;
+    // The addresses of a host that has just died are stranded until it is removed, but none stay
+    // so.
+    ensure!(
+        shares.last().is_some_and(|share| *share >= 1.0),
+        "the living have owned {shares:?}"
+    );
     Ok(())
 }
 
@@ -227,11 +301,15 @@ fn at_most_one_side_of_a_partition_takes_over_a_deleted_node() -> Result<()> {
     // The partition begins before, while and after the others notice that the machine is gone.
     for delay in [0, 1_000, 2_000, 3_000, 4_000, 5_000].map(Duration::from_millis) {
         for (nodes, side) in [(4, 2), (4, 3), (5, 2), (6, 2)] {
-            let taken = deleted_node_and_partition(nodes, side, delay)
-                .map_err(|error| anyhow!("{side} of {nodes} nodes apart after {delay:?}: {error}"))?;
+            let taken = deleted_node_and_partition(nodes, side, delay).map_err(|error| {
+                anyhow!("{side} of {nodes} nodes apart after {delay:?}: {error}")
+            })?;
             // The deleted node counts, so the larger side needs more than half of `nodes + 1`.
             let has_majority = 2 * side.max(nodes - side) > nodes + 1;
-            ensure!(taken || !has_majority, "{side} of {nodes} after {delay:?}: no peer took them over");
+            ensure!(
+                taken || !has_majority,
+                "{side} of {nodes} after {delay:?}: no peer took them over"
+            );
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Attacks on a router from the underlay (half-open connections, junk, replays), and by a container on its neighbours.
+//! Attacks on a router from the underlay (half-open connections, junk, replays), and by a container
+//! on its neighbours.
 
 mod connection_flood;
 mod junk;

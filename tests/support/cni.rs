@@ -1,14 +1,15 @@
-//! The CNI part of a container runtime: runs a plugin list as containerd does, and lets a test inspect every step.
+//! The CNI part of a container runtime: runs a plugin list as containerd does, and lets a test
+//! inspect every step.
 //!
 //! ```text
 //!   Conflist ──derive──▶ one document per plugin ──stdin──▶ Call ──▶ Answer ──▶ result, or a typed Failure
 //!                 ▲ name, cniVersion, prevResult, runtimeConfig, valid attachments
 //! ```
 //!
-//! [`Runtime`] runs whole lists: ADD in order, passing each plugin the previous result, and DEL in reverse with the
-//! cached result. [`Call`] runs one process with arbitrary environment and input, for calls that a correct runtime
-//! never makes. Every process has a timeout and is timed from spawn to exit. The behaviour follows CNI specification
-//! 1.1.0.
+//! [`Runtime`] runs whole lists: ADD in order, passing each plugin the previous result, and DEL in
+//! reverse with the cached result. [`Call`] runs one process with arbitrary environment and input,
+//! for calls that a correct runtime never makes. Every process has a timeout and is timed from
+//! spawn to exit. The behaviour follows CNI specification 1.1.0.
 
 mod answer;
 mod attachment;

@@ -1,4 +1,5 @@
-//! A real container runtime on a fabric host: Debian's containerd, with all its files in the test's directory.
+//! A real container runtime on a fabric host: Debian's containerd, with all its files in the test's
+//! directory.
 //!
 //! ```text
 //!   host1 (namespace)                     host2
@@ -6,8 +7,8 @@
 //!     pod  pod                             pod          started by runc, connected by what /cni/net.d says
 //! ```
 //!
-//! Each instance acts as one node. Dropping a [`Containerd`] removes its shims, mounts and cgroups. The next test run
-//! removes the leftovers of a killed one.
+//! Each instance acts as one node. Dropping a [`Containerd`] removes its shims, mounts and cgroups.
+//! The next test run removes the leftovers of a killed one.
 
 mod cri;
 mod image;
@@ -50,8 +51,8 @@ pub struct Containerd {
 }
 
 impl Containerd {
-    /// Starts one in a host's namespace. Its plugins are the reference ones; there is no network until
-    /// [`Self::set_network`].
+    /// Starts one in a host's namespace. Its plugins are the reference ones; there is no network
+    /// until [`Self::set_network`].
     ///
     /// # Errors
     /// When a program is missing, or containerd does not come up.
@@ -62,7 +63,10 @@ impl Containerd {
         for dir in ["cni/bin", "cni/net.d", "root", "state", "pods"] {
             std::fs::create_dir_all(home.join(dir))?;
         }
-        for plugin in std::fs::read_dir(REFERENCE).context("no reference plugins")?.flatten() {
+        for plugin in std::fs::read_dir(REFERENCE)
+            .context("no reference plugins")?
+            .flatten()
+        {
             let name = plugin.file_name();
             // `weft cni install` may have been tried on this machine.
             if !name.to_string_lossy().starts_with("weft") {
@@ -81,9 +85,18 @@ impl Containerd {
             Ok(Some(cri))
         });
         let (cri, _) = connected?;
-        let run = home.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
+        let run = home
+            .parent()
+            .and_then(Path::file_name)
+            .unwrap_or_default()
+            .to_string_lossy();
         let cgroup = format!("/{run}-{name}");
-        let this = Self { process, cri, home, cgroup };
+        let this = Self {
+            process,
+            cri,
+            home,
+            cgroup,
+        };
         image::import_box(&this)?;
         Ok(this)
     }
@@ -140,7 +153,9 @@ impl Containerd {
         let mut last = Vec::new();
         let waited = deadline::until_true("NetworkReady", limit, || {
             last = self.cri.conditions()?;
-            Ok(last.iter().any(|(name, holds, _)| name == "NetworkReady" && *holds))
+            Ok(last
+                .iter()
+                .any(|(name, holds, _)| name == "NetworkReady" && *holds))
         });
         waited.map(drop).with_context(|| format!("{last:?}"))
     }
@@ -166,8 +181,12 @@ impl Containerd {
     /// Runs `ctr` against it.
     pub(crate) fn ctr(&self, words: &[&str]) -> Result<String> {
         let mut ctr = Command::new("ctr");
-        ctr.arg("--address").arg(self.home.join("c.sock")).args(["-n", "k8s.io"]).args(words);
-        command::run(&mut ctr, "", Duration::from_secs(60))?.success(&format!("ctr {}", words.join(" ")))
+        ctr.arg("--address")
+            .arg(self.home.join("c.sock"))
+            .args(["-n", "k8s.io"])
+            .args(words);
+        command::run(&mut ctr, "", Duration::from_secs(60))?
+            .success(&format!("ctr {}", words.join(" ")))
     }
 }
 
@@ -183,12 +202,33 @@ impl Drop for Containerd {
 
 /// Checks the prerequisites, so that a missing one gives a clear error.
 fn check_prerequisites() -> Result<()> {
-    for tool in ["containerd", "ctr", "runc", "busybox", "iptables", "tar", "sha256sum"] {
-        let dirs = ["/usr/local/bin", "/usr/local/sbin", "/usr/bin", "/usr/sbin", "/bin", "/sbin"];
+    for tool in [
+        "containerd",
+        "ctr",
+        "runc",
+        "busybox",
+        "iptables",
+        "tar",
+        "sha256sum",
+    ] {
+        let dirs = [
+            "/usr/local/bin",
+            "/usr/local/sbin",
+            "/usr/bin",
+            "/usr/sbin",
+            "/bin",
+            "/sbin",
+        ];
         let found = dirs.iter().any(|dir| Path::new(dir).join(tool).exists());
-        ensure!(found, "no {tool}: tests/setup.sh installs what the tests need");
+        ensure!(
+            found,
+            "no {tool}: tests/setup.sh installs what the tests need"
+        );
     }
-    ensure!(Path::new(REFERENCE).join("portmap").exists(), "no {REFERENCE}/portmap: run tests/setup.sh");
+    ensure!(
+        Path::new(REFERENCE).join("portmap").exists(),
+        "no {REFERENCE}/portmap: run tests/setup.sh"
+    );
     let map = std::fs::read_to_string("/proc/self/uid_map")?;
     ensure!(
         map.split_whitespace().eq(["0", "0", "4294967295"]),
@@ -197,19 +237,33 @@ fn check_prerequisites() -> Result<()> {
     Ok(())
 }
 
-/// Keeps all paths under the test's directory and listens only on the Unix socket. Uses the native snapshotter, because
-/// overlayfs cannot be stacked on overlayfs.
+/// Keeps all paths under the test's directory and listens only on the Unix socket. Uses the native
+/// snapshotter, because overlayfs cannot be stacked on overlayfs.
 fn configuration(home: &Path) -> String {
     let home = home.display();
     let cri = "plugins.\"io.containerd.grpc.v1.cri\"";
     format!(
-        "version = 2\nroot = \"{home}/root\"\nstate = \"{home}/state\"\noom_score = 0\n\
-         [grpc]\naddress = \"{home}/c.sock\"\n\
-         [plugins.\"io.containerd.internal.v1.opt\"]\npath = \"{home}/opt\"\n\
-         [{cri}]\nsandbox_image = \"{BOX}\"\nrestrict_oom_score_adj = true\ndisable_tcp_service = true\n\
+        "version = 2\n\
+         root = \"{home}/root\"\n\
+         state = \"{home}/state\"\n\
+         oom_score = 0\n\
+         [grpc]\n\
+         address = \"{home}/c.sock\"\n\
+         [plugins.\"io.containerd.internal.v1.opt\"]\n\
+         path = \"{home}/opt\"\n\
+         [{cri}]\n\
+         sandbox_image = \"{BOX}\"\n\
+         restrict_oom_score_adj = true\n\
+         disable_tcp_service = true\n\
          netns_mounts_under_state_dir = true\n\
-         [{cri}.cni]\nbin_dir = \"{home}/cni/bin\"\nconf_dir = \"{home}/cni/net.d\"\nmax_conf_num = 1\n\
-         [{cri}.containerd]\nsnapshotter = \"native\"\ndefault_runtime_name = \"runc\"\n\
-         [{cri}.containerd.runtimes.runc]\nruntime_type = \"io.containerd.runc.v2\"\n"
+         [{cri}.cni]\n\
+         bin_dir = \"{home}/cni/bin\"\n\
+         conf_dir = \"{home}/cni/net.d\"\n\
+         max_conf_num = 1\n\
+         [{cri}.containerd]\n\
+         snapshotter = \"native\"\n\
+         default_runtime_name = \"runc\"\n\
+         [{cri}.containerd.runtimes.runc]\n\
+         runtime_type = \"io.containerd.runc.v2\"\n"
     )
 }

@@ -30,7 +30,9 @@ impl Counters {
             Some((name.to_owned(), value.parse().ok()?))
         };
         let samples: Option<BTreeMap<String, f64>> = samples.map(sample).collect();
-        Ok(Self(samples.with_context(|| format!("not numbers: {answer}"))?))
+        Ok(Self(
+            samples.with_context(|| format!("not numbers: {answer}"))?,
+        ))
     }
 
     /// The names of all samples that a router can export, whether there is one now or not.
@@ -39,7 +41,9 @@ impl Counters {
     /// When it does not answer.
     pub fn names(host: &Host) -> Result<BTreeSet<String>> {
         let answer = scrape(host)?;
-        let types = answer.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+        let types = answer
+            .lines()
+            .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
         let names = types.flat_map(|(name, kind)| {
             let endings: &[&str] = match kind {
                 "counter" => &["_total"],
@@ -53,7 +57,11 @@ impl Counters {
 
     /// The sum of all samples whose name and labels start with `prefix`.
     pub fn sum(&self, prefix: &str) -> f64 {
-        self.0.iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, value)| value).sum()
+        self.0
+            .iter()
+            .filter(|(name, _)| name.starts_with(prefix))
+            .map(|(_, value)| value)
+            .sum()
     }
 
     /// The frames that were dropped for the reason with this code.
@@ -75,11 +83,15 @@ fn scrape(host: &Host) -> Result<String> {
     let answer = host.netns().run(|| {
         let mut stream = TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, PORT).into(), TIMEOUT)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+        stream
+            .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         Ok(answer)
     })?;
-    ensure!(answer.starts_with("HTTP/1.1 200"), "/metrics said: {answer}");
+    ensure!(
+        answer.starts_with("HTTP/1.1 200"),
+        "/metrics said: {answer}"
+    );
     Ok(answer)
 }

@@ -24,9 +24,17 @@ impl Disk {
     pub fn mount(at: &Path, kilobytes: u32) -> Result<Self> {
         std::fs::create_dir_all(at)?;
         let options = format!("size={kilobytes}k,mode=0700");
-        mount(Some("weft-tests"), at, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
-            .with_context(|| format!("cannot mount {}", at.display()))?;
-        Ok(Self { at: at.to_path_buf() })
+        mount(
+            Some("weft-tests"),
+            at,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some(options.as_str()),
+        )
+        .with_context(|| format!("cannot mount {}", at.display()))?;
+        Ok(Self {
+            at: at.to_path_buf(),
+        })
     }
 
     /// Fills it to the last byte.

@@ -45,7 +45,11 @@ pub fn query(name: &str) -> Vec<u8> {
 /// # Errors
 /// When no answer comes.
 pub fn ask(from: &Netns, name: &str) -> Result<Code> {
-    Ok(Code::of(*exchange(from, NAME_SERVER, name)?.first_chunk().context("the answer has no header")?))
+    Ok(Code::of(
+        *exchange(from, NAME_SERVER, name)?
+            .first_chunk()
+            .context("the answer has no header")?,
+    ))
 }
 
 /// Sends one query over UDP, and returns the address if the answer has exactly one record.
@@ -56,7 +60,10 @@ pub fn resolve(from: &Netns, name: &str) -> Result<Option<Ipv4Addr>> {
     let answer = exchange(from, NAME_SERVER, name)?;
     // The numbers of answer, authority and additional records.
     let has_one_record = answer.get(6..12) == Some(&[0, 1, 0, 0, 0, 0]);
-    Ok(answer.last_chunk::<4>().filter(|_| has_one_record).map(|octets| Ipv4Addr::from(*octets)))
+    Ok(answer
+        .last_chunk::<4>()
+        .filter(|_| has_one_record)
+        .map(|octets| Ipv4Addr::from(*octets)))
 }
 
 /// Sends one query to Docker's resolver in a container, and returns the addresses in the answer.
@@ -64,8 +71,14 @@ pub fn resolve(from: &Netns, name: &str) -> Result<Option<Ipv4Addr>> {
 /// # Errors
 /// When no answer comes.
 pub fn ask_docker(from: &Netns, name: &str) -> Result<Vec<Ipv4Addr>> {
-    let answer = exchange(from, SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53), name)?;
-    let records = answer.get(query(name).len()..).context("the answer has no question")?;
+    let answer = exchange(
+        from,
+        SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53),
+        name,
+    )?;
+    let records = answer
+        .get(query(name).len()..)
+        .context("the answer has no question")?;
     // The type A, the class IN, a TTL, and four bytes of data.
     let address = |bytes: &[u8]| match *bytes {
         [0, 1, 0, 1, _, _, _, _, 0, 4, a, b, c, d] => Some(Ipv4Addr::new(a, b, c, d)),
@@ -79,7 +92,9 @@ fn exchange(from: &Netns, server: SocketAddrV4, name: &str) -> Result<Vec<u8>> {
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send_to(&query(name), server)?;
     let mut answer = [0; 512];
-    let length = socket.recv(&mut answer).with_context(|| format!("no answer about {name}"))?;
+    let length = socket
+        .recv(&mut answer)
+        .with_context(|| format!("no answer about {name}"))?;
     Ok(answer[..length].to_vec())
 }
 
@@ -88,7 +103,12 @@ fn exchange(from: &Netns, server: SocketAddrV4, name: &str) -> Result<Vec<u8>> {
 /// # Errors
 /// When it does not accept.
 pub fn connect(from: &Netns) -> Result<TcpStream> {
-    from.run(|| Ok(TcpStream::connect_timeout(&SocketAddr::V4(NAME_SERVER), TIMEOUT)?))
+    from.run(|| {
+        Ok(TcpStream::connect_timeout(
+            &SocketAddr::V4(NAME_SERVER),
+            TIMEOUT,
+        )?)
+    })
 }
 
 /// Sends one query over TCP.
@@ -100,19 +120,25 @@ pub fn ask_by_tcp(from: &Netns, name: &str) -> Result<Code> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(&[&u16::try_from(query.len())?.to_be_bytes(), &query[..]].concat())?;
     let mut start = [0; 6];
-    stream.read_exact(&mut start).with_context(|| format!("no answer about {name}"))?;
+    stream
+        .read_exact(&mut start)
+        .with_context(|| format!("no answer about {name}"))?;
     let [_, _, header @ ..] = start;
     Ok(Code::of(header))
 }
 
-/// Gives later routers of a host their own `/etc/resolv.conf`, which names 127.0.0.1. Returns the file.
+/// Gives later routers of a host their own `/etc/resolv.conf`, which names 127.0.0.1. Returns the
+/// file.
 ///
 /// # Errors
 /// When it cannot be written.
 pub fn use_local_resolver(fabric: &Fabric, host: &mut Host) -> Result<PathBuf> {
     let settings = fabric.home().join(format!("{}-resolv.conf", host.name()));
     std::fs::write(&settings, "nameserver 127.0.0.1\n")?;
-    let mount = format!("mount --bind {} /etc/resolv.conf && exec \"$@\"", settings.display());
+    let mount = format!(
+        "mount --bind {} /etc/resolv.conf && exec \"$@\"",
+        settings.display()
+    );
     host.set_under(&["unshare", "--mount", "sh", "-c", &mount, "sh"]);
     Ok(settings)
 }
@@ -131,19 +157,27 @@ impl Resolver {
     pub fn start(host: &Host, at: Ipv4Addr, knows: Ipv4Addr) -> Result<Self> {
         let socket = host.netns().run(|| Ok(UdpSocket::bind((at, 53))?))?;
         let heard = Arc::<Mutex<String>>::default();
-        let resolver = Self { heard: Arc::clone(&heard) };
+        let resolver = Self {
+            heard: Arc::clone(&heard),
+        };
         std::thread::spawn(move || {
             let mut query = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut query) {
                 let text = String::from_utf8_lossy(&query[..length]);
-                heard.lock().unwrap_or_else(PoisonError::into_inner).push_str(&text);
+                heard
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push_str(&text);
                 if text.contains("silent") {
                     continue;
                 }
-                let name = query[12..length].iter().position(|byte| *byte == 0).unwrap_or_default();
+                let name = query[12..length]
+                    .iter()
+                    .position(|byte| *byte == 0)
+                    .unwrap_or_default();
                 let mut answer = query[..(12 + name + 5).min(length)].to_vec();
-                // A response with recursion available and one record: a pointer to the name at byte 12, type A, TTL 60
-                // s.
+                // A response with recursion available and one record: a pointer to the name at byte
+                // 12, type A, TTL 60 s.
                 answer[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0]);
                 answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
                 answer.extend(knows.octets());
@@ -155,6 +189,10 @@ impl Resolver {
 
     /// Returns how many queries contained this label.
     pub fn heard(&self, label: &str) -> usize {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).matches(label).count()
+        self.heard
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .matches(label)
+            .count()
     }
 }

@@ -6,7 +6,8 @@
 //!     containers                                                       containers
 //! ```
 //!
-//! All its files are in the test's directory. Dropping the [`Docker`] removes its shims, mounts and cgroups.
+//! All its files are in the test's directory. Dropping the [`Docker`] removes its shims, mounts and
+//! cgroups.
 
 mod installed;
 
@@ -36,10 +37,11 @@ const COMMAND: Duration = Duration::from_secs(60);
 /// The image that every [`Docker`] has: busybox.
 pub const IMAGE: &str = "box:1";
 
-/// Runs a program with this host's own `/run`, where Docker looks for plugins, and without the machine's settings for
-/// Docker.
-const OWN_RUN: &str = "mount --make-rprivate / && mount --bind \"$1/resolv.conf\" /etc/resolv.conf && \
-                       mount --bind \"$1\" /run && mount -t tmpfs tmpfs /etc/docker && shift && exec \"$@\"";
+/// Runs a program with this host's own `/run`, where Docker looks for plugins, and without the
+/// machine's settings for Docker.
+const OWN_RUN: &str = "mount --make-rprivate / && mount --bind \"$1/resolv.conf\" /etc/resolv.conf \
+                       && mount --bind \"$1\" /run && mount -t tmpfs tmpfs /etc/docker && shift && \
+                       exec \"$@\"";
 
 /// A running Docker.
 #[derive(Debug)]
@@ -70,13 +72,25 @@ impl Docker {
         let home = fabric.home().join(format!("{}-docker", host.name()));
         std::fs::create_dir_all(home.join("run"))?;
         std::fs::copy(resolver, home.join("run/resolv.conf"))?;
-        let run = fabric.home().file_name().unwrap_or_default().to_string_lossy();
+        let run = fabric
+            .home()
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy();
         let cgroup = format!("/{run}-{}-docker", host.name());
         let daemon = start_daemon(host.netns(), &home, &cgroup)?;
         let log = home.with_file_name(format!("{}-weft-docker.log", host.name()));
         let (netns, router) = (host.netns().clone(), host.socket());
         let plugin = start_plugin(&netns, &home, &router, &log)?;
-        Ok(Self { daemon, plugin, netns, router, home, log, cgroup })
+        Ok(Self {
+            daemon,
+            plugin,
+            netns,
+            router,
+            home,
+            log,
+            cgroup,
+        })
     }
 
     /// Waits until Docker answers, and gives it [`IMAGE`].
@@ -84,13 +98,20 @@ impl Docker {
     /// # Errors
     /// When it does not answer in time.
     pub fn wait(&self) -> Result<()> {
-        deadline::until_true("Docker answers", START, || Ok(self.docker(&["version"])?.code == 0))?;
+        deadline::until_true("Docker answers", START, || {
+            Ok(self.docker(&["version"])?.code == 0)
+        })?;
         let (dir, tar) = (self.home.join("box"), self.home.join("box.tar"));
         box_dir(&dir)?;
         let mut archive = Command::new("tar");
         archive.arg("-C").arg(&dir).arg("-cf").arg(&tar).arg(".");
         command::run(&mut archive, "", COMMAND)?.success("tar")?;
-        self.expect(&["import", tar.to_str().context("a path that is not text")?, IMAGE]).map(drop)
+        self.expect(&[
+            "import",
+            tar.to_str().context("a path that is not text")?,
+            IMAGE,
+        ])
+        .map(drop)
     }
 
     /// The address of Docker's API, as in `DOCKER_HOST`.
@@ -115,8 +136,13 @@ impl Docker {
     pub fn compose(&self, file: &Path, words: &[&str]) -> Result<String> {
         let mut compose = Command::new("docker-compose");
         compose.arg("--host").arg(self.url());
-        compose.arg("--file").arg(file).args(["--project-name", "shop"]).args(words);
-        command::run(&mut compose, "", COMMAND)?.success(&format!("docker-compose {}", words.join(" ")))
+        compose
+            .arg("--file")
+            .arg(file)
+            .args(["--project-name", "shop"])
+            .args(words);
+        command::run(&mut compose, "", COMMAND)?
+            .success(&format!("docker-compose {}", words.join(" ")))
     }
 
     /// Runs a command of Docker's client that must succeed, and returns what it printed.
@@ -124,7 +150,9 @@ impl Docker {
     /// # Errors
     /// When its exit code is not 0.
     pub fn expect(&self, words: &[&str]) -> Result<String> {
-        let printed = self.docker(words)?.success(&format!("docker {}", words.join(" ")))?;
+        let printed = self
+            .docker(words)?
+            .success(&format!("docker {}", words.join(" ")))?;
         Ok(printed.trim_end().to_owned())
     }
 
@@ -157,22 +185,37 @@ impl Docker {
 
 fn with_own_run(home: &Path, program: &Path) -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", OWN_RUN, "sh"]).arg(home.join("run")).arg(program);
+    command
+        .args(["--mount", "sh", "-c", OWN_RUN, "sh"])
+        .arg(home.join("run"))
+        .arg(program);
     command
 }
 
 fn start_daemon(netns: &Netns, home: &Path, cgroup: &str) -> Result<Process> {
     let mut dockerd = with_own_run(home, Path::new("dockerd"));
-    dockerd.args(["--host", "unix:///run/docker.sock", "--pidfile", "/run/docker.pid"]);
+    dockerd.args([
+        "--host",
+        "unix:///run/docker.sock",
+        "--pidfile",
+        "/run/docker.pid",
+    ]);
     dockerd.args(["--storage-driver", "vfs", "--cgroup-parent", cgroup]);
-    dockerd.arg("--data-root").arg(home.join("data")).arg("--exec-root").arg(home.join("exec"));
+    dockerd
+        .arg("--data-root")
+        .arg(home.join("data"))
+        .arg("--exec-root")
+        .arg(home.join("exec"));
     Process::start(netns, dockerd, &home.with_extension("log"))
 }
 
 /// Starts `weft-docker`: `WEFT_DOCKER_BIN`, or the one beside `weft`.
 fn start_plugin(netns: &Netns, home: &Path, router: &Path, log: &Path) -> Result<Process> {
     let named = std::env::var_os("WEFT_DOCKER_BIN").map(PathBuf::from);
-    let program = named.map_or_else(|| Ok(host::binary()?.with_file_name("weft-docker")), anyhow::Ok)?;
+    let program = named.map_or_else(
+        || Ok(host::binary()?.with_file_name("weft-docker")),
+        anyhow::Ok,
+    )?;
     let mut plugin = with_own_run(home, &program);
     plugin.arg("--socket").arg(router);
     Process::start(netns, plugin, log)

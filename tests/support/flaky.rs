@@ -1,7 +1,7 @@
 //! Random netlink failures, injected by a small library that is preloaded into routers.
 //!
-//! A tracer would stop the router at every system call of every thread. It also could not distinguish netlink sockets
-//! from mesh sockets, where an error rightly closes the connection.
+//! A tracer would stop the router at every system call of every thread. It also could not
+//! distinguish netlink sockets from mesh sockets, where an error rightly closes the connection.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -25,7 +25,9 @@ impl Flaky {
     /// # Errors
     /// When there is no C compiler.
     pub fn compile(fabric: &Fabric) -> Result<Self> {
-        Ok(Self { library: compile_library(fabric, "flaky", SOURCE)? })
+        Ok(Self {
+            library: compile_library(fabric, "flaky", SOURCE)?,
+        })
     }
 
     /// Makes one netlink call in this many fail, in later launches on a host.
@@ -37,7 +39,9 @@ impl Flaky {
             ("FLAKY_SEED", seed.to_string()),
             ("FLAKY_TALLY", tally.display().to_string()),
         ];
-        words.iter().for_each(|(name, value)| host.set_environment(name, value));
+        words
+            .iter()
+            .for_each(|(name, value)| host.set_environment(name, value));
     }
 
     /// How many calls have failed on a host.
@@ -55,7 +59,10 @@ fn tally(host: &Host) -> PathBuf {
 pub(crate) fn compile_library(fabric: &Fabric, name: &str, source: &str) -> Result<PathBuf> {
     let library = fabric.home().join(format!("{name}.so"));
     let mut gcc = Command::new("gcc");
-    gcc.args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o"]).arg(&library);
+    gcc.args([
+        "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-x", "c", "-", "-ldl", "-o",
+    ])
+    .arg(&library);
     command::run(&mut gcc, source, Duration::from_secs(30))?.success(&format!("gcc {name}.c"))?;
     Ok(library)
 }

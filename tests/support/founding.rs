@@ -1,4 +1,5 @@
-//! The two ways in which a cluster begins. They divide the range differently, so later faults meet other rings.
+//! The two ways in which a cluster begins. They divide the range differently, so later faults meet
+//! other rings.
 
 use std::time::Duration;
 
@@ -7,14 +8,16 @@ use weft_gossip::ClusterId;
 
 use crate::{Host, deadline};
 
-/// One seed in this many draws the election. The number is odd, because chaos takes other choices from the low bits.
+/// One seed in this many draws the election. The number is odd, because chaos takes other choices
+/// from the low bits.
 const SEEDS_PER_ELECTION: u64 = 5;
 const LIMIT: Duration = Duration::from_secs(40);
 
 /// How a cluster begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Founding {
-    /// As with `weft init` and the DaemonSet: every router is given the cluster ID, and one takes the whole range.
+    /// As with `weft init` and the DaemonSet: every router is given the cluster ID, and one takes
+    /// the whole range.
     OneHost,
     /// As with hosts that are set up from identical files: the routers vote, and share the range.
     Election,
@@ -23,7 +26,11 @@ pub enum Founding {
 impl Founding {
     /// Returns the variant of a seed.
     pub fn draw(seed: u64) -> Self {
-        if seed.is_multiple_of(SEEDS_PER_ELECTION) { Self::Election } else { Self::OneHost }
+        if seed.is_multiple_of(SEEDS_PER_ELECTION) {
+            Self::Election
+        } else {
+            Self::OneHost
+        }
     }
 
     /// Returns the cluster ID that the routers have before their first start.

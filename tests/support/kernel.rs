@@ -8,12 +8,14 @@ use anyhow::{Context, Result, ensure};
 
 use crate::netns::Netns;
 
-/// Kernel state that must not change while a router is stopped. The ifindexes reveal links that were recreated.
+/// Kernel state that must not change while a router is stopped. The ifindexes reveal links that
+/// were recreated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kernel {
     /// The index of every link.
     pub links: BTreeMap<String, u32>,
-    /// The FDB entries that a router wrote, as `bridge fdb` shows them. Excludes those learned on container ports.
+    /// The FDB entries that a router wrote, as `bridge fdb` shows them. Excludes those learned on
+    /// container ports.
     pub written: BTreeSet<String>,
 }
 
@@ -23,11 +25,16 @@ impl Kernel {
     /// # Errors
     /// When `ip` or `bridge` fails.
     pub fn look(netns: &Netns) -> Result<Self> {
-        let by_a_router = |entry: &String| entry.contains("permanent") || entry.contains(" dev weft-");
+        let by_a_router =
+            |entry: &String| entry.contains("permanent") || entry.contains(" dev weft-");
         let written = forwarding(netns)?.into_iter().filter(by_a_router);
         // Multicast addresses that a device listens to come and go with sockets.
-        let written = written.filter(|entry| !entry.starts_with("33:33:") && !entry.starts_with("01:00:5e:"));
-        Ok(Self { links: links(netns)?, written: written.collect() })
+        let written =
+            written.filter(|entry| !entry.starts_with("33:33:") && !entry.starts_with("01:00:5e:"));
+        Ok(Self {
+            links: links(netns)?,
+            written: written.collect(),
+        })
     }
 }
 
@@ -42,7 +49,10 @@ pub fn links(netns: &Netns) -> Result<BTreeMap<String, u32>> {
         let index = parts.next()?.trim().parse().ok()?;
         Some((parts.next()?.split('@').next()?.to_owned(), index))
     };
-    listed.lines().map(|line| entry(line).with_context(|| format!("ip said: {line}"))).collect()
+    listed
+        .lines()
+        .map(|line| entry(line).with_context(|| format!("ip said: {line}")))
+        .collect()
 }
 
 /// Every FDB entry, as `bridge fdb` shows it.
@@ -53,7 +63,10 @@ pub fn forwarding(netns: &Netns) -> Result<Vec<String>> {
     let mut bridge = Command::new("bridge");
     let shown = netns.execute(bridge.args(["fdb", "show"]), "", Duration::from_secs(10))?;
     let shown = shown.success("bridge fdb show")?;
-    Ok(shown.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect())
+    Ok(shown
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect())
 }
 
 /// Runs `bridge` with space-separated arguments, to change state without the router's knowledge.
@@ -63,7 +76,10 @@ pub fn forwarding(netns: &Netns) -> Result<Vec<String>> {
 pub fn bridge(netns: &Netns, words: &str) -> Result<()> {
     let mut bridge = Command::new("bridge");
     let bridge = bridge.args(words.split_whitespace());
-    netns.execute(bridge, "", Duration::from_secs(10))?.success(&format!("bridge {words}")).map(drop)
+    netns
+        .execute(bridge, "", Duration::from_secs(10))?
+        .success(&format!("bridge {words}"))
+        .map(drop)
 }
 
 /// Loads nftables rules into the namespace, as an administrator would.
@@ -72,15 +88,19 @@ pub fn bridge(netns: &Netns, words: &str) -> Result<()> {
 /// When `nft` fails.
 pub fn nft(netns: &Netns, rules: &str) -> Result<String> {
     let mut nft = Command::new("nft");
-    netns.execute(nft.args(["-f", "-"]), rules, Duration::from_secs(10))?.success("nft")
+    netns
+        .execute(nft.args(["-f", "-"]), rules, Duration::from_secs(10))?
+        .success("nft")
 }
 
-/// Checks that `nft` names the fields of all rules, and that a host which has just booted can load what it prints.
+/// Checks that `nft` names the fields of all rules, and that a host which has just booted can load
+/// what it prints.
 ///
 /// # Errors
 /// When a rule has an unexpected offset, or `nft` fails.
 pub fn check_saved_ruleset(netns: &Netns) -> Result<()> {
-    // Six fields for which `nft` has no name, and three matches that come before the protocol's because they are cheaper.
+    // Six fields for which `nft` has no name, and three matches that come before the protocol's
+    // because they are cheaper.
     const UNNAMED: [&str; 9] = [
         "@th,64,128",
         "@th,208,48",
@@ -93,12 +113,22 @@ pub fn check_saved_ruleset(netns: &Netns) -> Result<()> {
         "@nh,128,8",
     ];
     let saved = nft(netns, "list ruleset\n")?;
-    let is_offset = |word: &str| word.starts_with('@') && word.contains(',') && !UNNAMED.contains(&word);
-    let illegible: Vec<_> = saved.lines().filter(|line| line.split_whitespace().any(is_offset)).collect();
-    ensure!(illegible.is_empty(), "these rules must match the protocol first: {illegible:#?}");
+    let is_offset =
+        |word: &str| word.starts_with('@') && word.contains(',') && !UNNAMED.contains(&word);
+    let illegible: Vec<_> = saved
+        .lines()
+        .filter(|line| line.split_whitespace().any(is_offset))
+        .collect();
+    ensure!(
+        illegible.is_empty(),
+        "these rules must match the protocol first: {illegible:#?}"
+    );
     let mut boot = Command::new("unshare");
     let boot = boot.args(["--net", "nft", "-f", "-"]);
-    netns.execute(boot, &saved, Duration::from_secs(10))?.success("nft").map(drop)
+    netns
+        .execute(boot, &saved, Duration::from_secs(10))?
+        .success("nft")
+        .map(drop)
 }
 
 /// Drops incoming packets that match an nftables expression, in a table that Weft does not own.
@@ -107,7 +137,12 @@ pub fn check_saved_ruleset(netns: &Netns) -> Result<()> {
 /// When `nft` fails.
 pub fn drop_arriving(netns: &Netns, expression: &str) -> Result<()> {
     let rules = format!(
-        "table inet administrator {{\nchain input {{\ntype filter hook input priority 0;\n{expression} drop\n}}\n}}\n"
+        "table inet administrator {{\n\
+         chain input {{\n\
+         type filter hook input priority 0;\n\
+         {expression} drop\n\
+         }}\n\
+         }}\n"
     );
     nft(netns, &rules).map(drop)
 }
@@ -120,7 +155,9 @@ pub fn vni(netns: &Netns, device: &str) -> Result<u32> {
     let shown = netns.ip(&format!("-d link show dev {device}"))?;
     let words: Vec<&str> = shown.split_whitespace().collect();
     let at = words.windows(3).find(|three| three[..2] == ["vxlan", "id"]);
-    at.with_context(|| format!("not a VXLAN device: {shown}"))?[2].parse().context("VNI")
+    at.with_context(|| format!("not a VXLAN device: {shown}"))?[2]
+        .parse()
+        .context("VNI")
 }
 
 /// The packets dropped by Weft's bridge rules, by rule comment.
@@ -131,8 +168,12 @@ pub fn port_drops(netns: &Netns) -> Result<BTreeMap<String, u64>> {
     let shown = nft(netns, "list table bridge weft-weft\n")?;
     let mut dropped = BTreeMap::new();
     for line in shown.lines() {
-        let packets = line.split_once("counter packets ").and_then(|(_, rest)| rest.split(' ').next());
-        let reason = line.split_once("comment \"").and_then(|(_, rest)| rest.strip_suffix('"'));
+        let packets = line
+            .split_once("counter packets ")
+            .and_then(|(_, rest)| rest.split(' ').next());
+        let reason = line
+            .split_once("comment \"")
+            .and_then(|(_, rest)| rest.strip_suffix('"'));
         if let (Some(packets), Some(reason)) = (packets, reason) {
             *dropped.entry(reason.to_owned()).or_insert(0) += packets.parse::<u64>()?;
         }

@@ -1,9 +1,9 @@
 //! The test harness: hosts, containers and an underlay, built from network namespaces.
 //!
-//! [`scenario()`] gives a test a [`Fabric`] (the underlay), which creates [`Host`]s and [`Container`]s. A host runs the
-//! `weft` binary as a user would, and [`traffic`] and [`sniff`] check what arrives. Resources are named after the test
-//! process and removed on drop, so tests run in parallel and leave nothing behind. Every wait has a timeout, whose
-//! error names the condition.
+//! [`scenario()`] gives a test a [`Fabric`] (the underlay), which creates [`Host`]s and
+//! [`Container`]s. A host runs the `weft` binary as a user would, and [`traffic`] and [`sniff`]
+//! check what arrives. Resources are named after the test process and removed on drop, so tests run
+//! in parallel and leave nothing behind. Every wait has a timeout, whose error names the condition.
 
 pub mod attack;
 pub mod chaos;

@@ -1,5 +1,5 @@
-//! Differential tests of network policies. A generator makes random policy sets, a reference model decides which pods
-//! may connect, and the product must agree.
+//! Differential tests of network policies. A generator makes random policy sets, a reference model
+//! decides which pods may connect, and the product must agree.
 //!
 //! ```text
 //!  seed ──► Situation ──► reference: who may reach whom?

@@ -1,7 +1,8 @@
 //! Waits for a problem on a real host, and follows its remedy.
 //!
-//! `tests/lints/problems.rs` fails unless every code is passed to [`wait_problem`] or to a unit test's
-//! `assert_problem`, and every code with commands to [`follow_remedy`]. Write the code in the call itself.
+//! `tests/lints/problems.rs` fails unless every code is passed to [`wait_problem`] or to a unit
+//! test's `assert_problem`, and every code with commands to [`follow_remedy`]. Write the code in
+//! the call itself.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -35,7 +36,11 @@ pub fn in_doctor(host: &Host) -> Result<Vec<Problem>> {
 /// # Errors
 /// As [`in_status`] and [`in_doctor`].
 pub fn find(host: &Host, code: Code) -> Result<Option<Problem>> {
-    let problems = if code.needs_doctor() { in_doctor(host)? } else { in_status(host)? };
+    let problems = if code.needs_doctor() {
+        in_doctor(host)?
+    } else {
+        in_status(host)?
+    };
     Ok(problems.into_iter().find(|problem| problem.code == code))
 }
 
@@ -49,7 +54,9 @@ fn is_in_metrics(host: &Host, problem: &Problem) -> Result<bool> {
         Ok(page)
     })?;
     let (code, severity) = (problem.code, problem.severity.as_str());
-    Ok(page.contains(&format!("weft_problems{{code=\"{code}\",severity=\"{severity}\"}} ")))
+    Ok(page.contains(&format!(
+        "weft_problems{{code=\"{code}\",severity=\"{severity}\"}} "
+    )))
 }
 
 /// Waits until a host reports a problem with this code, in JSON and in the metric `weft_problems`.
@@ -60,11 +67,16 @@ pub fn wait_problem(host: &Host, code: Code) -> Result<Problem> {
     let mut found = None;
     deadline::until_true(&format!("{} reports {code}", host.name()), LIMIT, || {
         found = find(host, code)?;
-        found.as_ref().map_or(Ok(false), |problem| Ok(code.needs_doctor() || is_in_metrics(host, problem)?))
+        found.as_ref().map_or(Ok(false), |problem| {
+            Ok(code.needs_doctor() || is_in_metrics(host, problem)?)
+        })
     })
     .with_context(|| format!("it reports {:#?}", in_status(host)))?;
     let problem = found.context("the wait has ended")?;
-    ensure!(code.has_commands() || problem.remedy.commands.is_empty(), "mark its code: {problem:?}");
+    ensure!(
+        code.has_commands() || problem.remedy.commands.is_empty(),
+        "mark its code: {problem:?}"
+    );
     Ok(problem)
 }
 
@@ -73,24 +85,29 @@ pub fn wait_problem(host: &Host, code: Code) -> Result<Problem> {
 /// # Errors
 /// If it still does.
 pub fn wait_ended(host: &Host, code: Code) -> Result<()> {
-    deadline::until_true(
-        &format!("{code} ends on {}", host.name()),
-        LIMIT,
-        || Ok(find(host, code)?.is_none()),
-    )
+    deadline::until_true(&format!("{code} ends on {}", host.name()), LIMIT, || {
+        Ok(find(host, code)?.is_none())
+    })
     .with_context(|| format!("it reports {:#?}", find(host, code)))
     .map(drop)
 }
 
-/// Waits for a problem on `host`, runs the commands of its remedy, and waits until the problem has ended.
+/// Waits for a problem on `host`, runs the commands of its remedy, and waits until the problem has
+/// ended.
 ///
 /// # Errors
 /// If the remedy has no command, a command fails, or the problem stays.
 pub fn follow_remedy(host: &Host, code: Code) -> Result<Problem> {
     let problem = wait_problem(host, code)?;
-    ensure!(!problem.remedy.commands.is_empty(), "no command: {problem:?}");
+    ensure!(
+        !problem.remedy.commands.is_empty(),
+        "no command: {problem:?}"
+    );
     for command in &problem.remedy.commands {
-        ensure!(command.host == host.name(), "a command for another host: {command:?}");
+        ensure!(
+            command.host == host.name(),
+            "a command for another host: {command:?}"
+        );
         run(host, &command.argv)?;
     }
     wait_ended(host, code)?;
@@ -101,7 +118,8 @@ pub fn follow_remedy(host: &Host, code: Code) -> Result<Problem> {
 pub mod relaunching {
     use super::{Code, Host, LIMIT, Problem, Result, run, wait_ended, wait_problem};
 
-    /// Like [`super::follow_remedy`], but launches the router again with `arguments` after the commands.
+    /// Like [`super::follow_remedy`], but launches the router again with `arguments` after the
+    /// commands.
     ///
     /// # Errors
     /// If a command fails, the router does not end, or the problem stays.
@@ -124,11 +142,19 @@ pub mod relaunching {
 /// If the command fails.
 pub fn run(host: &Host, argv: &[String]) -> Result<String> {
     let (program, arguments) = argv.split_first().context("an empty command")?;
-    let mut command =
-        std::process::Command::new(if program == "weft" { host::binary()? } else { program.into() });
+    let mut command = std::process::Command::new(if program == "weft" {
+        host::binary()?
+    } else {
+        program.into()
+    });
     command.args(arguments).env("WEFT_CONFIG", "/dev/null");
     // A test may put stand-ins, such as a `systemctl`, beside the host's socket.
     let stand_ins = host.socket().with_file_name("bin");
-    command.env("PATH", format!("{}:{}", stand_ins.display(), std::env::var("PATH")?));
-    host.netns().execute(&mut command, "", LIMIT)?.success(&argv.join(" "))
+    command.env(
+        "PATH",
+        format!("{}:{}", stand_ins.display(), std::env::var("PATH")?),
+    );
+    host.netns()
+        .execute(&mut command, "", LIMIT)?
+        .success(&argv.join(" "))
 }

@@ -1,4 +1,5 @@
-//! Starves a process of CPU with SIGSTOP and SIGCONT, several times a second, like a tight CPU quota.
+//! Starves a process of CPU with SIGSTOP and SIGCONT, several times a second, like a tight CPU
+//! quota.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -35,7 +36,9 @@ impl Starved {
             }
             Ok(())
         };
-        Ok(Self(Background::start(|stop| std::thread::spawn(move || work(&stop)))))
+        Ok(Self(Background::start(|stop| {
+            std::thread::spawn(move || work(&stop))
+        })))
     }
 
     /// Ends it.

@@ -13,21 +13,30 @@ const SOON: Duration = Duration::from_secs(20);
 /// The flags SYN, FIN and ACK, which are invalid together whatever the sequence number.
 const FLAGS: u8 = 0x13;
 
-/// Connects from `client` through the address `to` to the `listener` in `server`, and sends an invalid segment from
-/// each end.
+/// Connects from `client` through the address `to` to the `listener` in `server`, and sends an
+/// invalid segment from each end.
 ///
 /// # Errors
-/// When an end receives a reset or the other's untranslated segment, or the connection stops working.
-pub fn is_harmless(client: &Netns, to: SocketAddr, server: &Netns, listener: &TcpListener) -> Result<()> {
+/// When an end receives a reset or the other's untranslated segment, or the connection stops
+/// working.
+pub fn is_harmless(
+    client: &Netns,
+    to: SocketAddr,
+    server: &Netns,
+    listener: &TcpListener,
+) -> Result<()> {
     listener.set_nonblocking(true)?;
     let near = client.run(|| Ok(TcpStream::connect_timeout(&to, SOON)?))?;
-    let (far, _) = deadline::until("the server accepts", SOON, || Ok(Some(listener.accept()?.0)))?;
+    let (far, _) = deadline::until("the server accepts", SOON, || {
+        Ok(Some(listener.accept()?.0))
+    })?;
     for (netns, stream) in [(client, &near), (server, &far)] {
         stream.set_read_timeout(Some(SOON))?;
         // The close of an earlier connection matches neither rule.
         let (own, other) = (stream.local_addr()?.port(), stream.peer_addr()?.port());
         let count = format!(
-            "tcp sport {other} tcp dport {own} tcp flags & rst != 0 counter; tcp flags == {FLAGS} counter"
+            "tcp sport {other} tcp dport {own} tcp flags & rst != 0 counter; tcp flags == {FLAGS} \
+             counter"
         );
         let chain = format!("chain c {{ type filter hook prerouting priority -400; {count}; }}");
         kernel::nft(netns, &format!("table inet stray {{\n{chain}\n}}\n"))?;
@@ -62,8 +71,17 @@ fn inject(stream: &TcpStream) -> Result<()> {
     let checksum = frames::checksum(&[&addresses.concat()[..], &[0, 6, 0, 20], &segment].concat());
     segment[16..18].copy_from_slice(&checksum);
     let to = ends[1].ip().to_canonical();
-    let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-    let raw = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Tcp)?;
+    let family = if to.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
+    let raw = socket(
+        family,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::Tcp,
+    )?;
     UdpSocket::from(raw).send_to(&segment, (to, 0))?;
     Ok(())
 }

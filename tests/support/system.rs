@@ -1,7 +1,9 @@
-//! The system services of a host: a real D-Bus, firewalld, ufw, systemd-networkd, udev and NetworkManager.
+//! The system services of a host: a real D-Bus, firewalld, ufw, systemd-networkd, udev and
+//! NetworkManager.
 //!
-//! `setup.sh` unpacks them into a directory, which is overlaid on `/usr` and `/etc` in a mount namespace. The services
-//! run there and in the host's network namespace, so they neither see nor change this machine's network and settings.
+//! `setup.sh` unpacks them into a directory, which is overlaid on `/usr` and `/etc` in a mount
+//! namespace. The services run there and in the host's network namespace, so they neither see nor
+//! change this machine's network and settings.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,8 +18,9 @@ const UNPACKED: &str = "/opt/weft-tests/system";
 /// How long a program may take. Those written in Python start slowly on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// Sets up the file system and runs D-Bus. The arguments are the unpacked directory and the directory for the bus
-/// socket. A read-only `/sys` keeps the network managers from waiting for udev.
+/// Sets up the file system and runs D-Bus. The arguments are the unpacked directory and the
+/// directory for the bus socket. A read-only `/sys` keeps the network managers from waiting for
+/// udev.
 const BOOT: &str = r#"
 for dir in /run /var/lib /var/log; do mount -n -t tmpfs -o mode=755 tmpfs $dir; done
 mount -n -t sysfs -o ro sysfs /sys
@@ -58,14 +61,23 @@ impl System {
     /// # Errors
     /// When the programs were not unpacked, or the bus does not start.
     pub fn boot(fabric: &Fabric, host: &Host) -> Result<Self> {
-        ensure!(Path::new(UNPACKED).exists(), "{UNPACKED} is missing: run `tests/setup.sh test`");
+        ensure!(
+            Path::new(UNPACKED).exists(),
+            "{UNPACKED} is missing: run `tests/setup.sh test`"
+        );
         let dir = bus_dir(host);
         let mut boot = Command::new("unshare");
-        boot.args(["--mount", "--uts", "sh", "-ec", BOOT, "boot", UNPACKED]).arg(&dir);
+        boot.args(["--mount", "--uts", "sh", "-ec", BOOT, "boot", UNPACKED])
+            .arg(&dir);
         let log = fabric.home().join(format!("{}-system.log", host.name()));
         let bus = Process::start(host.netns(), boot, &log)?;
-        deadline::until_true("the bus listens", LIMIT, || Ok(dir.join("system_bus_socket").exists()))?;
-        Ok(Self { bus, netns: host.netns().clone() })
+        deadline::until_true("the bus listens", LIMIT, || {
+            Ok(dir.join("system_bus_socket").exists())
+        })?;
+        Ok(Self {
+            bus,
+            netns: host.netns().clone(),
+        })
     }
 
     /// Runs a line of shell, and returns what it printed.
@@ -73,7 +85,9 @@ impl System {
     /// # Errors
     /// When it fails.
     pub fn run(&self, line: &str) -> Result<String> {
-        self.netns.execute(&mut self.shell(line), "", LIMIT)?.success(line)
+        self.netns
+            .execute(&mut self.shell(line), "", LIMIT)?
+            .success(line)
     }
 
     /// Runs a line of shell again and again until it succeeds.
@@ -89,13 +103,28 @@ impl System {
     /// # Errors
     /// When it cannot be started.
     pub fn start(&self, line: &str) -> Result<Process> {
-        Process::start(&self.netns, self.shell(&format!("exec {line}")), self.bus.log())
+        Process::start(
+            &self.netns,
+            self.shell(&format!("exec {line}")),
+            self.bus.log(),
+        )
     }
 
     fn shell(&self, line: &str) -> Command {
         let mut shell = Command::new("nsenter");
-        shell.args(["--mount", "--uts", "--target", &self.bus.pid().to_string(), "sh", "-ec", line]);
-        shell.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("SYSTEMD_LOG_TARGET", "console");
+        shell.args([
+            "--mount",
+            "--uts",
+            "--target",
+            &self.bus.pid().to_string(),
+            "sh",
+            "-ec",
+            line,
+        ]);
+        shell
+            .env_clear()
+            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+            .env("SYSTEMD_LOG_TARGET", "console");
         shell
     }
 }

@@ -1,9 +1,9 @@
 //! A deterministic simulation of a whole cluster, in one process and in virtual time.
 //!
 //! Every router runs the real control plane ([`weft_router::node::Node`]) and data plane
-//! ([`weft_sleeve::dataplane::Dataplane`]). Everything else is a model: kernels with bridges and VXLAN devices, disks,
-//! clocks, the network, and containers that start, exchange traffic and exit. One seed determines the whole run, so
-//! every failure is reproducible.
+//! ([`weft_sleeve::dataplane::Dataplane`]). Everything else is a model: kernels with bridges and
+//! VXLAN devices, disks, clocks, the network, and containers that start, exchange traffic and exit.
+//! One seed determines the whole run, so every failure is reproducible.
 //!
 //! ```text
 //!  workload.rs ── calls ──► host.rs: router.rs, kernel.rs, disk.rs ── packets ──► network.rs ──► other hosts
@@ -83,10 +83,13 @@ use traffic::Traffic;
 use workload::Operation;
 
 pub use alone::{Sabotage, booted_alone};
-pub use duplicates::{removed_while_running, restarted_with_stale_records, rolled_back_beside_one_member};
+pub use duplicates::{
+    removed_while_running, restarted_with_stale_records, rolled_back_beside_one_member,
+};
 pub use figures::blocked_udp;
 pub use fleet::{
-    deleted_node_and_partition, partition_beyond_remove_after, replaced_machines, replaced_plain_hosts,
+    deleted_node_and_partition, partition_beyond_remove_after, replaced_machines,
+    replaced_plain_hosts,
 };
 pub use policies::Policies;
 pub use regressions::{detour_appears_late, relays_fail_in_turn, sites_apart_for_minutes};
@@ -176,7 +179,8 @@ impl World {
         if self.journal.len() == JOURNAL_LINES {
             self.journal.pop_front();
         }
-        self.journal.push_back(format!("{:>10.6} {what}", self.now().as_secs_f64()));
+        self.journal
+            .push_back(format!("{:>10.6} {what}", self.now().as_secs_f64()));
     }
 
     /// Records the first invariant violation.
@@ -231,14 +235,16 @@ impl World {
         let seed = self.rng.random();
         match self.host(host).start(seed) {
             Ok(true) => self.note(format!("host{host} starts")),
-            Ok(false) => self.network.after(Duration::from_secs(1), move |world| world.start(host)),
+            Ok(false) => self
+                .network
+                .after(Duration::from_secs(1), move |world| world.start(host)),
             Err(error) => self.check(Err(format!("host{host}: {error}"))),
         }
         self.settle(host);
     }
 
-    /// Stops a host's router. With `resets`, its kernel resets the TCP connections; after a power failure they just
-    /// go silent.
+    /// Stops a host's router. With `resets`, its kernel resets the TCP connections; after a power
+    /// failure they just go silent.
     fn stop(&mut self, host: HostId, resets: bool) {
         for connection in self.network.ids(host) {
             if resets && self.network.is_tcp(host, connection) {
@@ -253,8 +259,12 @@ impl World {
         let was_written = self.rng.random();
         self.hosts[host].stop(was_written);
         self.note(format!("host{host} ends"));
-        let lost: Vec<CallId> =
-            self.calls.iter().filter(|(_, (asked, _))| *asked == host).map(|(call, _)| *call).collect();
+        let lost: Vec<CallId> = self
+            .calls
+            .iter()
+            .filter(|(_, (asked, _))| *asked == host)
+            .map(|(call, _)| *call)
+            .collect();
         for call in lost {
             if let Some((_, operation)) = self.calls.remove(&call) {
                 self.repeat(operation);
@@ -268,7 +278,9 @@ impl World {
     fn settle(&mut self, host: HostId) {
         while let Some(effect) = self.hosts[host].effects.pop_front() {
             match effect {
-                Effect::Later(delay, task) => self.after(delay, host, move |world| world.router(host, task)),
+                Effect::Later(delay, task) => {
+                    self.after(delay, host, move |world| world.router(host, task))
+                }
                 Effect::Transport(output) => self.transport_output(host, output),
                 Effect::Datagram(port, to, bytes) => self.send_datagram((host, port), to, bytes),
                 Effect::Native(nic, packet) => self.send_native(host, nic, packet),
@@ -294,30 +306,39 @@ impl World {
         use weft_gossip::Output as Mesh;
         match output {
             Mesh::Dial { connection, target } => {
-                if let (TransportKind::Quic, Some(address)) = (target.transport(), target.address()) {
+                if let (TransportKind::Quic, Some(address)) = (target.transport(), target.address())
+                {
                     return self.dial_quic(host, connection, address);
                 }
-                let to = target.address().and_then(|address| self.sites.neighbour(host, address.ip()));
+                let to = target
+                    .address()
+                    .and_then(|address| self.sites.neighbour(host, address.ip()));
                 match to.filter(|to| *to < self.hosts.len()) {
                     Some(to) => {
                         self.network.dial(host, connection);
                         let takes = self.network.paths.segment(host, to) * 2;
-                        self.after(takes, host, move |world| world.dial(host, connection, to, 0));
+                        self.after(takes, host, move |world| {
+                            world.dial(host, connection, to, 0)
+                        });
                     }
-                    // A gateway announces the address that other sites see. No NAT here hairpins TCP.
+                    // A gateway announces the address that other sites see. No NAT here hairpins
+                    // TCP.
                     None if target.address().is_some_and(|to| sites::is_public(to.ip())) => {
                         self.network.dial(host, connection);
                     }
-                    None => {
-                        self.check(Err(format!("host{host} dials {target}, which is not a host of its site")))
-                    }
+                    None => self.check(Err(format!(
+                        "host{host} dials {target}, which is not a host of its site"
+                    ))),
                 }
             }
             Mesh::Send { connection, bytes } => {
                 self.refresh_mapping(host, connection);
                 self.network.send(host, connection, bytes);
             }
-            Mesh::Close { connection } => self.network.close(host, connection, "closed by the other side"),
+            Mesh::Close { connection } => {
+                self.network
+                    .close(host, connection, "closed by the other side")
+            }
             Mesh::Established { .. }
             | Mesh::Lost { .. }
             | Mesh::ClusterEntriesChanged(_)
@@ -329,7 +350,9 @@ impl World {
             | Mesh::ReachabilityChanged { .. }
             | Mesh::Refused { .. }
             | Mesh::TargetUnreachable { .. } => {
-                self.check(Err(format!("host{host}: {output:?} is not for the network")));
+                self.check(Err(format!(
+                    "host{host}: {output:?} is not for the network"
+                )));
             }
         }
     }
@@ -340,21 +363,33 @@ impl World {
             return;
         }
         let passes = |from, to| self.network.paths.passes(from, to, Kind::Tcp);
-        let Host { has_power, stopped_until, .. } = self.hosts[to];
+        let Host {
+            has_power,
+            stopped_until,
+            ..
+        } = self.hosts[to];
         if !has_power || self.now() < stopped_until || !passes(host, to) || !passes(to, host) {
             if attempt == DIAL_ATTEMPTS {
                 return self.dial_failed(host, connection, "no answer");
             }
-            return self.after(DIAL_PAUSE, host, move |world| world.dial(host, connection, to, attempt + 1));
+            return self.after(DIAL_PAUSE, host, move |world| {
+                world.dial(host, connection, to, attempt + 1)
+            });
         }
         let address = |host: HostId| self.hosts[host].launch.address(host);
-        let (from, listening) = (SocketAddr::new(address(host).ip(), EPHEMERAL_PORT), address(to));
-        let (outbound, inbound) =
-            (Connected::tcp(listening, Some(from)), Connected::tcp(from, Some(listening)));
+        let (from, listening) = (
+            SocketAddr::new(address(host).ip(), EPHEMERAL_PORT),
+            address(to),
+        );
+        let (outbound, inbound) = (
+            Connected::tcp(listening, Some(from)),
+            Connected::tcp(from, Some(listening)),
+        );
         self.establish((host, outbound), connection, (to, inbound));
     }
 
-    /// Offers a connection to the router that was dialled. Each host comes with its view of the connection.
+    /// Offers a connection to the router that was dialled. Each host comes with its view of the
+    /// connection.
     fn establish(
         &mut self,
         (host, connected): (HostId, Connected),
@@ -362,11 +397,19 @@ impl World {
         (to, inbound): (HostId, Connected),
     ) {
         let mut accepted = None;
-        self.host(to).control(|node, time| accepted = node.accept(inbound, time));
+        self.host(to)
+            .control(|node, time| accepted = node.accept(inbound, time));
         match accepted {
             Some(id) => {
-                self.network.connect([(host, connection), (to, id)], connected.transport());
-                self.transport(host, Input::Dialed { connection, connected });
+                self.network
+                    .connect([(host, connection), (to, id)], connected.transport());
+                self.transport(
+                    host,
+                    Input::Dialed {
+                        connection,
+                        connected,
+                    },
+                );
             }
             None => self.dial_failed(host, connection, "connection refused"),
         }
@@ -375,15 +418,30 @@ impl World {
 
     fn dial_failed(&mut self, host: HostId, connection: ConnectionId, error: &str) {
         self.network.forget(host, connection);
-        self.transport(host, Input::DialFailed { connection, error: error.into() });
+        self.transport(
+            host,
+            Input::DialFailed {
+                connection,
+                error: error.into(),
+            },
+        );
     }
 
     /// Delivers what has arrived at one end of a TCP connection.
     fn tcp(&mut self, connection: u64, end: usize) {
-        let Some((from, to)) = self.network.hosts(connection, end) else { return };
-        let Host { has_power, stopped_until, .. } = self.hosts[to];
+        let Some((from, to)) = self.network.hosts(connection, end) else {
+            return;
+        };
+        let Host {
+            has_power,
+            stopped_until,
+            ..
+        } = self.hosts[to];
         if has_power && self.now() < stopped_until {
-            return self.network.events.plan(stopped_until, move |world| world.tcp(connection, end));
+            return self
+                .network
+                .events
+                .plan(stopped_until, move |world| world.tcp(connection, end));
         }
         // For a host without power, this is tried again when it is switched on.
         while has_power && let Some((id, segment)) = self.network.take_arrived(connection, end) {
@@ -397,8 +455,14 @@ impl World {
             self.transport(
                 to,
                 match segment {
-                    Ok(bytes) => Input::Received { connection: id, bytes },
-                    Err(reason) => Input::Closed { connection: id, error: Some(reason.to_owned()) },
+                    Ok(bytes) => Input::Received {
+                        connection: id,
+                        bytes,
+                    },
+                    Err(reason) => Input::Closed {
+                        connection: id,
+                        error: Some(reason.to_owned()),
+                    },
                 },
             );
         }
@@ -406,10 +470,15 @@ impl World {
 
     fn send_datagram(&mut self, (from, port): (HostId, u16), to: SocketAddr, bytes: Vec<u8>) {
         if !self.sites.is_gateway(from) && self.sites.neighbour(from, to.ip()).is_none() {
-            return self
-                .check(Err(format!("host{from} sends to {to} in another site, although it is no gateway")));
+            return self.check(Err(format!(
+                "host{from} sends to {to} in another site, although it is no gateway"
+            )));
         }
-        let port = if self.hosts[from].has_port(port) { port } else { DEFAULT_PORT };
+        let port = if self.hosts[from].has_port(port) {
+            port
+        } else {
+            DEFAULT_PORT
+        };
         let route = self.nat.route((from, port), to, self.network.now);
         let route = route.filter(|((host, _), _)| *host < self.hosts.len());
         self.check_datagram(from, route.map(|((host, _), _)| host), &bytes);
@@ -417,31 +486,42 @@ impl World {
         let size = bytes.len() + if to.is_ipv4() { UDP_IPV4 } else { UDP_IPV6 };
         if size > INTERFACE_MTU {
             let length = bytes.len();
-            return self.host(from).data(|data, time| data.handle_too_large(to, length, time));
+            return self
+                .host(from)
+                .data(|data, time| data.handle_too_large(to, length, time));
         }
-        let Some(((host, port), source)) = route else { return };
-        self.network.send_packet((from, host), Kind::Sleeve, size, move |world| {
-            if world.hosts[host].has_port(port) {
-                world.datagram_arrives(host, source, bytes);
-            }
-        });
+        let Some(((host, port), source)) = route else {
+            return;
+        };
+        self.network
+            .send_packet((from, host), Kind::Sleeve, size, move |world| {
+                if world.hosts[host].has_port(port) {
+                    world.datagram_arrives(host, source, bytes);
+                }
+            });
     }
 
     fn send_vxlan(&mut self, from: HostId, to: SocketAddr, frame: Vec<u8>) {
         self.check_clear_text(from, &frame);
-        let Some(host) = self.sites.neighbour(from, to.ip()).filter(|host| *host < self.hosts.len()) else {
-            return self
-                .check(Err(format!("host{from} sends VXLAN to {to}, which is not a host of its site")));
+        let Some(host) = self
+            .sites
+            .neighbour(from, to.ip())
+            .filter(|host| *host < self.hosts.len())
+        else {
+            return self.check(Err(format!(
+                "host{from} sends VXLAN to {to}, which is not a host of its site"
+            )));
         };
         let size = frame.len() + INTERFACE_MTU - self.hosts[from].launch.mtu() - 14;
         let source = self.hosts[from].launch.address(from).ip();
-        self.network.send_packet((from, host), Kind::Vxlan, size, move |world| {
-            if world.hosts[host].has_power {
-                world.packets += 1;
-                world.host(host).take_vxlan(source, &frame);
-                world.settle(host);
-            }
-        });
+        self.network
+            .send_packet((from, host), Kind::Vxlan, size, move |world| {
+                if world.hosts[host].has_power {
+                    world.packets += 1;
+                    world.host(host).take_vxlan(source, &frame);
+                    world.settle(host);
+                }
+            });
     }
 
     fn datagram_arrives(&mut self, host: HostId, from: SocketAddr, mut bytes: Vec<u8>) {

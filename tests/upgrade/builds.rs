@@ -29,11 +29,25 @@ impl Builds {
             .context("WEFT_BASELINE_BIN is not set: run `make e2e-upgrade`")?;
         let directory = std::fs::canonicalize(&directory)
             .with_context(|| format!("WEFT_BASELINE_BIN: {}", directory.display()))?;
-        let baseline = Build { name: "the baseline", weft: directory.join("weft"), plugins: directory };
-        let this = Build { name: "this build", weft: host::binary()?, plugins: cni::plugins(fabric)? };
+        let baseline = Build {
+            name: "the baseline",
+            weft: directory.join("weft"),
+            plugins: directory,
+        };
+        let this = Build {
+            name: "this build",
+            weft: host::binary()?,
+            plugins: cni::plugins(fabric)?,
+        };
         ensure_distinct(&baseline.weft, &this.weft)?;
-        ensure_distinct(&baseline.plugins.join("weft-net"), &this.plugins.join("weft-net"))?;
-        Ok(Self { running: baseline, other: this })
+        ensure_distinct(
+            &baseline.plugins.join("weft-net"),
+            &this.plugins.join("weft-net"),
+        )?;
+        Ok(Self {
+            running: baseline,
+            other: this,
+        })
     }
 
     pub(crate) fn switch(&mut self) {
@@ -53,7 +67,8 @@ fn ensure_distinct(baseline: &Path, this: &Path) -> Result<()> {
 /// Whether two paths lead to one file, through links of either kind.
 pub(crate) fn is_same_file(one: &Path, other: &Path) -> Result<bool> {
     let identity = |path: &Path| {
-        let file = std::fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let file =
+            std::fs::metadata(path).with_context(|| format!("cannot read {}", path.display()))?;
         anyhow::Ok((file.dev(), file.ino()))
     };
     Ok(identity(one)? == identity(other)?)

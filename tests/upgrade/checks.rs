@@ -18,7 +18,10 @@ const TRANSFER: usize = 20_000;
 
 /// Checks datapaths, names, the policy, the VIP, and the status as both builds' clients print it.
 pub(crate) fn all(cluster: &Cluster<'_>) -> Result<()> {
-    for (one, other, datapath) in [(EAST1, EAST2, cluster.datapath_in_east), (EAST1, WEST1, "sleeve")] {
+    for (one, other, datapath) in [
+        (EAST1, EAST2, cluster.datapath_in_east),
+        (EAST1, WEST1, "sleeve"),
+    ] {
         cluster.hosts[one].wait_datapath(&cluster.hosts[other], datapath, SOON)?;
         cluster.hosts[other].wait_datapath(&cluster.hosts[one], datapath, SOON)?;
     }
@@ -35,7 +38,11 @@ pub(crate) fn all(cluster: &Cluster<'_>) -> Result<()> {
     }
     for (host, member) in cluster.hosts.iter().zip(&cluster.members) {
         for build in [&member.builds.running, &member.builds.other] {
-            let what = format!("the client of {} shows no error on {}", build.name, host.name());
+            let what = format!(
+                "the client of {} shows no error on {}",
+                build.name,
+                host.name()
+            );
             deadline::until(&what, SOON, || ensure_healthy(host, &build.weft).map(Some))?;
         }
     }
@@ -43,13 +50,21 @@ pub(crate) fn all(cluster: &Cluster<'_>) -> Result<()> {
 }
 
 fn ensure_healthy(host: &Host, weft: &Path) -> Result<()> {
-    let printed = host.weft_from(weft, &["status", "-o", "json"])?.success("weft status")?;
+    let printed = host
+        .weft_from(weft, &["status", "-o", "json"])?
+        .success("weft status")?;
     let status: Value = serde_json::from_str(&printed)?;
-    let problems = status["problems"].as_array().context("the status has no list of problems")?;
+    let problems = status["problems"]
+        .as_array()
+        .context("the status has no list of problems")?;
     let is_harmless =
         |problem: &Value| problem["severity"] == "warning" && problem["code"] != "entry-unreadable";
     ensure!(problems.iter().all(is_harmless), "{:#}", status["problems"]);
-    ensure!(status["policies"]["lagging"] == json!([]), "{:#}", status["policies"]);
+    ensure!(
+        status["policies"]["lagging"] == json!([]),
+        "{:#}",
+        status["policies"]
+    );
     Ok(())
 }
 
@@ -65,8 +80,10 @@ pub(crate) fn wait_admitted(from: &Container, web: &Container) -> Result<()> {
     let what = format!("{} reaches {}", from.name(), web.name());
     wait_reaches(from.netns(), web.address(), SOON).context(what.clone())?;
     let sent = pattern(TRANSFER);
-    deadline::until_true(&what, SOON, || Ok(tcp_round_trip(from.netns(), web.address(), &sent)? == sent))
-        .map(drop)
+    deadline::until_true(&what, SOON, || {
+        Ok(tcp_round_trip(from.netns(), web.address(), &sent)? == sent)
+    })
+    .map(drop)
 }
 
 /// Waits until every `web` denies `from`, although the client beside it answers.
@@ -74,22 +91,34 @@ pub(crate) fn wait_denied(cluster: &Cluster<'_>, from: &Container) -> Result<()>
     let wait = |to: &Member| {
         wait_reaches(from.netns(), to.client.address(), SOON)?;
         let what = format!("{} denies {}", to.web.name(), from.name());
-        deadline::until_true(&what, SOON, || Ok(!reaches(from.netns(), to.web.address())?)).map(drop)
+        deadline::until_true(&what, SOON, || {
+            Ok(!reaches(from.netns(), to.web.address())?)
+        })
+        .map(drop)
     };
     // Each denial takes as long as a ping waits for its reply.
     std::thread::scope(|scope| {
-        let threads: Vec<_> = cluster.members.iter().map(|to| scope.spawn(move || wait(to))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        let threads: Vec<_> = cluster
+            .members
+            .iter()
+            .map(|to| scope.spawn(move || wait(to)))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }
 
-/// Returns, for each host, what no restart may change: its identity, its containers, the policies and the VIP.
+/// Returns, for each host, what no restart may change: its identity, its containers, the policies
+/// and the VIP.
 pub(crate) fn inventory(cluster: &Cluster<'_>) -> Result<Vec<Value>> {
     let of_host = |host: &Host| {
         let status = host.status()?;
         let entries: Value = serde_json::from_str(&host.expect(&["entries", "-o", "json"])?)?;
-        let containers =
-            select(&status["attachments"], &["id", "mac", "addresses", "names", "labels", "state"])?;
+        let containers = select(
+            &status["attachments"],
+            &["id", "mac", "addresses", "names", "labels", "state"],
+        )?;
         Ok(json!({
             "name": status["peer"]["name"],
             "cluster": status["cluster_id"],
@@ -102,17 +131,26 @@ pub(crate) fn inventory(cluster: &Cluster<'_>) -> Result<Vec<Value>> {
     cluster.hosts.iter().map(of_host).collect()
 }
 
-/// Returns these keys of each object in a list, in no particular order. A later build may add other keys.
+/// Returns these keys of each object in a list, in no particular order. A later build may add other
+/// keys.
 fn select(list: &Value, keys: &[&str]) -> Result<BTreeSet<String>> {
-    let objects = list.as_array().with_context(|| format!("not a list: {list}"))?;
+    let objects = list
+        .as_array()
+        .with_context(|| format!("not a list: {list}"))?;
     Ok(objects
         .iter()
-        .map(|object| keys.iter().map(|key| format!("{key}={} ", object[key])).collect())
+        .map(|object| {
+            keys.iter()
+                .map(|key| format!("{key}={} ", object[key]))
+                .collect()
+        })
         .collect())
 }
 
 pub(crate) fn wait_inventory(cluster: &Cluster<'_>, before: &[Value]) -> Result<()> {
-    wait_unchanged("the hosts have what they had", before, || inventory(cluster))
+    wait_unchanged("the hosts have what they had", before, || {
+        inventory(cluster)
+    })
 }
 
 /// Returns the families and names of each host's nftables tables.
@@ -130,7 +168,9 @@ pub(crate) fn tables(cluster: &Cluster<'_>) -> Result<Vec<BTreeSet<String>>> {
 }
 
 pub(crate) fn wait_tables(cluster: &Cluster<'_>, before: &[BTreeSet<String>]) -> Result<()> {
-    wait_unchanged("the hosts have the tables that they had", before, || tables(cluster))
+    wait_unchanged("the hosts have the tables that they had", before, || {
+        tables(cluster)
+    })
 }
 
 fn wait_unchanged<T: PartialEq + Debug>(

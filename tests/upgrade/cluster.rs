@@ -75,9 +75,19 @@ impl<'a> Cluster<'a> {
         }
         founding.found_on(&hosts[EAST1])?;
         host::settle(&mut hosts)?;
-        let members =
-            hosts.iter().map(|host| Member::attach(fabric, host, &builds)).collect::<Result<_>>()?;
-        let cluster = Self { fabric, hosts, members, outside, datapath_in_east, arguments, _wan: wan };
+        let members = hosts
+            .iter()
+            .map(|host| Member::attach(fabric, host, &builds))
+            .collect::<Result<_>>()?;
+        let cluster = Self {
+            fabric,
+            hosts,
+            members,
+            outside,
+            datapath_in_east,
+            arguments,
+            _wan: wan,
+        };
         cluster.configure()?;
         Ok(cluster)
     }
@@ -93,7 +103,11 @@ impl<'a> Cluster<'a> {
         }
         self.apply(WEST1, &self.members[WEST1].builds.running.weft, POLICY)?;
         for port in [ECHO_PORT, LASTING_PORT] {
-            self.hosts[EAST2].expect(&["publish", &format!("{VIP}:{port}"), &format!("web:{port}")])?;
+            self.hosts[EAST2].expect(&[
+                "publish",
+                &format!("{VIP}:{port}"),
+                &format!("web:{port}"),
+            ])?;
         }
         Ok(())
     }
@@ -102,12 +116,20 @@ impl<'a> Cluster<'a> {
     pub(crate) fn switch(&mut self, indices: &[usize]) -> Result<()> {
         for &index in indices {
             let code = self.hosts[index].terminate()?;
-            ensure!(code == 0, "the router of {} exited with {code}", self.hosts[index].name());
+            ensure!(
+                code == 0,
+                "the router of {} exited with {code}",
+                self.hosts[index].name()
+            );
         }
         for &index in indices {
             let builds = &mut self.members[index].builds;
             builds.switch();
-            launch(&mut self.hosts[index], &builds.running.weft, &self.arguments[index])?;
+            launch(
+                &mut self.hosts[index],
+                &builds.running.weft,
+                &self.arguments[index],
+            )?;
         }
         host::settle(&mut self.hosts)?;
         for (host, member) in self.hosts.iter().zip(&self.members) {
@@ -135,26 +157,37 @@ impl<'a> Cluster<'a> {
 
     /// Every ordered pair of members, including each with itself.
     pub(crate) fn pairs(&self) -> impl Iterator<Item = (&Member, &Member)> {
-        self.members.iter().flat_map(|from| self.members.iter().map(move |to| (from, to)))
+        self.members
+            .iter()
+            .flat_map(|from| self.members.iter().map(move |to| (from, to)))
     }
 
     /// Says which build each host runs.
     pub(crate) fn describe(&self) -> String {
         let each = self.hosts.iter().zip(&self.members);
-        let each = each.map(|(host, member)| format!("{} on {}", member.builds.running.name, host.name()));
+        let each =
+            each.map(|(host, member)| format!("{} on {}", member.builds.running.name, host.name()));
         each.collect::<Vec<_>>().join(", ")
     }
 }
 
 impl Member {
-    /// Attaches the three containers. Each has the DNS names `APP` and `APP-HOST`, and the label `app=APP`.
+    /// Attaches the three containers. Each has the DNS names `APP` and `APP-HOST`, and the label
+    /// `app=APP`.
     fn attach(fabric: &Fabric, host: &Host, builds: &Builds) -> Result<Self> {
         let attach = |app: &str| {
             let name = format!("{app}-{}", host.name());
             let mut container = fabric.container(&name)?;
             host.attach_with(
                 &mut container,
-                &["--name", app, "--name", &name, "--label", &format!("app={app}")],
+                &[
+                    "--name",
+                    app,
+                    "--name",
+                    &name,
+                    "--label",
+                    &format!("app={app}"),
+                ],
             )?;
             anyhow::Ok(container)
         };
@@ -173,14 +206,22 @@ impl Member {
 fn arguments(hosts: &[Host], founding: Founding, datapath_in_east: &str) -> [Vec<String>; 3] {
     let east1 = hosts[EAST1].address();
     let east2 = hosts[EAST2].address();
-    let trust =
-        if datapath_in_east == "fastpath" { format!("--trusted-subnets {EAST_LAN}") } else { String::new() };
+    let trust = if datapath_in_east == "fastpath" {
+        format!("--trusted-subnets {EAST_LAN}")
+    } else {
+        String::new()
+    };
     let lines = [
         format!("--site east --gateway {east2} {trust}"),
         format!("--site east {east1} {trust}"),
         format!("--site west --gateway quic://{east1}"),
     ];
-    lines.map(|line| line.split_whitespace().map(str::to_owned).chain(founding.flag()).collect())
+    lines.map(|line| {
+        line.split_whitespace()
+            .map(str::to_owned)
+            .chain(founding.flag())
+            .collect()
+    })
 }
 
 fn launch(host: &mut Host, weft: &Path, arguments: &[String]) -> Result<()> {

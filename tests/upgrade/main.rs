@@ -6,11 +6,13 @@
 //!   east2 ═══ east1 ── NAT ── west1       east1 and west1 are gateways, and east1 relays for east2
 //! ```
 //!
-//! Every host has a `web`, a `client` that a policy admits to each `web`, and a `stranger` that it does not admit
-//! (`cluster.rs`). Traffic runs from the first step to the last (`traffic.rs`). After each step, everything must still
-//! work (`checks.rs`), and every host must take changes (`changes.rs`).
+//! Every host has a `web`, a `client` that a policy admits to each `web`, and a `stranger` that it
+//! does not admit (`cluster.rs`). Traffic runs from the first step to the last (`traffic.rs`).
+//! After each step, everything must still work (`checks.rs`), and every host must take changes
+//! (`changes.rs`).
 //!
-//! `WEFT_BASELINE_BIN` is the directory of the baseline's binaries. `make e2e-upgrade` builds them and sets it.
+//! `WEFT_BASELINE_BIN` is the directory of the baseline's binaries. `make e2e-upgrade` builds them
+//! and sets it.
 
 mod builds;
 mod changes;
@@ -30,8 +32,8 @@ use traffic::Traffic;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Starts the baseline on all hosts. Each step then replaces the build of the listed hosts with the other one, and the
-/// last step must leave all of them on the baseline again.
+/// Starts the baseline on all hosts. Each step then replaces the build of the listed hosts with the
+/// other one, and the last step must leave all of them on the baseline again.
 fn switch_versions(
     fabric: &Fabric,
     founding: Founding,

@@ -1,4 +1,5 @@
-//! The traffic that runs through all steps: connections that must last or succeed, and datagrams that must never pass.
+//! The traffic that runs through all steps: connections that must last or succeed, and datagrams
+//! that must never pass.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -33,23 +34,39 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     pub(crate) fn start(cluster: &Cluster<'_>) -> Result<Self> {
-        let mut traffic = Self { through_vip: connect_through_vip(cluster)?, ..Self::default() };
+        let mut traffic = Self {
+            through_vip: connect_through_vip(cluster)?,
+            ..Self::default()
+        };
         for member in &cluster.members {
             wait_denied(cluster, &member.stranger)?;
         }
         for (from, to) in cluster.pairs() {
             let ends = |source: &Container| format!("from {} to {}", source.name(), to.web.name());
-            traffic.lasting.push((ends(&from.client), TcpFlow::start(&from.client, &to.web, TCP_INTERVAL)?));
-            traffic.new.push((ends(&from.client), keep_connecting(from.client.netns(), to.web.address())));
-            traffic
-                .denied
-                .push((ends(&from.stranger), Stream::start(&from.stranger, &to.web, DATAGRAM_INTERVAL)?));
+            traffic.lasting.push((
+                ends(&from.client),
+                TcpFlow::start(&from.client, &to.web, TCP_INTERVAL)?,
+            ));
+            traffic.new.push((
+                ends(&from.client),
+                keep_connecting(from.client.netns(), to.web.address()),
+            ));
+            traffic.denied.push((
+                ends(&from.stranger),
+                Stream::start(&from.stranger, &to.web, DATAGRAM_INTERVAL)?,
+            ));
         }
-        traffic.new.push(("to the VIP".to_owned(), keep_connecting(cluster.outside.netns(), VIP)));
+        traffic.new.push((
+            "to the VIP".to_owned(),
+            keep_connecting(cluster.outside.netns(), VIP),
+        ));
         if cluster.datapath_in_east == "fastpath" {
             let client = &cluster.members[EAST1].client;
-            traffic.on_fastpath =
-                Some(Stream::start(client, &cluster.members[EAST2].web, DATAGRAM_INTERVAL)?);
+            traffic.on_fastpath = Some(Stream::start(
+                client,
+                &cluster.members[EAST2].web,
+                DATAGRAM_INTERVAL,
+            )?);
         }
         Ok(traffic)
     }
@@ -69,11 +86,15 @@ impl Traffic {
     /// Ends all flows, and fails if one has not behaved.
     pub(crate) fn finish(self) -> Result<()> {
         for (ends, flow) in self.lasting {
-            let report = flow.finish().with_context(|| format!("the connection {ends}"))?;
+            let report = flow
+                .finish()
+                .with_context(|| format!("the connection {ends}"))?;
             ensure!(report.bytes > 0, "the connection {ends} carried nothing");
         }
         for (ends, connector) in self.new {
-            let count = connector.finish().with_context(|| format!("a new connection {ends}"))?;
+            let count = connector
+                .finish()
+                .with_context(|| format!("a new connection {ends}"))?;
             ensure!(count > 0, "no connection was made {ends}");
         }
         for (ends, stream) in self.denied {
@@ -86,9 +107,15 @@ impl Traffic {
             );
         }
         if let Some(stream) = self.on_fastpath {
-            // A starved router misses probes and falls back to sleeve, which pauses during a restart.
+            // A starved router misses probes and falls back to sleeve, which pauses during a
+            // restart.
             let log = stream.finish()?;
-            ensure_in_time!(log.lost() == 0, "fastpath lost {} of {} datagrams", log.lost(), log.sent());
+            ensure_in_time!(
+                log.lost() == 0,
+                "fastpath lost {} of {} datagrams",
+                log.lost(),
+                log.sent()
+            );
         }
         Ok(())
     }
@@ -113,16 +140,27 @@ fn keep_connecting(from: &Netns, to: Ipv4Addr) -> Background<usize> {
 fn connect_through_vip(cluster: &Cluster<'_>) -> Result<Vec<[TcpStream; 2]>> {
     let mut listeners = Vec::new();
     for member in &cluster.members {
-        let listener =
-            member.web.netns().run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, LASTING_PORT))?))?;
+        let listener = member
+            .web
+            .netns()
+            .run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, LASTING_PORT))?))?;
         listener.set_nonblocking(true)?;
         listeners.push(listener);
     }
-    let connect = || Ok(TcpStream::connect_timeout(&(VIP, LASTING_PORT).into(), TIMEOUT)?);
+    let connect = || {
+        Ok(TcpStream::connect_timeout(
+            &(VIP, LASTING_PORT).into(),
+            TIMEOUT,
+        )?)
+    };
     let accept = || Ok(listeners.iter().find_map(|listener| listener.accept().ok()));
     let mut connections = Vec::new();
     for _ in &listeners {
-        let client = cluster.outside.netns().run(connect).context("a connection to the VIP")?;
+        let client = cluster
+            .outside
+            .netns()
+            .run(connect)
+            .context("a connection to the VIP")?;
         let ((server, _), _) = deadline::until("a backend of the VIP accepts", SOON, accept)?;
         client.set_read_timeout(Some(TIMEOUT))?;
         server.set_read_timeout(Some(TIMEOUT))?;

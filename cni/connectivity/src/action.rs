@@ -1,4 +1,5 @@
-//! The actions that a test pod runs, and their results. Both are passed as JSON through `kubectl exec`.
+//! The actions that a test pod runs, and their results. Both are passed as JSON through
+//! `kubectl exec`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Action {
     /// Request a test server's identity over TCP.
     Tcp { to: SocketAddr },
-    /// Request a test server's identity with a UDP payload of `size` bytes. The response is padded to the same size.
+    /// Request a test server's identity with a UDP payload of `size` bytes. The response is padded
+    /// to the same size.
     Udp { to: SocketAddr, size: u16 },
     /// Send an ICMP echo request.
     Ping { to: IpAddr },
@@ -22,17 +24,28 @@ pub(crate) enum Action {
     Many { to: SocketAddr, times: u16 },
     /// Send `bytes` bytes to a test server over TCP and read back the echo.
     Stream { to: SocketAddr, bytes: u32 },
-    /// Find the path MTU: the size of the largest packet that reaches the server with the DF bit set.
+    /// Find the path MTU: the size of the largest packet that reaches the server with the DF bit
+    /// set.
     PathMtu { to: SocketAddr },
     /// Send a datagram to a multicast group, and wait for `answers` responses.
     Multicast { to: SocketAddr, answers: usize },
     /// Resolve a DNS name.
     Resolve { name: String },
     /// Repeatedly send requests that contain the string `marker`, for `seconds` seconds.
-    SendMarker { to: SocketAddr, marker: String, seconds: u8 },
-    /// Capture packets for `seconds` seconds on the interface whose address is `at`. Count the packets that contain
-    /// the string `secret` and, separately, those that contain the string `control`.
-    Capture { at: IpAddr, secret: String, control: String, seconds: u8 },
+    SendMarker {
+        to: SocketAddr,
+        marker: String,
+        seconds: u8,
+    },
+    /// Capture packets for `seconds` seconds on the interface whose address is `at`. Count the
+    /// packets that contain the string `secret` and, separately, those that contain the string
+    /// `control`.
+    Capture {
+        at: IpAddr,
+        secret: String,
+        control: String,
+        seconds: u8,
+    },
 }
 
 /// The result of an action.
@@ -41,17 +54,32 @@ pub(crate) enum Action {
 pub(crate) enum ActionResult {
     /// The responses of the test servers.
     Answers(Vec<Answer>),
-    /// The number of successful connections per server, the number of failed connections, and the first error.
-    Many { answered: BTreeMap<String, u32>, failed: u32, why: Option<ActionError> },
+    /// The number of successful connections per server, the number of failed connections, and the
+    /// first error.
+    Many {
+        answered: BTreeMap<String, u32>,
+        failed: u32,
+        why: Option<ActionError>,
+    },
     /// The action succeeded and has no data to report.
     Done,
-    /// The result of a path MTU probe. `mtu` is the path MTU that the sender's kernel reports, and `arrived` is the
-    /// largest packet delivered, both in bytes. `refused_beyond` is true if sending `mtu + 1` bytes failed.
-    PathMtu { mtu: u16, arrived: u16, refused_beyond: bool },
+    /// The result of a path MTU probe. `mtu` is the path MTU that the sender's kernel reports, and
+    /// `arrived` is the largest packet delivered, both in bytes. `refused_beyond` is true if
+    /// sending `mtu + 1` bytes failed.
+    PathMtu {
+        mtu: u16,
+        arrived: u16,
+        refused_beyond: bool,
+    },
     /// The addresses that the name resolved to.
     Addresses(Vec<IpAddr>),
-    /// Packet counts: all captured packets, those with the secret marker, and those with the control marker.
-    Captured { packets: u64, secret: u64, control: u64 },
+    /// Packet counts: all captured packets, those with the secret marker, and those with the
+    /// control marker.
+    Captured {
+        packets: u64,
+        secret: u64,
+        control: u64,
+    },
     /// The action failed; `after` is the elapsed time in milliseconds.
     Failed { why: ActionError, after: u32 },
 }

@@ -1,5 +1,5 @@
-//! A check is a list of attempts with expected results. This module compares the actual results with the expected ones
-//! and derives the check's verdict.
+//! A check is a list of attempts with expected results. This module compares the actual results
+//! with the expected ones and derives the check's verdict.
 
 use std::net::IpAddr;
 
@@ -52,8 +52,8 @@ pub(crate) enum Expect {
     Refused,
     /// No response: a timeout, a rejection or an unreachable host.
     NoAnswer,
-    /// Every connection succeeds, and the number of distinct responding pods is between the given minimum and maximum,
-    /// inclusive.
+    /// Every connection succeeds, and the number of distinct responding pods is between the given
+    /// minimum and maximum, inclusive.
     Pods(usize, usize),
     /// The action succeeds.
     Done,
@@ -63,8 +63,8 @@ pub(crate) enum Expect {
     NothingLarger,
     /// The DNS name resolves to exactly the listed addresses. An empty list accepts any addresses.
     Addresses(Vec<IpAddr>),
-    /// The capture shows no plaintext pod traffic: it contains the control marker (sent outside the overlay), but not
-    /// the secret marker (sent through the overlay).
+    /// The capture shows no plaintext pod traffic: it contains the control marker (sent outside the
+    /// overlay), but not the secret marker (sent through the overlay).
     Encrypted,
     /// Any result. The action only generates traffic for other attempts.
     Anything,
@@ -80,7 +80,8 @@ enum Evaluation {
 }
 
 impl Check {
-    /// Derives the outcome of the check from `found`, which holds one result per attempt, in the order of the attempts.
+    /// Derives the outcome of the check from `found`, which holds one result per attempt, in the
+    /// order of the attempts.
     pub(crate) fn evaluate(&self, found: &[ActionResult]) -> Outcome {
         if self.attempts.is_empty() {
             return Outcome::skipped(self.name, self.skip_reason);
@@ -89,7 +90,10 @@ impl Check {
         for (attempt, found) in self.attempts.iter().zip(found) {
             match evaluate(&attempt.expect, found) {
                 Evaluation::Pass => good += usize::from(attempt.expect != Expect::Anything),
-                Evaluation::Fail(found) => failures.push(Failure { tried: attempt.tried.clone(), found }),
+                Evaluation::Fail(found) => failures.push(Failure {
+                    tried: attempt.tried.clone(),
+                    found,
+                }),
                 Evaluation::Inconclusive(why) => unknown = Some(why),
             }
         }
@@ -105,17 +109,30 @@ fn evaluate(expect: &Expect, found: &ActionResult) -> Evaluation {
     use Evaluation::{Fail, Inconclusive, Pass};
     let check = |good: bool, text: &dyn Fn() -> String| if good { Pass } else { Fail(text()) };
     match (expect, found) {
-        (_, ActionResult::Failed { why: ActionError::NotPermitted, .. }) => {
-            Inconclusive(ActionError::NotPermitted.to_string())
-        }
+        (
+            _,
+            ActionResult::Failed {
+                why: ActionError::NotPermitted,
+                ..
+            },
+        ) => Inconclusive(ActionError::NotPermitted.to_string()),
         (Expect::Anything, _) => Pass,
         (
             Expect::Refused,
-            ActionResult::Failed { why: ActionError::Refused | ActionError::Unreachable, after },
-        ) => check(*after <= REJECT_LIMIT_MS, &|| format!("refused too slowly, after {after} ms")),
-        (Expect::Refused, ActionResult::Failed { why: ActionError::Timeout, .. }) => {
-            Fail("timed out instead of being refused".to_owned())
-        }
+            ActionResult::Failed {
+                why: ActionError::Refused | ActionError::Unreachable,
+                after,
+            },
+        ) => check(*after <= REJECT_LIMIT_MS, &|| {
+            format!("refused too slowly, after {after} ms")
+        }),
+        (
+            Expect::Refused,
+            ActionResult::Failed {
+                why: ActionError::Timeout,
+                ..
+            },
+        ) => Fail("timed out instead of being refused".to_owned()),
         (
             Expect::NoAnswer,
             ActionResult::Failed {
@@ -123,47 +140,76 @@ fn evaluate(expect: &Expect, found: &ActionResult) -> Evaluation {
                 ..
             },
         ) => Pass,
-        (_, ActionResult::Failed { why, after }) => {
-            Fail(format!("{why} after {}.{} s", after / 1000, after % 1000 / 100))
-        }
+        (_, ActionResult::Failed { why, after }) => Fail(format!(
+            "{why} after {}.{} s",
+            after / 1000,
+            after % 1000 / 100
+        )),
         (Expect::Refused | Expect::NoAnswer, ActionResult::Answers(answers)) => {
             Fail(format!("answered by {}", pods(answers)))
         }
-        (Expect::Answer(None), ActionResult::Answers(_)) | (Expect::Done, ActionResult::Done) => Pass,
+        (Expect::Answer(None), ActionResult::Answers(_)) | (Expect::Done, ActionResult::Done) => {
+            Pass
+        }
         (Expect::Answer(Some(pod)), ActionResult::Answers(answers)) => {
             check(answers.iter().all(|answer| answer.pod == *pod), &|| {
                 format!("answered by the wrong pod: {}", pods(answers))
             })
         }
-        (Expect::SourceIn(sources), ActionResult::Answers(answers)) => {
-            source(answers, |source| sources.contains(&source), &format!("instead of {}", list(sources)))
-        }
-        (Expect::SourceNotIn(sources), ActionResult::Answers(answers)) => {
-            source(answers, |source| !sources.contains(&source), "which should have been masqueraded")
-        }
+        (Expect::SourceIn(sources), ActionResult::Answers(answers)) => source(
+            answers,
+            |source| sources.contains(&source),
+            &format!("instead of {}", list(sources)),
+        ),
+        (Expect::SourceNotIn(sources), ActionResult::Answers(answers)) => source(
+            answers,
+            |source| !sources.contains(&source),
+            "which should have been masqueraded",
+        ),
         (Expect::AnswersOf(all), ActionResult::Answers(answers)) => {
             let missing: Vec<&str> = all
                 .iter()
                 .filter(|pod| !answers.iter().any(|one| one.pod == **pod))
                 .map(String::as_str)
                 .collect();
-            check(missing.is_empty(), &|| format!("no answer from {}", missing.join(", ")))
+            check(missing.is_empty(), &|| {
+                format!("no answer from {}", missing.join(", "))
+            })
         }
-        (Expect::Pods(least, most), ActionResult::Many { answered, failed, why }) => {
+        (
+            Expect::Pods(least, most),
+            ActionResult::Many {
+                answered,
+                failed,
+                why,
+            },
+        ) => {
             let total = answered.values().sum::<u32>() + failed;
             if let (Some(why), true) = (why, *failed > 0) {
                 return Fail(format!("{failed} of {total} connections failed: {why}"));
             }
             check((*least..=*most).contains(&answered.len()), &|| {
-                format!("{total} connections were answered by {} pods", answered.len())
+                format!(
+                    "{total} connections were answered by {} pods",
+                    answered.len()
+                )
             })
         }
-        (Expect::FullSize, ActionResult::PathMtu { mtu, arrived, .. }) => check(arrived >= mtu, &|| {
-            format!("packets of {mtu} bytes are lost; the largest that arrived had {arrived}")
-        }),
-        (Expect::NothingLarger, ActionResult::PathMtu { mtu, refused_beyond, .. }) => {
-            check(*refused_beyond, &|| format!("the kernel sent a packet of more than {mtu} bytes"))
+        (Expect::FullSize, ActionResult::PathMtu { mtu, arrived, .. }) => {
+            check(arrived >= mtu, &|| {
+                format!("packets of {mtu} bytes are lost; the largest that arrived had {arrived}")
+            })
         }
+        (
+            Expect::NothingLarger,
+            ActionResult::PathMtu {
+                mtu,
+                refused_beyond,
+                ..
+            },
+        ) => check(*refused_beyond, &|| {
+            format!("the kernel sent a packet of more than {mtu} bytes")
+        }),
         (Expect::Addresses(expected), ActionResult::Addresses(found)) => {
             let (mut expected, mut found) = (expected.clone(), found.clone());
             expected.sort_unstable();
@@ -176,9 +222,16 @@ fn evaluate(expect: &Expect, found: &ActionResult) -> Evaluation {
         (Expect::Encrypted, ActionResult::Captured { secret: 1.., .. }) => {
             Fail("pod traffic was captured in plaintext".to_owned())
         }
-        (Expect::Encrypted, ActionResult::Captured { control: 0, packets, .. }) => {
-            Inconclusive(format!("the capture missed the control marker ({packets} packets seen)"))
-        }
+        (
+            Expect::Encrypted,
+            ActionResult::Captured {
+                control: 0,
+                packets,
+                ..
+            },
+        ) => Inconclusive(format!(
+            "the capture missed the control marker ({packets} packets seen)"
+        )),
         (Expect::Encrypted, ActionResult::Captured { .. }) => Pass,
         (_, other) => Fail(format!("unexpected result: {other:?}")),
     }
@@ -186,21 +239,30 @@ fn evaluate(expect: &Expect, found: &ActionResult) -> Evaluation {
 
 fn source(answers: &[Answer], allowed: impl Fn(IpAddr) -> bool, instead: &str) -> Evaluation {
     match answers.iter().find(|answer| !allowed(answer.source)) {
-        Some(answer) => {
-            Evaluation::Fail(format!("{} saw the source address {}, {instead}", answer.pod, answer.source))
-        }
+        Some(answer) => Evaluation::Fail(format!(
+            "{} saw the source address {}, {instead}",
+            answer.pod, answer.source
+        )),
         None => Evaluation::Pass,
     }
 }
 
 fn pods(answers: &[Answer]) -> String {
-    answers.iter().map(|answer| answer.pod.as_str()).collect::<Vec<_>>().join(", ")
+    answers
+        .iter()
+        .map(|answer| answer.pod.as_str())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn list(addresses: &[IpAddr]) -> String {
     match addresses {
         [] => "nothing".to_owned(),
-        [_, ..] => addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+        [_, ..] => addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", "),
     }
 }
 

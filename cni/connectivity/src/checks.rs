@@ -23,8 +23,8 @@ use crate::report::{Outcome, Verdict};
 
 pub(crate) use sizes::GROUP;
 
-/// Maximum number of other nodes that each node is tested against, so that the number of tests does not grow
-/// quadratically in large clusters.
+/// Maximum number of other nodes that each node is tested against, so that the number of tests does
+/// not grow quadratically in large clusters.
 const NEIGHBOURS: usize = 10;
 
 /// The size of ordinary datagrams, in bytes.
@@ -35,30 +35,41 @@ pub(crate) fn quick(cluster: &Cluster) -> Vec<Check> {
     [pods::checks(cluster), services::checks(cluster)].concat()
 }
 
-/// The checks that transfer bulk data or capture packets for several seconds. They run last, because their load could
-/// delay the quick checks.
+/// The checks that transfer bulk data or capture packets for several seconds. They run last,
+/// because their load could delay the quick checks.
 pub(crate) fn thorough(cluster: &Cluster) -> Vec<Check> {
     [sizes::checks(cluster), wire::checks(cluster)].concat()
 }
 
-/// Marks the external connectivity checks as skipped if even the nodes cannot reach the external target. In that case
-/// the failure is not caused by the pod network.
+/// Marks the external connectivity checks as skipped if even the nodes cannot reach the external
+/// target. In that case the failure is not caused by the pod network.
 pub(crate) fn skip_external_if_offline(cluster: &Cluster, outcomes: &mut [Outcome]) {
-    let hosts = outcomes.iter().find(|outcome| outcome.name == services::OUTSIDE_FROM_HOSTS);
-    let cut_off = hosts
-        .is_some_and(|hosts| hosts.verdict == Verdict::Failed && hosts.failures.len() == cluster.hosts.len());
-    for outcome in outcomes.iter_mut().filter(|outcome| cut_off && services::is_outside(outcome.name)) {
-        *outcome = Outcome::skipped(outcome.name, "no node reaches the external target (see --outside)");
+    let hosts = outcomes
+        .iter()
+        .find(|outcome| outcome.name == services::OUTSIDE_FROM_HOSTS);
+    let cut_off = hosts.is_some_and(|hosts| {
+        hosts.verdict == Verdict::Failed && hosts.failures.len() == cluster.hosts.len()
+    });
+    for outcome in outcomes
+        .iter_mut()
+        .filter(|outcome| cut_off && services::is_outside(outcome.name))
+    {
+        *outcome = Outcome::skipped(
+            outcome.name,
+            "no node reaches the external target (see --outside)",
+        );
     }
 }
 
-/// Pairs each pod in `from` with up to [`NEIGHBOURS`] pods in `to` that run on other nodes. The nodes are taken in name
-/// order, starting after the pod's own node and wrapping around.
+/// Pairs each pod in `from` with up to [`NEIGHBOURS`] pods in `to` that run on other nodes. The
+/// nodes are taken in name order, starting after the pod's own node and wrapping around.
 fn on_other_nodes<'a>(from: &'a [TestPod], to: &'a [TestPod]) -> Vec<(&'a TestPod, &'a TestPod)> {
     let pairs = from.iter().flat_map(|from| {
         let start = to.iter().position(|to| to.node > from.node).unwrap_or(0);
         let ring = to[start..].iter().chain(&to[..start]);
-        ring.filter(|to| to.node != from.node).take(NEIGHBOURS).map(move |to| (from, to))
+        ring.filter(|to| to.node != from.node)
+            .take(NEIGHBOURS)
+            .map(move |to| (from, to))
     });
     pairs.collect()
 }
@@ -66,20 +77,34 @@ fn on_other_nodes<'a>(from: &'a [TestPod], to: &'a [TestPod]) -> Vec<(&'a TestPo
 /// Pairs of pods on the same node.
 fn on_same_node<'a>(from: &'a [TestPod], to: &'a [TestPod]) -> Vec<(&'a TestPod, &'a TestPod)> {
     from.iter()
-        .flat_map(|from| to.iter().filter(|to| to.node == from.node).map(move |to| (from, to)))
+        .flat_map(|from| {
+            to.iter()
+                .filter(|to| to.node == from.node)
+                .map(move |to| (from, to))
+        })
         .collect()
 }
 
 /// Builds an attempt from one test pod to another.
 fn between(from: &TestPod, to: &TestPod, action: Action, expect: Expect) -> Attempt {
     let tried = format!("{} → {} ({})", from.node, to.node, destination(&action));
-    Attempt { from: from.name.clone(), tried, action, expect }
+    Attempt {
+        from: from.name.clone(),
+        tried,
+        action,
+        expect,
+    }
 }
 
 /// An attempt to reach a destination that is not a test pod.
 fn towards(from: &TestPod, what: &str, action: Action, expect: Expect) -> Attempt {
     let tried = format!("{} → {what} ({})", from.node, destination(&action));
-    Attempt { from: from.name.clone(), tried, action, expect }
+    Attempt {
+        from: from.name.clone(),
+        tried,
+        action,
+        expect,
+    }
 }
 
 /// The destination of an action, for the report.

@@ -43,7 +43,9 @@ pub(crate) struct TestPod {
 impl TestPod {
     /// Returns `None` if the pod has no address.
     pub(crate) fn new(pod: &Pod, nodes: &[Node]) -> Option<Self> {
-        let node = nodes.iter().find(|node| node.metadata.name == pod.spec.node_name);
+        let node = nodes
+            .iter()
+            .find(|node| node.metadata.name == pod.spec.node_name);
         let addresses = pod.addresses();
         (!addresses.is_empty()).then(|| Self {
             name: pod.metadata.name.clone(),
@@ -79,7 +81,9 @@ impl Cluster {
     /// Returns the node port of a service.
     pub(crate) fn node_port(&self, name: &str, protocol: &str) -> Option<u16> {
         let ports = &self.services.get(name)?.spec.ports;
-        let port = ports.iter().find(|port| port.protocol == protocol && port.port == SERVICE_PORT)?;
+        let port = ports
+            .iter()
+            .find(|port| port.protocol == protocol && port.port == SERVICE_PORT)?;
         Some(port.node_port).filter(|port| *port != 0)
     }
 

@@ -1,4 +1,5 @@
-//! All I/O of the connectivity test: running `kubectl` on the user's machine, and the sockets in the test pods.
+//! All I/O of the connectivity test: running `kubectl` on the user's machine, and the sockets in
+//! the test pods.
 
 mod icmp;
 mod kubectl;

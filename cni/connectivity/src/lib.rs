@@ -4,11 +4,13 @@
 //!  kubectl get ──► Cluster ──► checks ──► actions per test pod ──► kubectl exec ──► evaluate ──► Report
 //! ```
 //!
-//! The command runs wherever `kubectl` works. In a new namespace it starts two pods on every node, one on the pod
-//! network and one on the host network. The image has no shell, so this crate's binary acts as server ([`serve`]) and
-//! prober ([`probe`]) there. A single `kubectl exec` runs all actions of a pod.
+//! The command runs wherever `kubectl` works. In a new namespace it starts two pods on every node,
+//! one on the pod network and one on the host network. The image has no shell, so this crate's
+//! binary acts as server ([`serve`]) and prober ([`probe`]) there. A single `kubectl exec` runs all
+//! actions of a pod.
 //!
-//! Building the checks and evaluating their results are pure functions. `io/` runs `kubectl` and opens the sockets.
+//! Building the checks and evaluating their results are pure functions. `io/` runs `kubectl` and
+//! opens the sockets.
 //!
 //! # Example
 //!

@@ -13,7 +13,12 @@ use weft_connectivity::Options;
 
 /// Test pod connectivity in a Kubernetes cluster
 #[derive(Debug, Parser)]
-#[command(bin_name = "weft connectivity-test", version, max_term_width = 100, args_override_self = true)]
+#[command(
+    bin_name = "weft connectivity-test",
+    version,
+    max_term_width = 100,
+    args_override_self = true
+)]
 struct Args {
     /// kubectl binary; needs permission to create a namespace
     #[arg(long, value_name = "PATH", default_value = "kubectl")]
@@ -37,7 +42,13 @@ struct Args {
     #[arg(long)]
     keep: bool,
     /// Output format
-    #[arg(long, short, value_name = "text|json", hide_possible_values = true, default_value = "text")]
+    #[arg(
+        long,
+        short,
+        value_name = "text|json",
+        hide_possible_values = true,
+        default_value = "text"
+    )]
     output: Format,
     /// Alias for '-o json'
     #[arg(long, hide = true)]
@@ -70,7 +81,9 @@ fn outside(text: &str) -> Result<Outside, &'static str> {
     if text == "none" {
         return Ok(None);
     }
-    text.parse().map(Some).map_err(|_| "expected ADDRESS:PORT or 'none'")
+    text.parse()
+        .map(Some)
+        .map_err(|_| "expected ADDRESS:PORT or 'none'")
 }
 
 fn timeout(text: &str) -> Result<Duration, &'static str> {
@@ -102,18 +115,44 @@ fn run(args: Args) -> Result<ExitCode> {
 
 fn test(args: Args) -> Result<ExitCode> {
     let mut flags = Vec::new();
-    for (flag, value) in [("--kubeconfig", args.kubeconfig), ("--context", args.context)] {
+    for (flag, value) in [
+        ("--kubeconfig", args.kubeconfig),
+        ("--context", args.context),
+    ] {
         flags.extend(value.into_iter().flat_map(|value| [flag.into(), value]));
     }
-    let Args { kubectl, image, keep, outside, timeout, .. } = args;
-    let report =
-        weft_connectivity::run(&Options { kubectl, flags, image, keep, outside, timeout }, &mut say)?;
+    let Args {
+        kubectl,
+        image,
+        keep,
+        outside,
+        timeout,
+        ..
+    } = args;
+    let report = weft_connectivity::run(
+        &Options {
+            kubectl,
+            flags,
+            image,
+            keep,
+            outside,
+            timeout,
+        },
+        &mut say,
+    )?;
     if args.json || args.output == Format::Json {
         print(&(serde_json::to_string_pretty(&report)? + "\n"))?;
     } else {
-        print(&weft_connectivity::text(&report, comfy_table::Table::new().width()))?;
+        print(&weft_connectivity::text(
+            &report,
+            comfy_table::Table::new().width(),
+        ))?;
     }
-    Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.ok {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Writes to stdout, without colours if `NO_COLOR` is set.

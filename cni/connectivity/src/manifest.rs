@@ -1,4 +1,5 @@
-//! The objects that the test creates: a namespace, two pods on every node, one extra pod, and their services.
+//! The objects that the test creates: a namespace, two pods on every node, one extra pod, and their
+//! services.
 
 use serde_json::{Value, json};
 
@@ -15,8 +16,8 @@ pub(crate) struct Plan {
     pub(crate) namespace: String,
     /// The Weft image.
     pub(crate) image: String,
-    /// The port of the test servers on the host network. The test pods on the pod network use the next port
-    /// (`host_port + 1`) as their `hostPort`.
+    /// The port of the test servers on the host network. The test pods on the pod network use the
+    /// next port (`host_port + 1`) as their `hostPort`.
     pub(crate) host_port: u16,
 }
 
@@ -28,12 +29,13 @@ impl Plan {
                 "apiVersion": "v1", "kind": "Namespace",
                 "metadata": {"name": self.namespace, "labels": {
                     "app.kubernetes.io/managed-by": "weft-connectivity-test",
-                    // The test pods that use the host network need the `privileged` Pod Security level.
+                    // The test pods that use the host network need the `privileged` Pod Security
+                    // level.
                     "pod-security.kubernetes.io/enforce": "privileged",
                 }},
             }),
-            // Create a service account: in a new namespace the `default` account appears only after a delay, and the
-            // API server rejects pods whose account does not exist.
+            // Create a service account: in a new namespace the `default` account appears only after
+            // a delay, and the API server rejects pods whose account does not exist.
             self.object("v1", "ServiceAccount", "test", json!({})),
             self.on_every_node("pods", self.pod(PORT, false, &json!([{"operator": "Exists"}]))),
             // Tolerate all taints, so that nodes that accept no ordinary pods are tested too.
@@ -51,10 +53,18 @@ impl Plan {
             ("headless", "pods", json!({"clusterIP": "None"})),
             ("sticky", "pods", json!({"sessionAffinity": "ClientIP"})),
             ("single", "single", json!({"type": "NodePort"})),
-            ("local", "single", json!({"type": "NodePort", "externalTrafficPolicy": "Local"})),
+            (
+                "local",
+                "single",
+                json!({"type": "NodePort", "externalTrafficPolicy": "Local"}),
+            ),
             ("empty", "nobody", json!({})),
         ];
-        items.extend(services.into_iter().map(|(name, pods, spec)| self.service(name, pods, spec)));
+        items.extend(
+            services
+                .into_iter()
+                .map(|(name, pods, spec)| self.service(name, pods, spec)),
+        );
         json!({"apiVersion": "v1", "kind": "List", "items": items})
     }
 
@@ -69,7 +79,8 @@ impl Plan {
 
     fn on_every_node(&self, name: &str, mut pod: Value) -> Value {
         if name == "pods" {
-            let port = json!({"containerPort": PORT, "hostPort": self.host_port + 1, "protocol": "TCP"});
+            let port =
+                json!({"containerPort": PORT, "hostPort": self.host_port + 1, "protocol": "TCP"});
             pod["containers"][0]["ports"] = json!([port]);
         }
         let template = json!({"metadata": {"labels": {"weft-test": name}}, "spec": pod});
@@ -78,8 +89,7 @@ impl Plan {
     }
 
     fn pod(&self, port: u16, host: bool, tolerations: &Value) -> Value {
-        let named =
-            |name: &str, field: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}});
+        let named = |name: &str, field: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}});
         let container = json!({
             "name": "test", "image": self.image, "imagePullPolicy": "IfNotPresent",
             "command": ["weft", "connectivity-test", "serve", port.to_string()],

@@ -146,8 +146,14 @@ pub(crate) struct Involved {
 impl Node {
     /// Returns the node's `InternalIP`.
     pub(crate) fn address(&self) -> Option<IpAddr> {
-        let internal = self.status.addresses.iter().filter(|address| address.kind == "InternalIP");
-        internal.filter_map(|address| address.address.parse().ok()).next()
+        let internal = self
+            .status
+            .addresses
+            .iter()
+            .filter(|address| address.kind == "InternalIP");
+        internal
+            .filter_map(|address| address.address.parse().ok())
+            .next()
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -163,19 +169,32 @@ impl Pod {
     /// Returns all addresses of the pod, the primary one first.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         let mut all: Vec<IpAddr> = self.status.pod_ip.into_iter().collect();
-        all.extend(self.status.pod_ips.iter().map(|ip| ip.ip).filter(|ip| Some(*ip) != self.status.pod_ip));
+        all.extend(
+            self.status
+                .pod_ips
+                .iter()
+                .map(|ip| ip.ip)
+                .filter(|ip| Some(*ip) != self.status.pod_ip),
+        );
         all
     }
 
-    /// Returns the reason why one of the pod's containers is waiting, or `None` if the pod is starting normally.
+    /// Returns the reason why one of the pod's containers is waiting, or `None` if the pod is
+    /// starting normally.
     pub(crate) fn waiting_reason(&self) -> Option<String> {
-        let waiting =
-            self.status.container_statuses.iter().find_map(|status| status.state.waiting.as_ref())?;
-        let ordinary = ["ContainerCreating", "PodInitializing", ""].contains(&waiting.reason.as_str());
+        let waiting = self
+            .status
+            .container_statuses
+            .iter()
+            .find_map(|status| status.state.waiting.as_ref())?;
+        let ordinary =
+            ["ContainerCreating", "PodInitializing", ""].contains(&waiting.reason.as_str());
         (!ordinary).then(|| format!("{}: {}", waiting.reason, waiting.message))
     }
 }
 
 fn is_ready(conditions: &[Condition]) -> bool {
-    conditions.iter().any(|condition| condition.kind == "Ready" && condition.status == "True")
+    conditions
+        .iter()
+        .any(|condition| condition.kind == "Ready" && condition.status == "True")
 }

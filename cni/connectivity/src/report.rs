@@ -56,14 +56,23 @@ pub enum Verdict {
 impl Report {
     /// Returns how many checks have this verdict.
     pub fn count(&self, verdict: Verdict) -> usize {
-        self.checks.iter().filter(|check| check.verdict == verdict).count()
+        self.checks
+            .iter()
+            .filter(|check| check.verdict == verdict)
+            .count()
     }
 }
 
 impl Outcome {
     pub(crate) fn skipped(name: &'static str, why: impl Into<String>) -> Self {
         let (failures, advice) = (Vec::new(), None);
-        Self { name, verdict: Verdict::Skipped, message: why.into(), failures, advice }
+        Self {
+            name,
+            verdict: Verdict::Skipped,
+            message: why.into(),
+            failures,
+            advice,
+        }
     }
 
     /// The outcome of a check that ran: passed if `failures` is empty.
@@ -76,7 +85,11 @@ impl Outcome {
         let failed = !failures.is_empty();
         Self {
             name,
-            verdict: if failed { Verdict::Failed } else { Verdict::Passed },
+            verdict: if failed {
+                Verdict::Failed
+            } else {
+                Verdict::Passed
+            },
             message: description.to_owned(),
             failures,
             advice: failed.then(|| advice.to_owned()),

@@ -20,12 +20,25 @@ pub fn text(report: &Report, width: Option<u16>) -> String {
         vec![verdict, cell(check.name), cell(&check.message)]
     });
     let mut text = table(rows, width);
-    for check in report.checks.iter().filter(|check| check.verdict == Verdict::Failed) {
-        text.push_str(&format!("\n{}: {}\n{}", check.name, check.message, details(check, width)));
+    for check in report
+        .checks
+        .iter()
+        .filter(|check| check.verdict == Verdict::Failed)
+    {
+        text.push_str(&format!(
+            "\n{}: {}\n{}",
+            check.name,
+            check.message,
+            details(check, width)
+        ));
     }
     text.push_str(&format!(
         "\n{}: {} passed, {} failed, {} skipped; {} nodes, {} s\n",
-        if report.ok { "Connectivity test passed" } else { "Connectivity test failed" },
+        if report.ok {
+            "Connectivity test passed"
+        } else {
+            "Connectivity test failed"
+        },
         report.count(Verdict::Passed),
         report.count(Verdict::Failed),
         report.count(Verdict::Skipped),
@@ -38,8 +51,9 @@ pub fn text(report: &Report, width: Option<u16>) -> String {
 /// Formats the failures of a check, and its advice.
 fn details(check: &Outcome, width: Option<u16>) -> String {
     let shown = check.failures.iter().take(SHOWN);
-    let mut lines: Vec<String> =
-        shown.map(|failure| format!("{}: {}", failure.tried, failure.found)).collect();
+    let mut lines: Vec<String> = shown
+        .map(|failure| format!("{}: {}", failure.tried, failure.found))
+        .collect();
     if check.failures.len() > SHOWN {
         lines.push(format!("and {} more", check.failures.len() - SHOWN));
     }
@@ -55,9 +69,15 @@ fn cell(text: &str) -> Cell {
 /// Renders a table without borders. Only its last column wraps.
 fn table(rows: impl Iterator<Item = Vec<Cell>>, width: Option<u16>) -> String {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).force_no_tty().style_text_only();
+    table
+        .load_style(presets::NOTHING)
+        .force_no_tty()
+        .style_text_only();
     if let Some(width) = width {
-        table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width).enforce_styling();
+        table
+            .set_content_arrangement(ContentArrangement::Dynamic)
+            .set_width(width)
+            .enforce_styling();
     }
     table.add_rows(rows);
     let last = table.column_count().saturating_sub(1);
@@ -91,7 +111,8 @@ mod tests {
         let failed = Outcome {
             failures: (2..9).map(failure).collect(),
             advice: Some(
-                "A firewall between the nodes drops UDP 6783 or 6784: see 'weft doctor' on both nodes."
+                "A firewall between the nodes drops UDP 6783 or 6784: see 'weft doctor' on both \
+                 nodes."
                     .to_owned(),
             ),
             ..check("pod-other-node-ping", Verdict::Failed)
@@ -101,7 +122,11 @@ mod tests {
             nodes: 8,
             seconds: 21.5,
             namespace: "weft-test-x".to_owned(),
-            checks: vec![check("pod-itself", Verdict::Passed), failed, check("ipv6-hosts", Verdict::Skipped)],
+            checks: vec![
+                check("pod-itself", Verdict::Passed),
+                failed,
+                check("ipv6-hosts", Verdict::Skipped),
+            ],
         };
         let expected = "  ok       pod-itself           pods of other nodes answer pings
   failed   pod-other-node-ping  pods of other nodes answer pings

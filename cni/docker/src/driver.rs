@@ -1,4 +1,5 @@
-//! Handles the requests of Docker's remote network driver and IPAM driver protocols, which arrive in this order:
+//! Handles the requests of Docker's remote network driver and IPAM driver protocols, which arrive
+//! in this order:
 //!
 //! ```text
 //! docker network create    RequestPool ► CreateNetwork
@@ -7,8 +8,9 @@
 //! docker network rm        DeleteNetwork ► ReleasePool
 //! ```
 //!
-//! A Docker network is only a name and an address pool: all networks of this driver share one layer 2 segment. `Join`
-//! returns no gateway, so Docker provides published ports and external connectivity through `docker_gwbridge`.
+//! A Docker network is only a name and an address pool: all networks of this driver share one layer
+//! 2 segment. `Join` returns no gateway, so Docker provides published ports and external
+//! connectivity through `docker_gwbridge`.
 
 use std::net::Ipv4Addr;
 use std::ops::DerefMut;
@@ -18,15 +20,18 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request, Response, Status,
-    StoppedContainer,
+    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request,
+    Response, Status, StoppedContainer,
 };
 
-use crate::messages::{CreateEndpoint, CreateNetwork, Endpoint, ReleaseAddress, RequestAddress, RequestPool};
+use crate::messages::{
+    CreateEndpoint, CreateNetwork, Endpoint, ReleaseAddress, RequestAddress, RequestPool,
+};
 use crate::pool::{ANY_SUBNET, Pool};
 use crate::sandboxes::Sandboxes;
 
-/// The name of the address space of Weft's IPAM driver. The network driver rejects pools from any other address space.
+/// The name of the address space of Weft's IPAM driver. The network driver rejects pools from any
+/// other address space.
 const ADDRESS_SPACE: &str = "weft";
 
 /// The name of the container's interface until Docker renames it.
@@ -36,15 +41,15 @@ const DNS_PORT: u16 = 53;
 
 /// How long a Docker command waits for the router.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a starting container waits for the router. After a reboot Docker tries to start each container only once,
-/// and the router may come up later than Docker.
+/// How long a starting container waits for the router. After a reboot Docker tries to start each
+/// container only once, and the router may come up later than Docker.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the router may take to allocate an address, in milliseconds.
 const ADDRESS_TIMEOUT_MS: u64 = 10_000;
 
-/// The multicast and broadcast prefixes. Containers get on-link routes for them, so that this traffic goes to the other
-/// containers and not to the default gateway.
+/// The multicast and broadcast prefixes. Containers get on-link routes for them, so that this
+/// traffic goes to the other containers and not to the default gateway.
 const MULTICAST: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
 
 /// A response to Docker, or an error message that Docker shows to the user.
@@ -55,8 +60,10 @@ pub(crate) trait System {
     /// Sends a request to the router. Transient errors are retried until `timeout` has passed.
     fn send(&self, request: &Request, timeout: Duration) -> Result<Response, ApiError>;
 
-    /// Creates a veth pair between the router's bridge and an interface `name` in the host's namespace.
-    fn connect(&self, add: &CniAdd, name: &str, timeout: Duration) -> Result<CniAttached, ApiError>;
+    /// Creates a veth pair between the router's bridge and an interface `name` in the host's
+    /// namespace.
+    fn connect(&self, add: &CniAdd, name: &str, timeout: Duration)
+    -> Result<CniAttached, ApiError>;
 
     /// Returns those of these containers that Docker is starting.
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer>;
@@ -69,20 +76,31 @@ pub(crate) trait System {
 pub(crate) fn answer(method: &str, body: &[u8], system: &impl System) -> Option<Value> {
     let answer = match method {
         "Plugin.Activate" => Ok(json!({"Implements": ["NetworkDriver", "IpamDriver"]})),
-        // Local scope: without Swarm, Docker does not share networks, so the user creates them on each host.
-        "NetworkDriver.GetCapabilities" => Ok(json!({"Scope": "local", "ConnectivityScope": "global"})),
-        "IpamDriver.GetCapabilities" => Ok(json!({"RequiresMACAddress": true})),
-        "IpamDriver.GetDefaultAddressSpaces" => {
-            Ok(json!({"LocalDefaultAddressSpace": ADDRESS_SPACE, "GlobalDefaultAddressSpace": ADDRESS_SPACE}))
+        // Local scope: without Swarm, Docker does not share networks, so the user creates them on
+        // each host.
+        "NetworkDriver.GetCapabilities" => {
+            Ok(json!({"Scope": "local", "ConnectivityScope": "global"}))
         }
+        "IpamDriver.GetCapabilities" => Ok(json!({"RequiresMACAddress": true})),
+        "IpamDriver.GetDefaultAddressSpaces" => Ok(
+            json!({"LocalDefaultAddressSpace": ADDRESS_SPACE, "GlobalDefaultAddressSpace": ADDRESS_SPACE}),
+        ),
         "IpamDriver.RequestPool" => parse(body).and_then(|request| request_pool(&request, system)),
-        "IpamDriver.RequestAddress" => parse(body).and_then(|request| request_address(&request, system)),
-        "IpamDriver.ReleaseAddress" => parse(body).and_then(|request| release_address(&request, system)),
+        "IpamDriver.RequestAddress" => {
+            parse(body).and_then(|request| request_address(&request, system))
+        }
+        "IpamDriver.ReleaseAddress" => {
+            parse(body).and_then(|request| release_address(&request, system))
+        }
         "NetworkDriver.CreateNetwork" => parse(body).and_then(|request| create_network(&request)),
-        "NetworkDriver.CreateEndpoint" => parse(body).and_then(|request| create_endpoint(&request, system)),
+        "NetworkDriver.CreateEndpoint" => {
+            parse(body).and_then(|request| create_endpoint(&request, system))
+        }
         "NetworkDriver.Join" => parse(body).and_then(|request| join(&request, system)),
         "NetworkDriver.Leave" => parse(body).map(|request| leave(&request, system)),
-        "NetworkDriver.DeleteEndpoint" => parse(body).and_then(|request| delete_endpoint(&request, system)),
+        "NetworkDriver.DeleteEndpoint" => {
+            parse(body).and_then(|request| delete_endpoint(&request, system))
+        }
         // These methods need no action: the driver keeps no state per network.
         "IpamDriver.ReleasePool"
         | "NetworkDriver.DeleteNetwork"
@@ -91,7 +109,8 @@ pub(crate) fn answer(method: &str, body: &[u8], system: &impl System) -> Option<
         | "NetworkDriver.DiscoverDelete" => Ok(json!({})),
         _ => return None,
     };
-    // The network driver protocol names the error field `Err` and the IPAM protocol names it `Error`, so set both.
+    // The network driver protocol names the error field `Err` and the IPAM protocol names it
+    // `Error`, so set both.
     Some(answer.unwrap_or_else(|error| json!({"Err": error, "Error": error})))
 }
 
@@ -102,7 +121,8 @@ fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, String> {
 fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
     if request.v6 {
         return Err(
-            "remove --ipv6: IPv6 pools are not supported; to enable IPv6, launch the routers with --ipv6-prefix"
+            "remove --ipv6: IPv6 pools are not supported; to enable IPv6, launch the routers with \
+             --ipv6-prefix"
                 .to_owned(),
         );
     }
@@ -115,12 +135,16 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
     let range = status.ipam.range;
     let range = range.ok_or("IPAM is disabled on this router (--range none)")?;
     let pool = Pool::new(&request.subnet, &request.ip_range, range)?;
-    // Docker reserves a gateway address on each host. Report the subnet's network address as the gateway, so that no
-    // usable address is wasted.
+    // Docker reserves a gateway address on each host. Report the subnet's network address as the
+    // gateway, so that no usable address is wasted.
     let data = json!({"com.docker.network.gateway": pool.subnet});
-    // The host has a route to the range. Without `--subnet`, Docker before version 27 rejects a pool
-    // that overlaps a route, and keeps requesting another one. It makes one exception.
-    let shown = if request.subnet.is_empty() { ANY_SUBNET.to_owned() } else { pool.subnet.to_string() };
+    // The host has a route to the range. Without `--subnet`, Docker before version 27 rejects a
+    // pool that overlaps a route, and keeps requesting another one. It makes one exception.
+    let shown = if request.subnet.is_empty() {
+        ANY_SUBNET.to_owned()
+    } else {
+        pool.subnet.to_string()
+    };
     Ok(json!({"PoolID": pool.to_string(), "Pool": shown, "Data": data}))
 }
 
@@ -128,8 +152,8 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
     let pool: Pool = request.pool.parse()?;
     if request.is_for_gateway() {
         return Err(
-            "remove --gateway: containers on weft reach external networks through Docker's own bridge, \
-             docker_gwbridge"
+            "remove --gateway: containers on weft reach external networks through Docker's own \
+             bridge, docker_gwbridge"
                 .to_owned(),
         );
     }
@@ -139,27 +163,47 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
         if let Some(address) = claim_former_address(&id, pool, system)? {
             return Ok(json!({"Address": format!("{address}/{}", pool.subnet.prefix_len())}));
         }
-        Request::IpamAllocate { id, cidr: Some(pool.ip_range.to_string()), timeout_ms }
+        Request::IpamAllocate {
+            id,
+            cidr: Some(pool.ip_range.to_string()),
+            timeout_ms,
+        }
     } else {
-        Request::IpamClaim { id, cidr: request.address.clone(), timeout_ms }
+        Request::IpamClaim {
+            id,
+            cidr: request.address.clone(),
+            timeout_ms,
+        }
     };
     let Response::Addresses(addresses) = system.send(&request, START_TIMEOUT).map_err(text)? else {
         return Err(unexpected());
     };
-    let address =
-        addresses.first().and_then(|address| address.parse::<IpNet>().ok()).ok_or_else(unexpected)?;
+    let address = addresses
+        .first()
+        .and_then(|address| address.parse::<IpNet>().ok())
+        .ok_or_else(unexpected)?;
     Ok(json!({"Address": format!("{}/{}", address.addr(), pool.subnet.prefix_len())}))
 }
 
 /// Claims the address that the starting container had before. Returns `None` for a new container.
 ///
-/// Docker does not say for which container it asks. Those that start at the same moment may therefore exchange their
-/// addresses, as on a bridge, unless they differ in namespace or network.
-fn claim_former_address(id: &str, pool: Pool, system: &impl System) -> Result<Option<Ipv4Addr>, String> {
-    let list = || match system.send(&Request::IpamStopped { cidr: pool.ip_range.to_string() }, START_TIMEOUT)
-    {
+/// Docker does not say for which container it asks. Those that start at the same moment may
+/// therefore exchange their addresses, as on a bridge, unless they differ in namespace or network.
+fn claim_former_address(
+    id: &str,
+    pool: Pool,
+    system: &impl System,
+) -> Result<Option<Ipv4Addr>, String> {
+    let list = || match system.send(
+        &Request::IpamStopped {
+            cidr: pool.ip_range.to_string(),
+        },
+        START_TIMEOUT,
+    ) {
         Ok(Response::Stopped(stopped)) => Ok(stopped),
-        Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => Err(text(error)),
+        Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => {
+            Err(text(error))
+        }
         _ => Ok(Vec::new()), // An older router remembers none.
     };
     let mut starting = system.starting(list()?);
@@ -168,8 +212,14 @@ fn claim_former_address(id: &str, pool: Pool, system: &impl System) -> Result<Op
         let waiting = list()?;
         starting.retain(|container| waiting.contains(container));
     }
-    tracing::debug!(id, ?starting, "looked for the container that asks for an address");
-    if starting.windows(2).any(|two| two[0].namespace != two[1].namespace || two[0].network != two[1].network)
+    tracing::debug!(
+        id,
+        ?starting,
+        "looked for the container that asks for an address"
+    );
+    if starting
+        .windows(2)
+        .any(|two| two[0].namespace != two[1].namespace || two[0].network != two[1].network)
     {
         return Ok(None);
     }
@@ -191,10 +241,13 @@ fn claim_former_address(id: &str, pool: Pool, system: &impl System) -> Result<Op
     Ok(None)
 }
 
-/// Releases an address whose lease is keyed by the address itself. A container's lease is keyed by MAC address instead,
-/// and has already been released by `DeleteEndpoint`.
+/// Releases an address whose lease is keyed by the address itself. A container's lease is keyed by
+/// MAC address instead, and has already been released by `DeleteEndpoint`.
 fn release_address(request: &ReleaseAddress, system: &impl System) -> Answer {
-    let request = Request::IpamRelease { id: id(&request.address), cidr: None };
+    let request = Request::IpamRelease {
+        id: id(&request.address),
+        cidr: None,
+    };
     system.send(&request, COMMAND_TIMEOUT).map_err(text)?;
     Ok(json!({}))
 }
@@ -203,25 +256,34 @@ fn create_network(request: &CreateNetwork) -> Answer {
     let pools = request.pools.as_deref().unwrap_or_default();
     if pools.is_empty() || pools.iter().any(|pool| pool.space != ADDRESS_SPACE) {
         return Err(
-            "add --ipam-driver weft (in a Compose file: ipam: {driver: weft}): Docker's default IPAM would assign \
-             the same addresses on every host"
+            "add --ipam-driver weft (in a Compose file: ipam: {driver: weft}): Docker's default \
+             IPAM would assign the same addresses on every host"
                 .to_owned(),
         );
     }
     if pools.len() > 1 {
         return Err("remove the second --subnet: a Weft network allocates from one".to_owned());
     }
-    if pools.iter().any(|pool| pool.auxiliary.iter().flatten().next().is_some()) {
+    if pools
+        .iter()
+        .any(|pool| pool.auxiliary.iter().flatten().next().is_some())
+    {
         return Err(
-            "remove --aux-address (in a Compose file: aux_addresses): only one host can hold an address, so \
-                    reserve it there with `weft ipam claim`"
+            "remove --aux-address (in a Compose file: aux_addresses): only one host can hold an \
+             address, so reserve it there with `weft ipam claim`"
                 .to_owned(),
         );
     }
-    if let Some((key, _)) = request.options.iter().flat_map(|options| &options.generic).flatten().next() {
+    if let Some((key, _)) = request
+        .options
+        .iter()
+        .flat_map(|options| &options.generic)
+        .flatten()
+        .next()
+    {
         return Err(format!(
-            "remove --opt {key} (in a Compose file: driver_opts): all Weft networks share the router's bridge, \
-             whose MTU `weft init --mtu` sets"
+            "remove --opt {key} (in a Compose file: driver_opts): all Weft networks share the \
+             router's bridge, whose MTU `weft init --mtu` sets"
         ));
     }
     Ok(json!({}))
@@ -230,11 +292,20 @@ fn create_network(request: &CreateNetwork) -> Answer {
 fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
     let (id, netns) = (id(&request.interface.mac), netns(&request.endpoint));
     let attachments = status(system, START_TIMEOUT)?.attachments;
-    if attachments.iter().any(|other| other.id == id && other.netns != netns) {
-        return Err(format!("another container on this host has the MAC address {}", request.interface.mac));
+    if attachments
+        .iter()
+        .any(|other| other.id == id && other.netns != netns)
+    {
+        return Err(format!(
+            "another container on this host has the MAC address {}",
+            request.interface.mac
+        ));
     }
     let add = CniAdd {
-        name: CniName { container: id.clone(), ifname: INTERFACE.to_owned() },
+        name: CniName {
+            container: id.clone(),
+            ifname: INTERFACE.to_owned(),
+        },
         network: "docker".to_owned(),
         netns,
         bridge: None,
@@ -254,9 +325,12 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
     };
     match system.connect(&add, &host_name(&request.endpoint), START_TIMEOUT) {
         Ok(attached) => {
-            // Docker already knows the IPv4 address. Report only the IPv6 address, which the router derives from the
-            // IPv4 address if an IPv6 prefix is configured.
-            let six = attached.addresses.into_iter().find(|address| address.addr().is_ipv6());
+            // Docker already knows the IPv4 address. Report only the IPv6 address, which the router
+            // derives from the IPv4 address if an IPv6 prefix is configured.
+            let six = attached
+                .addresses
+                .into_iter()
+                .find(|address| address.addr().is_ipv6());
             Ok(
                 json!({"Interface": {"AddressIPv6": six.map(|address| address.to_string()).unwrap_or_default()}}),
             )
@@ -265,37 +339,44 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
             let undone = detach(&request.endpoint, system);
             let released = system.send(&Request::IpamRelease { id, cidr: None }, COMMAND_TIMEOUT);
             if let Err(error) = undone.and(released) {
-                tracing::warn!(%error, "cannot release the address of a container that failed to attach");
+                tracing::warn!(%error, "cannot release the address of a container that failed to \
+                                        attach");
             }
             Err(text(error))
         }
     }
 }
 
-/// Handles `Join`: tells Docker which interface to move into the container, and which on-link routes (`RouteType` 1)
-/// to add.
+/// Handles `Join`: tells Docker which interface to move into the container, and which on-link
+/// routes (`RouteType` 1) to add.
 fn join(request: &Endpoint, system: &impl System) -> Answer {
     // Docker would fail to bind the port, and say only that it is in use.
     if request.publishes_everywhere(DNS_PORT) && status(system, START_TIMEOUT)?.dns.is_some() {
         return Err(format!(
-            "publish port {DNS_PORT} on one address of the host, as in -p ADDRESS:{DNS_PORT}:{DNS_PORT}/udp: Weft's \
-             DNS server has that port on {DNS_ADDRESS}"
+            "publish port {DNS_PORT} on one address of the host, as in -p \
+             ADDRESS:{DNS_PORT}:{DNS_PORT}/udp: Weft's DNS server has that port on {DNS_ADDRESS}"
         ));
     }
     if !system.sandboxes().join(&request.endpoint, &request.sandbox) {
         return Err(
-            "a container can join only one Weft network, because all of them share one layer 2 segment: use one \
-             network, and separate its services with `weft policy apply`"
+            "a container can join only one Weft network, because all of them share one layer 2 \
+             segment: use one network, and separate its services with `weft policy apply`"
                 .to_owned(),
         );
     }
-    let on_link = MULTICAST.map(str::to_owned).into_iter().chain([format!("{DNS_ADDRESS}/32")]);
-    let routes: Vec<Value> = on_link.map(|net| json!({"Destination": net, "RouteType": 1})).collect();
+    let on_link = MULTICAST
+        .map(str::to_owned)
+        .into_iter()
+        .chain([format!("{DNS_ADDRESS}/32")]);
+    let routes: Vec<Value> = on_link
+        .map(|net| json!({"Destination": net, "RouteType": 1}))
+        .collect();
     let name = json!({"SrcName": host_name(&request.endpoint), "DstPrefix": "eth"});
     Ok(json!({"InterfaceName": name, "StaticRoutes": routes}))
 }
 
-/// Handles `Leave`. Docker still needs the interface, so only `DeleteEndpoint` removes the veth pair.
+/// Handles `Leave`. Docker still needs the interface, so only `DeleteEndpoint` removes the veth
+/// pair.
 fn leave(request: &Endpoint, system: &impl System) -> Value {
     system.sandboxes().leave(&request.endpoint);
     json!({})
@@ -307,9 +388,17 @@ fn delete_endpoint(request: &Endpoint, system: &impl System) -> Answer {
     Ok(json!({}))
 }
 
-/// Removes an endpoint's veth pair and releases its address. If the router is down, `reconcile` cleans up later.
+/// Removes an endpoint's veth pair and releases its address. If the router is down, `reconcile`
+/// cleans up later.
 fn detach(endpoint: &str, system: &impl System) -> Result<Response, ApiError> {
-    system.send(&Request::Detach { id: None, netns: netns(endpoint), netns_inode: None }, COMMAND_TIMEOUT)
+    system.send(
+        &Request::Detach {
+            id: None,
+            netns: netns(endpoint),
+            netns_inode: None,
+        },
+        COMMAND_TIMEOUT,
+    )
 }
 
 fn status(system: &impl System, timeout: Duration) -> Result<Status, String> {
@@ -319,19 +408,21 @@ fn status(system: &impl System, timeout: Duration) -> Result<Status, String> {
     Ok(*status)
 }
 
-/// Returns the ID under which the router stores an attachment and its address lease. The ID is based on the MAC
-/// address, because Docker passes the endpoint ID to the network driver but not to the IPAM driver.
+/// Returns the ID under which the router stores an attachment and its address lease. The ID is
+/// based on the MAC address, because Docker passes the endpoint ID to the network driver but not to
+/// the IPAM driver.
 fn id(mac: &str) -> String {
     format!("docker-{mac}")
 }
 
-/// Returns a placeholder that the router stores instead of a namespace path for a Docker endpoint. The router shows the
-/// placeholder in its status and uses it to look up the attachment.
+/// Returns a placeholder that the router stores instead of a namespace path for a Docker endpoint.
+/// The router shows the placeholder in its status and uses it to look up the attachment.
 pub(crate) fn netns(endpoint: &str) -> String {
     format!("{DOCKER_NETNS}{}", short(endpoint))
 }
 
-/// Returns the name of a container's interface before Docker moves it off the host. Linux limits names to 15 bytes.
+/// Returns the name of a container's interface before Docker moves it off the host. Linux limits
+/// names to 15 bytes.
 fn host_name(endpoint: &str) -> String {
     format!("wd{}", short(endpoint))
 }
@@ -349,7 +440,8 @@ fn text(error: ApiError) -> String {
 }
 
 fn unexpected() -> String {
-    "unexpected response from the router; check that plugin and router have the same version".to_owned()
+    "unexpected response from the router; check that plugin and router have the same version"
+        .to_owned()
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use weft_api::Health;
 
-/// How long a container that survives its stop signal counts as stopping, unless its own stop timeout is longer. Docker
-/// does not say whether the signal came from `docker kill`, or from `docker stop` with which timeout.
+/// How long a container that survives its stop signal counts as stopping, unless its own stop
+/// timeout is longer. Docker does not say whether the signal came from `docker kill`, or from
+/// `docker stop` with which timeout.
 const STOP_LIMIT: Duration = Duration::from_secs(300);
 /// The number that Docker gives to `SIGRTMIN`.
 const FIRST_REAL_TIME_SIGNAL: i32 = 34;
@@ -31,7 +32,10 @@ struct Check {
 
 impl State {
     pub(crate) fn health(&self) -> Health {
-        match (self.status.as_str(), self.health.as_ref().map(|check| check.status.as_str())) {
+        match (
+            self.status.as_str(),
+            self.health.as_ref().map(|check| check.status.as_str()),
+        ) {
             ("paused", _) => Health::Paused,
             ("running", Some("unhealthy")) => Health::Unhealthy,
             ("running", check) if check != Some("starting") => Health::Ready,
@@ -71,7 +75,9 @@ fn signal_number(text: &str) -> Option<i32> {
     if let Some(offset) = name.strip_prefix("RTMIN") {
         return FIRST_REAL_TIME_SIGNAL.checked_add(offset.parse().unwrap_or_default());
     }
-    name.parse().ok().or_else(|| Some(format!("SIG{name}").parse::<Signal>().ok()? as i32))
+    name.parse()
+        .ok()
+        .or_else(|| Some(format!("SIG{name}").parse::<Signal>().ok()? as i32))
 }
 
 #[cfg(test)]
@@ -81,9 +87,18 @@ mod tests {
     #[test]
     fn only_a_signal_that_ends_the_container_is_a_stop() {
         for (name, number) in [("SIGQUIT", 3), ("winch", 28), ("2", 2), ("SIGRTMIN+3", 37)] {
-            let stop = Stop { signal: Some(name.to_owned()), timeout: None };
-            assert!(stop.is_requested_by(number) && stop.is_requested_by(15), "{name}");
-            assert!(!stop.is_requested_by(1) && !Stop::default().is_requested_by(number), "{name}");
+            let stop = Stop {
+                signal: Some(name.to_owned()),
+                timeout: None,
+            };
+            assert!(
+                stop.is_requested_by(number) && stop.is_requested_by(15),
+                "{name}"
+            );
+            assert!(
+                !stop.is_requested_by(1) && !Stop::default().is_requested_by(number),
+                "{name}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Docker's list of all containers, and those of them that the router compares with its attachments.
+//! Docker's list of all containers, and those of them that the router compares with its
+//! attachments.
 
 use std::collections::BTreeMap;
 
@@ -42,9 +43,17 @@ struct Connection {
 impl Listed {
     /// Describes the container if it belongs on a network of `driver`, or on one that is gone.
     pub(crate) fn to_compare(&self, networks: &[Network], driver: &str) -> Option<DockerContainer> {
-        let find = |name: &str| networks.iter().find(|network| network.name == name || network.id == name);
+        let find = |name: &str| {
+            networks
+                .iter()
+                .find(|network| network.name == name || network.id == name)
+        };
         let is_ours = |name: &str| find(name).is_some_and(|network| network.driver == driver);
-        let mut connections = self.network_settings.iter().flat_map(|settings| &settings.networks).flatten();
+        let mut connections = self
+            .network_settings
+            .iter()
+            .flat_map(|settings| &settings.networks)
+            .flatten();
         let is_running = matches!(self.state.as_str(), "running" | "paused");
         let (network, netns) = if !is_running {
             (connections.find(|(name, _)| find(name).is_none())?.0, None)
@@ -58,9 +67,19 @@ impl Listed {
             ((is_ours(mode) || is_gone).then_some(mode)?, None)
         };
         // The other names are those of links.
-        let name = self.names.iter().flatten().min_by_key(|name| name.matches('/').count())?;
+        let name = self
+            .names
+            .iter()
+            .flatten()
+            .min_by_key(|name| name.matches('/').count())?;
         let name = name.trim_start_matches('/').to_owned();
-        Some(DockerContainer { id: self.id.clone(), name, network: network.clone(), is_running, netns })
+        Some(DockerContainer {
+            id: self.id.clone(),
+            name,
+            network: network.clone(),
+            is_running,
+            netns,
+        })
     }
 }
 
@@ -80,17 +99,30 @@ mod tests {
         let compared = |state: &str, mode: &str, connections: Value| {
             let listed = json!({"Id": "c", "Names": ["/web"], "State": state,
                 "HostConfig": {"NetworkMode": mode}, "NetworkSettings": {"Networks": connections}});
-            let found = from_value::<Listed>(listed).unwrap().to_compare(&networks, "weft")?;
-            Some(format!("{} {}", found.network, found.netns.unwrap_or_default()))
+            let found = from_value::<Listed>(listed)
+                .unwrap()
+                .to_compare(&networks, "weft")?;
+            Some(format!(
+                "{} {}",
+                found.network,
+                found.netns.unwrap_or_default()
+            ))
         };
         assert_eq!(
             compared("running", "weft", json!({"weft": {"EndpointID": "e"}})).unwrap(),
             "weft docker/e"
         );
         assert_eq!(compared("running", "weft", json!({})).unwrap(), "weft ");
-        assert_eq!(compared("exited", "gone", json!({"gone": {}})).unwrap(), "gone ");
+        assert_eq!(
+            compared("exited", "gone", json!({"gone": {}})).unwrap(),
+            "gone "
+        );
         assert_eq!(compared("exited", "weft", json!({"weft": {}})), None);
-        assert_eq!(compared("running", "weft", json!({"bridge": {}})), None, "it was moved on purpose");
+        assert_eq!(
+            compared("running", "weft", json!({"bridge": {}})),
+            None,
+            "it was moved on purpose"
+        );
         assert_eq!(compared("running", "container:db", json!({})), None);
     }
 }

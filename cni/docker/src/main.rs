@@ -7,9 +7,9 @@
 //!     └─ Docker API ──► reconcile ──► router: register names and health; remove stale attachments; heartbeats
 //! ```
 //!
-//! The plugin saves no state. Docker gives every endpoint (a container's connection to a network) an ID and a MAC
-//! address, and the router stores both in the attachment. Later requests look up the attachment by that ID or MAC
-//! address, even after a restart.
+//! The plugin saves no state. Docker gives every endpoint (a container's connection to a network)
+//! an ID and a MAC address, and the router stores both in the attachment. Later requests look up
+//! the attachment by that ID or MAC address, even after a restart.
 
 mod driver;
 mod health;
@@ -55,11 +55,19 @@ struct Args {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let filter = args.log.parse().unwrap_or_else(|_| Targets::new().with_default(tracing::Level::INFO));
+    let filter = args
+        .log
+        .parse()
+        .unwrap_or_else(|_| Targets::new().with_default(tracing::Level::INFO));
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
-    tracing_subscriber::registry().with(filter).with(lines).init();
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .init();
     umask(Mode::from_bits_truncate(0o077)); // Only root may use the socket.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let result = runtime.map_err(Into::into).and_then(|runtime| {
         let result = runtime.block_on(run(args));
         // Do not wait for requests that are still blocked on the router.
@@ -83,7 +91,12 @@ async fn run(args: Args) -> Result<()> {
     let server = Server::bind(&args.plugin)?;
     tracing::info!(socket = %args.plugin.display(), "listening for Docker requests");
     // Docker names a plugin after its socket.
-    let driver = args.plugin.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let driver = args
+        .plugin
+        .file_stem()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
     let (findings, latest) = watch::channel(Findings::default());
     tokio::select! {
         result = server.serve(host.clone()) => result,

@@ -12,8 +12,8 @@ use ipnet::Ipv4Net;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use weft_api::{
-    Attachment, ContainerLabels, DNS_ADDRESS, Health, RuntimeNames, network_name, project_namespace,
-    selectable_labels,
+    Attachment, ContainerLabels, DNS_ADDRESS, Health, RuntimeNames, network_name,
+    project_namespace, selectable_labels,
 };
 
 use crate::driver::netns;
@@ -25,9 +25,11 @@ pub(crate) use options::Neighbours;
 const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
 
-/// How long Docker must not list a container that it has listed before, until its attachment is removed.
+/// How long Docker must not list a container that it has listed before, until its attachment is
+/// removed.
 const GONE_AFTER: Duration = Duration::from_secs(1);
-/// The same for a container without a name. It may still be starting, and no name or VIP leads to it.
+/// The same for a container without a name. It may still be starting, and no name or VIP leads to
+/// it.
 const NEVER_STARTED_AFTER: Duration = Duration::from_secs(60);
 
 /// A network in the Docker API.
@@ -66,17 +68,30 @@ struct IpamPool {
 }
 
 impl Network {
-    /// Returns the network's subnet. Of one without `--subnet`, Docker shows only the first address, as the gateway.
+    /// Returns the network's subnet. Of one without `--subnet`, Docker shows only the first
+    /// address, as the gateway.
     pub(crate) fn subnet(&self) -> Option<Ipv4Net> {
         let pool = self.ipam.pools.as_ref()?.first()?;
-        let text = if pool.subnet == crate::pool::ANY_SUBNET { &pool.gateway } else { &pool.subnet };
-        text.parse().ok().or_else(|| Some(text.parse::<Ipv4Addr>().ok()?.into()))
+        let text = if pool.subnet == crate::pool::ANY_SUBNET {
+            &pool.gateway
+        } else {
+            &pool.subnet
+        };
+        text.parse()
+            .ok()
+            .or_else(|| Some(text.parse::<Ipv4Addr>().ok()?.into()))
     }
 
     /// Returns the subnets from which the network allocates addresses.
     pub(crate) fn pools(&self) -> impl Iterator<Item = &String> {
         let pools = self.ipam.pools.iter().flatten();
-        pools.map(|pool| if pool.ip_range.is_empty() { &pool.subnet } else { &pool.ip_range })
+        pools.map(|pool| {
+            if pool.ip_range.is_empty() {
+                &pool.subnet
+            } else {
+                &pool.ip_range
+            }
+        })
     }
 }
 
@@ -86,26 +101,35 @@ struct Connected {
     endpoint: String,
 }
 
-/// The IDs of the containers on all Docker networks, keyed by the placeholder that the router stores as their namespace
-/// path. Containers on other drivers' networks are included, but match no attachment.
+/// The IDs of the containers on all Docker networks, keyed by the placeholder that the router
+/// stores as their namespace path. Containers on other drivers' networks are included, but match no
+/// attachment.
 pub(crate) type Members = BTreeMap<String, String>;
 
 /// Collects the containers of all the given networks.
 pub(crate) fn members(networks: Vec<Network>) -> Members {
-    let containers = networks.into_iter().flat_map(|network| network.containers.unwrap_or_default());
-    containers.map(|(container, connected)| (netns(&connected.endpoint), container)).collect()
+    let containers = networks
+        .into_iter()
+        .flat_map(|network| network.containers.unwrap_or_default());
+    containers
+        .map(|(container, connected)| (netns(&connected.endpoint), container))
+        .collect()
 }
 
 /// Returns the IDs of the containers that are on a bridge network, and on no network of `driver`.
 pub(crate) fn outsiders(networks: &[Network], driver: &str) -> BTreeSet<String> {
     let on = |driver: &str| -> BTreeSet<String> {
         let networks = networks.iter().filter(|network| network.driver == driver);
-        networks.flat_map(|network| network.containers.iter().flat_map(BTreeMap::keys)).cloned().collect()
+        networks
+            .flat_map(|network| network.containers.iter().flat_map(BTreeMap::keys))
+            .cloned()
+            .collect()
     };
     &on("bridge") - &on(driver)
 }
 
-/// The attachments whose endpoints Docker does not list, by their `netns`, with the time at which each becomes stale.
+/// The attachments whose endpoints Docker does not list, by their `netns`, with the time at which
+/// each becomes stale.
 #[derive(Debug, Default)]
 pub(crate) struct Unlisted(BTreeMap<String, Instant>);
 
@@ -117,14 +141,25 @@ impl Unlisted {
         members: &Members,
         now: Instant,
     ) -> Vec<String> {
-        let unlisted =
-            attachments.iter().filter(|known| known.is_docker() && !members.contains_key(&known.netns));
+        let unlisted = attachments
+            .iter()
+            .filter(|known| known.is_docker() && !members.contains_key(&known.netns));
         let with_deadline = |known: &Attachment| {
-            let delay = if known.names.is_empty() { NEVER_STARTED_AFTER } else { GONE_AFTER };
-            (known.netns.clone(), self.0.get(&known.netns).copied().unwrap_or(now + delay))
+            let delay = if known.names.is_empty() {
+                NEVER_STARTED_AFTER
+            } else {
+                GONE_AFTER
+            };
+            (
+                known.netns.clone(),
+                self.0.get(&known.netns).copied().unwrap_or(now + delay),
+            )
         };
         self.0 = unlisted.map(with_deadline).collect();
-        self.0.extract_if(.., |_, deadline| *deadline <= now).map(|(netns, _)| netns).collect()
+        self.0
+            .extract_if(.., |_, deadline| *deadline <= now)
+            .map(|(netns, _)| netns)
+            .collect()
     }
 
     /// Returns when the next attachment becomes stale.
@@ -208,7 +243,8 @@ struct Connection {
     /// The `--network-alias` names, the Compose service name, and the short container ID.
     #[serde(rename = "Aliases")]
     aliases: Option<Vec<String>>,
-    /// The aliases plus the short container ID. Present since Docker 25, where `Aliases` no longer contains the ID.
+    /// The aliases plus the short container ID. Present since Docker 25, where `Aliases` no longer
+    /// contains the ID.
     #[serde(rename = "DNSNames")]
     dns_names: Option<Vec<String>>,
     #[serde(rename = "IPAMConfig")]
@@ -233,17 +269,28 @@ struct Requested {
 }
 
 impl Container {
-    /// Returns the container's name, host name, short ID and network aliases. `of` selects the endpoint, by the
-    /// placeholder that the router stores as its namespace path. `None` until Docker lists that endpoint.
+    /// Returns the container's name, host name, short ID and network aliases. `of` selects the
+    /// endpoint, by the placeholder that the router stores as its namespace path. `None` until
+    /// Docker lists that endpoint.
     pub(crate) fn names(&self, of: &str) -> Option<RuntimeNames> {
         let (_, connection) = self.connection(of)?;
-        let Config { hostname, domain, .. } = &self.config;
+        let Config {
+            hostname, domain, ..
+        } = &self.config;
         let short_id = self.id.get(..12);
-        let hostname = Some(hostname.as_str()).filter(|name| !name.is_empty() && Some(*name) != short_id);
-        let qualified = hostname.filter(|_| !domain.is_empty()).map(|name| format!("{name}.{domain}"));
+        let hostname =
+            Some(hostname.as_str()).filter(|name| !name.is_empty() && Some(*name) != short_id);
+        let qualified = hostname
+            .filter(|_| !domain.is_empty())
+            .map(|name| format!("{name}.{domain}"));
         let name = Some(self.name.trim_start_matches('/'));
         let own = [qualified.as_deref(), hostname, name];
-        let others = connection.aliases.iter().chain(&connection.dns_names).flatten().map(String::as_str);
+        let others = connection
+            .aliases
+            .iter()
+            .chain(&connection.dns_names)
+            .flatten()
+            .map(String::as_str);
         let others = short_id.into_iter().chain(others);
         let namespace = self.namespace();
         let service = self.label(SERVICE).filter(|_| namespace.is_some());
@@ -257,17 +304,25 @@ impl Container {
     }
 
     fn connection(&self, of: &str) -> Option<(&String, &Connection)> {
-        self.settings.networks.iter().find(|(_, one)| netns(&one.endpoint) == of)
+        self.settings
+            .networks
+            .iter()
+            .find(|(_, one)| netns(&one.endpoint) == of)
     }
 
     /// Whether the endpoint `of`, as in [`Self::names`], has a static address.
     pub(crate) fn has_static_address(&self, of: &str) -> bool {
-        let here = self.settings.networks.values().filter(|connection| netns(&connection.endpoint) == of);
+        let here = self
+            .settings
+            .networks
+            .values()
+            .filter(|connection| netns(&connection.endpoint) == of);
         here.filter_map(|connection| connection.requested.as_ref())
             .any(|requested| !requested.address.is_empty())
     }
 
-    /// Returns what Docker says about the container. Docker does not show that a container is stopping.
+    /// Returns what Docker says about the container. Docker does not show that a container is
+    /// stopping.
     pub(crate) fn health(&self) -> Health {
         self.state.health()
     }
@@ -291,19 +346,28 @@ impl Container {
         &self.config.stop
     }
 
-    /// Returns the container's labels, including those of its image and of Compose, as far as policies can select on
-    /// them. Also returns the keys of the labels that no selector can name, or whose values none can.
+    /// Returns the container's labels, including those of its image and of Compose, as far as
+    /// policies can select on them. Also returns the keys of the labels that no selector can name,
+    /// or whose values none can.
     pub(crate) fn labels(&self) -> (ContainerLabels, Vec<&str>) {
-        let Some(all) = &self.config.labels else { return Default::default() };
+        let Some(all) = &self.config.labels else {
+            return Default::default();
+        };
         let kept = selectable_labels(all);
-        let reduced = all.iter().filter(|(key, value)| kept.get(*key) != Some(value));
+        let reduced = all
+            .iter()
+            .filter(|(key, value)| kept.get(*key) != Some(value));
         let reduced = reduced.map(|(key, _)| key.as_str()).collect();
         (kept, reduced)
     }
 
     /// Whether the container was started with the router's DNS server.
     pub(crate) fn uses_router_dns(&self) -> bool {
-        self.host_config.dns.iter().flatten().any(|server| server.parse() == Ok(DNS_ADDRESS))
+        self.host_config
+            .dns
+            .iter()
+            .flatten()
+            .any(|server| server.parse() == Ok(DNS_ADDRESS))
     }
 
     /// Whether the container was started with any DNS server.
@@ -313,17 +377,28 @@ impl Container {
 
     /// Whether the container is only on networks with these names.
     pub(crate) fn is_only_on(&self, networks: &BTreeSet<String>) -> bool {
-        self.settings.networks.keys().all(|name| networks.contains(name))
+        self.settings
+            .networks
+            .keys()
+            .all(|name| networks.contains(name))
     }
 
-    /// Returns the paths of the container's network namespace. The first is visible only in Docker's mount namespace,
-    /// and the second needs the right to trace the container.
+    /// Returns the paths of the container's network namespace. The first is visible only in
+    /// Docker's mount namespace, and the second needs the right to trace the container.
     pub(crate) fn namespaces(&self) -> [PathBuf; 2] {
-        [self.settings.sandbox.clone(), format!("/proc/{}/ns/net", self.state.pid).into()]
+        [
+            self.settings.sandbox.clone(),
+            format!("/proc/{}/ns/net", self.state.pid).into(),
+        ]
     }
 
     fn label(&self, key: &str) -> Option<&str> {
-        self.config.labels.as_ref()?.get(key).map(String::as_str).filter(|value| !value.is_empty())
+        self.config
+            .labels
+            .as_ref()?
+            .get(key)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
     }
 
     /// Returns the namespace of the container's Compose project.
@@ -364,7 +439,10 @@ mod tests {
         });
         let network = json!({"Id": "n1", "Containers": containers});
         let without = json!({"Id": "n2", "Containers": null});
-        members(vec![serde_json::from_value(network).unwrap(), serde_json::from_value(without).unwrap()])
+        members(vec![
+            serde_json::from_value(network).unwrap(),
+            serde_json::from_value(without).unwrap(),
+        ])
     }
 
     #[test]
@@ -374,7 +452,11 @@ mod tests {
             let config = json!({"Labels": {PROJECT: project}});
             let container = json!({"Name": "/db", "Config": config, "NetworkSettings": networks});
             Vec::from_iter(
-                serde_json::from_value::<Container>(container).unwrap().names("docker/e1").unwrap().full,
+                serde_json::from_value::<Container>(container)
+                    .unwrap()
+                    .names("docker/e1")
+                    .unwrap()
+                    .full,
             )
         };
         assert_eq!(names("shop"), ["db.shop"]);
@@ -383,7 +465,10 @@ mod tests {
     }
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "any instant serves as the start of virtual time")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "any instant serves as the start of virtual time"
+    )]
     fn a_container_that_has_stopped_is_removed_at_once_and_a_starting_one_is_not() {
         let attachments = [
             attachment("docker/e1", &["running"]),
@@ -391,11 +476,18 @@ mod tests {
             attachment("docker/e4", &[]),
             attachment("/run/netns/other", &["other"]),
         ];
-        let (mut unlisted, members, start) = (Unlisted::default(), two_containers(), Instant::now());
+        let (mut unlisted, members, start) =
+            (Unlisted::default(), two_containers(), Instant::now());
         assert!(unlisted.update(&attachments, &members, start).is_empty());
         assert_eq!(unlisted.poll_timeout(), Some(start + GONE_AFTER));
-        assert_eq!(unlisted.update(&attachments, &members, start + GONE_AFTER), ["docker/e3"]);
-        assert_eq!(unlisted.update(&attachments[2..], &members, start + NEVER_STARTED_AFTER), ["docker/e4"]);
+        assert_eq!(
+            unlisted.update(&attachments, &members, start + GONE_AFTER),
+            ["docker/e3"]
+        );
+        assert_eq!(
+            unlisted.update(&attachments[2..], &members, start + NEVER_STARTED_AFTER),
+            ["docker/e4"]
+        );
         assert_eq!(unlisted.poll_timeout(), None);
     }
 
@@ -407,10 +499,14 @@ mod tests {
         }}});
         let container: Container = serde_json::from_value(container).unwrap();
         let names = container.names("docker/e1").unwrap();
-        assert_eq!(Vec::from_iter(names.full), ["1a2b3c4d5e6f", "shop-web-1", "web"]);
+        assert_eq!(
+            Vec::from_iter(names.full),
+            ["1a2b3c4d5e6f", "shop-web-1", "web"]
+        );
         assert_eq!(names.aliases, ["shop-web-1", "web.example"]);
         assert!(
-            names.network_only.contains(&"web".into()) && !names.network_only.contains(&"shop-web-1".into())
+            names.network_only.contains(&"web".into())
+                && !names.network_only.contains(&"shop-web-1".into())
         );
         assert_eq!(container.network("docker/e1").unwrap(), "shop_default");
     }
@@ -423,7 +519,10 @@ mod tests {
         let container = json!({"Id": "1a2b3c4d5e6f7", "Name": "/peer0.org",
             "Config": {"Hostname": "h1", "Domainname": "lab"},
             "NetworkSettings": {"Networks": {"n": {"EndpointID": "e1", "Aliases": aliases}}}});
-        let names = serde_json::from_value::<Container>(container).unwrap().names("docker/e1").unwrap();
+        let names = serde_json::from_value::<Container>(container)
+            .unwrap()
+            .names("docker/e1")
+            .unwrap();
         assert!(names.full.len() == NAMES_LIMIT && names.full.contains("1a2b3c4d5e6f"));
         assert_eq!(names.aliases[..4], ["h1.lab", "h1", "peer0.org", "a30"]);
         assert_eq!(names.aliases[12..], ["a39", "web-", "dot.example"]);

@@ -1,4 +1,5 @@
-//! Docker's plugin requests, reduced to the fields that the driver uses. Go encodes empty maps and slices as `null`.
+//! Docker's plugin requests, reduced to the fields that the driver uses. Go encodes empty maps and
+//! slices as `null`.
 
 use std::collections::BTreeMap;
 
@@ -120,7 +121,11 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     /// Whether the container publishes exactly this host port on all of the host's IPv4 addresses.
     pub(crate) fn publishes_everywhere(&self, port: u16) -> bool {
-        let mut ports = self.options.iter().flat_map(|options| &options.ports).flatten();
+        let mut ports = self
+            .options
+            .iter()
+            .flat_map(|options| &options.ports)
+            .flatten();
         ports.any(|one| {
             one.first == port && one.last <= port && ["", "0.0.0.0"].contains(&one.address.as_str())
         })

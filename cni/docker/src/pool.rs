@@ -1,4 +1,5 @@
-//! The address pool of a Docker network: its subnet, and the range within it from which addresses are allocated.
+//! The address pool of a Docker network: its subnet, and the range within it from which addresses
+//! are allocated.
 //!
 //! Docker stores the pool ID, so the ID encodes the whole pool: `10.32.0.0/12 10.32.5.0/24`.
 
@@ -20,18 +21,29 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// Validates a requested pool. The subnet defaults to the router's whole range, and `ip_range` to the whole subnet.
+    /// Validates a requested pool. The subnet defaults to the router's whole range, and `ip_range`
+    /// to the whole subnet.
     pub(crate) fn new(subnet: &str, ip_range: &str, range: Ipv4Net) -> Result<Self, String> {
         let inside = |text: &str, of: Ipv4Net, whose: &str, flag: &str| match text {
             "" | ANY_SUBNET => Ok(of),
             _ => {
-                let net = text.parse::<Ipv4Net>().map_err(|_| format!("{text} is not an IPv4 subnet"))?;
+                let net = text
+                    .parse::<Ipv4Net>()
+                    .map_err(|_| format!("{text} is not an IPv4 subnet"))?;
                 let inside = of.contains(&net).then(|| net.trunc());
-                inside.ok_or_else(|| format!("{text} is not inside {of}, the {whose}: use {flag} {of} or a part of it, and move static addresses there"))
+                inside.ok_or_else(|| {
+                    format!(
+                        "{text} is not inside {of}, the {whose}: use {flag} {of} or a part of it, \
+                         and move static addresses there"
+                    )
+                })
             }
         };
         let subnet = inside(subnet, range, "range of the router", "--subnet")?;
-        Ok(Self { subnet, ip_range: inside(ip_range, subnet, "subnet of the network", "--ip-range")? })
+        Ok(Self {
+            subnet,
+            ip_range: inside(ip_range, subnet, "subnet of the network", "--ip-range")?,
+        })
     }
 }
 
@@ -46,7 +58,10 @@ impl FromStr for Pool {
 
     fn from_str(id: &str) -> Result<Self, String> {
         let parsed = id.split_once(' ').and_then(|(subnet, ip_range)| {
-            Some(Self { subnet: subnet.parse().ok()?, ip_range: ip_range.parse().ok()? })
+            Some(Self {
+                subnet: subnet.parse().ok()?,
+                ip_range: ip_range.parse().ok()?,
+            })
         });
         parsed.ok_or_else(|| format!("{id} is not a Weft pool ID"))
     }
@@ -69,8 +84,16 @@ mod tests {
             assert_eq!(id.parse(), Ok(pool));
         }
         for (subnet, ip_range, error) in [
-            ("172.20.0.0/16", "", "172.20.0.0/16 is not inside 10.32.0.0/12, the range of the router"),
-            ("10.0.0.0/8", "", "10.0.0.0/8 is not inside 10.32.0.0/12, the range of the router"),
+            (
+                "172.20.0.0/16",
+                "",
+                "172.20.0.0/16 is not inside 10.32.0.0/12, the range of the router",
+            ),
+            (
+                "10.0.0.0/8",
+                "",
+                "10.0.0.0/8 is not inside 10.32.0.0/12, the range of the router",
+            ),
             (
                 "10.32.5.0/24",
                 "10.32.6.0/24",

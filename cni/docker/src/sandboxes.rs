@@ -1,7 +1,8 @@
 //! The network namespaces (sandboxes) that Docker's endpoints have joined.
 //!
-//! A second Weft network in one sandbox fails inside Docker, with an error about a route. This record only serves to
-//! explain that in advance, so it does no harm that a restart of the plugin empties it.
+//! A second Weft network in one sandbox fails inside Docker, with an error about a route. This
+//! record only serves to explain that in advance, so it does no harm that a restart of the plugin
+//! empties it.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,14 @@ use std::collections::BTreeMap;
 pub(crate) struct Sandboxes(BTreeMap<String, String>);
 
 impl Sandboxes {
-    /// Records that an endpoint joins a sandbox. Returns false, and records nothing, if another endpoint is in it.
+    /// Records that an endpoint joins a sandbox. Returns false, and records nothing, if another
+    /// endpoint is in it.
     pub(crate) fn join(&mut self, endpoint: &str, sandbox: &str) -> bool {
-        let is_free =
-            sandbox.is_empty() || self.0.iter().all(|(other, its)| other == endpoint || its != sandbox);
+        let is_free = sandbox.is_empty()
+            || self
+                .0
+                .iter()
+                .all(|(other, its)| other == endpoint || its != sandbox);
         if is_free {
             self.0.insert(endpoint.to_owned(), sandbox.to_owned());
         }

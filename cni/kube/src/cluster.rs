@@ -1,13 +1,14 @@
-//! Decides which Weft cluster the router belongs to. The API server answers that, so routers hold no election.
+//! Decides which Weft cluster the router belongs to. The API server answers that, so routers hold
+//! no election.
 //!
 //! ```text
 //!  ConfigMap weft-cluster    the cluster ID, which is written once, and the peer that may found the ring
 //!  Node objects              the members: nodes whose router has joined
 //! ```
 //!
-//! Every router starts with the recorded ID, and only joins. If no node is a member, the cluster is new or was scaled to
-//! zero. One router then names itself in the ConfigMap, by compare-and-swap, and founds the ring. Another can take its
-//! place once no Node object names it.
+//! Every router starts with the recorded ID, and only joins. If no node is a member, the cluster is
+//! new or was scaled to zero. One router then names itself in the ConfigMap, by compare-and-swap,
+//! and founds the ring. Another can take its place once no Node object names it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -76,8 +77,14 @@ pub struct Rules {
 
 impl Rules {
     /// Compares the router with the record, which is `None` if it is missing or cannot be read.
-    pub fn affiliation(&self, record: Option<&Record>, nodes: &Nodes, status: &Status) -> Affiliation {
-        let has_joined = nodes.get(&self.node).and_then(Node::member) == Some(status.peer.name.as_str());
+    pub fn affiliation(
+        &self,
+        record: Option<&Record>,
+        nodes: &Nodes,
+        status: &Status,
+    ) -> Affiliation {
+        let has_joined =
+            nodes.get(&self.node).and_then(Node::member) == Some(status.peer.name.as_str());
         let is_first_guest = members(nodes).next().is_none() && self.has_outside_peers(nodes);
         match (record, &status.cluster_id) {
             _ if status.ipam.state == IpamState::Off => Affiliation::Ours,
@@ -89,10 +96,21 @@ impl Rules {
     }
 
     /// Returns the next step, if there is one. `nodes` must have been read after `record`.
-    pub fn next_step(&self, record: Option<&Record>, nodes: &Nodes, status: &Status) -> Option<Step> {
-        let here = nodes.get(&self.node).filter(|_| status.ipam.state != IpamState::Off)?;
-        let Some(record) = record else { return self.new_id(nodes, Some(status)).map(Step::Record) };
-        let Some(id) = &status.cluster_id else { return Some(Step::Restart) };
+    pub fn next_step(
+        &self,
+        record: Option<&Record>,
+        nodes: &Nodes,
+        status: &Status,
+    ) -> Option<Step> {
+        let here = nodes
+            .get(&self.node)
+            .filter(|_| status.ipam.state != IpamState::Off)?;
+        let Some(record) = record else {
+            return self.new_id(nodes, Some(status)).map(Step::Record);
+        };
+        let Some(id) = &status.cluster_id else {
+            return Some(Step::Restart);
+        };
         if *id != record.id {
             return status.attachments.is_empty().then_some(Step::Reset);
         }
@@ -106,14 +124,16 @@ impl Rules {
         if record.founder == here.peer {
             return Some(Step::Found);
         }
-        let has_founder = record.founder.is_some() && nodes.values().any(|node| node.peer == record.founder);
+        let has_founder =
+            record.founder.is_some() && nodes.values().any(|node| node.peer == record.founder);
         (!has_founder).then_some(Step::Claim)
     }
 
-    /// Returns the ID for a missing record; `None` if this node cannot know it. `status` is `None` before the router's
-    /// first start.
+    /// Returns the ID for a missing record; `None` if this node cannot know it. `status` is `None`
+    /// before the router's first start.
     ///
-    /// A running cluster keeps its ID. A router proves that it has this ID by knowing most of the members.
+    /// A running cluster keeps its ID. A router proves that it has this ID by knowing most of the
+    /// members.
     pub fn new_id(&self, nodes: &Nodes, status: Option<&Status>) -> Option<NewId> {
         if let Some(id) = &self.configured {
             return Some(NewId::Given(id.clone()));
@@ -124,14 +144,22 @@ impl Rules {
         (!self.has_outside_peers(nodes)).then_some(NewId::Random)
     }
 
-    /// Whether `WEFT_PEERS` names a host that is not a node. That host may have the ring, so no node founds one.
+    /// Whether `WEFT_PEERS` names a host that is not a node. That host may have the ring, so no
+    /// node founds one.
     fn has_outside_peers(&self, nodes: &Nodes) -> bool {
         let is_node = |peer: &String| {
-            let peer = peer.split_once("://").map_or(peer.as_str(), |(_, rest)| rest);
+            let peer = peer
+                .split_once("://")
+                .map_or(peer.as_str(), |(_, rest)| rest);
             let with_port = peer.parse().ok().map(|address: SocketAddr| address.ip());
             match with_port.or_else(|| peer.parse::<IpAddr>().ok()) {
-                None => peer.split(':').next().is_some_and(|host| nodes.contains_key(host)),
-                address => nodes.values().any(|node| node.internal == address || node.external == address),
+                None => peer
+                    .split(':')
+                    .next()
+                    .is_some_and(|host| nodes.contains_key(host)),
+                address => nodes
+                    .values()
+                    .any(|node| node.internal == address || node.external == address),
             }
         };
         !self.peers.iter().all(is_node)
@@ -141,12 +169,14 @@ impl Rules {
     pub fn problem(&self, record: &Record, status: &Status) -> Problem {
         let node = &self.node;
         let text = format!(
-            "{node} takes no new pods: its router belongs to the cluster {}, but the ConfigMap {CONFIG_MAP} names {}",
+            "{node} takes no new pods: its router belongs to the cluster {}, but the ConfigMap \
+             {CONFIG_MAP} names {}",
             status.cluster_id.as_deref().unwrap_or_default(),
             record.id
         );
         let remedy = format!(
-            "delete the pods that `weft status attachments` lists on {node}; its router then joins by itself"
+            "delete the pods that `weft status attachments` lists on {node}; its router then joins \
+             by itself"
         );
         Problem::error(Code::OtherCluster, CONFIG_MAP, text, remedy)
     }
@@ -158,10 +188,18 @@ fn members(nodes: &Nodes) -> impl Iterator<Item = &str> {
 
 /// Returns the router's cluster ID, if it knows most of these peers.
 fn id_shared_with(peers: &BTreeSet<&str>, status: &Status) -> Option<NewId> {
-    let known = status.peers.iter().map(|peer| &peer.name).chain([&status.peer.name]);
+    let known = status
+        .peers
+        .iter()
+        .map(|peer| &peer.name)
+        .chain([&status.peer.name]);
     let known: BTreeSet<&str> = known.map(String::as_str).collect();
     let knows_most = 2 * known.intersection(peers).count() > peers.len();
-    status.cluster_id.clone().filter(|_| knows_most).map(NewId::Given)
+    status
+        .cluster_id
+        .clone()
+        .filter(|_| knows_most)
+        .map(NewId::Given)
 }
 
 #[cfg(test)]

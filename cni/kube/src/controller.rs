@@ -1,7 +1,8 @@
 //! Reconciles the local router with the cluster's Node objects.
 //!
-//! The controller is level-triggered: every call of [`Controller::decide`] compares actual and desired state. So events
-//! that were missed while the API server or the router was down do not matter.
+//! The controller is level-triggered: every call of [`Controller::decide`] compares actual and
+//! desired state. So events that were missed while the API server or the router was down do not
+//! matter.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,14 +12,17 @@ use weft_api::{IpamState, Status};
 use crate::cluster::Affiliation;
 use crate::node::{Network, Node, Nodes, Settings};
 
-/// Resync interval while the router matches the Node objects. A node change triggers a reconcile pass sooner.
+/// Resync interval while the router matches the Node objects. A node change triggers a reconcile
+/// pass sooner.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Resync interval while work is outstanding.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
-/// Staggers the removal of lost peers: each router waits this long per live router whose name sorts before its own.
-/// Concurrent removals are still safe, because the routers agree on one owner for each address.
+/// Staggers the removal of lost peers: each router waits this long per live router whose name sorts
+/// before its own. Concurrent removals are still safe, because the routers agree on one owner for
+/// each address.
 const RANK_DELAY: Duration = Duration::from_secs(5);
-/// How long a node may lack a router before it takes no more pods. A restart or a hand-over is quicker.
+/// How long a node may lack a router before it takes no more pods. A restart or a hand-over is
+/// quicker.
 const OUTAGE_LIMIT: Duration = Duration::from_secs(5);
 
 /// A side effect for the caller to apply.
@@ -32,7 +36,8 @@ pub enum Action {
     RestartRouter,
     /// Replace the addresses that the router dials.
     SetTargets(Vec<String>),
-    /// Annotate our Node object with the peer name and, unless `network` is unknown, set its condition.
+    /// Annotate our Node object with the peer name and, unless `network` is unknown, set its
+    /// condition.
     PatchNode {
         /// The name of the peer.
         peer: String,
@@ -41,7 +46,8 @@ pub enum Action {
     },
     /// Ask the router to give the node a bridge address, which it lacks after a reset.
     PrepareForPods,
-    /// Ask the router to remove the named peers. It removes only those that a majority of routers cannot reach.
+    /// Ask the router to remove the named peers. It removes only those that a majority of routers
+    /// cannot reach.
     RemoveLost(BTreeSet<String>),
     /// Remove the named peer without a majority.
     RemoveByForce(String),
@@ -55,15 +61,15 @@ pub struct Controller {
     settings: Settings,
     /// The contents of the router's saved config file.
     file: String,
-    /// The peers that run or ran on nodes of this cluster and have not been removed. The controller never removes a
-    /// peer that is not in this set.
+    /// The peers that run or ran on nodes of this cluster and have not been removed. The controller
+    /// never removes a peer that is not in this set.
     members: BTreeSet<String>,
     /// Whether saving `members` failed and must be retried.
     unsaved: bool,
     /// The router's incarnation and the targets last sent to it.
     sent_targets: Option<(u64, Vec<String>)>,
-    /// The site and gateway role for which the router was last restarted. Prevents a restart loop if the router was
-    /// launched without the saved settings.
+    /// The site and gateway role for which the router was last restarted. Prevents a restart loop
+    /// if the router was launched without the saved settings.
     restarted_for: Option<(String, bool)>,
     /// When lost peers were first seen, or when their removal was last tried.
     lost_since: Option<Instant>,
@@ -91,7 +97,11 @@ impl Controller {
 
     /// The time until the next reconcile pass, unless a node changes first.
     pub fn interval(&self) -> Duration {
-        if self.busy { BUSY_INTERVAL } else { IDLE_INTERVAL }
+        if self.busy {
+            BUSY_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        }
     }
 
     /// Records that an action failed, so that the next pass returns it again if it is still needed.
@@ -110,8 +120,14 @@ impl Controller {
         }
     }
 
-    /// Handles a pass in which this pod has no router. Keeps the scheduler away unless another pod of the node has one.
-    pub fn handle_no_router(&mut self, nodes: &Nodes, runs_elsewhere: bool, now: Instant) -> Option<Action> {
+    /// Handles a pass in which this pod has no router. Keeps the scheduler away unless another pod
+    /// of the node has one.
+    pub fn handle_no_router(
+        &mut self,
+        nodes: &Nodes,
+        runs_elsewhere: bool,
+        now: Instant,
+    ) -> Option<Action> {
         if runs_elsewhere {
             self.down_since = None;
             return None;
@@ -121,10 +137,14 @@ impl Controller {
         if here.network != Network::Available || now < since + OUTAGE_LIMIT {
             return None;
         }
-        Some(Action::PatchNode { peer: here.peer.clone()?, network: Network::Down })
+        Some(Action::PatchNode {
+            peer: here.peer.clone()?,
+            network: Network::Down,
+        })
     }
 
-    /// Compares the cluster's nodes with the router's status, and returns the actions to apply in order.
+    /// Compares the cluster's nodes with the router's status, and returns the actions to apply in
+    /// order.
     pub fn decide(
         &mut self,
         nodes: &Nodes,
@@ -135,13 +155,20 @@ impl Controller {
         self.down_since = None;
         if affiliation == Affiliation::Other {
             self.busy = true;
-            return Vec::from_iter(nodes.get(&self.name).and_then(|here| patch(here, status, affiliation)));
+            return Vec::from_iter(
+                nodes
+                    .get(&self.name)
+                    .and_then(|here| patch(here, status, affiliation)),
+            );
         }
         let mut actions = Vec::new();
         let gone = self.update_members(nodes, status, &mut actions);
         self.busy = !gone.is_empty() || !status.ready || affiliation == Affiliation::Unknown;
-        // If our own Node object is gone, this node has left the cluster and must not make changes to the cluster.
-        let Some(here) = nodes.get(&self.name) else { return actions };
+        // If our own Node object is gone, this node has left the cluster and must not make changes
+        // to the cluster.
+        let Some(here) = nodes.get(&self.name) else {
+            return actions;
+        };
         let file = self.settings.file(&self.name, here, nodes);
         if file != self.file {
             self.file.clone_from(&file);
@@ -156,7 +183,10 @@ impl Controller {
             actions.push(Action::RestartRouter);
             return actions;
         }
-        let sent_targets = (status.peer.incarnation, self.settings.targets(&self.name, here, nodes));
+        let sent_targets = (
+            status.peer.incarnation,
+            self.settings.targets(&self.name, here, nodes),
+        );
         if self.sent_targets.as_ref() != Some(&sent_targets) {
             actions.push(Action::SetTargets(sent_targets.1.clone()));
             self.sent_targets = Some(sent_targets);
@@ -174,17 +204,25 @@ impl Controller {
         actions
     }
 
-    /// Updates the set of member peers. Returns the members that no longer appear in any Node object's annotation.
+    /// Updates the set of member peers. Returns the members that no longer appear in any Node
+    /// object's annotation.
     fn update_members(
         &mut self,
         nodes: &Nodes,
         status: &Status,
         actions: &mut Vec<Action>,
     ) -> BTreeSet<String> {
-        let named: BTreeSet<String> = nodes.values().filter_map(|node| node.peer.clone()).collect();
+        let named: BTreeSet<String> = nodes
+            .values()
+            .filter_map(|node| node.peer.clone())
+            .collect();
         let known: BTreeSet<&str> = status.peers.iter().map(|peer| peer.name.as_str()).collect();
-        let gone: BTreeSet<String> =
-            self.members.difference(&named).filter(|peer| known.contains(peer.as_str())).cloned().collect();
+        let gone: BTreeSet<String> = self
+            .members
+            .difference(&named)
+            .filter(|peer| known.contains(peer.as_str()))
+            .cloned()
+            .collect();
         let members = named.union(&gone).cloned().collect();
         let changed = std::mem::replace(&mut self.members, members) != self.members;
         if std::mem::take(&mut self.unsaved) || changed {
@@ -193,9 +231,10 @@ impl Controller {
         gone
     }
 
-    /// Requests the removal of peers whose Node object was deleted, after a delay that depends on this router's rank.
-    /// While all of those peers are still reachable, only the first-ranked router sends the request. It does so on
-    /// every pass, so that a peer is removed soon after it goes down.
+    /// Requests the removal of peers whose Node object was deleted, after a delay that depends on
+    /// this router's rank. While all of those peers are still reachable, only the first-ranked
+    /// router sends the request. It does so on every pass, so that a peer is removed soon after it
+    /// goes down.
     fn remove_gone(
         &mut self,
         gone: BTreeSet<String>,
@@ -203,8 +242,12 @@ impl Controller {
         status: &Status,
         now: Instant,
     ) -> Option<Action> {
-        let reachable: BTreeSet<&str> =
-            status.peers.iter().filter(|peer| peer.reachable).map(|peer| peer.name.as_str()).collect();
+        let reachable: BTreeSet<&str> = status
+            .peers
+            .iter()
+            .filter(|peer| peer.reachable)
+            .map(|peer| peer.name.as_str())
+            .collect();
         let before = |node: &&Node| {
             let peer = node.peer.as_deref();
             peer.is_some_and(|peer| peer < status.peer.name.as_str() && reachable.contains(peer))
@@ -219,12 +262,20 @@ impl Controller {
             return None;
         }
         self.lost_since = Some(now);
-        // After half of the nodes or more were deleted at once, no majority is left. If every unreachable peer is such
-        // a node and every remaining node is reachable, there is no other side of a partition to protect.
-        let mut lost = status.peers.iter().filter(|peer| !peer.reachable).map(|peer| &peer.name);
+        // After half of the nodes or more were deleted at once, no majority is left. If every
+        // unreachable peer is such a node and every remaining node is reachable, there is no other
+        // side of a partition to protect.
+        let mut lost = status
+            .peers
+            .iter()
+            .filter(|peer| !peer.reachable)
+            .map(|peer| &peer.name);
         let is_here = |peer: &str| peer == status.peer.name || reachable.contains(peer);
         let is_whole = lost.clone().all(|peer| gone.contains(peer))
-            && nodes.values().filter_map(|node| node.peer.as_deref()).all(is_here);
+            && nodes
+                .values()
+                .filter_map(|node| node.peer.as_deref())
+                .all(is_here);
         if is_whole && lost.clone().count() > reachable.len() {
             return lost.next().cloned().map(Action::RemoveByForce);
         }
@@ -234,14 +285,16 @@ impl Controller {
 
 /// Returns the change that makes our Node object describe the router.
 ///
-/// A member stays one while its router is not ready, and also if it has lost its state while pods run. Otherwise another
-/// node could found a ring that hands out the addresses of those pods.
+/// A member stays one while its router is not ready, and also if it has lost its state while pods
+/// run. Otherwise another node could found a ring that hands out the addresses of those pods.
 fn patch(here: &Node, status: &Status, affiliation: Affiliation) -> Option<Action> {
     let is_same_peer = here.peer.as_ref() == Some(&status.peer.name);
     let network = match (affiliation, here.network) {
         (Affiliation::Other, _) => Network::OtherCluster,
         (Affiliation::Ours, _) if status.ready => Network::Available,
-        (_, Network::Available | Network::Down) if is_same_peer || !status.attachments.is_empty() => {
+        (_, Network::Available | Network::Down)
+            if is_same_peer || !status.attachments.is_empty() =>
+        {
             here.network
         }
         (_, Network::Unknown) => Network::Unknown,

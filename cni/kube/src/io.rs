@@ -1,4 +1,5 @@
-//! Access to the operating system: the API server, the router's process and socket, and the state files.
+//! Access to the operating system: the API server, the router's process and socket, and the state
+//! files.
 
 pub(crate) mod api_server;
 pub(crate) mod cluster;

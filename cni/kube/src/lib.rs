@@ -1,7 +1,7 @@
 //! The sans-IO logic of `weft-kube`, the sidecar that configures a router from the Kubernetes API.
 //!
-//! It derives the router's cluster, peers, address range, virtual IPs and egress from nodes, pods and services. `main.rs`
-//! watches the API server and applies the results.
+//! It derives the router's cluster, peers, address range, virtual IPs and egress from nodes, pods
+//! and services. `main.rs` watches the API server and applies the results.
 //!
 //! # Example
 //!

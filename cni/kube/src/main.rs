@@ -14,9 +14,9 @@
 //!  service CIDR, kube-proxy, routes ──► the pod range of a new cluster; later, router: conflicts with that range
 //! ```
 //!
-//! `weft-kube run` saves the router's node-specific settings and then runs the controller. `weft-kube launch`
-//! supervises the router (`io/supervisor.rs`), and `weft-kube ready` asks it. `weft-kube leave` removes what they have
-//! written. The router itself never needs the API server.
+//! `weft-kube run` saves the router's node-specific settings and then runs the controller.
+//! `weft-kube launch` supervises the router (`io/supervisor.rs`), and `weft-kube ready` asks it.
+//! `weft-kube leave` removes what they have written. The router itself never needs the API server.
 
 mod io;
 
@@ -56,8 +56,8 @@ use io::supervisor::Supervisor;
 const RETRY: Duration = Duration::from_secs(1);
 /// Timeout for connecting to the API server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of initial connection attempts that use [`RETRY`] as a shorter connect timeout. On a new node,
-/// connections to the API server hang until kube-proxy has installed its rules.
+/// The number of initial connection attempts that use [`RETRY`] as a shorter connect timeout. On a
+/// new node, connections to the API server hang until kube-proxy has installed its rules.
 const QUICK_ATTEMPTS: u32 = 5;
 /// Node changes within this time are coalesced into one reconcile pass.
 const DEBOUNCE: Duration = Duration::from_millis(200);
@@ -75,7 +75,8 @@ struct Args {
     /// Directory for state that survives a restart
     #[arg(long, default_value = "/var/lib/weft/kube")]
     state_dir: PathBuf,
-    /// Directory that only the containers of this pod share; without it, pods cannot hand a node over
+    /// Directory that only the containers of this pod share; without it, pods cannot hand a node
+    /// over
     #[arg(long, env = "WEFT_POD_DIR")]
     pod_dir: Option<PathBuf>,
     /// The directory in which the container runtime looks for CNI configurations
@@ -93,14 +94,17 @@ struct Args {
     /// The pod range (CIDR) [default: a free range, chosen when the cluster is new]
     #[arg(long, env = "WEFT_RANGE")]
     range: Option<String>,
-    /// The ID of the Weft cluster that the peers outside belong to [default: a random ID, or the one of those peers]
+    /// The ID of the Weft cluster that the peers outside belong to [default: a random ID, or the
+    /// one of those peers]
     #[arg(long, env = "WEFT_CLUSTER_ID", value_parser = cluster::parse_id)]
     cluster_id: Option<String>,
-    /// Unused LAN addresses for LoadBalancer services: comma-separated FIRST-LAST ranges, CIDRs or single addresses
+    /// Unused LAN addresses for LoadBalancer services: comma-separated FIRST-LAST ranges, CIDRs or
+    /// single addresses
     #[arg(long, env = "WEFT_SERVICE_POOL", default_value = "")]
     #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
     service_pool: Pool,
-    /// Handle only services of the class weft.dev/lan; leave those without a class to another load balancer
+    /// Handle only services of the class weft.dev/lan; leave those without a class to another load
+    /// balancer
     #[arg(long, env = "WEFT_SERVICE_CLASS_ONLY")]
     service_class_only: bool,
     /// The name of the router's bridge
@@ -121,7 +125,8 @@ enum Command {
     Ready,
     /// Run the controller until SIGTERM
     Run,
-    /// Remove Weft's annotation and condition from the Node object, and delete directories on this host
+    /// Remove Weft's annotation and condition from the Node object, and delete directories on this
+    /// host
     Leave {
         /// A directory to delete
         #[arg(long, value_name = "PATH")]
@@ -136,13 +141,24 @@ fn main() -> ExitCode {
     if matches!(args.command, Command::Ready) {
         return ready(args.pod_dir.map(PodDirectory));
     }
-    // Silence the kube client, which would log every failed attempt during a long API server outage.
-    let filter = |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
-    let filter = filter(&args.log).or_else(|_| filter("info")).unwrap_or_default();
+    // Silence the kube client, which would log every failed attempt during a long API server
+    // outage.
+    let filter =
+        |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
+    let filter = filter(&args.log)
+        .or_else(|_| filter("info"))
+        .unwrap_or_default();
     let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
-    tracing_subscriber::registry().with(filter).with(lines).init();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(run(args)));
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .init();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let result = runtime
+        .map_err(Into::into)
+        .and_then(|runtime| runtime.block_on(run(args)));
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -170,13 +186,27 @@ async fn run(args: Args) -> Result<()> {
     let files = Files::new(args.state_dir);
     let pod = args.pod_dir.map(PodDirectory);
     if matches!(args.command, Command::Launch) {
-        return launch(Launcher { files, range: args.range }, pod, args.socket).await;
+        return launch(
+            Launcher {
+                files,
+                range: args.range,
+            },
+            pod,
+            args.socket,
+        )
+        .await;
     }
-    let node = args.node.context("the node name is required: set --node or NODE_NAME")?;
+    let node = args
+        .node
+        .context("the node name is required: set --node or NODE_NAME")?;
     let settings = Settings {
         port: args.port,
         site: args.site,
-        others: args.peers.into_iter().filter(|peer| !peer.is_empty()).collect(),
+        others: args
+            .peers
+            .into_iter()
+            .filter(|peer| !peer.is_empty())
+            .collect(),
     };
     let api = ApiServer::new(CONNECT_TIMEOUT).await?;
     match args.command {
@@ -187,17 +217,27 @@ async fn run(args: Args) -> Result<()> {
                 configured: args.range,
                 bridge: args.bridge,
             };
-            let rules =
-                Rules { node: node.clone(), configured: args.cluster_id, peers: settings.others.clone() };
+            let rules = Rules {
+                node: node.clone(),
+                configured: args.cluster_id,
+                peers: settings.others.clone(),
+            };
             let mut cluster = ClusterController::new(api.clone(), files.clone(), rules);
             if files.settings()?.is_empty() {
                 prepare(&node, &settings, &range, &mut cluster).await?;
             }
             let is_ours = watch::Sender::new(false);
             let keeps_reservations = watch::Sender::new(false);
-            let controller =
-                Controller::new(node.clone(), settings.clone(), files.settings()?, files.members()?);
-            let router = Router::new(pod.as_ref().map_or(args.socket.clone(), PodDirectory::router_socket));
+            let controller = Controller::new(
+                node.clone(),
+                settings.clone(),
+                files.settings()?,
+                files.members()?,
+            );
+            let router = Router::new(
+                pod.as_ref()
+                    .map_or(args.socket.clone(), PodDirectory::router_socket),
+            );
             let pods = watch::Sender::new(LocalPods::new());
             let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
             let policies = io::policies::serve(
@@ -210,8 +250,12 @@ async fn run(args: Args) -> Result<()> {
                 pods,
             );
             let range_checks = range.clone().serve(router.clone(), is_ours.subscribe());
-            let assigner = Assigner { pool: args.service_pool, needs_class: args.service_class_only };
-            let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
+            let assigner = Assigner {
+                pool: args.service_pool,
+                needs_class: args.service_class_only,
+            };
+            let services =
+                io::services::serve(api.client(), node.clone(), assigner, router.clone());
             let shell = Shell {
                 node,
                 api,
@@ -236,17 +280,22 @@ async fn run(args: Args) -> Result<()> {
         }
         Command::Leave { remove } => {
             api.unmark_node(&node).await?;
-            remove.iter().try_for_each(|directory| files::remove(directory))
+            remove
+                .iter()
+                .try_for_each(|directory| files::remove(directory))
         }
         Command::Launch | Command::Ready | Command::Wait => Ok(()),
     }
 }
 
-/// Supervises the router. In a pod without a directory, the kubelet does, and this process becomes the router.
+/// Supervises the router. In a pod without a directory, the kubelet does, and this process becomes
+/// the router.
 async fn launch(launcher: Launcher, pod: Option<PodDirectory>, socket: PathBuf) -> Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     if let Some(pod) = pod {
-        return Supervisor::new(launcher, pod, socket, terminated)?.run().await;
+        return Supervisor::new(launcher, pod, socket, terminated)?
+            .run()
+            .await;
     }
     tokio::select! {
         saved = launcher.files.saved() => saved?,
@@ -264,14 +313,22 @@ async fn prepare(
 ) -> Result<()> {
     let mut attempt = async |connect_timeout| -> Result<String> {
         let nodes = ApiServer::new(connect_timeout).await?.list().await?;
-        let here = nodes.get(name).with_context(|| format!("node {name} not found in the cluster"))?;
+        let here = nodes
+            .get(name)
+            .with_context(|| format!("node {name} not found in the cluster"))?;
         range.prepare(name, &nodes).await?;
         cluster.prepare(&nodes).await?;
         Ok(settings.file(name, here, &nodes))
     };
     let (mut error_log, mut failures) = (ErrorLog::default(), 0);
     loop {
-        match attempt(if failures < QUICK_ATTEMPTS { RETRY } else { CONNECT_TIMEOUT }).await {
+        match attempt(if failures < QUICK_ATTEMPTS {
+            RETRY
+        } else {
+            CONNECT_TIMEOUT
+        })
+        .await
+        {
             Ok(file) => return range.files.save_settings(&file),
             Err(error) => error_log.log(format!("the router cannot start yet: {error:#}")),
         }
@@ -330,19 +387,32 @@ impl Shell {
         let status = self.status(nodes).await?;
         let (affiliation, step) = self.cluster.check(nodes, &status).await;
         let is_ours = affiliation == Affiliation::Ours;
-        self.is_ours.send_if_modified(|before| std::mem::replace(before, is_ours) != is_ours);
-        let is_reachable = |name: &str| status.peers.iter().any(|peer| peer.reachable && peer.name == name);
+        self.is_ours
+            .send_if_modified(|before| std::mem::replace(before, is_ours) != is_ours);
+        let is_reachable = |name: &str| {
+            status
+                .peers
+                .iter()
+                .any(|peer| peer.reachable && peer.name == name)
+        };
         let is_running = |name: &str| name == status.peer.name || is_reachable(name);
         self.keeps_reservations.send_replace(
             status.ipam.reserved > 0 && reservation_keeper(nodes, is_running) == Some(&self.node),
         );
-        let mut problems = Vec::from_iter(self.settings.shared_address(&self.node, nodes, is_reachable));
+        let mut problems = Vec::from_iter(self.settings.shared_address(
+            &self.node,
+            nodes,
+            is_reachable,
+        ));
         if affiliation == Affiliation::Other && step.is_none() {
             problems.extend(self.cluster.problem(&status));
         }
         problems.extend(self.other_network.problems(&status));
         self.router.report(Source::Nodes, problems).await;
-        for action in self.controller.decide(nodes, &status, affiliation, Instant::now().into_std()) {
+        for action in self
+            .controller
+            .decide(nodes, &status, affiliation, Instant::now().into_std())
+        {
             if let Err(error) = self.apply(action.clone()).await {
                 self.controller.failed(&action);
                 return Err(error);
@@ -374,9 +444,12 @@ impl Shell {
 
     /// Replaces the range and the peers that another cluster has left for the router's next start.
     async fn replace_settings(&self, nodes: &Nodes) -> Result<()> {
-        let here = nodes.get(&self.node).context("this node has left the cluster")?;
+        let here = nodes
+            .get(&self.node)
+            .context("this node has left the cluster")?;
         self.range.prepare(&self.node, nodes).await?;
-        self.files.save_settings(&self.settings.file(&self.node, here, nodes))
+        self.files
+            .save_settings(&self.settings.file(&self.node, here, nodes))
     }
 
     async fn apply(&self, action: Action) -> Result<()> {
@@ -389,16 +462,27 @@ impl Shell {
             }
             Action::SetTargets(targets) => {
                 tracing::info!(targets = targets.join(" "), "updating the router's targets");
-                self.router.call(Request::PeerAdd { peers: targets, replace: true }).await?;
+                self.router
+                    .call(Request::PeerAdd {
+                        peers: targets,
+                        replace: true,
+                    })
+                    .await?;
             }
-            Action::PatchNode { peer, network } => self.api.mark_node(&self.node, &peer, network).await?,
+            Action::PatchNode { peer, network } => {
+                self.api.mark_node(&self.node, &peer, network).await?
+            }
             Action::PrepareForPods => {
                 // This fails until a peer has granted addresses, and the next pass repeats it.
                 let _ = self.router.call(Request::CniInstalled).await;
             }
             Action::RemoveByForce(name) => {
                 self.router
-                    .call(Request::PeerRemove { name: name.clone(), force: true, may_return: true })
+                    .call(Request::PeerRemove {
+                        name: name.clone(),
+                        force: true,
+                        may_return: true,
+                    })
                     .await?;
                 tracing::info!(
                     "removed {name} without a majority: its node was deleted, and all others answer"

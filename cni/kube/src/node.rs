@@ -51,13 +51,17 @@ pub enum Network {
 impl Node {
     /// The name of the node's peer, if that has joined the cluster.
     pub fn member(&self) -> Option<&str> {
-        self.peer.as_deref().filter(|_| matches!(self.network, Network::Available | Network::Down))
+        self.peer
+            .as_deref()
+            .filter(|_| matches!(self.network, Network::Available | Network::Down))
     }
 
     /// Creates a node with the site and gateway role from its labels.
     pub fn labelled<'a>(label: impl Fn(&str) -> Option<&'a str>) -> Self {
         Self {
-            site: label(SITE_LABEL).filter(|site| !site.is_empty()).map(str::to_owned),
+            site: label(SITE_LABEL)
+                .filter(|site| !site.is_empty())
+                .map(str::to_owned),
             gateway: label(GATEWAY_LABEL).is_some_and(|value| value != "false"),
             ..Self::default()
         }
@@ -84,8 +88,8 @@ impl Settings {
         node.site.as_deref().unwrap_or(&self.site)
     }
 
-    /// The addresses that the router on this node dials: all nodes of its site and, if it is a gateway, the gateways of
-    /// other sites.
+    /// The addresses that the router on this node dials: all nodes of its site and, if it is a
+    /// gateway, the gateways of other sites.
     pub fn targets(&self, name: &str, here: &Node, nodes: &Nodes) -> Vec<String> {
         let nodes = nodes.iter().filter(|(other, _)| *other != name);
         let target = |node: &Node| {
@@ -98,11 +102,18 @@ impl Settings {
                 None
             }
         };
-        let others = self.others.iter().filter(|other| here.gateway || !other.starts_with("quic://"));
-        nodes.filter_map(|(_, node)| target(node)).chain(others.cloned()).collect()
+        let others = self
+            .others
+            .iter()
+            .filter(|other| here.gateway || !other.starts_with("quic://"));
+        nodes
+            .filter_map(|(_, node)| target(node))
+            .chain(others.cloned())
+            .collect()
     }
 
-    /// Reports the nodes of its site that have the same `InternalIP` as the node `name`. `is_reachable` takes a peer name.
+    /// Reports the nodes of its site that have the same `InternalIP` as the node `name`.
+    /// `is_reachable` takes a peer name.
     pub fn shared_address(
         &self,
         name: &str,
@@ -117,20 +128,34 @@ impl Settings {
         let others: Vec<_> = others.collect();
         let (first, _) = others.first()?;
         let text = format!(
-            "{} nodes, such as {name} and {first}, have the InternalIP {address}, so this router dials itself instead of them",
+            "{} nodes, such as {name} and {first}, have the InternalIP {address}, so this router \
+             dials itself instead of them",
             others.len() + 1
         );
-        let remedy = "start each kubelet with a `--node-ip` at which the other nodes reach it; delete a Node whose machine is gone";
-        let reaches_all = others.iter().all(|(_, node)| node.peer.as_deref().is_some_and(&is_reachable));
-        let problem = if reaches_all { Problem::warning } else { Problem::error };
+        let remedy = "start each kubelet with a `--node-ip` at which the other nodes reach it; \
+                      delete a Node whose machine is gone";
+        let reaches_all = others
+            .iter()
+            .all(|(_, node)| node.peer.as_deref().is_some_and(&is_reachable));
+        let problem = if reaches_all {
+            Problem::warning
+        } else {
+            Problem::error
+        };
         Some(problem(Code::NodeAddressShared, address, text, remedy))
     }
 
     /// Renders the node-specific config file for `weft launch`.
     pub fn file(&self, name: &str, here: &Node, nodes: &Nodes) -> String {
         // Strings and arrays have the same syntax in JSON and TOML.
-        let (site, peers) = (json!(self.site(here)), json!(self.targets(name, here, nodes)));
-        format!("site = {site}\ngateway = {}\npeers = {peers}\n", here.gateway)
+        let (site, peers) = (
+            json!(self.site(here)),
+            json!(self.targets(name, here, nodes)),
+        );
+        format!(
+            "site = {site}\ngateway = {}\npeers = {peers}\n",
+            here.gateway
+        )
     }
 }
 
@@ -140,7 +165,12 @@ mod tests {
 
     fn node(last: u8, site: &str, gateway: bool) -> Node {
         let internal = Some(IpAddr::from([10, 0, 0, last]));
-        Node { internal, site: Some(site.into()), gateway, ..Node::default() }
+        Node {
+            internal,
+            site: Some(site.into()),
+            gateway,
+            ..Node::default()
+        }
     }
 
     fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
@@ -150,26 +180,55 @@ mod tests {
 
     #[test]
     fn nodes_of_a_site_with_one_address_are_reported() {
-        let settings = Settings { port: 6783, site: "paris".to_owned(), others: Vec::new() };
-        let twin = Node { peer: Some("pb".to_owned()), ..node(1, "paris", false) };
-        let nodes = [("a", node(1, "paris", false)), ("b", twin), ("c", node(1, "tokyo", false))];
+        let settings = Settings {
+            port: 6783,
+            site: "paris".to_owned(),
+            others: Vec::new(),
+        };
+        let twin = Node {
+            peer: Some("pb".to_owned()),
+            ..node(1, "paris", false)
+        };
+        let nodes = [
+            ("a", node(1, "paris", false)),
+            ("b", twin),
+            ("c", node(1, "tokyo", false)),
+        ];
         let nodes = Nodes::from(nodes.map(|(name, node)| (name.to_owned(), node)));
-        let problem =
-            assert_problem(settings.shared_address("a", &nodes, |_| false), Code::NodeAddressShared);
+        let problem = assert_problem(
+            settings.shared_address("a", &nodes, |_| false),
+            Code::NodeAddressShared,
+        );
         assert!(problem.is_error());
-        assert!(problem.message.starts_with("2 nodes, such as a and b, have the InternalIP 10.0.0.1"));
-        assert!(!settings.shared_address("a", &nodes, |peer| peer == "pb").unwrap().is_error());
+        assert!(
+            problem
+                .message
+                .starts_with("2 nodes, such as a and b, have the InternalIP 10.0.0.1")
+        );
+        assert!(
+            !settings
+                .shared_address("a", &nodes, |peer| peer == "pb")
+                .unwrap()
+                .is_error()
+        );
         assert_eq!(settings.shared_address("c", &nodes, |_| false), None);
     }
 
     #[test]
     fn labels_say_where_a_node_is() {
         let labels = |list: &'static [(&str, &str)]| {
-            Node::labelled(move |name| list.iter().find(|(known, _)| *known == name).map(|(_, value)| *value))
+            Node::labelled(move |name| {
+                list.iter()
+                    .find(|(known, _)| *known == name)
+                    .map(|(_, value)| *value)
+            })
         };
         assert_eq!(labels(&[]), Node::default());
         let gateway = labels(&[(SITE_LABEL, "paris"), (GATEWAY_LABEL, "")]);
-        assert_eq!((gateway.site.as_deref(), gateway.gateway), (Some("paris"), true));
+        assert_eq!(
+            (gateway.site.as_deref(), gateway.gateway),
+            (Some("paris"), true)
+        );
         assert!(!labels(&[(GATEWAY_LABEL, "false")]).gateway);
     }
 
@@ -185,7 +244,11 @@ mod tests {
             ("e".to_owned(), Node::default()),
         ]);
         let others = ["host9", "quic://far"].map(str::to_owned).to_vec();
-        let settings = Settings { port: 6783, site: "paris".to_owned(), others };
+        let settings = Settings {
+            port: 6783,
+            site: "paris".to_owned(),
+            others,
+        };
         let file = |name: &str| settings.file(name, &nodes[name], &nodes);
         let gateway = r#"site = "paris"
 gateway = true

@@ -1,6 +1,7 @@
 //! Finds out whether the pods of this node use Weft, or another network.
 //!
-//! Both problems are expected during a migration, so neither makes the router unready or fails its trial.
+//! Both problems are expected during a migration, so neither makes the router unready or fails its
+//! trial.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use weft_api::{Attachment, Code, Problem};
 
-/// How long a pod may have an address but no attachment. Its status lags while it ends, and after a reboot.
+/// How long a pod may have an address but no attachment. Its status lags while it ends, and after a
+/// reboot.
 const GRACE: Duration = Duration::from_secs(10);
 const GUIDE: &str = "docs/migrate-from-flannel.md";
 
@@ -24,7 +26,10 @@ pub fn check_configuration(file: &str, text: &str) -> Option<Problem> {
     Some(Problem::warning(
         Code::CniConfigShadowed,
         file,
-        format!("new pods of this node do not use Weft, because the CNI configuration {file} sorts first"),
+        format!(
+            "new pods of this node do not use Weft, because the CNI configuration {file} sorts \
+             first"
+        ),
         format!("if that network is gone, delete the file; otherwise follow {GUIDE}"),
     ))
 }
@@ -35,17 +40,31 @@ pub struct ForeignPods(BTreeMap<String, Instant>);
 
 impl ForeignPods {
     /// Compares the pods with the router's attachments, and reports those on another network.
-    pub fn check(&mut self, pods: &LocalPods, attachments: &[Attachment], now: Instant) -> Option<Problem> {
-        let names: BTreeSet<String> =
-            attachments.iter().filter_map(|one| one.pod.as_ref()).map(ToString::to_string).collect();
-        let addresses: BTreeSet<IpAddr> =
-            attachments.iter().flat_map(|one| &one.addresses).map(ipnet::IpNet::addr).collect();
+    pub fn check(
+        &mut self,
+        pods: &LocalPods,
+        attachments: &[Attachment],
+        now: Instant,
+    ) -> Option<Problem> {
+        let names: BTreeSet<String> = attachments
+            .iter()
+            .filter_map(|one| one.pod.as_ref())
+            .map(ToString::to_string)
+            .collect();
+        let addresses: BTreeSet<IpAddr> = attachments
+            .iter()
+            .flat_map(|one| &one.addresses)
+            .map(ipnet::IpNet::addr)
+            .collect();
         let before = std::mem::take(&mut self.0);
         for (name, own) in pods {
-            // A pod that has Weft as a second network is attached under its name, with another address.
-            let is_attached = names.contains(name) || own.iter().any(|address| addresses.contains(address));
+            // A pod that has Weft as a second network is attached under its name, with another
+            // address.
+            let is_attached =
+                names.contains(name) || own.iter().any(|address| addresses.contains(address));
             if !own.is_empty() && !is_attached {
-                self.0.insert(name.clone(), before.get(name).copied().unwrap_or(now));
+                self.0
+                    .insert(name.clone(), before.get(name).copied().unwrap_or(now));
             }
         }
 
@@ -58,9 +77,12 @@ impl ForeignPods {
         Some(Problem::error(
             Code::PodOnOtherNetwork,
             "pods",
-            format!("{subject} on another network, where Weft neither encrypts nor enforces policies"),
             format!(
-                "once this node uses Weft's CNI configuration, drain it or delete those pods; see {GUIDE}"
+                "{subject} on another network, where Weft neither encrypts nor enforces policies"
+            ),
+            format!(
+                "once this node uses Weft's CNI configuration, drain it or delete those pods; see \
+                 {GUIDE}"
             ),
         ))
     }
@@ -79,7 +101,10 @@ mod tests {
 
     #[test]
     fn a_configuration_is_reported_unless_it_leads_to_weft() {
-        assert_problem(check_configuration("10-flannel.conflist", "{}"), Code::CniConfigShadowed);
+        assert_problem(
+            check_configuration("10-flannel.conflist", "{}"),
+            Code::CniConfigShadowed,
+        );
         let multus = r#"{"type": "multus", "clusterNetwork": "/etc/cni/net.d/10-weft.conflist"}"#;
         assert_eq!(check_configuration("00-multus.conf", multus), None);
     }
@@ -98,9 +123,20 @@ mod tests {
             ("a/pending".to_owned(), [].into()),
         ]);
         let mut foreign = ForeignPods::default();
-        assert_eq!(foreign.check(&pods, &attached, start), None, "it may be ending");
-        let problem = assert_problem(foreign.check(&pods, &attached, start + GRACE), Code::PodOnOtherNetwork);
-        assert!(problem.message.starts_with("the pod a/old is on another network"));
+        assert_eq!(
+            foreign.check(&pods, &attached, start),
+            None,
+            "it may be ending"
+        );
+        let problem = assert_problem(
+            foreign.check(&pods, &attached, start + GRACE),
+            Code::PodOnOtherNetwork,
+        );
+        assert!(
+            problem
+                .message
+                .starts_with("the pod a/old is on another network")
+        );
         pods.remove("a/old");
         assert_eq!(foreign.check(&pods, &attached, start + GRACE), None);
     }

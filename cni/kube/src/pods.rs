@@ -71,22 +71,43 @@ pub struct CachedPod {
 }
 
 impl CachedPod {
-    /// Returns a pod without UID and reservation. `None` for a host-network pod, and for a terminated pod, whose address
-    /// may have been reused.
-    pub fn new(labels: &BTreeMap<String, String>, spec: &PodSpec, status: &PodStatus) -> Option<Self> {
+    /// Returns a pod without UID and reservation. `None` for a host-network pod, and for a
+    /// terminated pod, whose address may have been reused.
+    pub fn new(
+        labels: &BTreeMap<String, String>,
+        spec: &PodSpec,
+        status: &PodStatus,
+    ) -> Option<Self> {
         if spec.host_network || ["Succeeded", "Failed"].contains(&status.phase.as_str()) {
             return None;
         }
-        let ports =
-            spec.containers.iter().chain(&spec.init_containers).flat_map(|container| &container.ports);
-        let named = ports.filter(|port| !port.name.is_empty()).filter_map(|port| {
-            let protocol = port.protocol.as_deref().unwrap_or("TCP");
-            let protocol = Protocol::ALL.into_iter().find(|known| known.as_str() == protocol)?;
-            Some(NamedPort { name: port.name.clone(), protocol, port: port.container_port })
-        });
+        let ports = spec
+            .containers
+            .iter()
+            .chain(&spec.init_containers)
+            .flat_map(|container| &container.ports);
+        let named = ports
+            .filter(|port| !port.name.is_empty())
+            .filter_map(|port| {
+                let protocol = port.protocol.as_deref().unwrap_or("TCP");
+                let protocol = Protocol::ALL
+                    .into_iter()
+                    .find(|known| known.as_str() == protocol)?;
+                Some(NamedPort {
+                    name: port.name.clone(),
+                    protocol,
+                    port: port.container_port,
+                })
+            });
         // Addresses are parsed leniently, so that one malformed pod does not fail the whole list.
-        let addresses = status.pod_ips.iter().map(|one| &one.ip).chain(&status.pod_ip);
-        let addresses: BTreeSet<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
+        let addresses = status
+            .pod_ips
+            .iter()
+            .map(|one| &one.ip)
+            .chain(&status.pod_ip);
+        let addresses: BTreeSet<IpAddr> = addresses
+            .filter_map(|address| address.parse().ok())
+            .collect();
         Some(Self {
             labels: PackedLabels::new(labels),
             addresses: addresses.into_iter().collect(),
@@ -109,8 +130,9 @@ impl CachedPod {
     }
 }
 
-/// Returns the fixed address reservation of a pod, if it has one. `annotation` is `true`, `false`, or a name that the
-/// pod shares with its replacements. Without the annotation, only `StatefulSet` pods keep their address.
+/// Returns the fixed address reservation of a pod, if it has one. `annotation` is `true`, `false`,
+/// or a name that the pod shares with its replacements. Without the annotation, only `StatefulSet`
+/// pods keep their address.
 pub fn fixed_address(
     namespace: &str,
     pod: &str,
@@ -123,7 +145,10 @@ pub fn fixed_address(
         None | Some("true" | "") => pod,
         Some(name) => name,
     };
-    Some(FixedAddress { name: format!("{namespace}/{name:.253}"), strict: annotation.is_some() })
+    Some(FixedAddress {
+        name: format!("{namespace}/{name:.253}"),
+        strict: annotation.is_some(),
+    })
 }
 
 #[cfg(test)]
@@ -133,20 +158,36 @@ mod tests {
     use super::*;
 
     fn read(spec: Value, status: Value) -> Option<Pod> {
-        let (spec, status) = (serde_json::from_value(spec).unwrap(), serde_json::from_value(status).unwrap());
+        let (spec, status) = (
+            serde_json::from_value(spec).unwrap(),
+            serde_json::from_value(status).unwrap(),
+        );
         Some(CachedPod::new(&BTreeMap::new(), &spec, &status)?.expand("default/web"))
     }
 
     #[test]
     fn a_pod_has_its_addresses_and_named_ports() {
-        let ports = json!([{"containerPort": 80, "name": "http", "protocol": "TCP"}, {"containerPort": 9}]);
+        let ports =
+            json!([{"containerPort": 80, "name": "http", "protocol": "TCP"}, {"containerPort": 9}]);
         let spec = json!({"containers": [{"name": "a", "ports": ports}, {"name": "b"}], "nodeName": "node1"});
         let status = json!({"phase": "Running", "podIP": "10.32.0.1", "podIPs": [{"ip": "10.32.0.1"}, {"ip": "fd00::1"}]});
         let found = read(spec.clone(), status).unwrap();
         assert_eq!(found.full_name(), "default/web");
         assert_eq!(found.addresses.len(), 2);
-        assert_eq!(found.ports, [NamedPort { name: "http".into(), protocol: Protocol::Tcp, port: 80 }]);
-        assert!(read(spec, json!({"phase": "Pending"})).unwrap().addresses.is_empty());
+        assert_eq!(
+            found.ports,
+            [NamedPort {
+                name: "http".into(),
+                protocol: Protocol::Tcp,
+                port: 80
+            }]
+        );
+        assert!(
+            read(spec, json!({"phase": "Pending"}))
+                .unwrap()
+                .addresses
+                .is_empty()
+        );
     }
 
     #[test]
@@ -154,15 +195,30 @@ mod tests {
         let fixed = |annotation, stateful| {
             fixed_address("default", "web", annotation, stateful).map(|it| (it.name, it.strict))
         };
-        assert_eq!((fixed(None, false), fixed(Some("false"), true)), (None, None));
+        assert_eq!(
+            (fixed(None, false), fixed(Some("false"), true)),
+            (None, None)
+        );
         assert_eq!(fixed(None, true), Some(("default/web".into(), false)));
-        assert_eq!(fixed(Some("true"), false), Some(("default/web".into(), true)));
-        assert_eq!(fixed(Some("cache"), false), Some(("default/cache".into(), true)));
+        assert_eq!(
+            fixed(Some("true"), false),
+            Some(("default/web".into(), true))
+        );
+        assert_eq!(
+            fixed(Some("cache"), false),
+            Some(("default/cache".into(), true))
+        );
     }
 
     #[test]
     fn host_network_and_terminated_pods_are_skipped() {
         assert!(read(json!({"hostNetwork": true}), json!({"phase": "Running"})).is_none());
-        assert!(read(json!({}), json!({"phase": "Succeeded", "podIP": "10.32.0.1"})).is_none());
+        assert!(
+            read(
+                json!({}),
+                json!({"phase": "Succeeded", "podIP": "10.32.0.1"})
+            )
+            .is_none()
+        );
     }
 }

@@ -6,14 +6,16 @@
 //! | the same, if no pod had that identity | also the resolved policies |
 //! | a policy, a namespace, a node or a local pod | the resolved policies, and the pods whose identity or router differs |
 //!
-//! The router gets every pod once, and not only those that its own rules name. A local pod then starts without a
-//! transfer of its peers, and `weft policy test` can answer for any two pods.
+//! The router gets every pod once, and not only those that its own rules name. A local pod then
+//! starts without a transfer of its peers, and `weft policy test` can answer for any two pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use weft_api::PolicyUpdate;
-use weft_policy::{Identities, Identity, Node, Object, Objects, Pod, PodChanges, Policies, RemotePod};
+use weft_policy::{
+    Identities, Identity, Node, Object, Objects, Pod, PodChanges, Policies, RemotePod,
+};
 
 use crate::confirmation::Namespace;
 use crate::pods::CachedPod;
@@ -76,7 +78,10 @@ struct Sent {
 impl Updates {
     /// `revision` must be random, so that a router can tell the updates of two processes apart.
     pub fn new(revision: u64) -> Self {
-        Self { revision, ..Self::default() }
+        Self {
+            revision,
+            ..Self::default()
+        }
     }
 
     /// Notes that a pod has changed, or is gone. Returns whether the router needs an update.
@@ -110,19 +115,35 @@ impl Updates {
     }
 
     /// Returns the pods on this node, each with its `NAMESPACE/NAME`.
-    pub fn local_pods<'a>(&'a self, cluster: &Cluster<'a>) -> impl Iterator<Item = (&'a str, &'a CachedPod)> {
-        self.local.iter().filter_map(|name| Some((name.as_str(), cluster.pod(name)?)))
+    pub fn local_pods<'a>(
+        &'a self,
+        cluster: &Cluster<'a>,
+    ) -> impl Iterator<Item = (&'a str, &'a CachedPod)> {
+        self.local
+            .iter()
+            .filter_map(|name| Some((name.as_str(), cluster.pod(name)?)))
     }
 
-    /// Returns the next update, which may change nothing. `confirmed` has the UIDs of the local pods that may start.
+    /// Returns the next update, which may change nothing. `confirmed` has the UIDs of the local
+    /// pods that may start.
     pub fn poll(&mut self, cluster: &Cluster<'_>, confirmed: BTreeSet<String>) -> PolicyUpdate {
         let has_policies = !cluster.policies.is_empty();
-        let sent = self.sent.take().filter(|sent| sent.has_policies == has_policies);
+        let sent = self
+            .sent
+            .take()
+            .filter(|sent| sent.has_policies == has_policies);
         let since = sent.is_some().then_some(self.revision);
-        let mut sent = sent.unwrap_or_else(|| Sent { has_policies, ..Sent::default() });
+        let mut sent = sent.unwrap_or_else(|| Sent {
+            has_policies,
+            ..Sent::default()
+        });
         self.revision = self.revision.wrapping_add(1);
-        let mut update =
-            PolicyUpdate { since, revision: self.revision, confirmed, ..PolicyUpdate::default() };
+        let mut update = PolicyUpdate {
+            since,
+            revision: self.revision,
+            confirmed,
+            ..PolicyUpdate::default()
+        };
 
         let must_resolve = std::mem::take(&mut self.must_resolve) || since.is_none();
         let changed = std::mem::take(&mut self.changed);
@@ -150,7 +171,11 @@ impl Updates {
         let namespaces = cluster.namespaces.iter();
         let objects = Objects {
             pods: local.chain(identities.take_pods()).collect(),
-            nodes: cluster.nodes.values().map(|node| node.endpoint.clone()).collect(),
+            nodes: cluster
+                .nodes
+                .values()
+                .map(|node| node.endpoint.clone())
+                .collect(),
             namespaces: namespaces
                 .map(|(name, namespace)| (name.clone(), namespace.labels.clone()))
                 .collect(),
@@ -158,15 +183,27 @@ impl Updates {
         };
         let here = self.local_pods(cluster).next().map(|(_, pod)| &*pod.node);
         let node = |(name, node): (&String, &CachedNode)| {
-            let pods = if here == Some(name) { self.local.clone() } else { BTreeSet::new() };
-            Some(Node { name: node.endpoint.full_name(), peer: node.peer.clone()?, pods })
+            let pods = if here == Some(name) {
+                self.local.clone()
+            } else {
+                BTreeSet::new()
+            };
+            Some(Node {
+                name: node.endpoint.full_name(),
+                peer: node.peer.clone()?,
+                pods,
+            })
         };
-        (objects.resolve(), cluster.nodes.iter().filter_map(node).collect())
+        (
+            objects.resolve(),
+            cluster.nodes.iter().filter_map(node).collect(),
+        )
     }
 }
 
 impl Sent {
-    /// Returns the changes for the `changed` pods, and for those that `other_objects` may have affected.
+    /// Returns the changes for the `changed` pods, and for those that `other_objects` may have
+    /// affected.
     fn update_pods(
         &mut self,
         cluster: &Cluster<'_>,
@@ -176,18 +213,28 @@ impl Sent {
         let is_first = self.resolved.is_none();
         let mut has_new_identities = is_first;
         if other_objects {
-            has_new_identities |= self.identities.set_policies(cluster.policies.iter().copied());
+            has_new_identities |= self
+                .identities
+                .set_policies(cluster.policies.iter().copied());
             let nodes = self.update_peers(cluster);
             if !is_first && !nodes.is_empty() {
-                let is_affected =
-                    |pod: &Option<Box<CachedPod>>| pod.as_ref().is_some_and(|pod| nodes.contains(&*pod.node));
+                let is_affected = |pod: &Option<Box<CachedPod>>| {
+                    pod.as_ref().is_some_and(|pod| nodes.contains(&*pod.node))
+                };
                 changed.extend(
-                    cluster.pods.iter().filter(|(_, pod)| is_affected(pod)).map(|(name, _)| name.clone()),
+                    cluster
+                        .pods
+                        .iter()
+                        .filter(|(_, pod)| is_affected(pod))
+                        .map(|(name, _)| name.clone()),
                 );
             }
         }
-        let unchanged =
-            cluster.pods.keys().take_while(|_| has_new_identities).filter(|name| !changed.contains(*name));
+        let unchanged = cluster
+            .pods
+            .keys()
+            .take_while(|_| has_new_identities)
+            .filter(|name| !changed.contains(*name));
         let mut changes = PodChanges::default();
         for name in changed.iter().chain(unchanged) {
             let before = self.pods.remove(name.as_str());
@@ -205,21 +252,34 @@ impl Sent {
 
     /// Returns the nodes whose router has changed.
     fn update_peers(&mut self, cluster: &Cluster<'_>) -> BTreeSet<String> {
-        let peers = cluster.nodes.iter().filter_map(|(name, node)| Some((name.clone(), node.peer.clone()?)));
+        let peers = cluster
+            .nodes
+            .iter()
+            .filter_map(|(name, node)| Some((name.clone(), node.peer.clone()?)));
         let before = std::mem::replace(&mut self.peers, peers.collect());
         let nodes = before.keys().chain(self.peers.keys());
-        nodes.filter(|node| before.get(*node) != self.peers.get(*node)).cloned().collect()
+        nodes
+            .filter(|node| before.get(*node) != self.peers.get(*node))
+            .cloned()
+            .collect()
     }
 
     /// Gives a pod its identity; `None` unless it is on another node.
     fn add(&mut self, name: &str, cluster: &Cluster<'_>) -> Option<RemotePod> {
         let pod = cluster.pod(name).filter(|pod| pod.local_uid.is_none())?;
         let (namespace, _) = name.split_once('/')?;
-        let attributes = self.identities.attributes(namespace, pod.labels.iter(), pod.ports.iter().cloned());
+        let attributes =
+            self.identities
+                .attributes(namespace, pod.labels.iter(), pod.ports.iter().cloned());
         let identity = self.identities.add(attributes);
         let name = Arc::from(name);
         self.pods.insert(Arc::clone(&name), identity);
         let peer = self.peers.get(&*pod.node).map(|peer| peer.as_str().into());
-        Some(RemotePod { name, identity, peer, addresses: pod.addresses.clone() })
+        Some(RemotePod {
+            name,
+            identity,
+            peer,
+            addresses: pod.addresses.clone(),
+        })
     }
 }

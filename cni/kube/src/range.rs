@@ -1,7 +1,7 @@
 //! Chooses the pod range (pod CIDR) of a new cluster, and detects conflicts with the range in use.
 //!
-//! The whole range is on-link for a pod, so a pod cannot reach a service whose cluster IP is in it. And if kube-proxy
-//! has a `clusterCIDR`, it masquerades every client outside that range.
+//! The whole range is on-link for a pod, so a pod cannot reach a service whose cluster IP is in it.
+//! And if kube-proxy has a `clusterCIDR`, it masquerades every client outside that range.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -9,7 +9,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::Value;
 use weft_api::{Code, Problem};
 
-/// The prefix length of candidate pod ranges. Before Kubernetes 1.33, a /12 is also the largest allowed service CIDR.
+/// The prefix length of candidate pod ranges. Before Kubernetes 1.33, a /12 is also the largest
+/// allowed service CIDR.
 const PREFIX: u8 = 12;
 /// `fc00::/7` (RFC 4193).
 const UNIQUE_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7);
@@ -19,7 +20,8 @@ const UNIQUE_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0,
 pub enum ServiceCidr {
     /// The ranges in the `ServiceCIDR` objects.
     Ranges(Vec<IpNet>),
-    /// Before Kubernetes 1.33, only the first address is known: the cluster IP of the `kubernetes` service.
+    /// Before Kubernetes 1.33, only the first address is known: the cluster IP of the `kubernetes`
+    /// service.
     First(Ipv4Addr),
 }
 
@@ -33,38 +35,59 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// Chooses the range of a new cluster: kube-proxy's `clusterCIDR`, else 10.32.0.0/12 or another /12. `taken` holds
-    /// the routes of this node and the addresses of all nodes. `None` if every candidate has a conflict.
+    /// Chooses the range of a new cluster: kube-proxy's `clusterCIDR`, else 10.32.0.0/12 or another
+    /// /12. `taken` holds the routes of this node and the addresses of all nodes. `None` if every
+    /// candidate has a conflict.
     pub fn choose(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
-        let free = |range: &Ipv4Net, taken: &[Ipv4Net]| !taken.iter().any(|other| overlap(*range, *other));
-        let usable = |range: &Ipv4Net| (8..=29).contains(&range.prefix_len()) && free(range, &self.certain());
+        let free =
+            |range: &Ipv4Net, taken: &[Ipv4Net]| !taken.iter().any(|other| overlap(*range, *other));
+        let usable = |range: &Ipv4Net| {
+            (8..=29).contains(&range.prefix_len()) && free(range, &self.certain())
+        };
         let tens = (32..=240).step_by(16).map(|second| [10, second]);
         let others = tens.chain([[172, 16], [100, 80]]);
-        let others = others.map(|[first, second]| Ipv4Net::new_assert([first, second, 0, 0].into(), PREFIX));
+        let others =
+            others.map(|[first, second]| Ipv4Net::new_assert([first, second, 0, 0].into(), PREFIX));
         let others = others.filter(|range| free(range, &ipv4(&self.possible())));
-        self.proxy.filter(usable).into_iter().chain(others).find(|range| free(range, taken))
+        self.proxy
+            .filter(usable)
+            .into_iter()
+            .chain(others)
+            .find(|range| free(range, taken))
     }
 
     /// Returns an error if the service CIDR overlaps this range.
     pub fn collision(&self, range: Ipv4Net) -> Option<Problem> {
-        let services = self.certain().into_iter().find(|services| overlap(range, *services))?;
+        let services = self
+            .certain()
+            .into_iter()
+            .find(|services| overlap(range, *services))?;
         let text = format!(
-            "the pod range {range} overlaps the service CIDR ({services}): pods cannot reach those services"
+            "the pod range {range} overlaps the service CIDR ({services}): pods cannot reach those \
+             services"
         );
-        let example = self.choose(&[]).map(|free| format!(", such as {free}")).unwrap_or_default();
+        let example = self
+            .choose(&[])
+            .map(|free| format!(", such as {free}"))
+            .unwrap_or_default();
         let advice = format!(
-            "set another WEFT_RANGE in the DaemonSet{example}, and follow \"Change the pod CIDR\" in \
-             docs/kubernetes.md"
+            "set another WEFT_RANGE in the DaemonSet{example}, and follow \"Change the pod CIDR\" \
+             in docs/kubernetes.md"
         );
-        Some(Problem::error(Code::ServiceCidrOverlap, range, text, advice))
+        Some(Problem::error(
+            Code::ServiceCidrOverlap,
+            range,
+            text,
+            advice,
+        ))
     }
 
     /// Returns a warning if kube-proxy's `clusterCIDR` does not cover this range.
     pub fn outside_cluster_cidr(&self, range: Ipv4Net) -> Option<Problem> {
         let proxy = self.proxy.filter(|proxy| !proxy.contains(&range))?;
         let text = format!(
-            "kube-proxy's clusterCIDR is {proxy}, so it masquerades other pods: service backends and their policies \
-             see a node's address instead of the client's"
+            "kube-proxy's clusterCIDR is {proxy}, so it masquerades other pods: service backends \
+             and their policies see a node's address instead of the client's"
         );
         Some(Problem::warning(
             Code::OutsideClusterCidr,
@@ -82,62 +105,96 @@ impl Networks {
         }
     }
 
-    /// Returns the ranges that may be part of the service CIDR. If only its first address is known, the largest
-    /// possible range is assumed, which is a /12, and for IPv6 all unique local addresses.
+    /// Returns the ranges that may be part of the service CIDR. If only its first address is known,
+    /// the largest possible range is assumed, which is a /12, and for IPv6 all unique local
+    /// addresses.
     pub fn possible(&self) -> Vec<IpNet> {
         match &self.services {
             ServiceCidr::Ranges(ranges) => ranges.clone(),
             ServiceCidr::First(address) => {
-                vec![Ipv4Net::new_assert(*address, PREFIX).trunc().into(), UNIQUE_LOCAL.into()]
+                vec![
+                    Ipv4Net::new_assert(*address, PREFIX).trunc().into(),
+                    UNIQUE_LOCAL.into(),
+                ]
             }
         }
     }
 }
 
 fn ipv4(ranges: &[IpNet]) -> Vec<Ipv4Net> {
-    ranges.iter().filter_map(|range| if let IpNet::V4(four) = range { Some(*four) } else { None }).collect()
+    ranges
+        .iter()
+        .filter_map(|range| {
+            if let IpNet::V4(four) = range {
+                Some(*four)
+            } else {
+                None
+            }
+        })
+        .collect()
 }
 
-/// Returns a warning if new nodes would get another range than this one. `recorded` is in the ConfigMap `weft-range`.
+/// Returns a warning if new nodes would get another range than this one. `recorded` is in the
+/// ConfigMap `weft-range`.
 pub fn differs_from_record(range: &str, recorded: &str) -> Option<Problem> {
     let text = format!("this node uses the pod range {range}, but a new node would get {recorded}");
     let remedy = format!(
-        "if the other nodes use {range} too, delete the ConfigMap weft-range, which Weft then recreates; otherwise \
-         set WEFT_RANGE in the DaemonSet to their range"
+        "if the other nodes use {range} too, delete the ConfigMap weft-range, which Weft then \
+         recreates; otherwise set WEFT_RANGE in the DaemonSet to their range"
     );
-    (range != recorded).then(|| Problem::warning(Code::RecordedRangeDiffers, recorded, text, remedy))
+    (range != recorded)
+        .then(|| Problem::warning(Code::RecordedRangeDiffers, recorded, text, remedy))
 }
 
 fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
     one.contains(&other.network()) || other.contains(&one.network())
 }
 
-/// Extracts the IPv4 `clusterCIDR` from kube-proxy's `/configz` response, trying all three names that the field has
-/// had.
+/// Extracts the IPv4 `clusterCIDR` from kube-proxy's `/configz` response, trying all three names
+/// that the field has had.
 pub fn proxy_range(answer: &Value) -> Option<Ipv4Net> {
     let config = &answer["kubeproxy.config.k8s.io"];
-    let list = config["DetectLocal"]["ClusterCIDRs"].as_array().into_iter().flatten();
-    let texts = list.chain([&config["ClusterCIDR"], &config["clusterCIDR"]]).filter_map(Value::as_str);
+    let list = config["DetectLocal"]["ClusterCIDRs"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let texts = list
+        .chain([&config["ClusterCIDR"], &config["clusterCIDR"]])
+        .filter_map(Value::as_str);
     texts
         .flat_map(|text| text.split(','))
         .find_map(|range| range.parse().ok())
         .map(|range: Ipv4Net| range.trunc())
 }
 
-/// Parses the destinations in `/proc/net/route`. Skips routes via our own bridge, default routes, and the two /1 routes
-/// with which VPNs override the default route.
+/// Parses the destinations in `/proc/net/route`. Skips routes via our own bridge, default routes,
+/// and the two /1 routes with which VPNs override the default route.
 pub fn routes(table: &str, bridge: &str) -> Vec<Ipv4Net> {
     /// The first byte of the metric of the `unreachable` route that a router keeps for its range.
     const GUARD_METRIC: u32 = 0x76;
-    let address = |word: &str| Some(Ipv4Addr::from(u32::from_str_radix(word, 16).ok()?.to_ne_bytes()));
+    let address = |word: &str| {
+        Some(Ipv4Addr::from(
+            u32::from_str_radix(word, 16).ok()?.to_ne_bytes(),
+        ))
+    };
     let route = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let [device, destination, _, _, _, _, metric, mask, ..] = words[..] else { return None };
-        let is_ours =
-            device == bridge || metric.parse::<u32>().is_ok_and(|metric| metric >> 24 == GUARD_METRIC);
-        Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok().filter(|_| !is_ours)
+        let [device, destination, _, _, _, _, metric, mask, ..] = words[..] else {
+            return None;
+        };
+        let is_ours = device == bridge
+            || metric
+                .parse::<u32>()
+                .is_ok_and(|metric| metric >> 24 == GUARD_METRIC);
+        Ipv4Net::with_netmask(address(destination)?, address(mask)?)
+            .ok()
+            .filter(|_| !is_ours)
     };
-    table.lines().filter_map(route).filter(|route| route.prefix_len() > 1).collect()
+    table
+        .lines()
+        .filter_map(route)
+        .filter(|route| route.prefix_len() > 1)
+        .collect()
 }
 
 #[cfg(test)]
@@ -152,22 +209,46 @@ mod tests {
 
     /// `services` is a CIDR, or the first service address on an old cluster. `proxy` may be empty.
     fn networks(services: &str, proxy: &str) -> Networks {
-        let services = services
-            .parse()
-            .map_or_else(|_| ServiceCidr::Ranges(vec![net(services).into()]), ServiceCidr::First);
-        Networks { services, proxy: proxy.parse().ok() }
+        let services = services.parse().map_or_else(
+            |_| ServiceCidr::Ranges(vec![net(services).into()]),
+            ServiceCidr::First,
+        );
+        Networks {
+            services,
+            proxy: proxy.parse().ok(),
+        }
     }
 
     #[test]
     fn a_new_cluster_gets_the_range_of_kube_proxy_or_the_first_free_one() {
         for (services, proxy, taken, chosen) in [
             ("10.96.0.0/12", "", "192.168.0.0/24", "10.32.0.0/12"),
-            ("10.43.0.0/16", "10.42.0.0/16", "192.168.0.0/24", "10.42.0.0/16"),
-            ("10.43.0.1", "10.42.0.0/16", "192.168.0.0/24", "10.42.0.0/16"),
+            (
+                "10.43.0.0/16",
+                "10.42.0.0/16",
+                "192.168.0.0/24",
+                "10.42.0.0/16",
+            ),
+            (
+                "10.43.0.1",
+                "10.42.0.0/16",
+                "192.168.0.0/24",
+                "10.42.0.0/16",
+            ),
             ("10.43.0.0/16", "", "192.168.0.0/24", "10.48.0.0/12"),
             ("10.43.0.1", "", "10.50.0.7/32", "10.64.0.0/12"),
-            ("10.43.0.0/16", "10.42.0.0/16", "10.42.1.0/24", "10.48.0.0/12"), // Flannel still runs
-            ("10.96.0.0/12", "10.0.0.0/8", "192.168.0.0/24", "10.32.0.0/12"),
+            (
+                "10.43.0.0/16",
+                "10.42.0.0/16",
+                "10.42.1.0/24",
+                "10.48.0.0/12",
+            ), // Flannel still runs
+            (
+                "10.96.0.0/12",
+                "10.0.0.0/8",
+                "192.168.0.0/24",
+                "10.32.0.0/12",
+            ),
             ("10.96.0.0/12", "", "10.0.0.0/8", "172.16.0.0/12"),
             ("172.20.0.0/16", "", "10.0.0.0/8", "100.80.0.0/12"),
         ] {
@@ -177,7 +258,10 @@ mod tests {
                 "{services} {proxy} {taken}"
             );
         }
-        assert_eq!(networks("172.20.0.0/16", "").choose(&[net("10.0.0.0/8"), net("100.64.0.0/10")]), None);
+        assert_eq!(
+            networks("172.20.0.0/16", "").choose(&[net("10.0.0.0/8"), net("100.64.0.0/10")]),
+            None
+        );
     }
 
     #[track_caller]
@@ -188,7 +272,10 @@ mod tests {
 
     #[test]
     fn a_record_of_another_range_is_reported() {
-        assert_problem(differs_from_record("10.32.0.0/12", "10.48.0.0/12"), Code::RecordedRangeDiffers);
+        assert_problem(
+            differs_from_record("10.32.0.0/12", "10.48.0.0/12"),
+            Code::RecordedRangeDiffers,
+        );
         assert_eq!(differs_from_record("10.32.0.0/12", "10.32.0.0/12"), None);
     }
 
@@ -196,11 +283,18 @@ mod tests {
     fn only_certain_conflicts_are_reported() {
         for services in ["10.43.0.0/16", "10.43.0.1"] {
             let k3s = networks(services, "10.42.0.0/16");
-            let collision = assert_problem(k3s.collision(net("10.32.0.0/12")), Code::ServiceCidrOverlap);
+            let collision =
+                assert_problem(k3s.collision(net("10.32.0.0/12")), Code::ServiceCidrOverlap);
             assert!(collision.is_error() && collision.remedy.text.contains("10.42.0.0/16"));
-            assert_problem(k3s.outside_cluster_cidr(net("10.32.0.0/12")), Code::OutsideClusterCidr);
+            assert_problem(
+                k3s.outside_cluster_cidr(net("10.32.0.0/12")),
+                Code::OutsideClusterCidr,
+            );
             assert_eq!(
-                (k3s.collision(net("10.42.0.0/17")), k3s.outside_cluster_cidr(net("10.42.0.0/17"))),
+                (
+                    k3s.collision(net("10.42.0.0/17")),
+                    k3s.outside_cluster_cidr(net("10.42.0.0/17"))
+                ),
                 (None, None)
             );
         }
@@ -210,15 +304,22 @@ mod tests {
     fn the_range_of_kube_proxy_is_read_in_every_form() {
         let read = |config| proxy_range(&json!({"kubeproxy.config.k8s.io": config}));
         let pods = Some(net("10.42.0.0/16"));
-        assert_eq!(read(json!({"DetectLocal": {"ClusterCIDRs": ["fd00::/56", "10.42.0.0/16"]}})), pods);
-        assert_eq!(read(json!({"DetectLocal": {}, "ClusterCIDR": "fd00::/56,10.42.0.0/16"})), pods);
+        assert_eq!(
+            read(json!({"DetectLocal": {"ClusterCIDRs": ["fd00::/56", "10.42.0.0/16"]}})),
+            pods
+        );
+        assert_eq!(
+            read(json!({"DetectLocal": {}, "ClusterCIDR": "fd00::/56,10.42.0.0/16"})),
+            pods
+        );
         assert_eq!(read(json!({"clusterCIDR": "10.42.0.0/16"})), pods);
         assert_eq!(read(json!({"DetectLocal": {"ClusterCIDRs": null}})), None);
     }
 
     #[test]
     fn routes_are_read_without_the_default_and_our_own() {
-        let table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
+        let table = "Iface\tDestination\tGateway \
+                     \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                      eth0\t00000000\t01071FAC\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                      *\t0000200A\t00000000\t0201\t0\t0\t1979711489\t0000F0FF\t0\t0\t0\n\
                      weft\t0000200A\t00000000\t0001\t0\t0\t0\t0000F0FF\t0\t0\t0\n\

@@ -31,7 +31,11 @@ impl Demand {
         if needs_all {
             self.last = Some(now);
         }
-        if self.last.is_some_and(|last| now < last + LINGER) { Scope::Cluster } else { Scope::Node }
+        if self.last.is_some_and(|last| now < last + LINGER) {
+            Scope::Cluster
+        } else {
+            Scope::Node
+        }
     }
 }
 
@@ -40,7 +44,9 @@ impl Demand {
 pub fn reservation_keeper(nodes: &Nodes, is_running: impl Fn(&str) -> bool) -> Option<&str> {
     let has_router = |node: &Node| node.member().is_some_and(&is_running);
     let candidates = nodes.iter().filter(|(_, node)| has_router(node));
-    candidates.min_by_key(|(_, node)| node.created).map(|(name, _)| name.as_str())
+    candidates
+        .min_by_key(|(_, node)| node.created)
+        .map(|(name, _)| name.as_str())
 }
 
 #[cfg(test)]
@@ -63,7 +69,15 @@ mod tests {
     fn the_oldest_node_with_a_running_router_keeps_the_reservations() {
         let nodes = Nodes::from([("a", 3), ("b", 1), ("c", 2)].map(|(name, created)| {
             let peer = Some(format!("p{name}"));
-            (name.to_owned(), Node { peer, created, network: Network::Available, ..Node::default() })
+            (
+                name.to_owned(),
+                Node {
+                    peer,
+                    created,
+                    network: Network::Available,
+                    ..Node::default()
+                },
+            )
         }));
         assert_eq!(reservation_keeper(&nodes, |_| true), Some("b"));
         assert_eq!(reservation_keeper(&nodes, |peer| peer != "pb"), Some("c"));

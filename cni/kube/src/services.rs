@@ -1,7 +1,8 @@
 //! Assigns VIPs from a pool to `LoadBalancer` services.
 //!
-//! There is no leader election. Every node computes the same assignment from the same objects, and the first node to
-//! patch a service's status wins. If two services still end up with the same VIP, the older one keeps it.
+//! There is no leader election. Every node computes the same assignment from the same objects, and
+//! the first node to patch a service's status wins. If two services still end up with the same VIP,
+//! the older one keeps it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,7 +25,9 @@ pub struct Pool(Vec<IpAddr>);
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
     /// This part of the list is malformed.
-    #[error("'{0}' is not a range (192.0.2.50-192.0.2.59), a CIDR (2001:db8::50/124) or an IP address")]
+    #[error(
+        "'{0}' is not a range (192.0.2.50-192.0.2.59), a CIDR (2001:db8::50/124) or an IP address"
+    )]
     Malformed(String),
     /// It has too many addresses.
     #[error("a pool can have at most {POOL_LIMIT} addresses per IP family")]
@@ -34,21 +37,31 @@ pub enum PoolError {
 impl FromStr for Pool {
     type Err = PoolError;
 
-    /// Parses a comma-separated list of CIDRs, single addresses and IPv4 `FIRST-LAST` ranges. The admission policy must
-    /// accept the same syntax.
+    /// Parses a comma-separated list of CIDRs, single addresses and IPv4 `FIRST-LAST` ranges. The
+    /// admission policy must accept the same syntax.
     fn from_str(text: &str) -> Result<Self, PoolError> {
         let mut pool = Vec::new();
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        for part in text
+            .split(',')
+            .map(str::trim)
+            .filter(|part| !part.is_empty())
+        {
             let ends = match part.split_once('-') {
                 Some((first, last)) => first.parse().ok().map(IpAddr::V4).zip(last.parse().ok()),
                 None => {
-                    let net = part.parse::<IpNet>().or_else(|_| part.parse::<IpAddr>().map(IpNet::from));
+                    let net = part
+                        .parse::<IpNet>()
+                        .or_else(|_| part.parse::<IpAddr>().map(IpNet::from));
                     net.ok().map(|net| (net.network(), net.broadcast()))
                 }
             };
             let range: IpAddrRange = match ends.filter(|(first, last)| first <= last) {
-                Some((IpAddr::V4(first), IpAddr::V4(last))) => Ipv4AddrRange::new(first, last).into(),
-                Some((IpAddr::V6(first), IpAddr::V6(last))) => Ipv6AddrRange::new(first, last).into(),
+                Some((IpAddr::V4(first), IpAddr::V4(last))) => {
+                    Ipv4AddrRange::new(first, last).into()
+                }
+                Some((IpAddr::V6(first), IpAddr::V6(last))) => {
+                    Ipv6AddrRange::new(first, last).into()
+                }
                 _ => return Err(PoolError::Malformed(part.to_owned())),
             };
             pool.extend(range.take(POOL_LIMIT + 1));
@@ -73,7 +86,8 @@ impl Pool {
 pub struct Assignment {
     /// The VIPs assigned to the service.
     pub addresses: Vec<IpAddr>,
-    /// The VIP assignment error. It is empty after a success, and `None` if Weft has never handled the service.
+    /// The VIP assignment error. It is empty after a success, and `None` if Weft has never handled
+    /// the service.
     pub problem: Option<String>,
 }
 
@@ -102,10 +116,14 @@ pub struct Assigner {
 }
 
 impl Assigner {
-    /// Whether Weft handles a service. A classless service that another load balancer already serves is left alone.
+    /// Whether Weft handles a service. A classless service that another load balancer already
+    /// serves is left alone.
     fn serves(&self, service: &Service) -> bool {
         let is_foreign = service.has.problem.is_none() && !service.has.addresses.is_empty();
-        service.class.as_ref().map_or(!self.needs_class && !is_foreign, |class| class == CLASS)
+        service
+            .class
+            .as_ref()
+            .map_or(!self.needs_class && !is_foreign, |class| class == CLASS)
     }
 
     /// Computes the desired assignment for each of Weft's services, given all services by name.
@@ -113,7 +131,8 @@ impl Assigner {
         &self,
         services: impl Iterator<Item = (&'a str, &'a Service)>,
     ) -> BTreeMap<&'a str, Assignment> {
-        let (mut ours, others): (Vec<_>, Vec<_>) = services.partition(|(_, service)| self.serves(service));
+        let (mut ours, others): (Vec<_>, Vec<_>) =
+            services.partition(|(_, service)| self.serves(service));
         ours.sort_by_key(|(name, service)| (service.created, *name));
         let mut owners = BTreeMap::new();
         for (name, service) in others.iter().chain(&ours) {
@@ -132,12 +151,19 @@ impl Assigner {
             }
             owners.extend(addresses.iter().map(|address| (*address, name)));
             problems.dedup();
-            assigned.insert(name, Assignment { addresses, problem: Some(problems.join("; ")) });
+            assigned.insert(
+                name,
+                Assignment {
+                    addresses,
+                    problem: Some(problems.join("; ")),
+                },
+            );
         }
         assigned
     }
 
-    /// Chooses a VIP for a service: the requested address, else its current address, else the first free one.
+    /// Chooses a VIP for a service: the requested address, else its current address, else the first
+    /// free one.
     fn choose(
         &self,
         name: &str,
@@ -146,13 +172,22 @@ impl Assigner {
         owners: &BTreeMap<IpAddr, &str>,
     ) -> Result<IpAddr, String> {
         let is_free = |address: &IpAddr| owners.get(address).is_none_or(|owner| *owner == name);
-        for text in service.requested.split(',').map(str::trim).filter(|text| !text.is_empty()) {
-            let address: IpAddr = text.parse().map_err(|_| format!("'{text:.60}' is not an IP address"))?;
+        for text in service
+            .requested
+            .split(',')
+            .map(str::trim)
+            .filter(|text| !text.is_empty())
+        {
+            let address: IpAddr = text
+                .parse()
+                .map_err(|_| format!("'{text:.60}' is not an IP address"))?;
             if address.is_ipv6() != is_ipv6 {
                 continue;
             }
             if !self.pool.0.contains(&address) {
-                return Err(format!("{address} is not in WEFT_SERVICE_POOL of the ConfigMap weft"));
+                return Err(format!(
+                    "{address} is not in WEFT_SERVICE_POOL of the ConfigMap weft"
+                ));
             }
             return if is_free(&address) {
                 Ok(address)
@@ -160,12 +195,18 @@ impl Assigner {
                 Err(format!("another service has {address}"))
             };
         }
-        let kept = service.has.addresses.iter().filter(|address| self.pool.0.contains(address));
-        let found = kept.chain(&self.pool.0).find(|address| address.is_ipv6() == is_ipv6 && is_free(address));
+        let kept = service
+            .has
+            .addresses
+            .iter()
+            .filter(|address| self.pool.0.contains(address));
+        let found = kept
+            .chain(&self.pool.0)
+            .find(|address| address.is_ipv6() == is_ipv6 && is_free(address));
         let version = if is_ipv6 { "IPv6" } else { "IPv4" };
-        found
-            .copied()
-            .ok_or_else(|| format!("WEFT_SERVICE_POOL of the ConfigMap weft has no free {version} address"))
+        found.copied().ok_or_else(|| {
+            format!("WEFT_SERVICE_POOL of the ConfigMap weft has no free {version} address")
+        })
     }
 }
 
@@ -175,37 +216,69 @@ mod tests {
 
     fn service(created: i64, requested: &str, has: &[&str]) -> Service {
         let addresses: Vec<IpAddr> = has.iter().map(|text| text.parse().unwrap()).collect();
-        let has = Assignment { addresses, problem: Some(String::new()) };
-        Service { created, class: None, families: vec![false], requested: requested.into(), has }
+        let has = Assignment {
+            addresses,
+            problem: Some(String::new()),
+        };
+        Service {
+            created,
+            class: None,
+            families: vec![false],
+            requested: requested.into(),
+            has,
+        }
     }
 
     /// Returns a line for each service that Weft handles. The services are named a, b, c and so on.
     fn assign(needs_class: bool, services: &[Service]) -> Vec<String> {
-        let pool = "192.0.2.1-192.0.2.2, 192.0.2.7, 2001:db8::/127".parse().unwrap();
+        let pool = "192.0.2.1-192.0.2.2, 192.0.2.7, 2001:db8::/127"
+            .parse()
+            .unwrap();
         let named = ["a", "b", "c", "d", "e"].into_iter().zip(services);
-        let line =
-            |(name, it): (&str, Assignment)| format!("{name} {:?}{}", it.addresses, it.problem.unwrap());
-        Assigner { pool, needs_class }.assign(named).into_iter().map(line).collect()
+        let line = |(name, it): (&str, Assignment)| {
+            format!("{name} {:?}{}", it.addresses, it.problem.unwrap())
+        };
+        Assigner { pool, needs_class }
+            .assign(named)
+            .into_iter()
+            .map(line)
+            .collect()
     }
 
     #[test]
     fn a_service_keeps_its_address_and_new_ones_get_the_rest_by_age() {
-        let services =
-            [service(3, "", &[]), service(2, "", &[]), service(9, "", &["192.0.2.1"]), service(4, "", &[])];
+        let services = [
+            service(3, "", &[]),
+            service(2, "", &[]),
+            service(9, "", &["192.0.2.1"]),
+            service(4, "", &[]),
+        ];
         let none = "d []WEFT_SERVICE_POOL of the ConfigMap weft has no free IPv4 address";
-        assert_eq!(assign(false, &services), ["a [192.0.2.7]", "b [192.0.2.2]", "c [192.0.2.1]", none]);
+        assert_eq!(
+            assign(false, &services),
+            ["a [192.0.2.7]", "b [192.0.2.2]", "c [192.0.2.1]", none]
+        );
     }
 
     #[test]
     fn an_address_that_is_given_twice_or_has_left_the_pool_is_replaced() {
-        let services =
-            [service(2, "", &["192.0.2.2"]), service(1, "", &["192.0.2.2"]), service(3, "", &["192.0.2.9"])];
-        assert_eq!(assign(false, &services), ["a [192.0.2.1]", "b [192.0.2.2]", "c [192.0.2.7]"]);
+        let services = [
+            service(2, "", &["192.0.2.2"]),
+            service(1, "", &["192.0.2.2"]),
+            service(3, "", &["192.0.2.9"]),
+        ];
+        assert_eq!(
+            assign(false, &services),
+            ["a [192.0.2.1]", "b [192.0.2.2]", "c [192.0.2.7]"]
+        );
     }
 
     #[test]
     fn a_request_is_met_or_answered_with_the_reason() {
-        let dual = Service { families: vec![true, false], ..service(2, "192.0.2.7", &["192.0.2.2"]) };
+        let dual = Service {
+            families: vec![true, false],
+            ..service(2, "192.0.2.7", &["192.0.2.2"])
+        };
         let services = [
             service(1, "192.0.2.1", &[]),
             dual,
@@ -228,19 +301,31 @@ mod tests {
 
     #[test]
     fn services_of_another_load_balancer_are_left_alone_and_so_are_their_addresses() {
-        let of_class = |class: &str| Service { class: Some(class.into()), ..service(1, "", &[]) };
+        let of_class = |class: &str| Service {
+            class: Some(class.into()),
+            ..service(1, "", &[])
+        };
         let mut foreign = service(1, "", &["192.0.2.1"]);
         foreign.has.problem = None;
-        let services = [foreign, of_class("metallb"), of_class(CLASS), service(2, "", &[])];
+        let services = [
+            foreign,
+            of_class("metallb"),
+            of_class(CLASS),
+            service(2, "", &[]),
+        ];
         assert_eq!(assign(false, &services), ["c [192.0.2.2]", "d [192.0.2.7]"]);
         assert_eq!(assign(true, &services), ["c [192.0.2.2]"]);
     }
 
     #[test]
     fn an_invalid_pool_is_rejected() {
-        for text in
-            ["192.0.2.9-192.0.2.1", "192.0.2.1-2001:db8::1", "192.0.2.1-9", "2001:db8::/64", "10.0.0.0/23"]
-        {
+        for text in [
+            "192.0.2.9-192.0.2.1",
+            "192.0.2.1-2001:db8::1",
+            "192.0.2.1-9",
+            "2001:db8::/64",
+            "10.0.0.0/23",
+        ] {
             assert!(text.parse::<Pool>().is_err(), "{text}");
         }
     }

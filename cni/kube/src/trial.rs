@@ -1,4 +1,5 @@
-//! Decides whether the router of a new pod works as well as its predecessor did. A rollout waits for that.
+//! Decides whether the router of a new pod works as well as its predecessor did. A rollout waits
+//! for that.
 //!
 //! ```text
 //!  Pending ── has worked for 10 s in a row ──► Passed
@@ -18,8 +19,12 @@ const OUTAGE_LIMIT: Duration = Duration::from_secs(15);
 /// After this time, any outage is a failure, so that a router which keeps crashing gets a verdict.
 const TRIAL_LIMIT: Duration = Duration::from_secs(30);
 /// The problems that a setting or a release can cause, and that waiting does not end.
-const FAULTS: [Code; 4] =
-    [Code::BridgeFailed, Code::ListenAddressMissing, Code::PortUnavailable, Code::PoliciesRejected];
+const FAULTS: [Code; 4] = [
+    Code::BridgeFailed,
+    Code::ListenAddressMissing,
+    Code::PortUnavailable,
+    Code::PoliciesRejected,
+];
 
 /// How well a router worked when it was stopped. Pods of different versions exchange this as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,9 +44,13 @@ impl From<&Status> for Predecessor {
     }
 }
 
-/// Returns the peers that have answered on a direct datapath. Relays would hide a fault until the last node has it.
+/// Returns the peers that have answered on a direct datapath. Relays would hide a fault until the
+/// last node has it.
 fn reached(status: &Status) -> impl Iterator<Item = &Peer> {
-    let direct = status.peers.iter().filter(|peer| peer.reachable && peer.path.is_empty());
+    let direct = status
+        .peers
+        .iter()
+        .filter(|peer| peer.reachable && peer.path.is_empty());
     direct.filter(|peer| peer.datapath.is_some() && peer.rtt_us.is_some())
 }
 
@@ -59,7 +68,8 @@ pub enum Verdict {
 /// Compares a router with its predecessor.
 #[derive(Debug)]
 pub struct Trial {
-    /// `None` for the first router since the node has booted, which passes as soon as it can attach pods.
+    /// `None` for the first router since the node has booted, which passes as soon as it can attach
+    /// pods.
     predecessor: Option<Predecessor>,
     start: Instant,
     last_worked: Instant,
@@ -69,7 +79,12 @@ pub struct Trial {
 impl Trial {
     /// Begins the trial of a router that starts now.
     pub fn new(predecessor: Option<Predecessor>, now: Instant) -> Self {
-        Self { predecessor, start: now, last_worked: now, working_since: None }
+        Self {
+            predecessor,
+            start: now,
+            last_worked: now,
+            working_since: None,
+        }
     }
 
     /// Handles the router's current status.
@@ -86,25 +101,38 @@ impl Trial {
         if self.predecessor.is_none() || since + SOAK <= now {
             return Verdict::Passed;
         }
-        Verdict::Pending(format!("the router has taken over, and must first work for {SOAK:?}"))
+        Verdict::Pending(format!(
+            "the router has taken over, and must first work for {SOAK:?}"
+        ))
     }
 
     /// Handles a router that has ended or does not answer.
     pub fn handle_outage(&mut self, reason: String, now: Instant) -> Verdict {
         self.working_since = None;
         let deadline = (self.last_worked + OUTAGE_LIMIT).min(self.start + TRIAL_LIMIT);
-        if now < deadline { Verdict::Pending(reason) } else { Verdict::Failed(reason) }
+        if now < deadline {
+            Verdict::Pending(reason)
+        } else {
+            Verdict::Failed(reason)
+        }
     }
 
     fn new_fault(&self, status: &Status) -> Option<String> {
         let known = &self.predecessor.as_ref()?.problems;
-        let mut faults = status.problems.iter().filter(|problem| FAULTS.contains(&problem.code));
-        faults.find(|fault| !known.contains(&fault.code)).map(|fault| fault.message.clone())
+        let mut faults = status
+            .problems
+            .iter()
+            .filter(|problem| FAULTS.contains(&problem.code));
+        faults
+            .find(|fault| !known.contains(&fault.code))
+            .map(|fault| fault.message.clone())
     }
 
     fn shortfall(&self, status: &Status) -> Option<String> {
         let cause = status.problems.iter().find(|problem| problem.is_error());
-        let cause = cause.map(|problem| format!(" ({})", problem.message)).unwrap_or_default();
+        let cause = cause
+            .map(|problem| format!(" ({})", problem.message))
+            .unwrap_or_default();
         if !status.ready {
             return Some(format!("the router cannot attach pods{cause}"));
         }
@@ -112,7 +140,8 @@ impl Trial {
         let had_peers = !self.predecessor.as_ref()?.peers.is_empty();
         let is_last_node = status.peers.is_empty() && status.targets.is_empty();
         let is_cut_off = had_peers && !is_last_node && reached(status).next().is_none();
-        is_cut_off.then(|| format!("the router reaches no peer, although its predecessor did{cause}"))
+        is_cut_off
+            .then(|| format!("the router reaches no peer, although its predecessor did{cause}"))
     }
 }
 
@@ -123,7 +152,8 @@ mod tests {
 
     use super::*;
 
-    /// A ready router with a datapath to the peers whose letters are in `reached`, and only gossip with the others.
+    /// A ready router with a datapath to the peers whose letters are in `reached`, and only gossip
+    /// with the others.
     fn status(reached: &str) -> Status {
         let peers = ["a", "b", "c", "d"].map(|name| {
             json!({
@@ -145,11 +175,15 @@ mod tests {
         let start = Instant::now();
         let mut trial = Trial::new(before.map(Predecessor::from), start);
         let times = (0..).map(|step| start + Duration::from_secs(5 * step));
-        let signs = after.iter().zip(times).map(|(status, now)| match trial.handle_status(status, now) {
-            Verdict::Pending(_) => '.',
-            Verdict::Passed => '+',
-            Verdict::Failed(_) => '-',
-        });
+        let signs =
+            after
+                .iter()
+                .zip(times)
+                .map(|(status, now)| match trial.handle_status(status, now) {
+                    Verdict::Pending(_) => '.',
+                    Verdict::Passed => '+',
+                    Verdict::Failed(_) => '-',
+                });
         signs.collect()
     }
 
@@ -157,26 +191,59 @@ mod tests {
     fn a_router_must_keep_reaching_some_peer() {
         let before = Some(&status("abc"));
         assert_eq!(verdicts(before, &["", "a", "c", "d"].map(status)), "...+");
-        assert_eq!(verdicts(before, &["", "", "", "", "a", "a", "a"].map(status)), "...-..+");
-        assert_eq!(verdicts(before, &["", "ab", "ab", "", "ab", "ab", ""].map(status)), "......-");
+        assert_eq!(
+            verdicts(before, &["", "", "", "", "a", "a", "a"].map(status)),
+            "...-..+"
+        );
+        assert_eq!(
+            verdicts(before, &["", "ab", "ab", "", "ab", "ab", ""].map(status)),
+            "......-"
+        );
     }
 
     #[test]
     fn a_router_passes_if_all_other_nodes_have_left() {
-        let alone = vec![Status { peers: Vec::new(), ..status("") }; 3];
+        let alone = vec![
+            Status {
+                peers: Vec::new(),
+                ..status("")
+            };
+            3
+        ];
         assert_eq!(verdicts(Some(&status("abc")), &alone), "..+");
     }
 
     #[test]
     fn a_first_router_and_a_rollback_wait_for_no_peer() {
-        assert_eq!(verdicts(None, &[Status { ready: false, ..status("") }, status("")]), ".+");
-        assert_eq!(verdicts(Some(&status("")), &["", "", ""].map(status)), "..+");
+        assert_eq!(
+            verdicts(
+                None,
+                &[
+                    Status {
+                        ready: false,
+                        ..status("")
+                    },
+                    status("")
+                ]
+            ),
+            ".+"
+        );
+        assert_eq!(
+            verdicts(Some(&status("")), &["", "", ""].map(status)),
+            "..+"
+        );
     }
 
     #[test]
     fn a_fault_fails_at_once_unless_the_predecessor_had_it() {
         let problem = Problem::error(Code::PortUnavailable, "TCP 6782", "taken", "free it");
-        let faulty = vec![Status { problems: vec![problem], ..status("a") }; 3];
+        let faulty = vec![
+            Status {
+                problems: vec![problem],
+                ..status("a")
+            };
+            3
+        ];
         assert_eq!(verdicts(Some(&status("a")), &faulty), "---");
         assert_eq!(verdicts(faulty.first(), &faulty), "..+");
     }

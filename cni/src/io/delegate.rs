@@ -1,7 +1,8 @@
 //! Runs a delegated IPAM plugin as a runtime would: with the same environment and stdin.
 //!
-//! The specification requires the main plugin to invoke the IPAM plugin ("Delegated plugins"). Its name must be a plain
-//! file name and is looked up only in the directories of `CNI_PATH`. No shell is involved.
+//! The specification requires the main plugin to invoke the IPAM plugin ("Delegated plugins"). Its
+//! name must be a plain file name and is looked up only in the directories of `CNI_PATH`. No shell
+//! is involved.
 
 use std::{
     io::{self, Read, Seek, Write},
@@ -32,7 +33,8 @@ pub(super) fn run(
     input: &[u8],
 ) -> Result<Option<CniResult>, Error> {
     let binary = find(plugin, directories.unwrap_or_default())?;
-    let failed = |error: io::Error| Error::rejected(format!("IPAM plugin {}: {error}", binary.display()));
+    let failed =
+        |error: io::Error| Error::rejected(format!("IPAM plugin {}: {error}", binary.display()));
     let mut command = Command::new(&binary);
     command.env("CNI_COMMAND", verb.as_str());
     let child = command
@@ -49,7 +51,8 @@ pub(super) fn run(
         return Ok(None);
     }
     let read = serde_json::from_slice(&output).and_then(|value| CniResult::parse(&value));
-    read.map(Some).map_err(|error| Error::rejected(format!("IPAM plugin {plugin}: invalid result: {error}")))
+    read.map(Some)
+        .map_err(|error| Error::rejected(format!("IPAM plugin {plugin}: invalid result: {error}")))
 }
 
 /// Looks up a plugin in the directories of `CNI_PATH`.
@@ -59,14 +62,17 @@ fn find(plugin: &str, directories: &str) -> Result<PathBuf, Error> {
             "CNI_PATH is missing, so IPAM plugin {plugin} cannot be found"
         )));
     }
-    let paths = directories.split(':').filter(|directory| directory.starts_with('/'));
+    let paths = directories
+        .split(':')
+        .filter(|directory| directory.starts_with('/'));
     let mut paths = paths.map(|directory| Path::new(directory).join(plugin));
-    paths
-        .find(|path| path.is_file())
-        .ok_or_else(|| Error::environment(format!("IPAM plugin {plugin} was not found in CNI_PATH")))
+    paths.find(|path| path.is_file()).ok_or_else(|| {
+        Error::environment(format!("IPAM plugin {plugin} was not found in CNI_PATH"))
+    })
 }
 
-/// Copies `input` to a memfd that serves as the plugin's stdin. Unlike a pipe, a memfd never blocks the writer.
+/// Copies `input` to a memfd that serves as the plugin's stdin. Unlike a pipe, a memfd never blocks
+/// the writer.
 fn file_of(input: &[u8]) -> io::Result<OwnedFd> {
     let mut file = std::fs::File::from(memfd_create(c"netconf", MFdFlags::MFD_CLOEXEC)?);
     file.write_all(input)?;
@@ -82,14 +88,17 @@ impl Running {
     fn finish(mut self) -> io::Result<(ExitStatus, Vec<u8>)> {
         let stdout = self.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let (sender, receiver) = mpsc::channel();
-        thread::Builder::new().name("plugin".to_owned()).spawn(move || {
-            let mut output = Vec::new();
-            let read = stdout.take(ANSWER_LIMIT).read_to_end(&mut output);
-            // Sending fails only if the receiver has already timed out.
-            let _ = sender.send(read.map(|_| output));
-        })?;
-        let output =
-            receiver.recv_timeout(ANSWER_TIMEOUT).map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+        thread::Builder::new()
+            .name("plugin".to_owned())
+            .spawn(move || {
+                let mut output = Vec::new();
+                let read = stdout.take(ANSWER_LIMIT).read_to_end(&mut output);
+                // Sending fails only if the receiver has already timed out.
+                let _ = sender.send(read.map(|_| output));
+            })?;
+        let output = receiver
+            .recv_timeout(ANSWER_TIMEOUT)
+            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let mut left = EXIT_TIMEOUT;
         loop {
             if let Some(status) = self.0.try_wait()? {
@@ -119,11 +128,12 @@ impl Drop for Running {
 /// Converts the output of a failed plugin to an error, keeping the plugin's code.
 fn plugin_error(plugin: &str, status: ExitStatus, output: &[u8]) -> Error {
     match serde_json::from_slice::<Error>(output) {
-        Ok(error) if error.code != 0 => {
-            Error { msg: format!("IPAM plugin {plugin}: {}", error.msg), ..error }
-        }
-        Ok(_) | Err(_) => {
-            Error::rejected(format!("IPAM plugin {plugin} failed ({status}) without an error message"))
-        }
+        Ok(error) if error.code != 0 => Error {
+            msg: format!("IPAM plugin {plugin}: {}", error.msg),
+            ..error
+        },
+        Ok(_) | Err(_) => Error::rejected(format!(
+            "IPAM plugin {plugin} failed ({status}) without an error message"
+        )),
     }
 }

@@ -8,7 +8,11 @@ use crate::call::Environment;
 pub(crate) fn read() -> Environment {
     let text = |name: &str| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let called = env::args_os().next().unwrap_or_default();
-    let name = Path::new(&called).file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let name = Path::new(&called)
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
     Environment {
         name,
         command: text("CNI_COMMAND"),

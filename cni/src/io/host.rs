@@ -15,14 +15,15 @@ use crate::{
     system::{InterfaceState, System},
 };
 
-/// Total time allowed for all router requests of one verb. It is bounded because runtimes time out plugin calls.
+/// Total time allowed for all router requests of one verb. It is bounded because runtimes time out
+/// plugin calls.
 pub(crate) const ROUTER_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Retry interval while the router is not running.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many times ADD polls for the socket of a router that is starting. Waiting is faster than failing, because the
-/// kubelet retries a failed ADD only after ten seconds or more.
+/// How many times ADD polls for the socket of a router that is starting. Waiting is faster than
+/// failing, because the kubelet retries a failed ADD only after ten seconds or more.
 const START_RETRIES: u32 = 60;
 
 /// The host this plugin runs on.
@@ -36,7 +37,11 @@ pub(crate) struct ThisHost {
 impl ThisHost {
     /// Creates a client for the configured router. `input` is passed on to delegated plugins.
     pub(crate) fn new(conf: &NetConf, environment: &Environment, input: Vec<u8>) -> Self {
-        Self { path: environment.path.clone(), input, ..Self::at(conf.socket(), ROUTER_TIMEOUT) }
+        Self {
+            path: environment.path.clone(),
+            input,
+            ..Self::at(conf.socket(), ROUTER_TIMEOUT)
+        }
     }
 
     /// Creates a client whose requests to the router at `socket` may take `timeout` in all.
@@ -68,7 +73,10 @@ impl System for ThisHost {
     }
 
     fn wait_for_router(&mut self) -> bool {
-        #[expect(clippy::disallowed_methods, reason = "a socket that does not exist yet causes no event")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "a socket that does not exist yet causes no event"
+        )]
         thread::sleep(RETRY_INTERVAL);
         self.router.has_time()
     }
@@ -82,7 +90,9 @@ impl System for ThisHost {
     fn send_add(&mut self, add: CniAdd, namespace: Namespace) -> Result<Response, Error> {
         let descriptors = namespace.into_descriptors().map_err(rejected)?;
         self.wait_for_start();
-        Ok(self.router.call_with_as(&Request::CniAdd(Box::new(add)), &descriptors)?)
+        Ok(self
+            .router
+            .call_with_as(&Request::CniAdd(Box::new(add)), &descriptors)?)
     }
 
     fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<CniResult>, Error> {
@@ -100,7 +110,11 @@ impl System for ThisHost {
     }
 
     fn replay_pending(&mut self, operation: &PendingOperation) -> Result<(), Error> {
-        Ok(pending::replay(&pending_directory(&self.socket), operation, &self.router)?)
+        Ok(pending::replay(
+            &pending_directory(&self.socket),
+            operation,
+            &self.router,
+        )?)
     }
 
     fn host_interfaces(&mut self) -> Result<Vec<String>, Error> {
@@ -108,15 +122,22 @@ impl System for ThisHost {
             .map_err(|error| Error::rejected(format!("cannot list the host's interfaces: {error}")))
     }
 
-    fn inspect(&mut self, namespace: Namespace, ifname: &str) -> Result<Option<InterfaceState>, Error> {
+    fn inspect(
+        &mut self,
+        namespace: Namespace,
+        ifname: &str,
+    ) -> Result<Option<InterfaceState>, Error> {
         let shown = namespace.path().display().to_string();
         inspect::enter(&namespace, ifname).map_err(|error| {
-            Error::rejected(format!("cannot inspect the network namespace {shown}: {error}"))
+            Error::rejected(format!(
+                "cannot inspect the network namespace {shown}: {error}"
+            ))
         })
     }
 }
 
-/// Converts a namespace error to a CNI error that names `CNI_NETNS`, the variable that supplied the path.
+/// Converts a namespace error to a CNI error that names `CNI_NETNS`, the variable that supplied the
+/// path.
 fn rejected(error: NetnsError) -> Error {
     Error::environment(format!("CNI_NETNS: {error}"))
 }

@@ -1,7 +1,7 @@
 //! Reads the state of an interface from inside its namespace.
 //!
-//! The process does not return to its original namespace, because it exits soon afterwards. Routes are read from
-//! `/proc`.
+//! The process does not return to its original namespace, because it exits soon afterwards. Routes
+//! are read from `/proc`.
 
 use std::{
     collections::BTreeMap,
@@ -26,10 +26,14 @@ pub(super) fn interfaces() -> io::Result<Vec<String>> {
 /// Enters a namespace and reads the state of one interface.
 pub(super) fn enter(namespace: &impl AsFd, ifname: &str) -> io::Result<Option<InterfaceState>> {
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
-    let Some(mut state) = read_interfaces()?.remove(ifname) else { return Ok(None) };
+    let Some(mut state) = read_interfaces()?.remove(ifname) else {
+        return Ok(None);
+    };
     state.routes = routes(&fs::read_to_string("/proc/thread-self/net/route")?);
     // A kernel without IPv6 does not have this file.
-    state.routes.extend(routes6(&fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default()));
+    state.routes.extend(routes6(
+        &fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default(),
+    ));
     Ok(Some(state))
 }
 
@@ -38,25 +42,39 @@ fn read_interfaces() -> io::Result<BTreeMap<String, InterfaceState>> {
     for part in getifaddrs()? {
         let state = found.entry(part.interface_name).or_default();
         state.up = part.flags.contains(InterfaceFlags::IFF_UP);
-        let Some(address) = part.address else { continue };
+        let Some(address) = part.address else {
+            continue;
+        };
         if let Some(mac) = address.as_link_addr().and_then(|link| link.addr()) {
             let [a, b, c, d, e, f] = mac;
             state.mac = format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}");
         }
         if let Some(four) = address.as_sockaddr_in() {
-            let mask = part.netmask.and_then(|mask| mask.as_sockaddr_in().map(|mask| mask.ip().to_bits()));
-            state.addresses.push(format!("{}/{}", four.ip(), mask.map_or(32, u32::count_ones)));
+            let mask = part
+                .netmask
+                .and_then(|mask| mask.as_sockaddr_in().map(|mask| mask.ip().to_bits()));
+            state.addresses.push(format!(
+                "{}/{}",
+                four.ip(),
+                mask.map_or(32, u32::count_ones)
+            ));
         }
         if let Some(six) = address.as_sockaddr_in6() {
-            let mask = part.netmask.and_then(|mask| mask.as_sockaddr_in6().map(|mask| mask.ip().to_bits()));
-            state.addresses.push(format!("{}/{}", six.ip(), mask.map_or(128, u128::count_ones)));
+            let mask = part
+                .netmask
+                .and_then(|mask| mask.as_sockaddr_in6().map(|mask| mask.ip().to_bits()));
+            state.addresses.push(format!(
+                "{}/{}",
+                six.ip(),
+                mask.map_or(128, u128::count_ones)
+            ));
         }
     }
     Ok(found)
 }
 
-/// Parses `/proc/net/route`: `Iface Destination Gateway Flags RefCnt Use Metric Mask …`, with addresses in host byte
-/// order.
+/// Parses `/proc/net/route`: `Iface Destination Gateway Flags RefCnt Use Metric Mask …`, with
+/// addresses in host byte order.
 fn routes(table: &str) -> Vec<(IpAddr, u8, IpAddr)> {
     let address = |word: &str| {
         let bits = u32::from_str_radix(word, 16).ok()?;
@@ -64,9 +82,15 @@ fn routes(table: &str) -> Vec<(IpAddr, u8, IpAddr)> {
     };
     let route = |line: &str| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [_, destination, gateway, _, _, _, _, mask, ..] = words.as_slice() else { return None };
+        let [_, destination, gateway, _, _, _, _, mask, ..] = words.as_slice() else {
+            return None;
+        };
         let length = u8::try_from(address(mask)?.to_bits().leading_ones()).ok()?;
-        Some((address(destination)?.into(), length, address(gateway)?.into()))
+        Some((
+            address(destination)?.into(),
+            length,
+            address(gateway)?.into(),
+        ))
     };
     table.lines().skip(1).filter_map(route).collect()
 }
@@ -76,9 +100,15 @@ fn routes6(table: &str) -> Vec<(IpAddr, u8, IpAddr)> {
     let address = |word: &str| Some(Ipv6Addr::from_bits(u128::from_str_radix(word, 16).ok()?));
     let route = |line: &str| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [destination, length, _, _, gateway, ..] = words.as_slice() else { return None };
+        let [destination, length, _, _, gateway, ..] = words.as_slice() else {
+            return None;
+        };
         let length = u8::from_str_radix(length, 16).ok()?;
-        Some((address(destination)?.into(), length, address(gateway)?.into()))
+        Some((
+            address(destination)?.into(),
+            length,
+            address(gateway)?.into(),
+        ))
     };
     table.lines().filter_map(route).collect()
 }
@@ -90,18 +120,25 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn proc_route_tables_are_parsed() {
-        let table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
+        let table = "Iface\tDestination\tGateway \
+                     \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                      eth0\t00000000\t0100200A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                      eth0\t0000200A\t00000000\t0001\t0\t0\t0\t0000F0FF\t0\t0\t0\n";
         let ip = |text: &str| text.parse().unwrap();
         let none = ip("0.0.0.0");
-        assert_eq!(routes(table), [(none, 0, ip("10.32.0.1")), (ip("10.32.0.0"), 12, none)]);
+        assert_eq!(
+            routes(table),
+            [(none, 0, ip("10.32.0.1")), (ip("10.32.0.0"), 12, none)]
+        );
         let table = "fd00003200000000000000000a200000 6c 00000000000000000000000000000000 00 \
                      00000000000000000000000000000000 00000100 00000001 00000000 00000001 eth0\n\
                      00000000000000000000000000000000 00 00000000000000000000000000000000 00 \
                      fd00003200000000000000000a200001 00000400 00000001 00000000 00000003 eth0\n";
         let (none, gateway) = (ip("::"), ip("fd00:32::a20:1"));
-        assert_eq!(routes6(table), [(ip("fd00:32::a20:0"), 108, none), (none, 0, gateway)]);
+        assert_eq!(
+            routes6(table),
+            [(ip("fd00:32::a20:0"), 108, none), (none, 0, gateway)]
+        );
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! Stores and replays pending deletions, which are deletions requested while the router was not running. Each is a file
-//! in a directory next to the router's socket.
+//! Stores and replays pending deletions, which are deletions requested while the router was not
+//! running. Each is a file in a directory next to the router's socket.
 //!
-//! The plugin writes to a locked temporary file and then renames it. An unlocked temporary file was left by a plugin
-//! that died, so the router removes it. Both the plugin and the router lock the directory while replaying a deletion.
-//! Without this lock, a stale deletion could remove a pod that has been recreated in the meantime.
+//! The plugin writes to a locked temporary file and then renames it. An unlocked temporary file was
+//! left by a plugin that died, so the router removes it. Both the plugin and the router lock the
+//! directory while replaying a deletion. Without this lock, a stale deletion could remove a pod
+//! that has been recreated in the meantime.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
@@ -25,11 +26,19 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Stores a pending deletion. Idempotent.
 pub(super) fn store(directory: &Path, operation: &PendingOperation) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
     let path = directory.join(operation.file());
     let temporary = directory.join(format!(".{}", process::id()));
     let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600).custom_flags(nix::libc::O_NOFOLLOW);
+    options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .custom_flags(nix::libc::O_NOFOLLOW);
     fault::reached("noting");
     let mut file = options.open(&temporary)?;
     file.try_lock()?;
@@ -43,7 +52,8 @@ pub(super) fn store(directory: &Path, operation: &PendingOperation) -> io::Resul
     File::open(directory)?.sync_all()
 }
 
-/// Sends `operation` to the router if it is stored as a pending deletion, and then removes the stored file.
+/// Sends `operation` to the router if it is stored as a pending deletion, and then removes the
+/// stored file.
 pub(super) fn replay(
     directory: &Path,
     operation: &PendingOperation,
@@ -60,7 +70,9 @@ pub(super) fn replay(
             Ok(()) => break,
             Err(TryLockError::Error(error)) => return Err(broken(error)),
             Err(TryLockError::WouldBlock) if !router.has_time() => {
-                return Err(ApiError::not_now("the router is still replaying earlier deletions"));
+                return Err(ApiError::not_now(
+                    "the router is still replaying earlier deletions",
+                ));
             }
             #[expect(
                 clippy::disallowed_methods,

@@ -1,4 +1,5 @@
-//! Reads the configuration from stdin, with a size limit and a timeout, and prints one JSON document to stdout.
+//! Reads the configuration from stdin, with a size limit and a timeout, and prints one JSON
+//! document to stdout.
 
 use std::{
     io::{self, IsTerminal, Read, Write},
@@ -22,7 +23,9 @@ const INPUT_TIMEOUT_MS: u16 = 10_000;
 pub(crate) fn read() -> Result<Vec<u8>, Error> {
     let mut stdin = io::stdin().lock();
     if stdin.is_terminal() {
-        return Err(Error::unreadable("stdin is a terminal: expected a network configuration"));
+        return Err(Error::unreadable(
+            "stdin is a terminal: expected a network configuration",
+        ));
     }
     let mut input = Vec::new();
     let mut chunk = [0; 16 << 10];
@@ -31,7 +34,9 @@ pub(crate) fn read() -> Result<Vec<u8>, Error> {
         match stdin.read(&mut chunk) {
             Ok(0) => return Ok(input),
             Ok(read) if input.len() + read > INPUT_LIMIT => {
-                return Err(Error::unreadable("the network configuration is larger than 1 MiB"));
+                return Err(Error::unreadable(
+                    "the network configuration is larger than 1 MiB",
+                ));
             }
             Ok(read) => input.extend_from_slice(&chunk[..read]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -43,8 +48,10 @@ pub(crate) fn read() -> Result<Vec<u8>, Error> {
 /// Waits until stdin is readable.
 fn wait(stdin: &impl AsFd) -> Result<(), Error> {
     loop {
-        match poll(&mut [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)], PollTimeout::from(INPUT_TIMEOUT_MS))
-        {
+        match poll(
+            &mut [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)],
+            PollTimeout::from(INPUT_TIMEOUT_MS),
+        ) {
             Ok(0) => {
                 return Err(Error::unreadable(
                     "timed out after 10 s waiting for the network configuration on stdin",

@@ -15,15 +15,23 @@ fn outcome() -> CniResult {
                 extra,
             },
         ],
-        ips: vec![Ip::new("10.32.0.5/12".into(), Some("10.32.0.1".into()), Some(2))],
-        routes: vec![Route { dst: "0.0.0.0/0".into(), gw: Some("10.32.0.1".into()), extra: Map::new() }],
+        ips: vec![Ip::new(
+            "10.32.0.5/12".into(),
+            Some("10.32.0.1".into()),
+            Some(2),
+        )],
+        routes: vec![Route {
+            dst: "0.0.0.0/0".into(),
+            gw: Some("10.32.0.1".into()),
+            extra: Map::new(),
+        }],
         dns: serde_json::from_str(r#"{"nameservers":["10.96.0.10"],"search":null}"#).unwrap(),
     }
 }
 
-const HOST: &str =
-    r#"{"name":"weft","mac":"0e:ff:1f:0a:3b:e2"},{"name":"wv0123456789a","mac":"02:58:0a:20:00:05"}"#;
-const TAIL: &str = r#""routes":[{"dst":"0.0.0.0/0","gw":"10.32.0.1"}],"dns":{"nameservers":["10.96.0.10"]}}"#;
+const HOST: &str = r#"{"name":"weft","mac":"0e:ff:1f:0a:3b:e2"},{"name":"wv0123456789a","mac":"02:58:0a:20:00:05"}"#;
+const TAIL: &str =
+    r#""routes":[{"dst":"0.0.0.0/0","gw":"10.32.0.1"}],"dns":{"nameservers":["10.96.0.10"]}}"#;
 
 #[test]
 fn versions_before_0_3_have_one_address_of_a_family() {
@@ -58,9 +66,10 @@ fn versions_0_3_and_0_4_say_which_family_an_address_is_of() {
 
 #[test]
 fn version_1_0_drops_the_ip_family_and_1_1_adds_the_mtu() {
-    for (version, asked, mtu) in
-        [("1.0.0", Version::V1_0_0, ""), ("1.1.0", Version::V1_1_0, r#","mtu":1450"#)]
-    {
+    for (version, asked, mtu) in [
+        ("1.0.0", Version::V1_0_0, ""),
+        ("1.1.0", Version::V1_1_0, r#","mtu":1450"#),
+    ] {
         let golden = [
             r#"{"cniVersion":""#,
             version,
@@ -80,7 +89,11 @@ fn a_result_of_any_version_is_read_back() {
     for version in Version::ALL {
         let value: Value = serde_json::from_str(&outcome().document(version)).unwrap();
         let read = CniResult::parse(&value).unwrap();
-        assert_eq!(read.document(version), outcome().document(version), "{version:?}");
+        assert_eq!(
+            read.document(version),
+            outcome().document(version),
+            "{version:?}"
+        );
     }
 }
 

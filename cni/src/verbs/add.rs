@@ -17,15 +17,22 @@ use crate::{
     system::System,
 };
 
-/// The index of the pod's interface in the result's `interfaces` list: bridge (0), host veth (1), pod interface (2).
+/// The index of the pod's interface in the result's `interfaces` list: bridge (0), host veth (1),
+/// pod interface (2).
 const POD_INTERFACE: usize = 2;
 
-pub(crate) fn add(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<CniResult, Error> {
+pub(crate) fn add(
+    call: &CniCall,
+    conf: &NetConf,
+    system: &mut impl System,
+) -> Result<CniResult, Error> {
     let previous = conf.previous()?;
-    // Open the namespace first, so that a missing namespace fails the ADD before anything is changed.
+    // Open the namespace first, so that a missing namespace fails the ADD before anything is
+    // changed.
     let namespace = system.open(&call.netns)?;
     fault::reached("opened");
-    // An earlier DEL of this interface may still be pending. Replay it now, so that it cannot undo this ADD.
+    // An earlier DEL of this interface may still be pending. Replay it now, so that it cannot undo
+    // this ADD.
     system.replay_pending(&PendingOperation::Del(call.name.clone()))?;
     let mut ours = match conf.delegate() {
         None => result(call, attach(system, request(call, conf), namespace)?),
@@ -51,7 +58,10 @@ fn add_delegated<S: System>(
         Ok(attached) => Ok(with_given(result(call, attached), given)),
         Err(error) => Err(match system.delegate(plugin, Verb::Del) {
             Ok(_) => error,
-            Err(other) => error.with_details(format!("{plugin} did not release its address: {}", other.msg)),
+            Err(other) => error.with_details(format!(
+                "{plugin} did not release its address: {}",
+                other.msg
+            )),
         }),
     }
 }
@@ -67,12 +77,14 @@ pub(crate) fn attach<S: System>(
     let response = system.send_add(add, namespace);
     fault::reached("asked");
     let response = response.inspect_err(|error| remove_if_unanswered(system, &name, error))?;
-    let Response::CniAttached(attached) = response else { return Err(unexpected_response()) };
+    let Response::CniAttached(attached) = response else {
+        return Err(unexpected_response());
+    };
     Ok(*attached)
 }
 
-/// Schedules the pod's deletion after a transient error. The router may have attached the pod even though no response
-/// arrived.
+/// Schedules the pod's deletion after a transient error. The router may have attached the pod even
+/// though no response arrived.
 fn remove_if_unanswered(system: &mut impl System, name: &CniName, error: &Error) {
     if error.code == Error::try_again("").code {
         let _ = system.store_pending(&PendingOperation::Del(name.clone()));
@@ -99,7 +111,13 @@ fn request(call: &CniCall, conf: &NetConf) -> CniAdd {
         timeout_ms: ADDRESS_TIMEOUT_MS,
         pod: call.arguments.pod.clone(),
         pod_uid: call.arguments.pod_uid.clone(),
-        names: call.arguments.container.as_deref().and_then(container_name).into_iter().collect(),
+        names: call
+            .arguments
+            .container
+            .as_deref()
+            .and_then(container_name)
+            .into_iter()
+            .collect(),
     }
 }
 
@@ -110,7 +128,8 @@ fn request_with(call: &CniCall, conf: &NetConf, given: &CniResult) -> Result<Cni
     }
     if let Some(six) = given.ips.iter().find(|ip| ip.is_ipv6()) {
         return Err(Error::configuration(format!(
-            "the IPAM plugin returned {}, but only the router assigns IPv6 addresses (--ipv6-prefix)",
+            "the IPAM plugin returned {}, but only the router assigns IPv6 addresses \
+             (--ipv6-prefix)",
             six.address
         )));
     }
@@ -125,16 +144,27 @@ fn request_with(call: &CniCall, conf: &NetConf, given: &CniResult) -> Result<Cni
 }
 
 fn cni_route(route: &Route) -> CniRoute {
-    CniRoute { dst: route.dst.clone(), gw: route.gw.clone() }
+    CniRoute {
+        dst: route.dst.clone(),
+        gw: route.gw.clone(),
+    }
 }
 
 /// Builds the result: the three interfaces, and the pod's addresses and routes.
 fn result(call: &CniCall, attached: CniAttached) -> CniResult {
     let ips = attached.with_gateways().map(|(address, gateway)| {
-        Ip::new(address.to_string(), gateway.map(|gateway| gateway.to_string()), Some(POD_INTERFACE))
+        Ip::new(
+            address.to_string(),
+            gateway.map(|gateway| gateway.to_string()),
+            Some(POD_INTERFACE),
+        )
     });
     let ips = ips.collect();
-    let route = |CniRoute { dst, gw }| Route { dst, gw, ..Route::default() };
+    let route = |CniRoute { dst, gw }| Route {
+        dst,
+        gw,
+        ..Route::default()
+    };
     let interfaces = vec![
         Interface::on_host(attached.bridge, attached.bridge_mac),
         Interface::on_host(attached.host_interface, attached.host_mac),
@@ -142,7 +172,9 @@ fn result(call: &CniCall, attached: CniAttached) -> CniResult {
             name: call.name.ifname.clone(),
             mac: attached.mac,
             sandbox: call.netns.clone(),
-            extra: [("mtu".to_owned(), attached.mtu.into())].into_iter().collect(),
+            extra: [("mtu".to_owned(), attached.mtu.into())]
+                .into_iter()
+                .collect(),
         },
     ];
     CniResult {
@@ -153,14 +185,23 @@ fn result(call: &CniCall, attached: CniAttached) -> CniResult {
     }
 }
 
-/// Merges the delegated IPAM plugin's result (`given`) with the router's (`ours`). IPv6 addresses and routes come from
-/// `ours`, because the router derives them from the IPv4 addresses.
+/// Merges the delegated IPAM plugin's result (`given`) with the router's (`ours`). IPv6 addresses
+/// and routes come from `ours`, because the router derives them from the IPv4 addresses.
 fn with_given(ours: CniResult, given: CniResult) -> CniResult {
-    let given_ips = given.ips.into_iter().map(|ip| Ip { interface: Some(POD_INTERFACE), ..ip });
+    let given_ips = given.ips.into_iter().map(|ip| Ip {
+        interface: Some(POD_INTERFACE),
+        ..ip
+    });
     CniResult {
         interfaces: ours.interfaces,
-        ips: given_ips.chain(ours.ips.into_iter().filter(Ip::is_ipv6)).collect(),
-        routes: given.routes.into_iter().chain(ours.routes.into_iter().filter(Route::is_ipv6)).collect(),
+        ips: given_ips
+            .chain(ours.ips.into_iter().filter(Ip::is_ipv6))
+            .collect(),
+        routes: given
+            .routes
+            .into_iter()
+            .chain(ours.routes.into_iter().filter(Route::is_ipv6))
+            .collect(),
         dns: given.dns,
     }
 }

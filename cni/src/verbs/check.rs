@@ -20,24 +20,41 @@ pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) ->
     let previous = conf.previous()?.ok_or_else(missing)?;
     let namespace = system.open(&call.netns)?;
     let asked = Request::CniCheck(call.name.clone());
-    let Response::Addresses(held) = system.send(&asked)? else { return Err(unexpected_response()) };
+    let Response::Addresses(held) = system.send(&asked)? else {
+        return Err(unexpected_response());
+    };
     let ifname = &call.name.ifname;
     let here = system.host_interfaces()?;
-    let on_host = previous.interfaces.iter().filter(|interface| interface.sandbox.is_empty());
-    if let Some(gone) = on_host.map(|interface| &interface.name).find(|name| !here.contains(name)) {
-        return Err(Error::rejected(format!("interface {gone} is missing from the host")));
+    let on_host = previous
+        .interfaces
+        .iter()
+        .filter(|interface| interface.sandbox.is_empty());
+    if let Some(gone) = on_host
+        .map(|interface| &interface.name)
+        .find(|name| !here.contains(name))
+    {
+        return Err(Error::rejected(format!(
+            "interface {gone} is missing from the host"
+        )));
     }
     let absent = || Error::rejected(format!("interface {ifname} is not in {}", call.netns));
     let actual = system.inspect(namespace, ifname)?.ok_or_else(absent)?;
-    let index = previous.interfaces.iter().position(|one| one.name == *ifname && one.sandbox == call.netns);
+    let index = previous
+        .interfaces
+        .iter()
+        .position(|one| one.name == *ifname && one.sandbox == call.netns);
     let index = index.ok_or_else(|| {
-        Error::configuration(format!("prevResult has no interface {ifname} in {}", call.netns))
+        Error::configuration(format!(
+            "prevResult has no interface {ifname} in {}",
+            call.netns
+        ))
     })?;
     compare(ifname, &actual, &previous, index, &held)?;
     run_delegate(system, conf.delegate(), Verb::Check)
 }
 
-/// Compares the interface in the pod with the result of ADD and with the addresses that the router knows.
+/// Compares the interface in the pod with the result of ADD and with the addresses that the router
+/// knows.
 fn compare(
     ifname: &str,
     actual: &InterfaceState,
@@ -48,36 +65,56 @@ fn compare(
     if !actual.up {
         return Err(Error::rejected(format!("interface {ifname} is down")));
     }
-    let expected = previous.interfaces.get(index).map(|one| one.mac.as_str()).unwrap_or_default();
+    let expected = previous
+        .interfaces
+        .get(index)
+        .map(|one| one.mac.as_str())
+        .unwrap_or_default();
     if !expected.is_empty() && !expected.eq_ignore_ascii_case(&actual.mac) {
         return Err(Error::rejected(format!(
             "interface {ifname} has the MAC address {}, not {expected}",
             actual.mac
         )));
     }
-    let ours = previous.ips.iter().filter(|ip| ip.interface.is_none_or(|at| at == index));
+    let ours = previous
+        .ips
+        .iter()
+        .filter(|ip| ip.interface.is_none_or(|at| at == index));
     for address in held.iter().chain(ours.map(|ip| &ip.address)) {
         if !actual.addresses.contains(address) {
-            return Err(Error::rejected(format!("interface {ifname} does not have the address {address}")));
+            return Err(Error::rejected(format!(
+                "interface {ifname} does not have the address {address}"
+            )));
         }
     }
     for route in &previous.routes {
         if !exists(route, actual) {
-            let by = route.gw.as_ref().map(|gw| format!(" via {gw}")).unwrap_or_default();
-            return Err(Error::rejected(format!("the route to {}{by} is missing", route.dst)));
+            let by = route
+                .gw
+                .as_ref()
+                .map(|gw| format!(" via {gw}"))
+                .unwrap_or_default();
+            return Err(Error::rejected(format!(
+                "the route to {}{by} is missing",
+                route.dst
+            )));
         }
     }
     Ok(())
 }
 
-/// Whether a route exists in the pod. A route with a `table` field is assumed to exist, because it belongs to another
-/// plugin, which checks it.
+/// Whether a route exists in the pod. A route with a `table` field is assumed to exist, because it
+/// belongs to another plugin, which checks it.
 fn exists(route: &Route, actual: &InterfaceState) -> bool {
     if route.extra.contains_key("table") {
         return true;
     }
-    let Some((net, length)) = route.dst.split_once('/') else { return false };
-    let (Ok(net), Ok(length)) = (net.parse::<IpAddr>(), length.parse::<u8>()) else { return false };
+    let Some((net, length)) = route.dst.split_once('/') else {
+        return false;
+    };
+    let (Ok(net), Ok(length)) = (net.parse::<IpAddr>(), length.parse::<u8>()) else {
+        return false;
+    };
     let net = masked(net, length);
     let by: Option<IpAddr> = route.gw.as_ref().and_then(|gw| gw.parse().ok());
     let same = |(to, long, via): &(IpAddr, u8, IpAddr)| {
@@ -89,11 +126,15 @@ fn exists(route: &Route, actual: &InterfaceState) -> bool {
 fn masked(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(four) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(length.min(32))).unwrap_or(0);
+            let mask = u32::MAX
+                .checked_shl(32 - u32::from(length.min(32)))
+                .unwrap_or(0);
             Ipv4Addr::from_bits(four.to_bits() & mask).into()
         }
         IpAddr::V6(six) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0);
+            let mask = u128::MAX
+                .checked_shl(128 - u32::from(length.min(128)))
+                .unwrap_or(0);
             Ipv6Addr::from_bits(six.to_bits() & mask).into()
         }
     }

@@ -1,6 +1,7 @@
 //! DEL: removes the interface of a pod and releases its addresses.
 //!
-//! DEL succeeds even if the router is not running: it stores a pending deletion, which the router replays on startup.
+//! DEL succeeds even if the router is not running: it stores a pending deletion, which the router
+//! replays on startup.
 
 use weft_api::{ErrorCode, PendingOperation};
 
@@ -14,12 +15,13 @@ use crate::{
 
 pub(crate) fn del(call: &CniCall, conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
     remove(system, &PendingOperation::Del(call.name.clone()))?;
-    // Run the IPAM plugin's DEL last, because the addresses are in use until the interface is removed.
+    // Run the IPAM plugin's DEL last, because the addresses are in use until the interface is
+    // removed.
     run_delegate(system, conf.delegate(), Verb::Del)
 }
 
-/// Sends a deletion to the router. On failure, stores it as a pending deletion for later replay, unless the router
-/// rejected the request as invalid.
+/// Sends a deletion to the router. On failure, stores it as a pending deletion for later replay,
+/// unless the router rejected the request as invalid.
 pub(crate) fn remove(system: &mut impl System, operation: &PendingOperation) -> Result<(), Error> {
     fault::reached("asking");
     let response = system.send(&operation.request());

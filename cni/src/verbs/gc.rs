@@ -16,6 +16,9 @@ pub(crate) fn gc(conf: &NetConf, system: &mut impl System) -> Result<(), Error> 
 
 /// Asks the router to remove this network's stale attachments and leases.
 pub(crate) fn collect(conf: &NetConf, system: &mut impl System) -> Result<(), Error> {
-    let request = Request::CniGc { network: conf.name.clone(), valid: conf.valid()? };
+    let request = Request::CniGc {
+        network: conf.name.clone(),
+        valid: conf.valid()?,
+    };
     Ok(system.send(&request).map(drop)?)
 }

@@ -7,7 +7,9 @@ use crate::{call::Verb, error::Error, system::System};
 
 /// Queries the router, and then the delegated IPAM plugin if one is configured.
 pub(crate) fn status(system: &mut impl System, delegate: Option<&str>) -> Result<(), Error> {
-    let request = Request::CniStatus { addresses: delegate.is_none() };
+    let request = Request::CniStatus {
+        addresses: delegate.is_none(),
+    };
     loop {
         match system.send(&request) {
             Ok(_) => break,

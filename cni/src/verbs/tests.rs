@@ -31,7 +31,9 @@ struct Fake {
 
 impl Fake {
     fn answer(&mut self) -> Result<Response, ApiError> {
-        self.answers.pop_front().unwrap_or_else(|| Err(ApiError::no_router("no router answers")))
+        self.answers
+            .pop_front()
+            .unwrap_or_else(|| Err(ApiError::no_router("no router answers")))
     }
 }
 
@@ -40,7 +42,8 @@ impl System for Fake {
 
     fn send(&mut self, request: &Request) -> Result<Response, ApiError> {
         let request = serde_json::to_value(request).unwrap();
-        self.log.push(format!("ask {}", request["verb"].as_str().unwrap()));
+        self.log
+            .push(format!("ask {}", request["verb"].as_str().unwrap()));
         self.answer()
     }
 
@@ -70,7 +73,11 @@ impl System for Fake {
 
     fn store_pending(&mut self, operation: &PendingOperation) -> Result<(), Error> {
         self.log.push(format!("leave {}", operation.file()));
-        if self.read_only { Err(Error::try_again("read-only")) } else { Ok(()) }
+        if self.read_only {
+            Err(Error::try_again("read-only"))
+        } else {
+            Ok(())
+        }
     }
 
     fn replay_pending(&mut self, _: &PendingOperation) -> Result<(), Error> {
@@ -98,7 +105,9 @@ fn call(verb: Verb) -> CniCall {
 
 fn conf(extra: serde_json::Value) -> NetConf {
     let mut conf = json!({"cniVersion": "1.1.0", "name": "weft", "type": "weft-net"});
-    conf.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+    conf.as_object_mut()
+        .unwrap()
+        .extend(extra.as_object().unwrap().clone());
     NetConf::parse(conf.to_string().as_bytes()).unwrap()
 }
 
@@ -109,9 +118,14 @@ fn attached() -> Response {
 /// The same pod in a cluster with IPv6 addresses.
 fn attached_twice() -> Response {
     let mut attached = only_ipv4();
-    attached.addresses.push("fd00:32::a20:5/108".parse().unwrap());
+    attached
+        .addresses
+        .push("fd00:32::a20:5/108".parse().unwrap());
     attached.gateway6 = Some("fd00:32::a20:1".parse().unwrap());
-    attached.routes.push(CniRoute { dst: "::/0".into(), gw: Some("fd00:32::a20:1".into()) });
+    attached.routes.push(CniRoute {
+        dst: "::/0".into(),
+        gw: Some("fd00:32::a20:1".into()),
+    });
     Response::CniAttached(Box::new(attached))
 }
 
@@ -126,18 +140,26 @@ fn only_ipv4() -> CniAttached {
         addresses: vec!["10.32.0.5/12".parse().unwrap()],
         gateway: Some("10.32.0.1".parse().unwrap()),
         gateway6: None,
-        routes: vec![CniRoute { dst: "0.0.0.0/0".into(), gw: Some("10.32.0.1".into()) }],
+        routes: vec![CniRoute {
+            dst: "0.0.0.0/0".into(),
+            gw: Some("10.32.0.1".into()),
+        }],
     }
 }
 
 fn system(answers: impl IntoIterator<Item = Result<Response, ApiError>>) -> Fake {
-    Fake { answers: answers.into_iter().collect(), ..Fake::default() }
+    Fake {
+        answers: answers.into_iter().collect(),
+        ..Fake::default()
+    }
 }
 
 #[test]
 fn an_add_names_bridge_host_veth_and_pod_end_in_that_order() {
     let mut system = system([Ok(attached())]);
-    let outcome = run_net(&call(Verb::Add), &conf(json!({})), &mut system).unwrap().unwrap();
+    let outcome = run_net(&call(Verb::Add), &conf(json!({})), &mut system)
+        .unwrap()
+        .unwrap();
     assert_eq!(
         outcome.document(Version::V1_0_0),
         concat!(
@@ -149,7 +171,10 @@ fn an_add_names_bridge_host_veth_and_pod_end_in_that_order() {
         )
     );
     let asked = system.last.unwrap();
-    assert_eq!((asked.hairpin, asked.ip_masq, asked.routes), (true, true, None));
+    assert_eq!(
+        (asked.hairpin, asked.ip_masq, asked.routes),
+        (true, true, None)
+    );
 }
 
 #[test]
@@ -162,9 +187,13 @@ fn a_dual_stack_add_returns_a_gateway_and_default_route_per_family() {
     let given = json!({"ips": [{"address": "10.32.0.5/12", "gateway": "10.32.0.1"}], "routes": [{"dst": "0.0.0.0/0", "gw": "10.32.0.1"}]});
     for ipam in ["", "host-local"] {
         let mut system = system([Ok(attached_twice())]);
-        system.plugins.push_back(Ok(Some(CniResult::parse(&given).unwrap())));
+        system
+            .plugins
+            .push_back(Ok(Some(CniResult::parse(&given).unwrap())));
         let conf = conf(json!({"ipam": {"type": ipam}}));
-        let outcome = run_net(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
+        let outcome = run_net(&call(Verb::Add), &conf, &mut system)
+            .unwrap()
+            .unwrap();
         let document = outcome.document(Version::V1_0_0);
         assert!(document.contains(&both.concat()), "{ipam}: {document}");
     }
@@ -178,10 +207,22 @@ fn a_chained_add_keeps_prev_result_and_offsets_interface_indexes() {
     });
     let mut system = system([Ok(attached())]);
     let conf = conf(json!({"prevResult": previous}));
-    let outcome = run_net(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
+    let outcome = run_net(&call(Verb::Add), &conf, &mut system)
+        .unwrap()
+        .unwrap();
     let document = outcome.document(Version::V1_1_0);
-    assert!(document.contains(r#"{"name":"net0","sandbox":"/run/netns/c1","pciID":"1"}"#), "{document}");
-    assert_eq!(outcome.ips.iter().map(|ip| ip.interface).collect::<Vec<_>>(), [Some(0), Some(3)]);
+    assert!(
+        document.contains(r#"{"name":"net0","sandbox":"/run/netns/c1","pciID":"1"}"#),
+        "{document}"
+    );
+    assert_eq!(
+        outcome
+            .ips
+            .iter()
+            .map(|ip| ip.interface)
+            .collect::<Vec<_>>(),
+        [Some(0), Some(3)]
+    );
 }
 
 #[test]
@@ -195,16 +236,30 @@ fn a_failed_add_releases_the_delegated_address() {
     system.plugins.push_back(given());
     let error = run_net(&call(Verb::Add), &conf, &mut system).unwrap_err();
     assert_eq!(error.code, 100);
-    assert_eq!(system.log, ["open", "host-local ADD", "attach", "host-local DEL"]);
+    assert_eq!(
+        system.log,
+        ["open", "host-local ADD", "attach", "host-local DEL"]
+    );
     let asked = system.last.take().unwrap();
     assert_eq!(asked.addresses, ["10.22.0.7/16"]);
     assert_eq!(asked.gateway.as_deref(), Some("10.22.0.1"));
 
     system.log.clear();
     let six = json!({"ips": [{"address": "fd00::7/64"}]});
-    system.plugins.push_back(Ok(Some(CniResult::parse(&six).unwrap())));
-    assert!(run_net(&call(Verb::Add), &conf, &mut system).unwrap_err().msg.contains("fd00::7/64"));
-    assert_eq!(system.log, ["open", "host-local ADD", "host-local DEL"], "the router was not even asked");
+    system
+        .plugins
+        .push_back(Ok(Some(CniResult::parse(&six).unwrap())));
+    assert!(
+        run_net(&call(Verb::Add), &conf, &mut system)
+            .unwrap_err()
+            .msg
+            .contains("fd00::7/64")
+    );
+    assert_eq!(
+        system.log,
+        ["open", "host-local ADD", "host-local DEL"],
+        "the router was not even asked"
+    );
 }
 
 #[test]
@@ -218,7 +273,10 @@ fn an_add_without_a_router_is_retryable_and_stores_a_pending_deletion() {
 #[test]
 fn an_add_for_a_missing_namespace_sends_no_request() {
     let mut system = Fake::default();
-    let call = CniCall { netns: "/run/netns/missing".into(), ..call(Verb::Add) };
+    let call = CniCall {
+        netns: "/run/netns/missing".into(),
+        ..call(Verb::Add)
+    };
     let conf = conf(json!({"ipam": {"type": "host-local"}}));
     assert_eq!(run_net(&call, &conf, &mut system).unwrap_err().code, 4);
     assert!(system.log.is_empty());
@@ -226,13 +284,25 @@ fn an_add_for_a_missing_namespace_sends_no_request() {
 
 #[test]
 fn a_delete_without_a_router_is_stored_as_pending_and_succeeds() {
-    for answer in [ApiError::no_router("down"), ApiError::not_now("disk full"), ApiError::failed("stuck")] {
+    for answer in [
+        ApiError::no_router("down"),
+        ApiError::not_now("disk full"),
+        ApiError::failed("stuck"),
+    ] {
         let mut system = system([Err(answer)]);
         run_net(&call(Verb::Del), &conf(json!({})), &mut system).unwrap();
         assert_eq!(system.log, ["ask cni_del", "leave link-c1%2Feth0"]);
     }
-    let mut system = Fake { read_only: true, ..Fake::default() };
-    assert_eq!(run_net(&call(Verb::Del), &conf(json!({})), &mut system).unwrap_err().code, 11);
+    let mut system = Fake {
+        read_only: true,
+        ..Fake::default()
+    };
+    assert_eq!(
+        run_net(&call(Verb::Del), &conf(json!({})), &mut system)
+            .unwrap_err()
+            .code,
+        11
+    );
 }
 
 #[test]
@@ -254,41 +324,89 @@ fn a_check_finds_each_thing_that_is_missing() {
     let check = |actual: Option<InterfaceState>, held: &str| {
         let mut system = system([Ok(Response::Addresses(vec![held.into()]))]);
         system.actual = actual;
-        run_net(&call(Verb::Check), &conf(json!({"prevResult": previous})), &mut system)
-            .map_err(|error| error.msg)
+        run_net(
+            &call(Verb::Check),
+            &conf(json!({"prevResult": previous})),
+            &mut system,
+        )
+        .map_err(|error| error.msg)
     };
     assert_eq!(check(Some(good.clone()), "10.32.0.5/12"), Ok(None));
     let message = |actual: Option<InterfaceState>, held: &str| check(actual, held).unwrap_err();
     assert!(message(None, "10.32.0.5/12").contains("is not in"));
     assert!(message(Some(good.clone()), "10.32.0.6/12").contains("10.32.0.6/12"));
-    assert!(message(Some(InterfaceState { up: false, ..good.clone() }), "10.32.0.5/12").contains("down"));
     assert!(
-        message(Some(InterfaceState { mac: "02:00:00:00:00:00".into(), ..good.clone() }), "10.32.0.5/12")
-            .contains("MAC")
+        message(
+            Some(InterfaceState {
+                up: false,
+                ..good.clone()
+            }),
+            "10.32.0.5/12"
+        )
+        .contains("down")
     );
     assert!(
-        message(Some(InterfaceState { addresses: Vec::new(), ..good.clone() }), "10.32.0.5/12")
-            .contains("address")
+        message(
+            Some(InterfaceState {
+                mac: "02:00:00:00:00:00".into(),
+                ..good.clone()
+            }),
+            "10.32.0.5/12"
+        )
+        .contains("MAC")
     );
     assert!(
-        message(Some(InterfaceState { routes: Vec::new(), ..good }), "10.32.0.5/12")
-            .contains("route to 0.0.0.0/0")
+        message(
+            Some(InterfaceState {
+                addresses: Vec::new(),
+                ..good.clone()
+            }),
+            "10.32.0.5/12"
+        )
+        .contains("address")
+    );
+    assert!(
+        message(
+            Some(InterfaceState {
+                routes: Vec::new(),
+                ..good
+            }),
+            "10.32.0.5/12"
+        )
+        .contains("route to 0.0.0.0/0")
     );
     let mut system = system([]);
-    assert_eq!(run_net(&call(Verb::Check), &conf(json!({})), &mut system).unwrap_err().code, 7);
+    assert_eq!(
+        run_net(&call(Verb::Check), &conf(json!({})), &mut system)
+            .unwrap_err()
+            .code,
+        7
+    );
 }
 
 #[test]
 fn the_status_waits_for_a_router_that_restarts_and_is_50_without_one() {
     let say = |answers: Vec<Result<Response, ApiError>>| {
-        let mut system = Fake { retries: 10, ..system(answers) };
+        let mut system = Fake {
+            retries: 10,
+            ..system(answers)
+        };
         run_net(&call(Verb::Status), &conf(json!({})), &mut system).map_err(|error| error.code)
     };
-    let (down, done) = (|| Err(ApiError::no_router("down")), || Ok(Response::Done(Vec::new())));
+    let (down, done) = (
+        || Err(ApiError::no_router("down")),
+        || Ok(Response::Done(Vec::new())),
+    );
     assert_eq!(say(vec![done()]), Ok(None));
     assert_eq!(say(vec![down(), down(), done()]), Ok(None));
     assert_eq!(say(vec![]), Err(50));
-    assert_eq!(say(vec![Err(ApiError::not_now("no free address is left")), done()]), Err(50));
+    assert_eq!(
+        say(vec![
+            Err(ApiError::not_now("no free address is left")),
+            done()
+        ]),
+        Err(50)
+    );
 }
 
 #[test]
@@ -297,7 +415,9 @@ fn the_ipam_plugin_returns_addresses_and_no_interfaces() {
     let conf = conf(
         json!({"ipam": {"type": "weft-ipam", "gateway": "10.32.0.1", "routes": [{"dst": "0.0.0.0/0"}]}}),
     );
-    let outcome = run_ipam(&call(Verb::Add), &conf, &mut system).unwrap().unwrap();
+    let outcome = run_ipam(&call(Verb::Add), &conf, &mut system)
+        .unwrap()
+        .unwrap();
     assert_eq!(
         outcome.document(Version::V1_0_0),
         concat!(
@@ -316,15 +436,30 @@ fn one_rejected_address_releases_all_others() {
         Ok(Response::Done(Vec::new())),
     ]);
     let conf = conf(json!({"runtimeConfig": {"ips": ["10.32.0.9", "10.32.0.10"]}}));
-    assert_eq!(run_ipam(&call(Verb::Add), &conf, &mut system).unwrap_err().code, 100);
-    assert_eq!(system.log, ["ask cni_lease", "ask cni_lease", "ask cni_release"]);
+    assert_eq!(
+        run_ipam(&call(Verb::Add), &conf, &mut system)
+            .unwrap_err()
+            .code,
+        100
+    );
+    assert_eq!(
+        system.log,
+        ["ask cni_lease", "ask cni_lease", "ask cni_release"]
+    );
 }
 
 #[test]
 fn gc_passes_on_the_valid_attachments() {
     let mut system = system([Ok(Response::Done(Vec::new()))]);
-    let conf = conf(json!({"cni.dev/valid-attachments": [{"containerID": "c1", "ifname": "eth0"}]}));
+    let conf =
+        conf(json!({"cni.dev/valid-attachments": [{"containerID": "c1", "ifname": "eth0"}]}));
     run_net(&call(Verb::Gc), &conf, &mut system).unwrap();
     assert_eq!(system.log, ["ask cni_gc"]);
-    assert_eq!(conf.valid().unwrap(), [CniName { container: "c1".into(), ifname: "eth0".into() }]);
+    assert_eq!(
+        conf.valid().unwrap(),
+        [CniName {
+            container: "c1".into(),
+            ifname: "eth0".into()
+        }]
+    );
 }

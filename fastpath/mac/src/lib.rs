@@ -1,8 +1,9 @@
 //! MAC addresses, and how Weft derives its own.
 //!
-//! A container's MAC address is derived from its IPv4 address. A container that reuses the IP address gets the same MAC
-//! address, so stale ARP entries stay valid. A bridge's MAC address is derived from the peer name of its router, so it
-//! survives recreation of the bridge. All are locally administered unicast addresses:
+//! A container's MAC address is derived from its IPv4 address. A container that reuses the IP
+//! address gets the same MAC address, so stale ARP entries stay valid. A bridge's MAC address is
+//! derived from the peer name of its router, so it survives recreation of the bridge. All are
+//! locally administered unicast addresses:
 //!
 //! ```text
 //! 0a:58:AA:BB:CC:DD    container with the address AA.BB.CC.DD (hex)
@@ -74,29 +75,46 @@ impl MacAddr {
         Self(octets)
     }
 
-    /// Returns the MAC address for the container with this IPv4 address: `0a:58` followed by the four IPv4 octets.
+    /// Returns the MAC address for the container with this IPv4 address: `0a:58` followed by the
+    /// four IPv4 octets.
     pub const fn from_ip(address: Ipv4Addr) -> Self {
         let [a, b, c, d] = address.octets();
-        Self([Self::CONTAINER_PREFIX[0], Self::CONTAINER_PREFIX[1], a, b, c, d])
+        Self([
+            Self::CONTAINER_PREFIX[0],
+            Self::CONTAINER_PREFIX[1],
+            a,
+            b,
+            c,
+            d,
+        ])
     }
 
     /// Returns the MAC address for the host veth of the container with this IPv4 address.
     ///
-    /// The MAC address encodes the container's IPv4 address and its kind of spoof check, so that a router can recover
-    /// both after losing its state. The prefix is `02:58` if the spoof check allows only that IPv4 address, and `02:59`
-    /// otherwise. The four IPv4 octets follow. No frames are sent to this MAC address.
+    /// The MAC address encodes the container's IPv4 address and its kind of spoof check, so that a
+    /// router can recover both after losing its state. The prefix is `02:58` if the spoof check
+    /// allows only that IPv4 address, and `02:59` otherwise. The four IPv4 octets follow. No frames
+    /// are sent to this MAC address.
     pub const fn for_host_veth(address: Ipv4Addr, plain_spoof_check: bool) -> Self {
         let [a, b, c, d] = address.octets();
-        Self([0x02, if plain_spoof_check { 0x58 } else { 0x59 }, a, b, c, d])
+        Self([
+            0x02,
+            if plain_spoof_check { 0x58 } else { 0x59 },
+            a,
+            b,
+            c,
+            d,
+        ])
     }
 
-    /// Whether this is the MAC address of a host veth (see [`MacAddr::for_host_veth`]) whose container may send from
-    /// only one IPv4 address.
+    /// Whether this is the MAC address of a host veth (see [`MacAddr::for_host_veth`]) whose
+    /// container may send from only one IPv4 address.
     pub const fn has_plain_spoof_check(self) -> bool {
         matches!(self.0, [0x02, 0x58, ..])
     }
 
-    /// Returns the IPv4 address that [`MacAddr::for_host_veth`] encoded, or `None` for any other MAC address.
+    /// Returns the IPv4 address that [`MacAddr::for_host_veth`] encoded, or `None` for any other
+    /// MAC address.
     pub const fn container_ipv4(self) -> Option<Ipv4Addr> {
         match self.0 {
             [0x02, 0x58 | 0x59, a, b, c, d] => Some(Ipv4Addr::new(a, b, c, d)),
@@ -104,14 +122,15 @@ impl MacAddr {
         }
     }
 
-    /// Returns the MAC address of a router's bridge: `0e` and the first five octets of the router's peer name.
+    /// Returns the MAC address of a router's bridge: `0e` and the first five octets of the router's
+    /// peer name.
     pub const fn from_peer(name: u64) -> Self {
         let [a, b, c, d, e, _, _, _] = name.to_be_bytes();
         Self([0x0e, a, b, c, d, e])
     }
 
-    /// Returns the MAC address of a router's VXLAN devices: `06:77` and the first four octets of the router's peer
-    /// name. Path probes are sent to this address.
+    /// Returns the MAC address of a router's VXLAN devices: `06:77` and the first four octets of
+    /// the router's peer name. Path probes are sent to this address.
     pub const fn vxlan_of(name: u64) -> Self {
         let [a, b, c, d, _, _, _, _] = name.to_be_bytes();
         Self([Self::VXLAN_PREFIX[0], Self::VXLAN_PREFIX[1], a, b, c, d])
@@ -122,11 +141,18 @@ impl MacAddr {
         self.0[0] == Self::VXLAN_PREFIX[0] && self.0[1] == Self::VXLAN_PREFIX[1]
     }
 
-    /// Converts the MAC address of a router's bridge to the MAC address of that router's VXLAN devices. Returns `None`
-    /// if `self` is not a bridge address.
+    /// Converts the MAC address of a router's bridge to the MAC address of that router's VXLAN
+    /// devices. Returns `None` if `self` is not a bridge address.
     pub const fn vxlan_beside_bridge(self) -> Option<Self> {
         match self.0 {
-            [0x0e, a, b, c, d, _] => Some(Self([Self::VXLAN_PREFIX[0], Self::VXLAN_PREFIX[1], a, b, c, d])),
+            [0x0e, a, b, c, d, _] => Some(Self([
+                Self::VXLAN_PREFIX[0],
+                Self::VXLAN_PREFIX[1],
+                a,
+                b,
+                c,
+                d,
+            ])),
             _ => None,
         }
     }
@@ -134,7 +160,24 @@ impl MacAddr {
     /// Returns the EUI-64 link-local IPv6 address for this MAC address (RFC 4291, appendix A).
     pub fn link_local(self) -> Ipv6Addr {
         let [a, b, c, d, e, f] = self.0;
-        Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f])
+        Ipv6Addr::from([
+            0xfe,
+            0x80,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            a ^ 2,
+            b,
+            c,
+            0xff,
+            0xfe,
+            d,
+            e,
+            f,
+        ])
     }
 
     /// Converts a slice of exactly six octets.
@@ -152,10 +195,13 @@ impl MacAddr {
         self.0[0] & 1 == 1
     }
 
-    /// Whether a remote endpoint may use this MAC address. It must be unicast, non-zero, and not reserved for VXLAN
-    /// devices or host veths.
+    /// Whether a remote endpoint may use this MAC address. It must be unicast, non-zero, and not
+    /// reserved for VXLAN devices or host veths.
     pub fn may_be_endpoint(self) -> bool {
-        !self.is_multicast() && self != Self::ZERO && !self.is_vxlan() && self.container_ipv4().is_none()
+        !self.is_multicast()
+            && self != Self::ZERO
+            && !self.is_vxlan()
+            && self.container_ipv4().is_none()
     }
 }
 
@@ -186,7 +232,11 @@ impl FromStr for MacAddr {
             }
             *octet = u8::from_str_radix(part, 16).map_err(|_| invalid())?;
         }
-        if parts.next().is_some() { Err(invalid()) } else { Ok(Self(octets)) }
+        if parts.next().is_some() {
+            Err(invalid())
+        } else {
+            Ok(Self(octets))
+        }
     }
 }
 
@@ -204,7 +254,9 @@ impl Serialize for MacAddr {
 impl<'de> Deserialize<'de> for MacAddr {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
-            String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+            String::deserialize(deserializer)?
+                .parse()
+                .map_err(D::Error::custom)
         } else {
             <[u8; 6]>::deserialize(deserializer).map(Self)
         }
@@ -228,10 +280,18 @@ mod tests {
     fn a_bridge_mac_is_local_and_unicast_and_follows_the_name() {
         let mac = MacAddr::from_peer(0xff1f_0a3b_e27d_9954);
         assert_eq!(mac.to_string(), "0e:ff:1f:0a:3b:e2");
-        assert_eq!(mac.octets()[0] & 3, 2, "locally administered, not multicast");
+        assert_eq!(
+            mac.octets()[0] & 3,
+            2,
+            "locally administered, not multicast"
+        );
         let device = MacAddr::vxlan_of(0xff1f_0a3b_e27d_9954);
         assert_eq!(device.to_string(), "06:77:ff:1f:0a:3b");
-        assert_eq!(device.octets()[0] & 3, 2, "locally administered, not multicast");
+        assert_eq!(
+            device.octets()[0] & 3,
+            2,
+            "locally administered, not multicast"
+        );
         assert_eq!(mac.vxlan_beside_bridge(), Some(device));
         assert_eq!(device.vxlan_beside_bridge(), None);
         assert!(device.is_vxlan() && !mac.is_vxlan());
@@ -240,9 +300,14 @@ mod tests {
 
     #[test]
     fn what_is_not_a_mac_is_refused() {
-        for text in
-            ["", "0a:58", "0a:58:00:00:00:00:00", "0a-58-00-00-00-00", "+a:58:00:00:00:00", "é:00:00:00:00"]
-        {
+        for text in [
+            "",
+            "0a:58",
+            "0a:58:00:00:00:00:00",
+            "0a-58-00-00-00-00",
+            "+a:58:00:00:00:00",
+            "é:00:00:00:00",
+        ] {
             assert!(text.parse::<MacAddr>().is_err(), "{text}");
         }
     }

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::field::{
-    Field, ICMP_TYPE, IP_DADDR, IP_SADDR, IP_TTL, IP6_DADDR, IP6_HOPLIMIT, IP6_SADDR, META_L4PROTO, TH_DPORT,
+    Field, ICMP_TYPE, IP_DADDR, IP_SADDR, IP_TTL, IP6_DADDR, IP6_HOPLIMIT, IP6_SADDR, META_L4PROTO,
+    TH_DPORT,
 };
 use crate::table::{Base, Chain, CtKey, Expression, Key, Meta, Rule};
 use crate::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
@@ -27,8 +28,13 @@ pub enum Hook {
 
 impl Hook {
     /// All hooks, indexed by hook number.
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Prerouting, Self::Input, Self::Forward, Self::Output, Self::Postrouting];
+    pub(crate) const ALL: [Self; 5] = [
+        Self::Prerouting,
+        Self::Input,
+        Self::Forward,
+        Self::Output,
+        Self::Postrouting,
+    ];
 
     /// Returns a filter chain on this hook, with policy `accept`. Lower priorities run first.
     pub fn filter(self, priority: i32, rules: Vec<Rule>) -> Chain {
@@ -42,15 +48,28 @@ impl Hook {
 
     /// Returns a chain of the type `filter`, `nat` or `route` on this hook, with policy `accept`.
     pub fn chain(self, kind: &str, priority: i32, rules: Vec<Rule>) -> Chain {
-        let base = Base { kind: kind.to_owned(), hook: self as u32, device: None, priority, accepts: true };
-        Chain { base: Some(base), rules }
+        let base = Base {
+            kind: kind.to_owned(),
+            hook: self as u32,
+            device: None,
+            priority,
+            accepts: true,
+        };
+        Chain {
+            base: Some(base),
+            rules,
+        }
     }
 }
 
 /// Matches packets that have one of these conntrack [states](crate::state).
 pub fn is_state(states: u32) -> Vec<Expression> {
     let mask = Expression::Masked(states.to_ne_bytes().to_vec());
-    vec![Expression::Ct(CtKey::State), mask, Expression::IsNot(vec![0; 4])]
+    vec![
+        Expression::Ct(CtKey::State),
+        mask,
+        Expression::IsNot(vec![0; 4]),
+    ]
 }
 
 /// Matches the packets that the client of a connection sends.
@@ -90,7 +109,11 @@ impl IpVersion {
 
     /// Returns the version of an address.
     pub fn of(address: IpAddr) -> Self {
-        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+        if address.is_ipv4() {
+            Self::V4
+        } else {
+            Self::V6
+        }
     }
 
     /// Matches packets of this version. Needed only in tables that see both versions.
@@ -100,38 +123,67 @@ impl IpVersion {
 
     /// Restricts a rule to packets of this version.
     pub fn restrict(self, rule: Rule) -> Rule {
-        Rule { expressions: [&self.only(), &*rule.expressions].concat().into(), ..rule }
+        Rule {
+            expressions: [&self.only(), &*rule.expressions].concat().into(),
+            ..rule
+        }
     }
 
     /// Loads the source address.
     pub fn source(self) -> Field {
-        if self == Self::V4 { IP_SADDR } else { IP6_SADDR }
+        if self == Self::V4 {
+            IP_SADDR
+        } else {
+            IP6_SADDR
+        }
     }
 
     /// Loads the destination address.
     pub fn destination(self) -> Field {
-        if self == Self::V4 { IP_DADDR } else { IP6_DADDR }
+        if self == Self::V4 {
+            IP_DADDR
+        } else {
+            IP6_DADDR
+        }
     }
 
     /// Loads the TTL or the hop limit.
     pub fn ttl(self) -> Field {
-        if self == Self::V4 { IP_TTL } else { IP6_HOPLIMIT }
+        if self == Self::V4 {
+            IP_TTL
+        } else {
+            IP6_HOPLIMIT
+        }
     }
 
-    /// Loads the destination address after an address that is already loaded, forming a concatenated set key.
+    /// Loads the destination address after an address that is already loaded, forming a
+    /// concatenated set key.
     pub fn with_destination(self) -> Expression {
         let (header, offset, length) = self.destination().position();
-        Expression::ConcatPayload { at: length, header, offset, length }
+        Expression::ConcatPayload {
+            at: length,
+            header,
+            offset,
+            length,
+        }
     }
 
     /// Returns the key type of an address set.
     pub fn key(self) -> Key {
-        if self == Self::V4 { Key::Ipv4 } else { Key::Ipv6 }
+        if self == Self::V4 {
+            Key::Ipv4
+        } else {
+            Key::Ipv6
+        }
     }
 
     /// Returns the key type of a set of address pairs.
     pub fn pair(self) -> Key {
-        if self == Self::V4 { Key::Ipv4Pair } else { Key::Ipv6Pair }
+        if self == Self::V4 {
+            Key::Ipv4Pair
+        } else {
+            Key::Ipv6Pair
+        }
     }
 
     /// Returns the name of a chain or set for this version: `stem` followed by `-4` or `-6`.
@@ -140,7 +192,11 @@ impl IpVersion {
     }
 
     pub(crate) fn family(self) -> u8 {
-        if self == Self::V4 { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
+        if self == Self::V4 {
+            NFPROTO_IPV4
+        } else {
+            NFPROTO_IPV6
+        }
     }
 
     /// The length of an address in bytes.
@@ -151,7 +207,10 @@ impl IpVersion {
 
 /// Returns a rule with a comment.
 pub fn rule(comment: &str, expressions: Vec<Expression>) -> Rule {
-    Rule { expressions: expressions.into(), comment: comment.into() }
+    Rule {
+        expressions: expressions.into(),
+        comment: comment.into(),
+    }
 }
 
 /// Returns a rule that accepts packets that match all conditions.
@@ -161,10 +220,14 @@ pub fn accept(why: &str, conditions: Vec<Expression>) -> Rule {
 
 /// Returns a rule that counts and drops packets that match all conditions.
 pub fn drop(why: &str, conditions: Vec<Expression>) -> Rule {
-    rule(why, [conditions, vec![Expression::Counter, Expression::Drop]].concat())
+    rule(
+        why,
+        [conditions, vec![Expression::Counter, Expression::Drop]].concat(),
+    )
 }
 
-/// Returns a rule that drops packets without counting them. It is for surplus packets that no receiver misses.
+/// Returns a rule that drops packets without counting them. It is for surplus packets that no
+/// receiver misses.
 pub fn suppress(why: &str, conditions: Vec<Expression>) -> Rule {
     rule(why, [conditions, vec![Expression::Drop]].concat())
 }
@@ -189,7 +252,8 @@ pub fn is_message(protocol: u8, kind: u8) -> Vec<Expression> {
     [is_protocol(protocol), ICMP_TYPE.is(kind)].concat()
 }
 
-/// Matches packets from an Ethernet interface. Outside the bridge family, it must precede an Ethernet field.
+/// Matches packets from an Ethernet interface. Outside the bridge family, it must precede an
+/// Ethernet field.
 pub fn is_ethernet() -> Vec<Expression> {
     Expression::Meta(Meta::LinkType).is(libc::ARPHRD_ETHER.to_ne_bytes())
 }
@@ -203,7 +267,11 @@ pub fn is_dnat() -> Vec<Expression> {
 pub fn is_snat() -> Vec<Expression> {
     const IPS_SRC_NAT: u32 = 1 << 4;
     let bit = Expression::Masked(IPS_SRC_NAT.to_ne_bytes().into());
-    vec![Expression::Ct(CtKey::Status), bit, Expression::IsNot(vec![0; 4])]
+    vec![
+        Expression::Ct(CtKey::Status),
+        bit,
+        Expression::IsNot(vec![0; 4]),
+    ]
 }
 
 /// Matches the connections that [`is_dnat`] does not.
@@ -229,12 +297,20 @@ pub fn within(set: &str) -> Expression {
 
 /// Loads an address and matches if it is in `network`.
 pub fn inside(address: Expression, network: IpNet) -> Vec<Expression> {
-    vec![address, Expression::Masked(octets(network.netmask())), Expression::Is(octets(network.network()))]
+    vec![
+        address,
+        Expression::Masked(octets(network.netmask())),
+        Expression::Is(octets(network.network())),
+    ]
 }
 
 /// Loads an address and matches if it is not in `network`.
 pub fn outside(address: Expression, network: IpNet) -> Vec<Expression> {
-    vec![address, Expression::Masked(octets(network.netmask())), Expression::IsNot(octets(network.network()))]
+    vec![
+        address,
+        Expression::Masked(octets(network.netmask())),
+        Expression::IsNot(octets(network.network())),
+    ]
 }
 
 /// Returns an address in network byte order.

@@ -1,4 +1,5 @@
-//! Reads and edits individual rules in a chain that other software owns, such as iptables' `FORWARD`.
+//! Reads and edits individual rules in a chain that other software owns, such as iptables'
+//! `FORWARD`.
 
 use std::io;
 
@@ -8,14 +9,21 @@ use crate::error::Error;
 use crate::io::socket::Socket;
 use crate::table::{Rule, TableId};
 use crate::uapi::{
-    NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_RULE_CHAIN, NFTA_RULE_TABLE,
+    NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFTA_CHAIN_NAME, NFTA_CHAIN_TABLE, NFTA_RULE_CHAIN,
+    NFTA_RULE_TABLE,
 };
 use crate::wire::Attributes;
 
-/// The maximum number of attempts to dump a chain while concurrent changes keep interrupting the dump.
+/// The maximum number of attempts to dump a chain while concurrent changes keep interrupting the
+/// dump.
 const ATTEMPTS: usize = 16;
 /// The errnos that indicate a kernel without nf_tables or nfnetlink.
-const ABSENT: [i32; 4] = [libc::EINVAL, libc::EOPNOTSUPP, libc::EPROTONOSUPPORT, libc::EAFNOSUPPORT];
+const ABSENT: [i32; 4] = [
+    libc::EINVAL,
+    libc::EOPNOTSUPP,
+    libc::EPROTONOSUPPORT,
+    libc::EAFNOSUPPORT,
+];
 
 /// A filter base chain that other software owns.
 pub struct ForeignChain {
@@ -40,10 +48,16 @@ impl ForeignChain {
     pub fn open(table_id: TableId, chain: &'static str, hook: u32) -> Self {
         let opened = Socket::open(encode::family(table_id.family));
         let socket = opened.map_err(|error| Error::new(&table_id, "", "open netlink for", &error));
-        Self { table_id, chain, hook, socket }
+        Self {
+            table_id,
+            chain,
+            hook,
+            socket,
+        }
     }
 
-    /// Reads the chain. Returns `None` if it does not exist, or is not a filter chain on the expected hook.
+    /// Reads the chain. Returns `None` if it does not exist, or is not a filter chain on the
+    /// expected hook.
     ///
     /// # Errors
     /// The kernel rejects the request, or concurrent changes interrupt every dump.
@@ -52,10 +66,16 @@ impl ForeignChain {
             match self.read_once() {
                 Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
                 // A kernel without nf_tables has no such chain.
-                Err(error) if error.raw_os_error().is_some_and(|errno| ABSENT.contains(&errno)) => {
+                Err(error)
+                    if error
+                        .raw_os_error()
+                        .is_some_and(|errno| ABSENT.contains(&errno)) =>
+                {
                     return Ok(None);
                 }
-                read => return read.map_err(|error| Error::new(&self.table_id, "", "read", &error)),
+                read => {
+                    return read.map_err(|error| Error::new(&self.table_id, "", "read", &error));
+                }
             }
         }
         let cause = io::Error::other("concurrent ruleset changes interrupted every dump");
@@ -77,30 +97,42 @@ impl ForeignChain {
         let Some(base) = base.filter(|base| base.hook == self.hook && base.kind == "filter") else {
             return Ok(None);
         };
-        let mut chain = FoundChain { drops: !base.accepts, ..FoundChain::default() };
+        let mut chain = FoundChain {
+            drops: !base.accepts,
+            ..FoundChain::default()
+        };
         let request = |request: &mut Attributes<'_>| {
             request.text(NFTA_RULE_TABLE, table);
             request.text(NFTA_RULE_CHAIN, self.chain);
         };
         socket.dump(NFT_MSG_GETRULE, request, |found| {
-            let Some((name, rule)) = decode::rule(found, table) else { return };
-            chain
-                .rules
-                .extend(decode::handle(found).filter(|_| name == self.chain).map(|handle| (handle, rule)));
+            let Some((name, rule)) = decode::rule(found, table) else {
+                return;
+            };
+            chain.rules.extend(
+                decode::handle(found)
+                    .filter(|_| name == self.chain)
+                    .map(|handle| (handle, rule)),
+            );
         })?;
         Ok(Some(chain))
     }
 
-    /// Deletes and inserts rules in one atomic transaction. `remove` holds the handles of the rules to delete.
-    /// The new rules are inserted ahead of the rule whose handle is `before`, or appended if `before` is `None`.
+    /// Deletes and inserts rules in one atomic transaction. `remove` holds the handles of the rules
+    /// to delete. The new rules are inserted ahead of the rule whose handle is `before`, or
+    /// appended if `before` is `None`.
     ///
     /// # Errors
     /// The kernel rejects the transaction.
     pub fn write(&self, remove: &[u64], insert: &[Rule], before: Option<u64>) -> Result<(), Error> {
         let socket = self.socket.as_ref().map_err(Clone::clone)?;
         let mut batch = Batch::new(&self.table_id);
-        remove.iter().for_each(|handle| batch.delete_rule(self.chain, *handle));
-        insert.iter().for_each(|rule| batch.insert_rule(self.chain, rule, before));
+        remove
+            .iter()
+            .for_each(|handle| batch.delete_rule(self.chain, *handle));
+        insert
+            .iter()
+            .for_each(|rule| batch.insert_rule(self.chain, rule, before));
         let rejected = |rejection: crate::io::socket::Rejection| {
             Error::new(&self.table_id, &rejection.label, "write", &rejection.error)
         };

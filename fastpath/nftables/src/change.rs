@@ -87,45 +87,82 @@ impl fmt::Display for TableChange {
         match self {
             Self::Create { what, summary, .. } => write!(f, "create the {what}: {summary}"),
             Self::Replace { what, why, .. } => write!(f, "replace the {what}: {why}"),
-            Self::Add { what, set, elements } => write!(f, "{what}: add to {set}: {}", Abbreviated(elements)),
-            Self::Remove { what, set, elements } => {
+            Self::Add {
+                what,
+                set,
+                elements,
+            } => write!(f, "{what}: add to {set}: {}", Abbreviated(elements)),
+            Self::Remove {
+                what,
+                set,
+                elements,
+            } => {
                 write!(f, "{what}: remove from {set}: {}", Abbreviated(elements))
             }
             Self::Extend { what, chains, sets } => {
-                write!(f, "{what}: add {} chains and {} sets", chains.len(), sets.len())
+                write!(
+                    f,
+                    "{what}: add {} chains and {} sets",
+                    chains.len(),
+                    sets.len()
+                )
             }
             Self::Rewrite { what, chains } => write!(f, "{what}: rewrite {} chains", chains.len()),
             Self::Shrink { what, chains, sets } => {
-                write!(f, "{what}: remove {} chains and {} sets", chains.len(), sets.len())
+                write!(
+                    f,
+                    "{what}: remove {} chains and {} sets",
+                    chains.len(),
+                    sets.len()
+                )
             }
             Self::Delete { what } => write!(f, "delete the {what}"),
         }
     }
 }
 
-/// Splits changes into three transactions: add objects that are still unused, switch traffic, remove unused objects.
+/// Splits changes into three transactions: add objects that are still unused, switch traffic,
+/// remove unused objects.
 ///
-/// A single transaction would race with packets in flight. The kernel evaluates a packet against the rule generation
-/// that was current when the packet arrived, so a new map element could jump to a chain that still looks empty.
-/// Similarly, a new interval set looks empty until shortly after its transaction commits.
+/// A single transaction would race with packets in flight. The kernel evaluates a packet against
+/// the rule generation that was current when the packet arrived, so a new map element could jump to
+/// a chain that still looks empty. Similarly, a new interval set looks empty until shortly after
+/// its transaction commits.
 ///
-/// When a table is created, chains with `ct` expressions go into the second transaction, together with the base chains.
-/// The first `ct` expression enables conntrack, and the base chains must see the first tracked packet of a connection
-/// to know which side initiated it.
+/// When a table is created, chains with `ct` expressions go into the second transaction, together
+/// with the base chains. The first `ct` expression enables conntrack, and the base chains must see
+/// the first tracked packet of a connection to know which side initiated it.
 pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
     let [mut before, mut now, mut after] = <[Vec<TableChange>; 3]>::default();
     for change in changes.iter().cloned() {
         match change {
-            TableChange::Create { what, mut table, summary } => {
+            TableChange::Create {
+                what,
+                mut table,
+                summary,
+            } => {
                 // Maps and other chains may jump to a regular chain, so only its rules wait.
                 let late = table.chains.extract_if(.., |_, chain| chain.takes_effect());
                 let (emptied, chains): (BTreeMap<_, _>, _) =
                     late.partition(|(_, chain)| chain.base.is_none());
-                table.chains.extend(emptied.keys().map(|name| (name.clone(), Chain::default())));
-                before.push(TableChange::Create { what, table, summary });
-                now.push(TableChange::Extend { what, chains, sets: BTreeMap::new() });
+                table
+                    .chains
+                    .extend(emptied.keys().map(|name| (name.clone(), Chain::default())));
+                before.push(TableChange::Create {
+                    what,
+                    table,
+                    summary,
+                });
+                now.push(TableChange::Extend {
+                    what,
+                    chains,
+                    sets: BTreeMap::new(),
+                });
                 if !emptied.is_empty() {
-                    now.push(TableChange::Rewrite { what, chains: emptied });
+                    now.push(TableChange::Rewrite {
+                        what,
+                        chains: emptied,
+                    });
                 }
             }
             TableChange::Extend { .. } => before.push(change),

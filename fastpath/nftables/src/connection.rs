@@ -1,7 +1,7 @@
 //! Reconciles one nftables table: read it, apply the plan, verify.
 //!
-//! The table is cached. Checking it costs one small request, and it is dumped again only after another process has
-//! changed it (see `io::revisions`).
+//! The table is cached. Checking it costs one small request, and it is dumped again only after
+//! another process has changed it (see `io::revisions`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,48 +14,59 @@ use crate::io::revisions::SharedRevisions;
 use crate::io::socket::{Rejection, Socket};
 use crate::table::{Count, Element, Key, Table, TableId, TableState};
 use crate::uapi::{
-    NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE, NFTA_RULE_TABLE,
-    NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_TABLE, NFTA_TABLE_NAME,
+    NFT_MSG_GETCHAIN, NFT_MSG_GETRULE, NFT_MSG_GETSET, NFT_MSG_GETSETELEM, NFT_MSG_GETTABLE,
+    NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_SET, NFTA_SET_ELEM_LIST_TABLE, NFTA_SET_TABLE,
+    NFTA_TABLE_NAME,
 };
 use crate::wire::Attributes;
 
-/// The maximum number of attempts to dump a table while concurrent changes keep interrupting the dump.
+/// The maximum number of attempts to dump a table while concurrent changes keep interrupting the
+/// dump.
 const ATTEMPTS: usize = 16;
 /// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up.
 const ROUNDS: usize = 4;
-/// `NFT_TABLE_F_OWNER` (Linux 5.12): only one socket can change the table, which is deleted when that socket closes.
+/// `NFT_TABLE_F_OWNER` (Linux 5.12): only one socket can change the table, which is deleted when
+/// that socket closes.
 const FLAG_OWNER: u32 = 2;
-/// `NFT_TABLE_F_PERSIST` (Linux 6.9): an owned table stays when its owner exits, and any process may then change it.
+/// `NFT_TABLE_F_PERSIST` (Linux 6.9): an owned table stays when its owner exits, and any process
+/// may then change it.
 const FLAG_PERSIST: u32 = 4;
 /// The flags of a protected table.
 const PROTECTED: u32 = FLAG_OWNER | FLAG_PERSIST;
 
-/// Who may change a table. `nft flush ruleset` skips an owned table, and `nft` cannot load a file that names one.
+/// Who may change a table. `nft flush ruleset` skips an owned table, and `nft` cannot load a file
+/// that names one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ownership {
     /// Any process.
     Shared,
-    /// Only this [`Session`]. The kernel deletes the table when the process exits. Needs Linux 5.12.
+    /// Only this [`Session`]. The kernel deletes the table when the process exits. Needs Linux
+    /// 5.12.
     Transient,
     /// Only this [`Session`]. The table outlives the process, and is then shared. Needs Linux 6.9.
     Persistent,
 }
 
-/// A netlink socket that several [`Connection`]s share. It owns their tables, and counts their transactions, so that
-/// one connection does not mistake another's writes for those of a foreign process.
+/// A netlink socket that several [`Connection`]s share. It owns their tables, and counts their
+/// transactions, so that one connection does not mistake another's writes for those of a foreign
+/// process.
 pub struct Session {
     socket: io::Result<Socket>,
     revisions: SharedRevisions,
 }
 
 impl Session {
-    /// Opens the socket in the calling thread's network namespace. A failure is reported on first use.
+    /// Opens the socket in the calling thread's network namespace. A failure is reported on first
+    /// use.
     pub fn open() -> Self {
-        Self { socket: Socket::open(0), revisions: SharedRevisions::open() }
+        Self {
+            socket: Socket::open(0),
+            revisions: SharedRevisions::open(),
+        }
     }
 
-    /// Returns a number that changes whenever another process has changed any table; `None` if the kernel cannot be
-    /// asked.
+    /// Returns a number that changes whenever another process has changed any table; `None` if the
+    /// kernel cannot be asked.
     pub fn foreign_revision(&self) -> Option<u32> {
         let mut revisions = self.revisions.lock();
         revisions.update(self.socket.as_ref().ok()?, 0).ok()?;
@@ -64,21 +75,32 @@ impl Session {
 
     /// Returns a connection to one table.
     pub fn connect(&self, table_id: TableId) -> Connection {
-        let socket = self.socket.as_ref().map(|socket| socket.for_family(encode::family(table_id.family)));
+        let socket = self
+            .socket
+            .as_ref()
+            .map(|socket| socket.for_family(encode::family(table_id.family)));
         let socket = socket.map_err(|error| Error::new(&table_id, "", "open netlink for", error));
-        Connection { table_id, socket, seen: None, revisions: self.revisions.clone(), protection: 0 }
+        Connection {
+            table_id,
+            socket,
+            seen: None,
+            revisions: self.revisions.clone(),
+            protection: 0,
+        }
     }
 }
 
 /// Reads and changes one table.
 pub struct Connection {
     table_id: TableId,
-    /// The netlink socket, or the error from opening it (the kernel lacks nfnetlink), which is reported on first use.
+    /// The netlink socket, or the error from opening it (the kernel lacks nfnetlink), which is
+    /// reported on first use.
     socket: Result<Socket, Error>,
     /// The cached table, and the revision at which it was read.
     seen: Option<(u32, TableState)>,
     revisions: SharedRevisions,
-    /// The flags of [`PROTECTED`] that the table had when it was last read or written. Plans do not see them.
+    /// The flags of [`PROTECTED`] that the table had when it was last read or written. Plans do not
+    /// see them.
     protection: u32,
 }
 
@@ -97,36 +119,55 @@ impl Connection {
         self.socket.as_ref().map_err(Clone::clone)
     }
 
-    /// Reads the table and applies the changes that `plan` returns, until `plan` returns none. Returns all applied
-    /// changes.
+    /// Reads the table and applies the changes that `plan` returns, until `plan` returns none.
+    /// Returns all applied changes.
     ///
-    /// On a kernel without nf_tables this succeeds if no table is desired. The kernel handles netlink requests
-    /// synchronously, so the call waits only if another process owns the table.
+    /// On a kernel without nf_tables this succeeds if no table is desired. The kernel handles
+    /// netlink requests synchronously, so the call waits only if another process owns the table.
     ///
     /// # Errors
-    /// The kernel lacks nf_tables or rejects a transaction, or another process keeps reverting the changes.
+    /// The kernel lacks nf_tables or rejects a transaction, or another process keeps reverting the
+    /// changes.
     pub fn converge(
         &mut self,
         plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
         let mut done = Vec::new();
-        let mut open = Error::NotConverged { rounds: ROUNDS, first: String::new() };
+        let mut open = Error::NotConverged {
+            rounds: ROUNDS,
+            first: String::new(),
+        };
         for _ in 0..ROUNDS {
             let changes = match self.refresh() {
-                Ok(()) => self.seen.as_ref().map(|(_, state)| plan(state.table.as_ref())).unwrap_or_default(),
-                Err(error) if error.is(&[libc::EOPNOTSUPP]) && plan(None).is_empty() => return Ok(done),
+                Ok(()) => self
+                    .seen
+                    .as_ref()
+                    .map(|(_, state)| plan(state.table.as_ref()))
+                    .unwrap_or_default(),
+                Err(error) if error.is(&[libc::EOPNOTSUPP]) && plan(None).is_empty() => {
+                    return Ok(done);
+                }
                 Err(error) => return Err(error),
             };
-            let Some(change) = changes.first() else { return Ok(done) };
-            open = Error::NotConverged { rounds: ROUNDS, first: change.to_string() };
-            match transactions(&changes).iter().try_for_each(|step| self.apply(step)) {
+            let Some(change) = changes.first() else {
+                return Ok(done);
+            };
+            open = Error::NotConverged {
+                rounds: ROUNDS,
+                first: change.to_string(),
+            };
+            match transactions(&changes)
+                .iter()
+                .try_for_each(|step| self.apply(step))
+            {
                 Ok(()) => {
                     for change in &changes {
                         tracing::debug!(%change, "changed the kernel");
                     }
                     done.extend(changes);
                 }
-                // Another process changed the table after we read it, or the result of our write is unknown.
+                // Another process changed the table after we read it, or the result of our write is
+                // unknown.
                 Err(error) if error.is_temporary() || error.is(&[libc::ENOENT, libc::EEXIST]) => {
                     tracing::debug!(%error, "nftables update failed; retrying");
                     open = error;
@@ -147,18 +188,27 @@ impl Connection {
             Ownership::Transient => FLAG_OWNER,
             Ownership::Persistent => PROTECTED,
         };
-        let table = self.seen.as_ref().and_then(|(_, state)| state.table.as_ref());
-        let Some(table) = table.filter(|table| self.protection != wanted && table.flags == 0) else {
+        let table = self
+            .seen
+            .as_ref()
+            .and_then(|(_, state)| state.table.as_ref());
+        let Some(table) = table.filter(|table| self.protection != wanted && table.flags == 0)
+        else {
             return Ok(());
         };
         let mut batch = Batch::new(&self.table_id);
         if wanted == PROTECTED && self.protection == FLAG_PERSIST {
             batch.add_table(Some(PROTECTED));
         } else {
-            // The kernel only lets a socket adopt a table without an owner. Any other change needs a new table.
+            // The kernel only lets a socket adopt a table without an owner. Any other change needs
+            // a new table.
             let why = String::new();
             batch.change(
-                &TableChange::Replace { what: self.table_id.what, table: table.clone(), why },
+                &TableChange::Replace {
+                    what: self.table_id.what,
+                    table: table.clone(),
+                    why,
+                },
                 wanted,
             );
         }
@@ -173,11 +223,13 @@ impl Connection {
     /// As [`Self::converge`].
     pub fn remove(&mut self) -> Result<bool, Error> {
         let what = self.table_id.what;
-        Ok(!self.converge(|found| Table::plan(None, found, what))?.is_empty())
+        Ok(!self
+            .converge(|found| Table::plan(None, found, what))?
+            .is_empty())
     }
 
-    /// Refreshes the cached table. Transient errors are retried, so that a lost netlink reply is not mistaken for a
-    /// kernel without nf_tables.
+    /// Refreshes the cached table. Transient errors are retried, so that a lost netlink reply is
+    /// not mistaken for a kernel without nf_tables.
     fn refresh(&mut self) -> Result<(), Error> {
         for _ in 0..ATTEMPTS {
             match self.refresh_once() {
@@ -199,7 +251,8 @@ impl Connection {
         Ok(matches!(&self.seen, Some((then, _)) if *then == now))
     }
 
-    /// Discards the cached table. The kernel may remove a chain with its interface, which is no transaction.
+    /// Discards the cached table. The kernel may remove a chain with its interface, which is no
+    /// transaction.
     pub fn forget(&mut self) {
         self.seen = None;
     }
@@ -208,11 +261,14 @@ impl Connection {
         if !self.is_unchanged()? {
             self.seen = None;
             let (revision, state, protection) = self.dump()?;
-            // `nft` owns the tables of a saved ruleset until it exits. The kernel then deletes or releases them, and
-            // tells nobody.
+            // `nft` owns the tables of a saved ruleset until it exits. The kernel then deletes or
+            // releases them, and tells nobody.
             let failed = |error| Error::new(&self.table_id, "", "take over", &error);
             if protection & FLAG_OWNER != 0
-                && !self.socket()?.wait_for_other_owner(&self.table_id.name).map_err(failed)?
+                && !self
+                    .socket()?
+                    .wait_for_other_owner(&self.table_id.name)
+                    .map_err(failed)?
             {
                 return Err(failed(io::Error::from_raw_os_error(libc::EINTR)));
             }
@@ -232,13 +288,16 @@ impl Connection {
         }
         let seen = self.seen.take();
         let mut batch = Batch::new(&self.table_id);
-        changes.iter().for_each(|change| batch.change(change, self.protection));
+        changes
+            .iter()
+            .for_each(|change| batch.change(change, self.protection));
         self.transact(batch)?;
         self.remember(seen, changes);
         Ok(())
     }
 
-    /// Caches the result of a transaction. If another process has written too, the old revision causes a dump.
+    /// Caches the result of a transaction. If another process has written too, the old revision
+    /// causes a dump.
     fn remember(&mut self, before: Option<(u32, TableState)>, changes: &[TableChange]) {
         self.seen = before;
         if let Some((_, state)) = &mut self.seen {
@@ -246,7 +305,8 @@ impl Connection {
         }
     }
 
-    /// Returns the changes that `plan` makes of the table in the kernel, for [`Self::apply_together`].
+    /// Returns the changes that `plan` makes of the table in the kernel, for
+    /// [`Self::apply_together`].
     ///
     /// # Errors
     /// As [`Self::observe`].
@@ -255,23 +315,35 @@ impl Connection {
         plan: impl Fn(Option<&Table>) -> Vec<TableChange>,
     ) -> Result<Vec<TableChange>, Error> {
         self.refresh()?;
-        Ok(plan(self.seen.as_ref().and_then(|(_, state)| state.table.as_ref())))
+        Ok(plan(
+            self.seen
+                .as_ref()
+                .and_then(|(_, state)| state.table.as_ref()),
+        ))
     }
 
-    /// Changes several tables, so that all changes that affect traffic take effect in one transaction. The connections
-    /// must belong to one [`Session`].
+    /// Changes several tables, so that all changes that affect traffic take effect in one
+    /// transaction. The connections must belong to one [`Session`].
     ///
     /// # Errors
     /// The kernel rejects a transaction. The error names the first table, whichever was at fault.
     pub fn apply_together(tables: &mut [(&mut Self, Vec<TableChange>)]) -> Result<(), Error> {
-        let steps: Vec<_> = tables.iter().map(|(_, changes)| transactions(changes)).collect();
+        let steps: Vec<_> = tables
+            .iter()
+            .map(|(_, changes)| transactions(changes))
+            .collect();
         for step in (0..3).filter(|step| steps.iter().any(|steps| !steps[*step].is_empty())) {
-            let seen: Vec<_> = tables.iter_mut().map(|(connection, _)| connection.seen.take()).collect();
+            let seen: Vec<_> = tables
+                .iter_mut()
+                .map(|(connection, _)| connection.seen.take())
+                .collect();
             let sender = &*tables[0].0;
             let mut batch = Batch::new(&sender.table_id);
             for ((connection, _), steps) in tables.iter().zip(&steps) {
                 batch.switch_to(&connection.table_id);
-                steps[step].iter().for_each(|change| batch.change(change, connection.protection));
+                steps[step]
+                    .iter()
+                    .for_each(|change| batch.change(change, connection.protection));
             }
             sender.transact(batch)?;
             for (((connection, _), steps), seen) in tables.iter_mut().zip(&steps).zip(seen) {
@@ -285,8 +357,9 @@ impl Connection {
     }
 
     fn transact(&self, batch: Batch<'_>) -> Result<(), Error> {
-        let rejected =
-            |rejection: Rejection| Error::new(&self.table_id, &rejection.label, "write", &rejection.error);
+        let rejected = |rejection: Rejection| {
+            Error::new(&self.table_id, &rejection.label, "write", &rejection.error)
+        };
         // Earlier transactions of others must not be mixed up with this one.
         self.revision(0)?;
         self.socket()?.transact(batch).map_err(rejected)?;
@@ -302,11 +375,12 @@ impl Connection {
         Ok(revisions.of(&self.table_id.name))
     }
 
-    /// Dumps the table and returns it with its revision. The revision is read before the dump, so that a change during
-    /// the dump is detected at the next check.
+    /// Dumps the table and returns it with its revision. The revision is read before the dump, so
+    /// that a change during the dump is detected at the next check.
     ///
     /// # Errors
-    /// The kernel lacks nf_tables or rejects the request, or concurrent changes interrupt every dump.
+    /// The kernel lacks nf_tables or rejects the request, or concurrent changes interrupt every
+    /// dump.
     pub fn observe(&self) -> Result<(u32, TableState), Error> {
         self.dump().map(|(revision, state, _)| (revision, state))
     }
@@ -333,7 +407,8 @@ impl Connection {
         Err(Error::new(&self.table_id, "", "read", &cause))
     }
 
-    /// Reads the rule counters, keyed by chain and rule comment. Unlike [`Self::observe`], this dumps no sets.
+    /// Reads the rule counters, keyed by chain and rule comment. Unlike [`Self::observe`], this
+    /// dumps no sets.
     ///
     /// # Errors
     /// The kernel rejects the request.
@@ -344,7 +419,9 @@ impl Connection {
 
     /// Whether the table was absent when it was last read or written.
     pub fn is_absent(&self) -> bool {
-        self.seen.as_ref().is_some_and(|(_, state)| state.table.is_none())
+        self.seen
+            .as_ref()
+            .is_some_and(|(_, state)| state.table.is_none())
     }
 
     /// Reads the elements of a dynamic set. A missing set counts as empty.
@@ -353,17 +430,22 @@ impl Connection {
     /// The kernel rejects the request.
     pub fn elements(&self, set: &str, key: Key) -> Result<BTreeSet<Element>, Error> {
         let mut elements = BTreeSet::new();
-        self.dump_optional_set(set, |message| elements.extend(decode::elements(message, key, 0)))?;
+        self.dump_optional_set(set, |message| {
+            elements.extend(decode::elements(message, key, 0))
+        })?;
         Ok(elements)
     }
 
-    /// Reads the counters that rules keep in the elements of a dynamic set. A missing set counts as empty.
+    /// Reads the counters that rules keep in the elements of a dynamic set. A missing set counts as
+    /// empty.
     ///
     /// # Errors
     /// The kernel rejects the request.
     pub fn element_counts(&self, set: &str, key: Key) -> Result<BTreeMap<Element, Count>, Error> {
         let mut counts = BTreeMap::new();
-        self.dump_optional_set(set, |message| counts.extend(decode::counted_elements(message, key)))?;
+        self.dump_optional_set(set, |message| {
+            counts.extend(decode::counted_elements(message, key))
+        })?;
         Ok(counts)
     }
 
@@ -384,10 +466,14 @@ impl Connection {
     }
 
     /// Calls `each` with the message of every rule, and returns the rule counters.
-    fn dump_rules(&self, mut each: impl FnMut(&[u8])) -> io::Result<BTreeMap<(String, String), Count>> {
+    fn dump_rules(
+        &self,
+        mut each: impl FnMut(&[u8]),
+    ) -> io::Result<BTreeMap<(String, String), Count>> {
         let socket = self.socket.as_ref().map_err(io::Error::from)?;
         let mut counts = BTreeMap::new();
-        let request = |request: &mut Attributes<'_>| request.text(NFTA_RULE_TABLE, &self.table_id.name);
+        let request =
+            |request: &mut Attributes<'_>| request.text(NFTA_RULE_TABLE, &self.table_id.name);
         socket.dump(NFT_MSG_GETRULE, request, |message| {
             if let Some((rule, count)) = decode::rule_counter(message) {
                 let sum: &mut Count = counts.entry(rule).or_default();
@@ -401,14 +487,25 @@ impl Connection {
     fn read(&self) -> io::Result<TableState> {
         let socket = self.socket.as_ref().map_err(io::Error::from)?;
         let name = self.table_id.name.as_str();
-        let flags = match socket.get(NFT_MSG_GETTABLE, |request| request.text(NFTA_TABLE_NAME, name)) {
+        let flags = match socket.get(NFT_MSG_GETTABLE, |request| {
+            request.text(NFTA_TABLE_NAME, name)
+        }) {
             Ok(found) => decode::table(&found),
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(TableState::default()),
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
+                return Ok(TableState::default());
+            }
             Err(error) => return Err(error),
         };
-        let mut table = Table { flags, ..Table::default() };
+        let mut table = Table {
+            flags,
+            ..Table::default()
+        };
         // The kernel lists the chains of all tables in a family.
-        socket.dump(NFT_MSG_GETCHAIN, |_| {}, |found| table.chains.extend(decode::chain(found, name)))?;
+        socket.dump(
+            NFT_MSG_GETCHAIN,
+            |_| {},
+            |found| table.chains.extend(decode::chain(found, name)),
+        )?;
         let counts = self.dump_rules(|message| {
             if let Some((chain, rule)) = decode::rule(message, name) {
                 table.chains.entry(chain).or_default().rules.push(rule);
@@ -420,12 +517,21 @@ impl Connection {
             |found| table.sets.extend(decode::set(found, name)),
         )?;
         // Skip dynamic sets, whose elements the kernel manages.
-        for (set, found) in table.sets.iter_mut().filter(|(_, found)| !found.is_dynamic()) {
+        for (set, found) in table
+            .sets
+            .iter_mut()
+            .filter(|(_, found)| !found.is_dynamic())
+        {
             self.dump_set(set, |message| {
-                found.elements.extend(decode::elements(message, found.key, found.flags))
+                found
+                    .elements
+                    .extend(decode::elements(message, found.key, found.flags))
             })?;
         }
-        Ok(TableState { table: Some(table), counts })
+        Ok(TableState {
+            table: Some(table),
+            counts,
+        })
     }
 }
 
@@ -438,8 +544,17 @@ mod tests {
 
     #[test]
     fn without_a_socket_an_unwanted_table_is_absent_and_a_wanted_one_is_an_error() {
-        let table_id = TableId { family: Family::Inet, name: "weft".to_owned(), what: "filter" };
-        let missing = Error::new(&table_id, "", "open netlink for", &Errno::EPROTONOSUPPORT.into());
+        let table_id = TableId {
+            family: Family::Inet,
+            name: "weft".to_owned(),
+            what: "filter",
+        };
+        let missing = Error::new(
+            &table_id,
+            "",
+            "open netlink for",
+            &Errno::EPROTONOSUPPORT.into(),
+        );
         let mut connection = Connection {
             table_id,
             socket: Err(missing.clone()),
@@ -448,7 +563,10 @@ mod tests {
             protection: 0,
         };
         let table = Table::default();
-        assert_eq!(connection.converge(|found| Table::plan(None, found, "filter")), Ok(vec![]));
+        assert_eq!(
+            connection.converge(|found| Table::plan(None, found, "filter")),
+            Ok(vec![])
+        );
         let desired = |found: Option<&Table>| Table::plan(Some((&table, "")), found, "filter");
         assert_eq!(connection.converge(desired), Err(missing));
     }

@@ -1,7 +1,8 @@
 //! Lists and deletes conntrack entries over ctnetlink.
 //!
-//! NAT rules see only the first packet of a connection; later packets follow its conntrack entry for as long as
-//! traffic keeps it alive. A rule change therefore affects an existing connection only once the entry is deleted.
+//! NAT rules see only the first packet of a connection; later packets follow its conntrack entry
+//! for as long as traffic keeps it alive. A rule change therefore affects an existing connection
+//! only once the entry is deleted.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +24,8 @@ const CTA_ZONE: u16 = 18;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 const CTA_PROTO_NUM: u16 = 1;
-/// The ctnetlink attribute types of one end of a tuple, in the order: IPv4 address, IPv6 address, port.
+/// The ctnetlink attribute types of one end of a tuple, in the order: IPv4 address, IPv6 address,
+/// port.
 const SOURCE: [u16; 3] = [1, 3, 2];
 const DESTINATION: [u16; 3] = [2, 4, 3];
 /// `NFPROTO_UNSPEC`.
@@ -46,7 +48,10 @@ pub struct Flow {
 
 impl Flow {
     fn decode(entry: &[u8]) -> Option<Self> {
-        let (original, reply) = (attribute(entry, CTA_TUPLE_ORIG)?, attribute(entry, CTA_TUPLE_REPLY)?);
+        let (original, reply) = (
+            attribute(entry, CTA_TUPLE_ORIG)?,
+            attribute(entry, CTA_TUPLE_REPLY)?,
+        );
         Some(Self {
             protocol: *attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?,
             client: end(original, SOURCE)?,
@@ -61,21 +66,25 @@ fn end(tuple: &[u8], [ipv4, ipv6, port]: [u16; 3]) -> Option<SocketAddr> {
     let addresses = attribute(tuple, CTA_TUPLE_IP)?;
     let address = address(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)?;
     let port = attribute(attribute(tuple, CTA_TUPLE_PROTO)?, port).and_then(<[u8]>::first_chunk);
-    Some(SocketAddr::new(address, port.map_or(0, |bytes| u16::from_be_bytes(*bytes))))
+    Some(SocketAddr::new(
+        address,
+        port.map_or(0, |bytes| u16::from_be_bytes(*bytes)),
+    ))
 }
 
 /// The conntrack table of one network namespace.
 pub struct Conntrack {
     entries: Socket,
-    /// The sockets for deleting conntrack entries. They are separate from the dump socket, so that entries can be
-    /// deleted while the dump is running, without buffering it.
+    /// The sockets for deleting conntrack entries. They are separate from the dump socket, so that
+    /// entries can be deleted while the dump is running, without buffering it.
     ipv4: Socket,
     ipv6: Socket,
     chains: Socket,
 }
 
 impl Conntrack {
-    /// Opens netlink sockets in the calling thread's network namespace. This does not enable conntrack.
+    /// Opens netlink sockets in the calling thread's network namespace. This does not enable
+    /// conntrack.
     ///
     /// # Errors
     /// The kernel lacks nfnetlink.
@@ -89,19 +98,29 @@ impl Conntrack {
         })
     }
 
-    /// Deletes the entries that match `is_stale` and returns their number. This dumps the whole conntrack table, so it
-    /// can block for a long time on a busy host.
+    /// Deletes the entries that match `is_stale` and returns their number. This dumps the whole
+    /// conntrack table, so it can block for a long time on a busy host.
     ///
     /// # Errors
-    /// The kernel lacks `nf_conntrack_netlink` or rejects a request. Some entries may already have been deleted.
+    /// The kernel lacks `nf_conntrack_netlink` or rejects a request. Some entries may already have
+    /// been deleted.
     pub fn delete(&self, is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
         let (mut deleted, mut failure) = (0, None);
         self.entries.dump(
             IPCTNL_MSG_CT_GET,
             |_| {},
             |entry| {
-                let Some(flow) = Flow::decode(entry).filter(&is_stale) else { return };
-                match delete(if flow.client.is_ipv4() { &self.ipv4 } else { &self.ipv6 }, entry) {
+                let Some(flow) = Flow::decode(entry).filter(&is_stale) else {
+                    return;
+                };
+                match delete(
+                    if flow.client.is_ipv4() {
+                        &self.ipv4
+                    } else {
+                        &self.ipv6
+                    },
+                    entry,
+                ) {
                     Ok(()) => deleted += 1,
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {} // It has just expired.
                     Err(error) => failure = Some(error),
@@ -114,7 +133,8 @@ impl Conntrack {
     /// Whether any table other than `own_table` has a NAT chain on a hook where DNAT is possible.
     ///
     /// # Errors
-    /// The kernel lacks nf_tables or rejects the request, or a concurrent change interrupts the dump.
+    /// The kernel lacks nf_tables or rejects the request, or a concurrent change interrupts the
+    /// dump.
     pub fn others_translate(&self, own_table: &str) -> io::Result<bool> {
         let mut found = false;
         self.chains.dump(
@@ -123,14 +143,17 @@ impl Conntrack {
             |message| {
                 let table = text(message, NFTA_CHAIN_TABLE).filter(|table| table != own_table);
                 let base = table.and_then(|table| decode::chain(message, &table)?.1.base);
-                found |= base.is_some_and(|base| base.kind == "nat" && base.hook != Hook::Postrouting as u32);
+                found |= base.is_some_and(|base| {
+                    base.kind == "nat" && base.hook != Hook::Postrouting as u32
+                });
             },
         )?;
         Ok(found)
     }
 }
 
-/// Deletes one conntrack entry. `entry` must contain the original tuple: a request without it flushes the whole table.
+/// Deletes one conntrack entry. `entry` must contain the original tuple: a request without it
+/// flushes the whole table.
 fn delete(socket: &Socket, entry: &[u8]) -> io::Result<()> {
     socket.command(IPCTNL_MSG_CT_DELETE, |request| {
         for kind in [CTA_TUPLE_ORIG, CTA_ZONE, CTA_ID] {

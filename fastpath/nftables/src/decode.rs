@@ -1,7 +1,8 @@
 //! Decodes nf_tables netlink messages into the table model.
 //!
-//! The kernel dumps a rule as it was written, expression by expression. An expression that `encode` would not produce
-//! (for example, with a different register or operator) decodes as `Other`, so the rule differs from any desired rule.
+//! The kernel dumps a rule as it was written, expression by expression. An expression that `encode`
+//! would not produce (for example, with a different register or operator) decodes as `Other`, so
+//! the rule differs from any desired rule.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -21,7 +22,8 @@ pub(crate) fn generation(message: &[u8]) -> Option<u32> {
     number(message, NFTA_GEN_ID)
 }
 
-/// Decodes the name of the table that a notification is about. Every kind of object has it in the same attribute.
+/// Decodes the name of the table that a notification is about. Every kind of object has it in the
+/// same attribute.
 pub(crate) fn table_name(message: &[u8]) -> Option<String> {
     text(message, NFTA_TABLE_NAME)
 }
@@ -38,27 +40,54 @@ pub(crate) fn chain(message: &[u8], table: &str) -> Option<(String, Chain)> {
         kind: text(message, NFTA_CHAIN_TYPE).unwrap_or_default(),
         hook: number(hook, NFTA_HOOK_HOOKNUM).unwrap_or(u32::MAX),
         device: text(hook, NFTA_HOOK_DEV),
-        priority: number(hook, NFTA_HOOK_PRIORITY).unwrap_or_default().cast_signed(),
+        priority: number(hook, NFTA_HOOK_PRIORITY)
+            .unwrap_or_default()
+            .cast_signed(),
         accepts: number(message, NFTA_CHAIN_POLICY) == Some(NF_ACCEPT),
     });
-    Some((text(message, NFTA_CHAIN_NAME)?, Chain { base, rules: Vec::new() }))
+    Some((
+        text(message, NFTA_CHAIN_NAME)?,
+        Chain {
+            base,
+            rules: Vec::new(),
+        },
+    ))
 }
 
 /// Decodes a rule into its chain's name and the rule. `None` if it belongs to another table.
 pub(crate) fn rule(message: &[u8], table: &str) -> Option<(String, Rule)> {
     of(message, NFTA_RULE_TABLE, table)?;
     let list = attribute(message, NFTA_RULE_EXPRESSIONS).unwrap_or_default();
-    let parts = || attributes(list).filter(|(kind, _)| *kind == NFTA_LIST_ELEM).map(|(_, part)| part);
-    let expressions = parts().filter(|part| iptables_comment(part).is_none()).map(expression).collect();
-    let comment = comment(message).or_else(|| parts().find_map(iptables_comment)).unwrap_or_default();
-    let rule = Rule { expressions, comment: comment.into() };
+    let parts = || {
+        attributes(list)
+            .filter(|(kind, _)| *kind == NFTA_LIST_ELEM)
+            .map(|(_, part)| part)
+    };
+    let expressions = parts()
+        .filter(|part| iptables_comment(part).is_none())
+        .map(expression)
+        .collect();
+    let comment = comment(message)
+        .or_else(|| parts().find_map(iptables_comment))
+        .unwrap_or_default();
+    let rule = Rule {
+        expressions,
+        comment: comment.into(),
+    };
     Some((text(message, NFTA_RULE_CHAIN)?, rule))
 }
 
 /// Decodes only the chain, the comment and the counter of a rule. `None` if it has no counter.
 pub(crate) fn rule_counter(message: &[u8]) -> Option<((String, String), Count)> {
-    let count = attributes(attribute(message, NFTA_RULE_EXPRESSIONS)?).find_map(|(_, part)| count(part))?;
-    Some(((text(message, NFTA_RULE_CHAIN)?, comment(message).unwrap_or_default()), count))
+    let count =
+        attributes(attribute(message, NFTA_RULE_EXPRESSIONS)?).find_map(|(_, part)| count(part))?;
+    Some((
+        (
+            text(message, NFTA_RULE_CHAIN)?,
+            comment(message).unwrap_or_default(),
+        ),
+        count,
+    ))
 }
 
 /// Decodes the kernel-assigned handle of a rule.
@@ -66,25 +95,60 @@ pub(crate) fn handle(message: &[u8]) -> Option<u64> {
     long(message, NFTA_RULE_HANDLE)
 }
 
-/// Decodes a set's name and definition, without its elements. `None` if it belongs to another table.
+/// Decodes a set's name and definition, without its elements. `None` if it belongs to another
+/// table.
 pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
     of(message, NFTA_SET_TABLE, table)?;
-    let found = (number(message, NFTA_SET_KEY_TYPE), number(message, NFTA_SET_KEY_LEN));
-    let pairs = [Key::Ipv4Pair, Key::Ipv6Pair, Key::InterfaceMac, Key::InterfaceIpv4, Key::InterfaceIpv6];
-    let single = [Key::Ipv4, Key::Ipv6, Key::Interface, Key::Port, Key::Protocol, Key::Mark, Key::Mac];
-    let known =
-        single.into_iter().chain(pairs).chain([Key::Ipv4Mac, Key::InterfaceMacIpv4, Key::InterfaceMark]);
-    let known = known.chain(IpVersion::ALL.map(Key::Connection)).chain(IpVersion::ALL.map(Key::AddressMark));
-    let known = known.chain([Key::NdpTarget, Key::InterfaceNdpTarget, Key::InterfaceNdpMac]);
+    let found = (
+        number(message, NFTA_SET_KEY_TYPE),
+        number(message, NFTA_SET_KEY_LEN),
+    );
+    let pairs = [
+        Key::Ipv4Pair,
+        Key::Ipv6Pair,
+        Key::InterfaceMac,
+        Key::InterfaceIpv4,
+        Key::InterfaceIpv6,
+    ];
+    let single = [
+        Key::Ipv4,
+        Key::Ipv6,
+        Key::Interface,
+        Key::Port,
+        Key::Protocol,
+        Key::Mark,
+        Key::Mac,
+    ];
+    let known = single.into_iter().chain(pairs).chain([
+        Key::Ipv4Mac,
+        Key::InterfaceMacIpv4,
+        Key::InterfaceMark,
+    ]);
+    let known = known
+        .chain(IpVersion::ALL.map(Key::Connection))
+        .chain(IpVersion::ALL.map(Key::AddressMark));
+    let known = known.chain([
+        Key::NdpTarget,
+        Key::InterfaceNdpTarget,
+        Key::InterfaceNdpMac,
+    ]);
     let is = |candidate: &Key| {
         key(*candidate).is_some_and(|(kind, length, _)| found == (Some(kind), Some(length)))
     };
-    let key =
-        NatMap::decode(message).map(Key::Nat).or_else(|| known.into_iter().find(is)).unwrap_or(Key::Other);
+    let key = NatMap::decode(message)
+        .map(Key::Nat)
+        .or_else(|| known.into_iter().find(is))
+        .unwrap_or(Key::Other);
     let flags = number(message, NFTA_SET_FLAGS).unwrap_or_default();
     let timeout = long(message, NFTA_SET_TIMEOUT).unwrap_or_default() / MILLISECONDS;
     let size = attribute(message, NFTA_SET_DESC).and_then(|desc| number(desc, NFTA_SET_DESC_SIZE));
-    let set = Set { key, flags, timeout, size: size.unwrap_or_default(), elements: Elements::default() };
+    let set = Set {
+        key,
+        flags,
+        timeout,
+        size: size.unwrap_or_default(),
+        elements: Elements::default(),
+    };
     Some((text(message, NFTA_SET_NAME)?, set))
 }
 
@@ -111,7 +175,10 @@ pub(crate) fn counted_elements(message: &[u8], key: Key) -> impl Iterator<Item =
     let list = attribute(message, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
     attributes(list).filter_map(move |(_, found)| {
         let bytes = attribute(attribute(found, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
-        Some((element(bytes, key), count(attribute(found, NFTA_SET_ELEM_EXPR)?)?))
+        Some((
+            element(bytes, key),
+            count(attribute(found, NFTA_SET_ELEM_EXPR)?)?,
+        ))
     })
 }
 
@@ -119,19 +186,25 @@ pub(crate) fn counted_elements(message: &[u8], key: Key) -> impl Iterator<Item =
 fn chain_of(found: &[u8], bytes: &[u8]) -> Option<Element> {
     let verdict = attribute(attribute(found, NFTA_SET_ELEM_DATA)?, NFTA_DATA_VERDICT)?;
     let chain = text(verdict, NFTA_VERDICT_CHAIN)?;
-    (number(verdict, NFTA_VERDICT_CODE)? == NFT_JUMP).then_some(Element::Chain(address(bytes)?, chain))
+    (number(verdict, NFTA_VERDICT_CODE)? == NFT_JUMP)
+        .then_some(Element::Chain(address(bytes)?, chain))
 }
 
 /// Decodes an element of a map whose values are next-hop MAC addresses.
 fn next_mac(found: &[u8], bytes: &[u8]) -> Option<Element> {
     let (address, mac) = bytes.split_first_chunk::<4>()?;
     let next = attribute(attribute(found, NFTA_SET_ELEM_DATA)?, NFTA_DATA_VALUE)?;
-    Some(Element::NextMac(Ipv4Addr::from(*address), *mac.first_chunk()?, *next.first_chunk()?))
+    Some(Element::NextMac(
+        Ipv4Addr::from(*address),
+        *mac.first_chunk()?,
+        *next.first_chunk()?,
+    ))
 }
 
 /// Decodes the start or end element of an interval.
 fn bound(found: &[u8], bytes: &[u8]) -> Option<Element> {
-    let ends = number(found, NFTA_SET_ELEM_FLAGS).unwrap_or_default() & NFT_SET_ELEM_INTERVAL_END != 0;
+    let ends =
+        number(found, NFTA_SET_ELEM_FLAGS).unwrap_or_default() & NFT_SET_ELEM_INTERVAL_END != 0;
     let bound = if ends { Bound::End } else { Bound::Begin };
     Some(match bytes.try_into() {
         Ok(port) => Element::PortBound(u16::from_be_bytes(port), bound),
@@ -141,8 +214,14 @@ fn bound(found: &[u8], bytes: &[u8]) -> Option<Element> {
 
 pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
-        4 => bytes.try_into().ok().map(|octets: [u8; 4]| IpAddr::V4(Ipv4Addr::from(octets))),
-        16 => bytes.try_into().ok().map(|octets: [u8; 16]| IpAddr::V6(Ipv6Addr::from(octets))),
+        4 => bytes
+            .try_into()
+            .ok()
+            .map(|octets: [u8; 4]| IpAddr::V4(Ipv4Addr::from(octets))),
+        16 => bytes
+            .try_into()
+            .ok()
+            .map(|octets: [u8; 16]| IpAddr::V6(Ipv6Addr::from(octets))),
         _ => None,
     }
 }
@@ -151,10 +230,13 @@ fn expression(part: &[u8]) -> Expression {
     let name = text(part, NFTA_EXPR_NAME).unwrap_or_default();
     let data = attribute(part, NFTA_EXPR_DATA).unwrap_or_default();
     let known = match name.as_str() {
-        "meta" => meta(data).or_else(|| set_mark(data)).or_else(|| concat_mark(data)),
+        "meta" => meta(data)
+            .or_else(|| set_mark(data))
+            .or_else(|| concat_mark(data)),
         "numgen" => round_robin(data),
         "payload" => payload(data).or_else(|| write(data)),
-        "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1) && attributes(data).count() == 1)
+        "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1)
+            && attributes(data).count() == 1)
             .then_some(Expression::Fwd),
         "hash" => ifindex(data),
         "fib" => address_kind(data),
@@ -170,7 +252,8 @@ fn expression(part: &[u8]) -> Expression {
         "immediate" => verdict(data).or_else(|| value(data)),
         "reject" => Some(Expression::Reject),
         // An xtables target, as written by iptables-nft.
-        "target" => (text(data, NFTA_TARGET_NAME).as_deref() == Some("REJECT")).then_some(Expression::Reject),
+        "target" => (text(data, NFTA_TARGET_NAME).as_deref() == Some("REJECT"))
+            .then_some(Expression::Reject),
         _ => None,
     };
     known.unwrap_or(Expression::Other(name))
@@ -191,7 +274,10 @@ fn meta(data: &[u8]) -> Option<Expression> {
         Meta::Length,
         Meta::PacketType,
     ];
-    known.into_iter().find(|meta| found == (NFT_REG_1, meta_key(*meta))).map(Expression::Meta)
+    known
+        .into_iter()
+        .find(|meta| found == (NFT_REG_1, meta_key(*meta)))
+        .map(Expression::Meta)
 }
 
 fn set_mark(data: &[u8]) -> Option<Expression> {
@@ -201,12 +287,20 @@ fn set_mark(data: &[u8]) -> Option<Expression> {
 
 fn concat_mark(data: &[u8]) -> Option<Expression> {
     let found = (number(data, NFTA_META_DREG)?, number(data, NFTA_META_KEY)?);
-    (4..64).step_by(4).find(|at| found == (register(*at), NFT_META_MARK)).map(Expression::ConcatMark)
+    (4..64)
+        .step_by(4)
+        .find(|at| found == (register(*at), NFT_META_MARK))
+        .map(Expression::ConcatMark)
 }
 
 fn ifindex(data: &[u8]) -> Option<Expression> {
-    let found = (number(data, NFTA_HASH_DREG)?, number(data, NFTA_HASH_MODULUS)?);
-    number(data, NFTA_HASH_OFFSET).filter(|_| found == (NFT_REG_1, 1)).map(Expression::Ifindex)
+    let found = (
+        number(data, NFTA_HASH_DREG)?,
+        number(data, NFTA_HASH_MODULUS)?,
+    );
+    number(data, NFTA_HASH_OFFSET)
+        .filter(|_| found == (NFT_REG_1, 1))
+        .map(Expression::Ifindex)
 }
 
 fn round_robin(data: &[u8]) -> Option<Expression> {
@@ -220,17 +314,32 @@ fn round_robin(data: &[u8]) -> Option<Expression> {
 fn part_of(data: &[u8]) -> Option<(Header, u32, u32)> {
     let base = number(data, NFTA_PAYLOAD_BASE)?;
     let known = [Header::Link, Header::Network, Header::Transport];
-    let header = known.into_iter().find(|header| base == payload_base(*header))?;
-    Some((header, number(data, NFTA_PAYLOAD_OFFSET)?, number(data, NFTA_PAYLOAD_LEN)?))
+    let header = known
+        .into_iter()
+        .find(|header| base == payload_base(*header))?;
+    Some((
+        header,
+        number(data, NFTA_PAYLOAD_OFFSET)?,
+        number(data, NFTA_PAYLOAD_LEN)?,
+    ))
 }
 
-/// Decodes a `payload` expression that writes the TTL, or that writes to the packet without updating checksums.
+/// Decodes a `payload` expression that writes the TTL, or that writes to the packet without
+/// updating checksums.
 fn write(data: &[u8]) -> Option<Expression> {
     number(data, NFTA_PAYLOAD_SREG).filter(|register| *register == NFT_REG_1)?;
-    let checksum = [NFTA_PAYLOAD_CSUM_TYPE, NFTA_PAYLOAD_CSUM_OFFSET, NFTA_PAYLOAD_CSUM_FLAGS]
-        .map(|kind| number(data, kind).unwrap_or_default());
+    let checksum = [
+        NFTA_PAYLOAD_CSUM_TYPE,
+        NFTA_PAYLOAD_CSUM_OFFSET,
+        NFTA_PAYLOAD_CSUM_FLAGS,
+    ]
+    .map(|kind| number(data, kind).unwrap_or_default());
     match (part_of(data)?, checksum) {
-        ((header, offset, length), [0, _, 0]) => Some(Expression::Write { header, offset, length }),
+        ((header, offset, length), [0, _, 0]) => Some(Expression::Write {
+            header,
+            offset,
+            length,
+        }),
         ((Header::Network, IPV4_TTL, 1), [NFT_PAYLOAD_CSUM_INET, IPV4_CHECKSUM, 0]) => {
             Some(Expression::SetTtl)
         }
@@ -242,13 +351,26 @@ fn payload(data: &[u8]) -> Option<Expression> {
     let found = number(data, NFTA_PAYLOAD_DREG)?;
     let (header, offset, length) = part_of(data)?;
     match (0..64).step_by(4).find(|at| register(*at) == found)? {
-        0 => Some(Expression::Payload { header, offset, length }),
-        at => Some(Expression::ConcatPayload { at, header, offset, length }),
+        0 => Some(Expression::Payload {
+            header,
+            offset,
+            length,
+        }),
+        at => Some(Expression::ConcatPayload {
+            at,
+            header,
+            offset,
+            length,
+        }),
     }
 }
 
 fn address_kind(data: &[u8]) -> Option<Expression> {
-    let found = (number(data, NFTA_FIB_DREG)?, number(data, NFTA_FIB_RESULT)?, number(data, NFTA_FIB_FLAGS)?);
+    let found = (
+        number(data, NFTA_FIB_DREG)?,
+        number(data, NFTA_FIB_RESULT)?,
+        number(data, NFTA_FIB_FLAGS)?,
+    );
     match found {
         (NFT_REG_1, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR) => Some(Expression::SourceType),
         (NFT_REG_1, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR) => Some(Expression::DestinationType),
@@ -259,7 +381,13 @@ fn address_kind(data: &[u8]) -> Option<Expression> {
 /// Decodes a `ct` expression that loads or stores a direction-independent conntrack field.
 fn ct(data: &[u8]) -> Option<Expression> {
     let key = number(data, NFTA_CT_KEY)?;
-    let known = [CtKey::State, CtKey::Direction, CtKey::Status, CtKey::Mark, CtKey::Labels];
+    let known = [
+        CtKey::State,
+        CtKey::Direction,
+        CtKey::Status,
+        CtKey::Mark,
+        CtKey::Labels,
+    ];
     let field = known.into_iter().find(|field| ct_key(*field) == key)?;
     match (number(data, NFTA_CT_DREG), number(data, NFTA_CT_SREG)) {
         (Some(NFT_REG_1), None) => Some(Expression::Ct(field)),
@@ -290,9 +418,13 @@ fn value(data: &[u8]) -> Option<Expression> {
     }
 }
 
-/// Decodes a `bitwise` expression that is a plain AND mask. Returns `None` for shifts and for a non-zero XOR operand.
+/// Decodes a `bitwise` expression that is a plain AND mask. Returns `None` for shifts and for a
+/// non-zero XOR operand.
 fn mask(data: &[u8]) -> Option<Expression> {
-    let found = (number(data, NFTA_BITWISE_SREG)?, number(data, NFTA_BITWISE_DREG)?);
+    let found = (
+        number(data, NFTA_BITWISE_SREG)?,
+        number(data, NFTA_BITWISE_DREG)?,
+    );
     let value = |kind| Some(attribute(attribute(data, kind)?, NFTA_DATA_VALUE)?.to_vec());
     let plain = number(data, NFTA_BITWISE_OP).unwrap_or_default() == 0
         && value(NFTA_BITWISE_XOR)?.iter().all(|byte| *byte == 0);
@@ -306,7 +438,8 @@ fn masquerade(data: &[u8]) -> Option<Expression> {
     ours.then_some(Expression::Masquerade)
 }
 
-/// Decodes the xtables match `-m conntrack --ctstate RELATED,ESTABLISHED,DNAT`, ignoring the kernel's trailing padding.
+/// Decodes the xtables match `-m conntrack --ctstate RELATED,ESTABLISHED,DNAT`, ignoring the
+/// kernel's trailing padding.
 fn established(data: &[u8]) -> Option<Expression> {
     let info = attribute(data, NFTA_MATCH_INFO)?;
     let ours = text(data, NFTA_MATCH_NAME)? == CONNTRACK
@@ -330,7 +463,11 @@ fn comparison(data: &[u8]) -> Option<Expression> {
 fn lookup(data: &[u8]) -> Option<Expression> {
     let set = text(data, NFTA_LOOKUP_SET)?;
     let flags = number(data, NFTA_LOOKUP_FLAGS).unwrap_or_default();
-    match (number(data, NFTA_LOOKUP_SREG)?, number(data, NFTA_LOOKUP_DREG), flags) {
+    match (
+        number(data, NFTA_LOOKUP_SREG)?,
+        number(data, NFTA_LOOKUP_DREG),
+        flags,
+    ) {
         (NFT_REG_1, None, 0) => Some(Expression::In(set)),
         (NFT_REG_1, None, NFT_LOOKUP_F_INV) => Some(Expression::NotIn(set)),
         (NFT_REG_1, Some(NFT_REG_VERDICT), 0) => Some(Expression::VerdictMap(set)),
@@ -355,7 +492,9 @@ fn dynamic(data: &[u8]) -> Option<Expression> {
         (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain && count(inner).is_some() => {
             Some(Expression::CountIn(set))
         }
-        (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain => Some(Expression::OverRate(set, above(inner)?)),
+        (NFT_DYNSET_OP_UPDATE, Some(inner)) if plain => {
+            Some(Expression::OverRate(set, above(inner)?))
+        }
         _ => None,
     }
 }
@@ -368,9 +507,12 @@ fn connections(part: &[u8]) -> Option<u32> {
 }
 
 fn above(part: &[u8]) -> Option<Limit> {
-    let data =
-        attribute(part, NFTA_EXPR_DATA).filter(|_| text(part, NFTA_EXPR_NAME).as_deref() == Some("limit"))?;
-    let kind = (number(data, NFTA_LIMIT_TYPE)?, number(data, NFTA_LIMIT_FLAGS)?);
+    let data = attribute(part, NFTA_EXPR_DATA)
+        .filter(|_| text(part, NFTA_EXPR_NAME).as_deref() == Some("limit"))?;
+    let kind = (
+        number(data, NFTA_LIMIT_TYPE)?,
+        number(data, NFTA_LIMIT_FLAGS)?,
+    );
     let limit = Limit {
         packets: long(data, NFTA_LIMIT_RATE)?,
         seconds: long(data, NFTA_LIMIT_UNIT)?,
@@ -381,7 +523,10 @@ fn above(part: &[u8]) -> Option<Limit> {
 
 fn verdict(data: &[u8]) -> Option<Expression> {
     let verdict = attribute(attribute(data, NFTA_IMMEDIATE_DATA)?, NFTA_DATA_VERDICT)?;
-    match (number(data, NFTA_IMMEDIATE_DREG)?, number(verdict, NFTA_VERDICT_CODE)?) {
+    match (
+        number(data, NFTA_IMMEDIATE_DREG)?,
+        number(verdict, NFTA_VERDICT_CODE)?,
+    ) {
         (NFT_REG_VERDICT, NF_DROP) => Some(Expression::Drop),
         (NFT_REG_VERDICT, NF_ACCEPT) => Some(Expression::Accept),
         (NFT_REG_VERDICT, NFT_RETURN) => Some(Expression::Return),
@@ -394,13 +539,18 @@ fn verdict(data: &[u8]) -> Option<Expression> {
 fn count(part: &[u8]) -> Option<Count> {
     (attribute(part, NFTA_EXPR_NAME)? == b"counter\0").then_some(())?;
     let data = attribute(part, NFTA_EXPR_DATA)?;
-    Some(Count { packets: long(data, NFTA_COUNTER_PACKETS)?, bytes: long(data, NFTA_COUNTER_BYTES)? })
+    Some(Count {
+        packets: long(data, NFTA_COUNTER_PACKETS)?,
+        bytes: long(data, NFTA_COUNTER_BYTES)?,
+    })
 }
 
 fn comment(message: &[u8]) -> Option<String> {
     let mut userdata = attribute(message, NFTA_RULE_USERDATA).unwrap_or_default();
     while let [kind, length, rest @ ..] = userdata {
-        let Some((value, rest)) = rest.split_at_checked(usize::from(*length)) else { break };
+        let Some((value, rest)) = rest.split_at_checked(usize::from(*length)) else {
+            break;
+        };
         if *kind == NFTNL_UDATA_COMMENT {
             return Some(until_zero(value));
         }
@@ -409,10 +559,13 @@ fn comment(message: &[u8]) -> Option<String> {
     None
 }
 
-/// Decodes an xtables `comment` match. Our rule comments take this form after `iptables-save | iptables-restore`.
+/// Decodes an xtables `comment` match. Our rule comments take this form after
+/// `iptables-save | iptables-restore`.
 fn iptables_comment(part: &[u8]) -> Option<String> {
-    let data = (text(part, NFTA_EXPR_NAME)? == "match").then(|| attribute(part, NFTA_EXPR_DATA))??;
-    (text(data, NFTA_MATCH_NAME)? == "comment").then(|| attribute(data, NFTA_MATCH_INFO).map(until_zero))?
+    let data =
+        (text(part, NFTA_EXPR_NAME)? == "match").then(|| attribute(part, NFTA_EXPR_DATA))??;
+    (text(data, NFTA_MATCH_NAME)? == "comment")
+        .then(|| attribute(data, NFTA_MATCH_INFO).map(until_zero))?
 }
 
 fn of(message: &[u8], kind: u16, table: &str) -> Option<()> {

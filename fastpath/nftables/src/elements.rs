@@ -13,8 +13,9 @@ const WIDTH: u8 = 128;
 
 /// An ordered set of [`Element`]s.
 ///
-/// A policy's set can hold every container of the cluster, and changes with each of them. Containers have neighbouring
-/// addresses, so [`Element::Address`] is stored in bitmaps: 100,000 containers take about 1,000 of them.
+/// A policy's set can hold every container of the cluster, and changes with each of them.
+/// Containers have neighbouring addresses, so [`Element::Address`] is stored in bitmaps: 100,000
+/// containers take about 1,000 of them.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Elements {
     /// The bitmaps by their first address. None is zero.
@@ -50,7 +51,9 @@ impl Elements {
 
     /// Whether the set has this element.
     pub fn contains(&self, element: &Element) -> bool {
-        let Element::Address(address) = element else { return self.others.contains(element) };
+        let Element::Address(address) = element else {
+            return self.others.contains(element);
+        };
         let (first, bit) = locate(*address);
         self.bitmap(first) & bit != 0
     }
@@ -62,7 +65,10 @@ impl Elements {
 
     /// Returns the elements in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Element> {
-        let addresses = self.addresses.iter().flat_map(|(first, bitmap)| expand(*first, *bitmap));
+        let addresses = self
+            .addresses
+            .iter()
+            .flat_map(|(first, bitmap)| expand(*first, *bitmap));
         addresses.chain(self.others.iter().cloned())
     }
 
@@ -71,9 +77,15 @@ impl Elements {
         if self == other {
             return Self::default();
         }
-        let bitmaps = self.addresses.iter().map(|(first, bitmap)| (*first, bitmap & !other.bitmap(*first)));
+        let bitmaps = self
+            .addresses
+            .iter()
+            .map(|(first, bitmap)| (*first, bitmap & !other.bitmap(*first)));
         let addresses = bitmaps.filter(|(_, bitmap)| *bitmap != 0).collect();
-        Self { addresses: Arc::new(addresses), others: &self.others - &other.others }
+        Self {
+            addresses: Arc::new(addresses),
+            others: &self.others - &other.others,
+        }
     }
 
     fn bitmap(&self, first: IpAddr) -> u128 {
@@ -86,11 +98,17 @@ fn locate(address: IpAddr) -> (IpAddr, u128) {
     match address {
         IpAddr::V4(address) => {
             let offset = address.to_bits() % u32::from(WIDTH);
-            (Ipv4Addr::from_bits(address.to_bits() - offset).into(), 1 << offset)
+            (
+                Ipv4Addr::from_bits(address.to_bits() - offset).into(),
+                1 << offset,
+            )
         }
         IpAddr::V6(address) => {
             let offset = address.to_bits() % u128::from(WIDTH);
-            (Ipv6Addr::from_bits(address.to_bits() - offset).into(), 1 << offset)
+            (
+                Ipv6Addr::from_bits(address.to_bits() - offset).into(),
+                1 << offset,
+            )
         }
     }
 }
@@ -109,7 +127,9 @@ fn expand(first: IpAddr, mut bitmap: u128) -> impl Iterator<Item = Element> {
 
 impl Extend<Element> for Elements {
     fn extend<I: IntoIterator<Item = Element>>(&mut self, elements: I) {
-        elements.into_iter().for_each(|element| self.insert(element));
+        elements
+            .into_iter()
+            .for_each(|element| self.insert(element));
     }
 }
 
@@ -144,7 +164,9 @@ mod tests {
     fn element() -> impl Strategy<Value = Element> {
         let edge = || prop::sample::select(vec![0_i32, 1, 127, 128, 255, -129, -128, -1]);
         prop_oneof![
-            edge().prop_map(|bits| Element::Address(Ipv4Addr::from_bits(bits.cast_unsigned()).into())),
+            edge().prop_map(|bits| Element::Address(
+                Ipv4Addr::from_bits(bits.cast_unsigned()).into()
+            )),
             edge().prop_map(|bits| Element::Address(
                 Ipv6Addr::from_bits(i128::from(bits).cast_unsigned()).into()
             )),

@@ -1,7 +1,8 @@
 //! Encodes table changes as an nfnetlink batch, which the kernel applies atomically.
 //!
-//! A table is replaced in three steps: add (so that the delete cannot fail), delete, and add with the new contents.
-//! Packets never see the table missing. Each message has a label, so that an error can name the rejected object.
+//! A table is replaced in three steps: add (so that the delete cannot fail), delete, and add with
+//! the new contents. Packets never see the table missing. Each message has a label, so that an
+//! error can name the rejected object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +11,14 @@ use crate::elements::Elements;
 use crate::keys::{bytes, key, type_of};
 use crate::nat;
 use crate::table::{
-    Base, Bound, Chain, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set, TableId,
+    Base, Bound, Chain, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set,
+    TableId,
 };
 use crate::uapi::*;
 use crate::wire::{Attributes, Head, Writer};
 
-/// The maximum number of set elements per message. An attribute holds 64 KiB, and an element takes up to 100 bytes.
+/// The maximum number of set elements per message. An attribute holds 64 KiB, and an element takes
+/// up to 100 bytes.
 const CHUNK: usize = 500;
 /// Milliseconds in a second.
 pub(crate) const MILLISECONDS: u64 = 1000;
@@ -39,7 +42,11 @@ pub(crate) struct Batch<'a> {
 impl<'a> Batch<'a> {
     /// Starts a transaction on one table.
     pub(crate) fn new(table_id: &'a TableId) -> Self {
-        let mut batch = Self { writer: Writer::default(), table_id, labels: Vec::new() };
+        let mut batch = Self {
+            writer: Writer::default(),
+            table_id,
+            labels: Vec::new(),
+        };
         batch.frame(NFNL_MSG_BATCH_BEGIN);
         batch
     }
@@ -49,8 +56,9 @@ impl<'a> Batch<'a> {
         self.table_id = table_id;
     }
 
-    /// Ends the transaction and returns its messages and their labels. Only the last message requests an ACK, because
-    /// one per message could overflow the receive buffer. The kernel reports errors regardless.
+    /// Ends the transaction and returns its messages and their labels. Only the last message
+    /// requests an ACK, because one per message could overflow the receive buffer. The kernel
+    /// reports errors regardless.
     pub(crate) fn into_parts(mut self) -> (Writer, Vec<String>) {
         self.writer.flag_last(ACK);
         self.frame(NFNL_MSG_BATCH_END);
@@ -59,7 +67,12 @@ impl<'a> Batch<'a> {
 
     fn frame(&mut self, kind: u16) {
         self.labels.push("transaction".to_owned());
-        let head = Head { kind, flags: REQUEST, family: 0, resource: SUBSYSTEM };
+        let head = Head {
+            kind,
+            flags: REQUEST,
+            family: 0,
+            resource: SUBSYSTEM,
+        };
         self.writer.message(&head, |_| {});
     }
 
@@ -73,10 +86,19 @@ impl<'a> Batch<'a> {
         self.labels.push(label);
         let (kind, flags) = (SUBSYSTEM << 8 | kind, flags | REQUEST);
         let family = family(self.table_id.family);
-        self.writer.message(&Head { kind, flags, family, resource: 0 }, fill);
+        self.writer.message(
+            &Head {
+                kind,
+                flags,
+                family,
+                resource: 0,
+            },
+            fill,
+        );
     }
 
-    /// Appends the messages for one change. A table that it writes anew gets `more_flags` besides its own.
+    /// Appends the messages for one change. A table that it writes anew gets `more_flags` besides
+    /// its own.
     pub(crate) fn change(&mut self, change: &TableChange, more_flags: u32) {
         match change {
             TableChange::Create { table, .. } | TableChange::Replace { table, .. } => {
@@ -109,13 +131,18 @@ impl<'a> Batch<'a> {
             if let Some(flags) = flags {
                 message.number(NFTA_TABLE_FLAGS, flags);
             }
-            message.put(NFTA_TABLE_USERDATA, &comment(&format!("the {what} of weft")));
+            message.put(
+                NFTA_TABLE_USERDATA,
+                &comment(&format!("the {what} of weft")),
+            );
         });
     }
 
     pub(crate) fn delete_table(&mut self) {
         let name = &self.table_id.name;
-        self.message("table".to_owned(), NFT_MSG_DELTABLE, 0, |message| message.text(NFTA_TABLE_NAME, name));
+        self.message("table".to_owned(), NFT_MSG_DELTABLE, 0, |message| {
+            message.text(NFTA_TABLE_NAME, name)
+        });
     }
 
     /// Writes sets before the rules that use them, and chains before the rules that jump to them.
@@ -123,9 +150,11 @@ impl<'a> Batch<'a> {
         for (id, (name, set)) in (1..).zip(sets) {
             self.set(id, name, set);
         }
-        // Create base chains and chains that use conntrack last. They are sometimes added in a later transaction, and
-        // `nft`, which lists chains in creation order, should show the same order in both cases.
-        let (hooked, others): (Vec<_>, Vec<_>) = chains.iter().partition(|(_, chain)| chain.takes_effect());
+        // Create base chains and chains that use conntrack last. They are sometimes added in a
+        // later transaction, and `nft`, which lists chains in creation order, should show the same
+        // order in both cases.
+        let (hooked, others): (Vec<_>, Vec<_>) =
+            chains.iter().partition(|(_, chain)| chain.takes_effect());
         for (name, chain) in others.into_iter().chain(hooked) {
             self.chain(name, chain);
         }
@@ -137,21 +166,30 @@ impl<'a> Batch<'a> {
 
     fn rules(&mut self, chains: &BTreeMap<String, Chain>) {
         for (name, chain) in chains {
-            chain.rules.iter().for_each(|rule| self.insert_rule(name, rule, None));
+            chain
+                .rules
+                .iter()
+                .for_each(|rule| self.insert_rule(name, rule, None));
         }
     }
 
     fn remove_rules<'n>(&mut self, chains: impl Iterator<Item = &'n String>) {
         let table = &self.table_id.name;
         for chain in chains {
-            self.message(format!("rules of chain {chain}"), NFT_MSG_DELRULE, 0, |message| {
-                message.text(NFTA_RULE_TABLE, table);
-                message.text(NFTA_RULE_CHAIN, chain);
-            });
+            self.message(
+                format!("rules of chain {chain}"),
+                NFT_MSG_DELRULE,
+                0,
+                |message| {
+                    message.text(NFTA_RULE_TABLE, table);
+                    message.text(NFTA_RULE_CHAIN, chain);
+                },
+            );
         }
     }
 
-    /// Removes chains and sets. The chains are flushed first, because an object cannot be deleted while a rule uses it.
+    /// Removes chains and sets. The chains are flushed first, because an object cannot be deleted
+    /// while a rule uses it.
     fn remove(&mut self, chains: &BTreeSet<String>, sets: &BTreeSet<String>) {
         self.remove_rules(chains.iter());
         let table = &self.table_id.name;
@@ -170,7 +208,9 @@ impl<'a> Batch<'a> {
     }
 
     fn set(&mut self, id: u32, name: &str, set: &Set) {
-        let Some((kind, length, order)) = key(set.key) else { return };
+        let Some((kind, length, order)) = key(set.key) else {
+            return;
+        };
         let table = &self.table_id.name;
         self.message(format!("set {name}"), NFT_MSG_NEWSET, CREATE, |message| {
             message.text(NFTA_SET_TABLE, table);
@@ -192,10 +232,15 @@ impl<'a> Batch<'a> {
             }
             message.number(NFTA_SET_ID, id);
             if set.size != 0 && set.size != Set::GROWING {
-                message.nest(NFTA_SET_DESC, |inside| inside.number(NFTA_SET_DESC_SIZE, set.size));
+                message.nest(NFTA_SET_DESC, |inside| {
+                    inside.number(NFTA_SET_DESC_SIZE, set.size)
+                });
             }
             if set.timeout != 0 {
-                message.put(NFTA_SET_TIMEOUT, &(set.timeout * MILLISECONDS).to_be_bytes());
+                message.put(
+                    NFTA_SET_TIMEOUT,
+                    &(set.timeout * MILLISECONDS).to_be_bytes(),
+                );
             }
             let order = userdata(NFTNL_UDATA_SET_KEYBYTEORDER, &order.to_ne_bytes());
             message.put(NFTA_SET_USERDATA, &[order, type_of(set.key)].concat());
@@ -204,49 +249,81 @@ impl<'a> Batch<'a> {
 
     pub(crate) fn chain(&mut self, name: &str, chain: &Chain) {
         let table = &self.table_id.name;
-        self.message(format!("chain {name}"), NFT_MSG_NEWCHAIN, CREATE, |message| {
-            message.text(NFTA_CHAIN_TABLE, table);
-            message.text(NFTA_CHAIN_NAME, name);
-            let Some(Base { kind, hook, device, priority, accepts }) = &chain.base else { return };
-            message.nest(NFTA_CHAIN_HOOK, |inside| {
-                inside.number(NFTA_HOOK_HOOKNUM, *hook);
-                inside.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
-                if let Some(device) = device {
-                    inside.text(NFTA_HOOK_DEV, device);
-                }
-            });
-            message.number(NFTA_CHAIN_POLICY, if *accepts { NF_ACCEPT } else { NF_DROP });
-            message.text(NFTA_CHAIN_TYPE, kind);
-        });
+        self.message(
+            format!("chain {name}"),
+            NFT_MSG_NEWCHAIN,
+            CREATE,
+            |message| {
+                message.text(NFTA_CHAIN_TABLE, table);
+                message.text(NFTA_CHAIN_NAME, name);
+                let Some(Base {
+                    kind,
+                    hook,
+                    device,
+                    priority,
+                    accepts,
+                }) = &chain.base
+                else {
+                    return;
+                };
+                message.nest(NFTA_CHAIN_HOOK, |inside| {
+                    inside.number(NFTA_HOOK_HOOKNUM, *hook);
+                    inside.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+                    if let Some(device) = device {
+                        inside.text(NFTA_HOOK_DEV, device);
+                    }
+                });
+                message.number(
+                    NFTA_CHAIN_POLICY,
+                    if *accepts { NF_ACCEPT } else { NF_DROP },
+                );
+                message.text(NFTA_CHAIN_TYPE, kind);
+            },
+        );
     }
 
     /// Deletes the rule with this handle.
     pub(crate) fn delete_rule(&mut self, chain: &str, handle: u64) {
         let table = &self.table_id.name;
-        self.message(format!("rule {handle} of chain {chain}"), NFT_MSG_DELRULE, 0, |message| {
-            message.text(NFTA_RULE_TABLE, table);
-            message.text(NFTA_RULE_CHAIN, chain);
-            message.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
-        });
+        self.message(
+            format!("rule {handle} of chain {chain}"),
+            NFT_MSG_DELRULE,
+            0,
+            |message| {
+                message.text(NFTA_RULE_TABLE, table);
+                message.text(NFTA_RULE_CHAIN, chain);
+                message.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
+            },
+        );
     }
 
-    /// Inserts a rule ahead of the rule whose handle is `before`. If `before` is `None`, appends the rule.
+    /// Inserts a rule ahead of the rule whose handle is `before`. If `before` is `None`, appends
+    /// the rule.
     pub(crate) fn insert_rule(&mut self, chain: &str, rule: &Rule, before: Option<u64>) {
         let table = &self.table_id.name;
-        let flags = if before.is_some() { CREATE } else { CREATE | APPEND };
-        self.message(format!("rule of chain {chain}"), NFT_MSG_NEWRULE, flags, |message| {
-            message.text(NFTA_RULE_TABLE, table);
-            message.text(NFTA_RULE_CHAIN, chain);
-            if let Some(handle) = before {
-                message.put(NFTA_RULE_POSITION, &handle.to_be_bytes());
-            }
-            message.nest(NFTA_RULE_EXPRESSIONS, |list| {
-                for part in rule.expressions.iter() {
-                    list.nest(NFTA_LIST_ELEM, |inside| expression(inside, part));
+        let flags = if before.is_some() {
+            CREATE
+        } else {
+            CREATE | APPEND
+        };
+        self.message(
+            format!("rule of chain {chain}"),
+            NFT_MSG_NEWRULE,
+            flags,
+            |message| {
+                message.text(NFTA_RULE_TABLE, table);
+                message.text(NFTA_RULE_CHAIN, chain);
+                if let Some(handle) = before {
+                    message.put(NFTA_RULE_POSITION, &handle.to_be_bytes());
                 }
-            });
-            message.put(NFTA_RULE_USERDATA, &comment(&rule.comment));
-        });
+                message.nest(NFTA_RULE_EXPRESSIONS, |list| {
+                    for part in rule.expressions.iter() {
+                        list.nest(NFTA_LIST_ELEM, |inside| expression(inside, part));
+                    }
+                });
+                message.put(NFTA_RULE_USERDATA, &comment(&rule.comment));
+            },
+        );
     }
 
     fn elements(&mut self, kind: u16, flags: u16, set: &str, elements: &Elements) {
@@ -257,9 +334,9 @@ impl<'a> Batch<'a> {
                 message.text(NFTA_SET_ELEM_LIST_TABLE, table);
                 message.text(NFTA_SET_ELEM_LIST_SET, set);
                 message.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-                    chunk
-                        .iter()
-                        .for_each(|element| list.nest(NFTA_LIST_ELEM, |inside| member(inside, element)));
+                    chunk.iter().for_each(|element| {
+                        list.nest(NFTA_LIST_ELEM, |inside| member(inside, element))
+                    });
                 });
             });
         }
@@ -268,7 +345,9 @@ impl<'a> Batch<'a> {
 
 /// Encodes one element of a set or a map.
 fn member(into: &mut Attributes<'_>, element: &Element) {
-    into.nest(NFTA_SET_ELEM_KEY, |data| data.put(NFTA_DATA_VALUE, &bytes(element)));
+    into.nest(NFTA_SET_ELEM_KEY, |data| {
+        data.put(NFTA_DATA_VALUE, &bytes(element))
+    });
     if let Element::Chain(_, chain) = element {
         into.nest(NFTA_SET_ELEM_DATA, |data| {
             data.nest(NFTA_DATA_VERDICT, |verdict| {
@@ -278,7 +357,9 @@ fn member(into: &mut Attributes<'_>, element: &Element) {
         });
     }
     if let Element::Translation(translation) = element {
-        into.nest(NFTA_SET_ELEM_DATA, |data| data.put(NFTA_DATA_VALUE, &translation.value()));
+        into.nest(NFTA_SET_ELEM_DATA, |data| {
+            data.put(NFTA_DATA_VALUE, &translation.value())
+        });
     }
     if let Element::NextMac(_, _, next) = element {
         into.nest(NFTA_SET_ELEM_DATA, |data| data.put(NFTA_DATA_VALUE, next));
@@ -298,11 +379,24 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_META_KEY, meta_key(*meta));
             data.number(NFTA_META_DREG, NFT_REG_1);
         }),
-        Expression::Payload { header, offset, length } => {
-            named(into, "payload", &|data| payload(data, NFT_REG_1, *header, *offset, *length));
+        Expression::Payload {
+            header,
+            offset,
+            length,
+        } => {
+            named(into, "payload", &|data| {
+                payload(data, NFT_REG_1, *header, *offset, *length)
+            });
         }
-        Expression::ConcatPayload { at, header, offset, length } => {
-            named(into, "payload", &|data| payload(data, register(*at), *header, *offset, *length));
+        Expression::ConcatPayload {
+            at,
+            header,
+            offset,
+            length,
+        } => {
+            named(into, "payload", &|data| {
+                payload(data, register(*at), *header, *offset, *length)
+            });
         }
         Expression::ConcatMark(at) => named(into, "meta", &|data| {
             data.number(NFTA_META_KEY, NFT_META_MARK);
@@ -318,35 +412,47 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_META_SREG, NFT_REG_1);
         }),
         Expression::SourceType => named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_SADDR)),
-        Expression::DestinationType => named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_DADDR)),
+        Expression::DestinationType => {
+            named(into, "fib", &|data| address_kind(data, NFTA_FIB_F_DADDR))
+        }
         Expression::Dnat { version, with_port } => {
             let port = with_port.then(|| register(version.length()));
-            named(into, "nat", &|data| nat::encode(data, NFT_NAT_DNAT, *version, port));
+            named(into, "nat", &|data| {
+                nat::encode(data, NFT_NAT_DNAT, *version, port)
+            });
         }
-        Expression::DnatToPort(version) => {
-            named(into, "nat", &|data| nat::encode(data, NFT_NAT_DNAT, *version, Some(NFT_REG_3)))
-        }
-        Expression::Snat(version) => {
-            named(into, "nat", &|data| nat::encode(data, NFT_NAT_SNAT, *version, None))
-        }
+        Expression::DnatToPort(version) => named(into, "nat", &|data| {
+            nat::encode(data, NFT_NAT_DNAT, *version, Some(NFT_REG_3))
+        }),
+        Expression::Snat(version) => named(into, "nat", &|data| {
+            nat::encode(data, NFT_NAT_SNAT, *version, None)
+        }),
         Expression::Ct(field) => named(into, "ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
             data.number(NFTA_CT_KEY, ct_key(*field));
         }),
         Expression::CtSource { reply, ipv6 } => named(into, "ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
-            data.number(NFTA_CT_KEY, if *ipv6 { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP });
+            data.number(
+                NFTA_CT_KEY,
+                if *ipv6 { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP },
+            );
             data.put(NFTA_CT_DIRECTION, &[u8::from(*reply)]);
         }),
         Expression::CtOriginalDestination { ipv6 } => named(into, "ct", &|data| {
             data.number(NFTA_CT_DREG, NFT_REG_1);
-            data.number(NFTA_CT_KEY, if *ipv6 { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP });
+            data.number(
+                NFTA_CT_KEY,
+                if *ipv6 { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP },
+            );
             data.put(NFTA_CT_DIRECTION, &[0]);
         }),
-        Expression::Value(value) => named(into, "immediate", &|data| immediate(data, NFT_REG_1, value)),
-        Expression::Port(port) => {
-            named(into, "immediate", &|data| immediate(data, NFT_REG_3, &port.to_be_bytes()))
+        Expression::Value(value) => {
+            named(into, "immediate", &|data| immediate(data, NFT_REG_1, value))
         }
+        Expression::Port(port) => named(into, "immediate", &|data| {
+            immediate(data, NFT_REG_3, &port.to_be_bytes())
+        }),
         Expression::SetCt(field) => named(into, "ct", &|data| {
             data.number(NFTA_CT_KEY, ct_key(*field));
             data.number(NFTA_CT_SREG, NFT_REG_1);
@@ -357,7 +463,9 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
         Expression::AtLeast(value) => named(into, "cmp", &|data| compare(data, NFT_CMP_GTE, value)),
         Expression::AtMost(value) => named(into, "cmp", &|data| compare(data, NFT_CMP_LTE, value)),
         Expression::In(set) => named(into, "lookup", &|data| lookup(data, set, 0)),
-        Expression::NotIn(set) => named(into, "lookup", &|data| lookup(data, set, NFT_LOOKUP_F_INV)),
+        Expression::NotIn(set) => {
+            named(into, "lookup", &|data| lookup(data, set, NFT_LOOKUP_F_INV))
+        }
         Expression::VerdictMap(map) => named(into, "lookup", &|data| {
             lookup(data, map, 0);
             data.number(NFTA_LOOKUP_DREG, NFT_REG_VERDICT);
@@ -366,7 +474,11 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             lookup(data, map, 0);
             data.number(NFTA_LOOKUP_DREG, NFT_REG_1);
         }),
-        Expression::Write { header, offset, length } => named(into, "payload", &|data| {
+        Expression::Write {
+            header,
+            offset,
+            length,
+        } => named(into, "payload", &|data| {
             data.number(NFTA_PAYLOAD_SREG, NFT_REG_1);
             part_of(data, *header, *offset, *length);
         }),
@@ -377,7 +489,9 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM);
         }),
         Expression::Ifindex(index) => named(into, "hash", &|data| constant_hash(data, *index)),
-        Expression::Fwd => named(into, "fwd", &|data| data.number(NFTA_FWD_SREG_DEV, NFT_REG_1)),
+        Expression::Fwd => named(into, "fwd", &|data| {
+            data.number(NFTA_FWD_SREG_DEV, NFT_REG_1)
+        }),
         Expression::OverRate(set, limit) => named(into, "dynset", &|data| {
             dynset(data, set, NFT_DYNSET_OP_UPDATE);
             data.nest(NFTA_DYNSET_EXPR, |inside| {
@@ -396,37 +510,54 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             });
         }),
         Expression::UpdateSet(set) => {
-            named(into, "dynset", &|data| dynset(data, set, NFT_DYNSET_OP_UPDATE));
+            named(into, "dynset", &|data| {
+                dynset(data, set, NFT_DYNSET_OP_UPDATE)
+            });
         }
         Expression::CountIn(set) => named(into, "dynset", &|data| {
             dynset(data, set, NFT_DYNSET_OP_UPDATE);
-            data.nest(NFTA_DYNSET_EXPR, |inside| inside.text(NFTA_EXPR_NAME, "counter"));
+            data.nest(NFTA_DYNSET_EXPR, |inside| {
+                inside.text(NFTA_EXPR_NAME, "counter")
+            });
         }),
         Expression::Counter => named(into, "counter", &|_| {}),
         Expression::Drop => named(into, "immediate", &|data| verdict(data, NF_DROP, None)),
         Expression::Accept => named(into, "immediate", &|data| verdict(data, NF_ACCEPT, None)),
-        Expression::Goto(chain) => named(into, "immediate", &|data| verdict(data, NFT_GOTO, Some(chain))),
-        Expression::Jump(chain) => named(into, "immediate", &|data| verdict(data, NFT_JUMP, Some(chain))),
+        Expression::Goto(chain) => named(into, "immediate", &|data| {
+            verdict(data, NFT_GOTO, Some(chain))
+        }),
+        Expression::Jump(chain) => named(into, "immediate", &|data| {
+            verdict(data, NFT_JUMP, Some(chain))
+        }),
         Expression::Return => named(into, "immediate", &|data| verdict(data, NFT_RETURN, None)),
         Expression::Masquerade => {
-            named(into, "masq", &|data| data.number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY));
+            named(into, "masq", &|data| {
+                data.number(NFTA_MASQ_FLAGS, NF_NAT_RANGE_PROTO_RANDOM_FULLY)
+            });
         }
         Expression::Established => named(into, "match", &established),
-        // `Reject` and `Other` come only from decoding. No desired table contains them, so they are not fully encoded.
+        // `Reject` and `Other` come only from decoding. No desired table contains them, so they are
+        // not fully encoded.
         Expression::Reject => named(into, "reject", &|_| {}),
         Expression::Other(name) => named(into, name, &|_| {}),
     }
 }
 
-/// Returns the number of the register at byte offset `at` of a concatenated key. Offsets that are multiples of 16 use
-/// the 16-byte register numbers, to match what the kernel reports in dumps.
+/// Returns the number of the register at byte offset `at` of a concatenated key. Offsets that are
+/// multiples of 16 use the 16-byte register numbers, to match what the kernel reports in dumps.
 pub(crate) fn register(at: u32) -> u32 {
-    if at.is_multiple_of(16) { NFT_REG_1 + at / 16 } else { NFT_REG32_00 + at / 4 }
+    if at.is_multiple_of(16) {
+        NFT_REG_1 + at / 16
+    } else {
+        NFT_REG32_00 + at / 4
+    }
 }
 
 fn immediate(data: &mut Attributes<'_>, register: u32, value: &[u8]) {
     data.number(NFTA_IMMEDIATE_DREG, register);
-    data.nest(NFTA_IMMEDIATE_DATA, |inside| inside.put(NFTA_DATA_VALUE, value));
+    data.nest(NFTA_IMMEDIATE_DATA, |inside| {
+        inside.put(NFTA_DATA_VALUE, value)
+    });
 }
 
 fn constant_hash(data: &mut Attributes<'_>, value: u32) {
@@ -457,9 +588,16 @@ fn address_kind(data: &mut Attributes<'_>, which: u32) {
 fn bitwise(data: &mut Attributes<'_>, mask: &[u8]) {
     data.number(NFTA_BITWISE_SREG, NFT_REG_1);
     data.number(NFTA_BITWISE_DREG, NFT_REG_1);
-    data.number(NFTA_BITWISE_LEN, u32::try_from(mask.len()).expect("a mask is as long as an address"));
-    data.nest(NFTA_BITWISE_MASK, |inside| inside.put(NFTA_DATA_VALUE, mask));
-    data.nest(NFTA_BITWISE_XOR, |inside| inside.put(NFTA_DATA_VALUE, &vec![0; mask.len()]));
+    data.number(
+        NFTA_BITWISE_LEN,
+        u32::try_from(mask.len()).expect("a mask is as long as an address"),
+    );
+    data.nest(NFTA_BITWISE_MASK, |inside| {
+        inside.put(NFTA_DATA_VALUE, mask)
+    });
+    data.nest(NFTA_BITWISE_XOR, |inside| {
+        inside.put(NFTA_DATA_VALUE, &vec![0; mask.len()])
+    });
 }
 
 fn compare(data: &mut Attributes<'_>, operation: u32, value: &[u8]) {
@@ -474,7 +612,8 @@ fn established(data: &mut Attributes<'_>) {
     data.put(NFTA_MATCH_INFO, &known_states());
 }
 
-/// Returns a `struct xt_conntrack_mtinfo3` that matches only on `--ctstate RELATED,ESTABLISHED,DNAT`.
+/// Returns a `struct xt_conntrack_mtinfo3` that matches only on
+/// `--ctstate RELATED,ESTABLISHED,DNAT`.
 pub(crate) fn known_states() -> [u8; CONNTRACK_LENGTH] {
     let mut info = [0; CONNTRACK_LENGTH];
     info[146..148].copy_from_slice(&XT_CONNTRACK_STATE.to_ne_bytes());

@@ -22,7 +22,9 @@ pub enum Error {
         cause: String,
     },
     /// Another process keeps reverting the changes.
-    #[error("another process keeps changing the table; still pending after {rounds} attempts: {first}")]
+    #[error(
+        "another process keeps changing the table; still pending after {rounds} attempts: {first}"
+    )]
     NotConverged {
         /// The number of read-and-apply rounds.
         rounds: usize,
@@ -33,7 +35,12 @@ pub enum Error {
 
 impl Error {
     /// Wraps a netlink error. `part` names the chain, set or rule, or is empty for the whole table.
-    pub(crate) fn new(table_id: &TableId, part: &str, operation: &'static str, error: &io::Error) -> Self {
+    pub(crate) fn new(
+        table_id: &TableId,
+        part: &str,
+        operation: &'static str,
+        error: &io::Error,
+    ) -> Self {
         let TableId { family, name, what } = table_id;
         let object = match part {
             "" => format!("{what} {name}"),
@@ -41,15 +48,24 @@ impl Error {
         };
         let (errno, cause) = match error.raw_os_error() {
             Some(libc::EOPNOTSUPP | libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT) => {
-                let cause = format!("this kernel has no nf_tables for {family} ({})", option(*family));
+                let cause = format!(
+                    "this kernel has no nf_tables for {family} ({})",
+                    option(*family)
+                );
                 (Some(libc::EOPNOTSUPP), cause)
             }
-            Some(errno @ (libc::EPERM | libc::EACCES)) => {
-                (Some(errno), "not permitted (CAP_NET_ADMIN is needed)".to_owned())
-            }
+            Some(errno @ (libc::EPERM | libc::EACCES)) => (
+                Some(errno),
+                "not permitted (CAP_NET_ADMIN is needed)".to_owned(),
+            ),
             errno => (errno, error.to_string()),
         };
-        Self::Kernel { object, operation, errno, cause }
+        Self::Kernel {
+            object,
+            operation,
+            errno,
+            cause,
+        }
     }
 
     /// The errno, if there is one.
@@ -72,7 +88,10 @@ impl Error {
 
 impl From<&Error> for io::Error {
     fn from(error: &Error) -> Self {
-        error.errno().map_or_else(|| Self::other(error.to_string()), |errno| Errno::from_raw(errno).into())
+        error.errno().map_or_else(
+            || Self::other(error.to_string()),
+            |errno| Errno::from_raw(errno).into(),
+        )
     }
 }
 
@@ -94,14 +113,23 @@ mod tests {
 
     #[test]
     fn a_kernel_without_nf_tables_is_reported_in_the_same_words_whatever_its_error_number() {
-        let table_id = TableId { family: Family::Inet, name: "weft-weft".to_owned(), what: "source filter" };
+        let table_id = TableId {
+            family: Family::Inet,
+            name: "weft-weft".to_owned(),
+            what: "source filter",
+        };
         for errno in [libc::EOPNOTSUPP, libc::EPROTONOSUPPORT, libc::EAFNOSUPPORT] {
-            let error = Error::new(&table_id, "set ours", "write", &io::Error::from_raw_os_error(errno));
+            let error = Error::new(
+                &table_id,
+                "set ours",
+                "write",
+                &io::Error::from_raw_os_error(errno),
+            );
             assert!(error.is(&[libc::EOPNOTSUPP]));
             assert_eq!(
                 error.to_string(),
-                "cannot write source filter weft-weft (set ours): this kernel has no nf_tables for inet \
-                 (CONFIG_NF_TABLES_INET, module nf_tables)"
+                "cannot write source filter weft-weft (set ours): this kernel has no nf_tables for \
+                 inet (CONFIG_NF_TABLES_INET, module nf_tables)"
             );
         }
     }

@@ -9,9 +9,9 @@
 //! accept("to its address", [ETHER_TYPE.is(IPV4), concat([OIFNAME, IP_DADDR], within("own"))].concat());
 //! ```
 //!
-//! **Match the protocol first.** The kernel stores only offsets, and `nft` finds a field's name from the earlier matches
-//! of the same rule. Without them it prints an integer such as `@nh,128,32`, and cannot load a rule that looks this up
-//! among addresses.
+//! **Match the protocol first.** The kernel stores only offsets, and `nft` finds a field's name
+//! from the earlier matches of the same rule. Without them it prints an integer such as
+//! `@nh,128,32`, and cannot load a rule that looks this up among addresses.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -40,7 +40,8 @@ pub const ETHER_SADDR: Field = payload(Link, 6, 6);
 /// The EtherType. A frame with a VLAN tag has that of the tag.
 pub const ETHER_TYPE: Field = payload(Link, 12, 2);
 
-/// The types and lengths of the addresses in an ARP packet: `htype`, `ptype`, `hlen` and `plen` (RFC 826).
+/// The types and lengths of the addresses in an ARP packet: `htype`, `ptype`, `hlen` and `plen`
+/// (RFC 826).
 pub const ARP_FORMAT: Field = payload(Network, 0, 6);
 /// Request or reply.
 pub const ARP_OPERATION: Field = payload(Network, 6, 2);
@@ -82,8 +83,8 @@ pub const ICMP_CODE: Field = payload(Transport, 1, 1);
 
 // `nft` 1.0.6 has no names for the remaining fields.
 
-/// The target of a neighbour advertisement (RFC 4861). Later versions of `nft` give it another type than its sets have
-/// if the rule matches ICMPv6, so look it up in a rule that does not.
+/// The target of a neighbour advertisement (RFC 4861). Later versions of `nft` give it another type
+/// than its sets have if the rule matches ICMPv6, so look it up in a rule that does not.
 pub const NDP_TARGET: Field = payload(Transport, 8, 16);
 /// The link-layer address in the first option of a neighbour solicitation or advertisement.
 pub const NDP_MAC: Field = payload(Transport, 26, 6);
@@ -99,7 +100,11 @@ pub const ARP_EXCESS: Field = payload(Network, 46, 1);
 pub const ETHER_ADDRESSES: Field = payload(Link, 0, 12);
 
 const fn payload(header: Header, offset: u32, length: u32) -> Field {
-    Expression::Payload { header, offset, length }
+    Expression::Payload {
+        header,
+        offset,
+        length,
+    }
 }
 
 /// A constant that a field can hold.
@@ -158,7 +163,11 @@ impl Field {
 
     /// Matches if the bits that `mask` selects have this value.
     pub fn has_bits<V: Value>(self, mask: V, value: V) -> Vec<Self> {
-        vec![self, Self::Masked(mask.into_bytes()), Self::Is(value.into_bytes())]
+        vec![
+            self,
+            Self::Masked(mask.into_bytes()),
+            Self::Is(value.into_bytes()),
+        ]
     }
 
     /// Matches if the field is in the named set.
@@ -173,7 +182,10 @@ impl Field {
 
     /// Matches if a header field begins with these bytes.
     pub fn starts_with(self, prefix: &[u8]) -> Vec<Self> {
-        vec![self.first(u32::try_from(prefix.len()).unwrap_or(u32::MAX)), Self::Is(prefix.to_vec())]
+        vec![
+            self.first(u32::try_from(prefix.len()).unwrap_or(u32::MAX)),
+            Self::Is(prefix.to_vec()),
+        ]
     }
 
     /// Returns the first bytes of a header field.
@@ -199,12 +211,25 @@ impl Field {
     #[must_use]
     pub fn store(self) -> Self {
         let (header, offset, length) = self.position();
-        if self == IP_TTL { Self::SetTtl } else { Self::Write { header, offset, length } }
+        if self == IP_TTL {
+            Self::SetTtl
+        } else {
+            Self::Write {
+                header,
+                offset,
+                length,
+            }
+        }
     }
 
     /// Returns the header of a field, and its offset and length in bytes.
     pub(crate) fn position(&self) -> (Header, u32, u32) {
-        let Self::Payload { header, offset, length } = *self else {
+        let Self::Payload {
+            header,
+            offset,
+            length,
+        } = *self
+        else {
             unreachable!("{self:?} is not a field of a header")
         };
         (header, offset, length)
@@ -222,8 +247,8 @@ impl Field {
     }
 }
 
-/// Concatenates fields (`a . b`) into the key of `operation`, which looks up or updates a set. All but the first must be
-/// header fields or [`META_MARK`].
+/// Concatenates fields (`a . b`) into the key of `operation`, which looks up or updates a set. All
+/// but the first must be header fields or [`META_MARK`].
 pub fn concat(fields: impl IntoIterator<Item = Field>, operation: Expression) -> Vec<Expression> {
     let mut expressions = Vec::new();
     let mut at = 0;
@@ -235,7 +260,12 @@ pub fn concat(fields: impl IntoIterator<Item = Field>, operation: Expression) ->
             Expression::ConcatMark(at)
         } else {
             let (header, offset, length) = field.position();
-            Expression::ConcatPayload { at, header, offset, length }
+            Expression::ConcatPayload {
+                at,
+                header,
+                offset,
+                length,
+            }
         });
         at += width;
     }

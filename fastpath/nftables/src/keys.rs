@@ -25,19 +25,35 @@ pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
         Key::Ipv4Pair => (pair(TYPE_IPV4, TYPE_IPV4), 4 + 4, BYTEORDER_INVALID),
         Key::InterfaceMac => (pair(TYPE_INTERFACE, TYPE_ETHER), 16 + 8, BYTEORDER_INVALID),
         Key::InterfaceIpv4 => (pair(TYPE_INTERFACE, TYPE_IPV4), 16 + 4, BYTEORDER_INVALID),
-        Key::InterfaceMacIpv4 => {
-            (pair(pair(TYPE_INTERFACE, TYPE_ETHER), TYPE_IPV4), 16 + 8 + 4, BYTEORDER_INVALID)
-        }
+        Key::InterfaceMacIpv4 => (
+            pair(pair(TYPE_INTERFACE, TYPE_ETHER), TYPE_IPV4),
+            16 + 8 + 4,
+            BYTEORDER_INVALID,
+        ),
         Key::InterfaceIpv6 => (pair(TYPE_INTERFACE, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
         Key::NdpTarget => (TYPE_INTEGER, 16, BYTEORDER_BIG),
-        Key::InterfaceNdpTarget => (pair(TYPE_INTERFACE, TYPE_INTEGER), 16 + 16, BYTEORDER_INVALID),
-        Key::InterfaceNdpMac => (pair(TYPE_INTERFACE, TYPE_INTEGER), 16 + 8, BYTEORDER_INVALID),
+        Key::InterfaceNdpTarget => (
+            pair(TYPE_INTERFACE, TYPE_INTEGER),
+            16 + 16,
+            BYTEORDER_INVALID,
+        ),
+        Key::InterfaceNdpMac => (
+            pair(TYPE_INTERFACE, TYPE_INTEGER),
+            16 + 8,
+            BYTEORDER_INVALID,
+        ),
         Key::InterfaceMark => (pair(TYPE_INTERFACE, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
         Key::AddressMark(IpVersion::V4) => (pair(TYPE_IPV4, TYPE_MARK), 4 + 4, BYTEORDER_INVALID),
         Key::AddressMark(IpVersion::V6) => (pair(TYPE_IPV6, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
         Key::Connection(version) => {
-            let address = if version == IpVersion::V4 { TYPE_IPV4 } else { TYPE_IPV6 };
-            let kind = [TYPE_PORT, TYPE_PORT, address, address].into_iter().fold(TYPE_PROTOCOL, pair);
+            let address = if version == IpVersion::V4 {
+                TYPE_IPV4
+            } else {
+                TYPE_IPV6
+            };
+            let kind = [TYPE_PORT, TYPE_PORT, address, address]
+                .into_iter()
+                .fold(TYPE_PROTOCOL, pair);
             (kind, 12 + 2 * version.length(), BYTEORDER_INVALID)
         }
         Key::Nat(map) => map.key(),
@@ -45,24 +61,37 @@ pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
     })
 }
 
-/// Returns the userdata that declares a key by its fields (`typeof`), or nothing if its datatype suffices. To `nft`, a
-/// field without a name is an integer, and that datatype has no length.
-#[expect(clippy::wildcard_enum_match_arm, reason = "all other fields have names")]
+/// Returns the userdata that declares a key by its fields (`typeof`), or nothing if its datatype
+/// suffices. To `nft`, a field without a name is an integer, and that datatype has no length.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "all other fields have names"
+)]
 pub(crate) fn type_of(key: Key) -> Vec<u8> {
     // The attributes of each level are numbered from zero.
     let list = |values: &[Vec<u8>]| -> Vec<u8> {
-        (0..).zip(values).flat_map(|(kind, value)| userdata(kind, value)).collect()
+        (0..)
+            .zip(values)
+            .flat_map(|(kind, value)| userdata(kind, value))
+            .collect()
     };
     let number = |number: u32| number.to_ne_bytes().to_vec();
     let expression = |kind, attributes: &[Vec<u8>]| list(&[number(kind), list(attributes)]);
     let unnamed = |field: Field| {
         let (header, offset, length) = field.position();
         // No protocol and no name. `nft` counts the headers from one.
-        expression(EXPR_PAYLOAD, &[0, 0, payload_base(header) + 1, 8 * offset, 8 * length].map(number))
+        expression(
+            EXPR_PAYLOAD,
+            &[0, 0, payload_base(header) + 1, 8 * offset, 8 * length].map(number),
+        )
     };
     let iifname = || expression(EXPR_META, &[number(NFT_META_IIFNAME)]);
-    let both =
-        |first, second| userdata(NFTNL_UDATA_SET_KEY_TYPEOF, &expression(EXPR_CONCAT, &[first, second]));
+    let both = |first, second| {
+        userdata(
+            NFTNL_UDATA_SET_KEY_TYPEOF,
+            &expression(EXPR_CONCAT, &[first, second]),
+        )
+    };
     match key {
         Key::NdpTarget => userdata(NFTNL_UDATA_SET_KEY_TYPEOF, &unnamed(NDP_TARGET)),
         Key::InterfaceNdpTarget => both(iifname(), unnamed(NDP_TARGET)),
@@ -77,7 +106,8 @@ pub(crate) fn type_of(key: Key) -> Vec<u8> {
     }
 }
 
-/// Returns the `nft` datatype of a concatenated key with two fields. `first` may itself be a concatenation.
+/// Returns the `nft` datatype of a concatenated key with two fields. `first` may itself be a
+/// concatenation.
 pub(crate) fn pair(first: u32, second: u32) -> u32 {
     first << TYPE_BITS | second
 }
@@ -109,11 +139,17 @@ pub(crate) fn bytes(element: &Element) -> Vec<u8> {
         }
         Element::InterfaceAddress(name, address) => [interface(name), octets(*address)].concat(),
         Element::InterfaceMark(name, mark) => [interface(name), mark.to_ne_bytes().into()].concat(),
-        Element::AddressMark(address, mark) => [octets(*address), mark.to_ne_bytes().into()].concat(),
+        Element::AddressMark(address, mark) => {
+            [octets(*address), mark.to_ne_bytes().into()].concat()
+        }
         Element::Connection(protocol, client, server) => {
             let ([a, b], [c, d]) = (client.port().to_be_bytes(), server.port().to_be_bytes());
-            [vec![*protocol, 0, 0, 0, a, b, 0, 0, c, d, 0, 0], octets(client.ip()), octets(server.ip())]
-                .concat()
+            [
+                vec![*protocol, 0, 0, 0, a, b, 0, 0, c, d, 0, 0],
+                octets(client.ip()),
+                octets(server.ip()),
+            ]
+            .concat()
         }
         Element::Translation(translation) => translation.key(),
         Element::Other(bytes) => bytes.clone(),
@@ -122,22 +158,40 @@ pub(crate) fn bytes(element: &Element) -> Vec<u8> {
 
 /// Reads an element of a plain set.
 pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
-    let pair = || bytes.split_at_checked(INTERFACE).map(|(name, rest)| (until_zero(name), rest));
-    let marked = || bytes.split_last_chunk().map(|(first, mark)| (first, u32::from_ne_bytes(*mark)));
+    let pair = || {
+        bytes
+            .split_at_checked(INTERFACE)
+            .map(|(name, rest)| (until_zero(name), rest))
+    };
+    let marked = || {
+        bytes
+            .split_last_chunk()
+            .map(|(first, mark)| (first, u32::from_ne_bytes(*mark)))
+    };
     let known = match key {
         Key::Ipv4 | Key::Ipv6 | Key::NdpTarget => address(bytes).map(Element::Address),
-        Key::Mark => bytes.try_into().ok().map(|number| Element::Mark(u32::from_ne_bytes(number))),
+        Key::Mark => bytes
+            .try_into()
+            .ok()
+            .map(|number| Element::Mark(u32::from_ne_bytes(number))),
         Key::Mac => bytes.first_chunk().map(|mac| Element::Mac(*mac)),
-        Key::Protocol => <[u8; 1]>::try_from(bytes).ok().map(|[number]| Element::Protocol(number)),
+        Key::Protocol => <[u8; 1]>::try_from(bytes)
+            .ok()
+            .map(|[number]| Element::Protocol(number)),
         Key::Ipv6Pair => bytes.split_at_checked(16).and_then(|(first, second)| {
             let octets = |bytes: &[u8]| Some(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?));
             Some(Element::Ipv6Pair(octets(first)?, octets(second)?))
         }),
-        Key::Port => bytes.try_into().ok().map(|port| Element::Port(u16::from_be_bytes(port))),
+        Key::Port => bytes
+            .try_into()
+            .ok()
+            .map(|port| Element::Port(u16::from_be_bytes(port))),
         Key::Interface => (bytes.len() == INTERFACE).then(|| Element::Interface(until_zero(bytes))),
-        Key::Ipv4Pair => <[u8; 8]>::try_from(bytes).ok().map(|[a, b, c, d, e, f, g, h]| {
-            Element::Ipv4Pair(Ipv4Addr::new(a, b, c, d), Ipv4Addr::new(e, f, g, h))
-        }),
+        Key::Ipv4Pair => <[u8; 8]>::try_from(bytes)
+            .ok()
+            .map(|[a, b, c, d, e, f, g, h]| {
+                Element::Ipv4Pair(Ipv4Addr::new(a, b, c, d), Ipv4Addr::new(e, f, g, h))
+            }),
         Key::InterfaceMac | Key::InterfaceNdpMac => {
             pair().and_then(|(name, rest)| Some(Element::InterfaceMac(name, *rest.first_chunk()?)))
         }
@@ -148,12 +202,14 @@ pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
             let (mac, address) = (*rest.first_chunk()?, *rest.last_chunk::<4>()?);
             Some(Element::InterfaceMacIpv4(name, mac, address.into()))
         }),
-        Key::InterfaceMark => marked().map(|(name, mark)| Element::InterfaceMark(until_zero(name), mark)),
+        Key::InterfaceMark => {
+            marked().map(|(name, mark)| Element::InterfaceMark(until_zero(name), mark))
+        }
         Key::AddressMark(_) => {
             marked().and_then(|(first, mark)| Some(Element::AddressMark(address(first)?, mark)))
         }
-        Key::Connection(_) => {
-            bytes.split_first_chunk().and_then(|(&[protocol, _, _, _, a, b, _, _, c, d, _, _], both)| {
+        Key::Connection(_) => bytes.split_first_chunk().and_then(
+            |(&[protocol, _, _, _, a, b, _, _, c, d, _, _], both)| {
                 let (client, server) = both.split_at(both.len() / 2);
                 let client = SocketAddr::new(address(client)?, u16::from_be_bytes([a, b]));
                 Some(Element::Connection(
@@ -161,8 +217,8 @@ pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
                     client,
                     SocketAddr::new(address(server)?, u16::from_be_bytes([c, d])),
                 ))
-            })
-        }
+            },
+        ),
         Key::Ipv4Mac | Key::Nat(_) | Key::Other => None,
     };
     known.unwrap_or_else(|| Element::Other(bytes.to_vec()))

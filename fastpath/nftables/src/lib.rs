@@ -1,8 +1,9 @@
 //! Declarative nftables over netlink, without the `nft` binary or libnftnl.
 //!
-//! The caller describes the desired [`Table`]. [`Connection::converge`] reads the actual table from the kernel, diffs
-//! the two ([`Table::plan`]) and applies the changes. Both tables have the same type, so an up-to-date table causes no
-//! writes, and a change to set elements touches only those elements.
+//! The caller describes the desired [`Table`]. [`Connection::converge`] reads the actual table from
+//! the kernel, diffs the two ([`Table::plan`]) and applies the changes. Both tables have the same
+//! type, so an up-to-date table causes no writes, and a change to set elements touches only those
+//! elements.
 //!
 //! ```no_run
 //! use std::collections::BTreeMap;
@@ -32,18 +33,20 @@
 //! wire uapi io        netlink framing, kernel constants, and the socket
 //! ```
 //!
-//! The model covers only the expressions that Weft needs. Any other expression decodes as `Other`, which no desired
-//! table contains, so the plan overwrites it.
+//! The model covers only the expressions that Weft needs. Any other expression decodes as `Other`,
+//! which no desired table contains, so the plan overwrites it.
 //!
 //! # Why not an existing crate
 //!
-//! Weft ships as static binaries under MIT or Apache-2.0, in an image that contains nothing else. That rules out:
+//! Weft ships as static binaries under MIT or Apache-2.0, in an image that contains nothing else.
+//! That rules out:
 //!
 //! - `nftables` 0.6, which runs the `nft` binary;
 //! - `nftnl` 0.9, which links the C library libnftnl;
 //! - `rustables` 0.9, which is licensed under the GPL.
 //!
-//! `netlink-packet-netfilter` 0.4 has none of these problems, but supports 6 expression types, fewer than Weft needs.
+//! `netlink-packet-netfilter` 0.4 has none of these problems, but supports 6 expression types,
+//! fewer than Weft needs.
 
 #![forbid(unsafe_code)]
 
@@ -81,6 +84,6 @@ pub use list::TableList;
 pub use module::request_bridge_netfilter;
 pub use nat::{NatMap, Translation};
 pub use table::{
-    Base, Bound, Chain, Count, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set,
-    Table, TableId, TableState, state,
+    Base, Bound, Chain, Count, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule,
+    Set, Table, TableId, TableState, state,
 };

@@ -23,7 +23,9 @@ pub struct TableList {
 impl TableList {
     /// Opens a netlink socket in the calling thread's network namespace.
     pub fn open() -> Self {
-        Self { socket: Socket::open(ALL_FAMILIES).ok() }
+        Self {
+            socket: Socket::open(ALL_FAMILIES).ok(),
+        }
     }
 
     /// Returns all tables. A kernel without nf_tables has none.
@@ -31,12 +33,18 @@ impl TableList {
     /// # Errors
     /// The kernel rejects the request, or concurrent changes interrupt every dump.
     pub fn read(&self) -> Result<Vec<TableId>, Error> {
-        let Some(socket) = &self.socket else { return Ok(Vec::new()) };
+        let Some(socket) = &self.socket else {
+            return Ok(Vec::new());
+        };
         let is_interrupted = |error: &io::Error| error.kind() == io::ErrorKind::Interrupted;
         let mut dumps = (1..ATTEMPTS).map(|_| dump(socket));
-        match dumps.find(|dump| !dump.as_ref().is_err_and(is_interrupted)).unwrap_or_else(|| dump(socket)) {
+        match dumps
+            .find(|dump| !dump.as_ref().is_err_and(is_interrupted))
+            .unwrap_or_else(|| dump(socket))
+        {
             Ok(tables) => Ok(tables),
-            // The request has no attributes, so EINVAL means that the kernel does not know nf_tables.
+            // The request has no attributes, so EINVAL means that the kernel does not know
+            // nf_tables.
             Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP)) => {
                 Ok(Vec::new())
             }
@@ -54,7 +62,9 @@ impl TableList {
     /// # Errors
     /// The kernel rejects the transaction, for example because a running process owns the table.
     pub fn delete(&self, table: &TableId) -> Result<(), Error> {
-        let Some(socket) = &self.socket else { return Ok(()) };
+        let Some(socket) = &self.socket else {
+            return Ok(());
+        };
         let mut batch = Batch::new(table);
         batch.delete_table();
         match socket.transact(batch) {
@@ -69,9 +79,15 @@ impl TableList {
 fn dump(socket: &Socket) -> io::Result<Vec<TableId>> {
     let mut tables = Vec::new();
     socket.dump_families(NFT_MSG_GETTABLE, |number, message| {
-        let family = Family::ALL.into_iter().find(|family| encode::family(*family) == number);
+        let family = Family::ALL
+            .into_iter()
+            .find(|family| encode::family(*family) == number);
         if let Some((family, name)) = family.zip(text(message, NFTA_TABLE_NAME)) {
-            tables.push(TableId { family, name, what: "nftables table" });
+            tables.push(TableId {
+                family,
+                name,
+                what: "nftables table",
+            });
         }
     })?;
     Ok(tables)

@@ -1,7 +1,9 @@
-//! Makes the kernel load `br_netfilter`, without `CAP_SYS_MODULE` or a `modprobe` binary in our container.
+//! Makes the kernel load `br_netfilter`, without `CAP_SYS_MODULE` or a `modprobe` binary in our
+//! container.
 //!
-//! The xtables `physdev` match depends on `br_netfilter`, so the kernel autoloads the module when it validates a
-//! `physdev` rule. One transaction adds such a rule and deletes its table again, so the rule never sees a packet.
+//! The xtables `physdev` match depends on `br_netfilter`, so the kernel autoloads the module when
+//! it validates a `physdev` rule. One transaction adds such a rule and deletes its table again, so
+//! the rule never sees a packet.
 
 use crate::encode::{self, Batch, CREATE};
 use crate::error::Error;
@@ -17,8 +19,11 @@ const CHAIN: &str = "unused";
 /// # Errors
 /// The kernel lacks nf_tables, `nft_compat` or `xt_physdev`.
 pub fn request_bridge_netfilter() -> Result<(), Error> {
-    let table_id =
-        TableId { family: Family::Ipv4, name: "weft_module".to_owned(), what: "module autoload table" };
+    let table_id = TableId {
+        family: Family::Ipv4,
+        name: "weft_module".to_owned(),
+        what: "module autoload table",
+    };
     let socket = Socket::open(encode::family(table_id.family));
     let socket = socket.map_err(|error| Error::new(&table_id, "", "open netlink for", &error))?;
     let mut batch = Batch::new(&table_id);
@@ -27,7 +32,9 @@ pub fn request_bridge_netfilter() -> Result<(), Error> {
     batch.message("rule".to_owned(), NFT_MSG_NEWRULE, CREATE, |rule| {
         rule.text(NFTA_RULE_TABLE, &table_id.name);
         rule.text(NFTA_RULE_CHAIN, CHAIN);
-        rule.nest(NFTA_RULE_EXPRESSIONS, |list| list.nest(NFTA_LIST_ELEM, is_bridged));
+        rule.nest(NFTA_RULE_EXPRESSIONS, |list| {
+            list.nest(NFTA_LIST_ELEM, is_bridged)
+        });
     });
     batch.delete_table();
     socket
@@ -37,7 +44,8 @@ pub fn request_bridge_netfilter() -> Result<(), Error> {
 
 /// Writes `-m physdev --physdev-is-bridged`.
 fn is_bridged(expression: &mut Attributes<'_>) {
-    // struct xt_physdev_info: two interface names with their masks, then the `invert` and `bitmask` bytes.
+    // struct xt_physdev_info: two interface names with their masks, then the `invert` and `bitmask`
+    // bytes.
     let mut info = [0; 72];
     info[65] = XT_PHYSDEV_OP_BRIDGED;
     expression.text(NFTA_EXPR_NAME, "match");

@@ -42,37 +42,75 @@ pub struct NatMap {
 impl NatMap {
     /// All map types, the more specific ones first.
     pub const ALL: [Self; 4] = [
-        Self { version: IpVersion::V4, by_address: true },
-        Self { version: IpVersion::V6, by_address: true },
-        Self { version: IpVersion::V4, by_address: false },
-        Self { version: IpVersion::V6, by_address: false },
+        Self {
+            version: IpVersion::V4,
+            by_address: true,
+        },
+        Self {
+            version: IpVersion::V6,
+            by_address: true,
+        },
+        Self {
+            version: IpVersion::V4,
+            by_address: false,
+        },
+        Self {
+            version: IpVersion::V6,
+            by_address: false,
+        },
     ];
 
-    /// Builds a DNAT map of this type. Translations that belong in a map of another type are skipped.
+    /// Builds a DNAT map of this type. Translations that belong in a map of another type are
+    /// skipped.
     pub fn with(self, translations: impl Iterator<Item = Translation>) -> Set {
         let fitting = translations.filter(|one| {
             IpVersion::of(one.to.ip()) == self.version && one.address.is_some() == self.by_address
         });
-        Set { flags: NFT_SET_MAP, ..Set::new(Key::Nat(self), fitting.map(Element::Translation).collect()) }
+        Set {
+            flags: NFT_SET_MAP,
+            ..Set::new(Key::Nat(self), fitting.map(Element::Translation).collect())
+        }
     }
 
-    /// Returns the expressions that look up the packet's destination in the map `name` and apply DNAT on a hit.
+    /// Returns the expressions that look up the packet's destination in the map `name` and apply
+    /// DNAT on a hit.
     pub fn translate(self, name: &str) -> Vec<Expression> {
-        let Self { version, by_address } = self;
-        let key = [META_L4PROTO, TH_DPORT].into_iter().chain(by_address.then(|| version.destination()));
+        let Self {
+            version,
+            by_address,
+        } = self;
+        let key = [META_L4PROTO, TH_DPORT]
+            .into_iter()
+            .chain(by_address.then(|| version.destination()));
         let lookup = concat(key, Expression::MapLookup(name.to_owned()));
-        [version.only(), lookup, vec![Expression::Dnat { version, with_port: true }]].concat()
+        [
+            version.only(),
+            lookup,
+            vec![Expression::Dnat {
+                version,
+                with_port: true,
+            }],
+        ]
+        .concat()
     }
 
     fn address_type(self) -> u32 {
-        if self.version == IpVersion::V4 { TYPE_IPV4 } else { TYPE_IPV6 }
+        if self.version == IpVersion::V4 {
+            TYPE_IPV4
+        } else {
+            TYPE_IPV6
+        }
     }
 
     /// The `nft` datatype, length in bytes and byte order of the keys.
     pub(crate) fn key(self) -> (u32, u32, u32) {
         let port = pair(TYPE_PROTOCOL, TYPE_PORT);
         if self.by_address {
-            (pair(port, self.address_type()), 8 + self.version.length(), BYTEORDER_INVALID)
+            (
+                pair(port, self.address_type()),
+                8 + self.version.length(),
+                BYTEORDER_INVALID,
+            )
         } else {
             (port, 8, BYTEORDER_INVALID)
         }
@@ -80,24 +118,43 @@ impl NatMap {
 
     /// The `nft` datatype and length in bytes of the values.
     pub(crate) fn value(self) -> (u32, u32) {
-        (pair(self.address_type(), TYPE_PORT), self.version.length() + 4)
+        (
+            pair(self.address_type(), TYPE_PORT),
+            self.version.length() + 4,
+        )
     }
 
     /// Decodes the map type from a set definition. `None` if the set is not a DNAT map.
     pub(crate) fn decode(message: &[u8]) -> Option<Self> {
-        let types = (number(message, NFTA_SET_KEY_TYPE)?, number(message, NFTA_SET_DATA_TYPE)?);
-        Self::ALL.into_iter().find(|map| types == (map.key().0, map.value().0))
+        let types = (
+            number(message, NFTA_SET_KEY_TYPE)?,
+            number(message, NFTA_SET_DATA_TYPE)?,
+        );
+        Self::ALL
+            .into_iter()
+            .find(|map| types == (map.key().0, map.value().0))
     }
 }
 
 impl Translation {
     pub(crate) fn key(&self) -> Vec<u8> {
         let address = self.address.map(octets).unwrap_or_default();
-        [&[self.protocol, 0, 0, 0][..], &self.port.to_be_bytes(), &[0; 2], &address].concat()
+        [
+            &[self.protocol, 0, 0, 0][..],
+            &self.port.to_be_bytes(),
+            &[0; 2],
+            &address,
+        ]
+        .concat()
     }
 
     pub(crate) fn value(&self) -> Vec<u8> {
-        [&octets(self.to.ip())[..], &self.to.port().to_be_bytes(), &[0; 2]].concat()
+        [
+            &octets(self.to.ip())[..],
+            &self.to.port().to_be_bytes(),
+            &[0; 2],
+        ]
+        .concat()
     }
 
     pub(crate) fn decode(element: &[u8], key: &[u8]) -> Option<Self> {
@@ -105,18 +162,31 @@ impl Translation {
         let (to, &[high, low, _, _]) = value.split_last_chunk()?;
         let to = SocketAddr::new(address(to)?, u16::from_be_bytes([high, low]));
         let (&[protocol, _, _, _, high, low, _, _], rest) = key.split_first_chunk()?;
-        Some(Self { protocol, port: u16::from_be_bytes([high, low]), address: address(rest), to })
+        Some(Self {
+            protocol,
+            port: u16::from_be_bytes([high, low]),
+            address: address(rest),
+            to,
+        })
     }
 }
 
 impl fmt::Display for Translation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let at = self.address.map(|address| format!(" at {address}")).unwrap_or_default();
-        write!(f, "port {} of protocol {}{at} to {}", self.port, self.protocol, self.to)
+        let at = self
+            .address
+            .map(|address| format!(" at {address}"))
+            .unwrap_or_default();
+        write!(
+            f,
+            "port {} of protocol {}{at} to {}",
+            self.port, self.protocol, self.to
+        )
     }
 }
 
-/// Encodes a `nat` expression; `kind` is SNAT or DNAT. `port` is the register that holds the new port, if any.
+/// Encodes a `nat` expression; `kind` is SNAT or DNAT. `port` is the register that holds the new
+/// port, if any.
 pub(crate) fn encode(data: &mut Attributes<'_>, kind: u32, version: IpVersion, port: Option<u32>) {
     data.number(NFTA_NAT_TYPE, kind);
     data.number(NFTA_NAT_FAMILY, version.family().into());
@@ -129,14 +199,25 @@ pub(crate) fn encode(data: &mut Attributes<'_>, kind: u32, version: IpVersion, p
 /// Decodes a `nat` expression.
 pub(crate) fn decode(data: &[u8]) -> Option<Expression> {
     let family = number(data, NFTA_NAT_FAMILY)?;
-    let version = IpVersion::ALL.into_iter().find(|version| u32::from(version.family()) == family)?;
+    let version = IpVersion::ALL
+        .into_iter()
+        .find(|version| u32::from(version.family()) == family)?;
     number(data, NFTA_NAT_REG_ADDR_MIN).filter(|address| *address == NFT_REG_1)?;
-    match (number(data, NFTA_NAT_TYPE)?, number(data, NFTA_NAT_REG_PROTO_MIN)) {
+    match (
+        number(data, NFTA_NAT_TYPE)?,
+        number(data, NFTA_NAT_REG_PROTO_MIN),
+    ) {
         (NFT_NAT_SNAT, None) => Some(Expression::Snat(version)),
-        (NFT_NAT_DNAT, None) => Some(Expression::Dnat { version, with_port: false }),
+        (NFT_NAT_DNAT, None) => Some(Expression::Dnat {
+            version,
+            with_port: false,
+        }),
         (NFT_NAT_DNAT, Some(NFT_REG_3)) => Some(Expression::DnatToPort(version)),
         (NFT_NAT_DNAT, Some(port)) if port == register(version.length()) => {
-            Some(Expression::Dnat { version, with_port: true })
+            Some(Expression::Dnat {
+                version,
+                with_port: true,
+            })
         }
         _ => None,
     }

@@ -1,9 +1,11 @@
 //! The model of an nftables table: the subset of nftables that Weft uses.
 //!
-//! Desired and actual tables have the same type, so they can be compared. Unsupported constructs decode as `Other`.
+//! Desired and actual tables have the same type, so they can be compared. Unsupported constructs
+//! decode as `Other`.
 //!
-//! In this module, "the register" is nftables register 1. Loading further fields after it builds a concatenated key, in
-//! which each field is padded to a multiple of 4 bytes and an interface name takes 16 bytes.
+//! In this module, "the register" is nftables register 1. Loading further fields after it builds a
+//! concatenated key, in which each field is padded to a multiple of 4 bytes and an interface name
+//! takes 16 bytes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,7 +53,14 @@ pub enum Family {
 
 impl Family {
     /// All families.
-    pub const ALL: [Self; 6] = [Self::Inet, Self::Ipv4, Self::Ipv6, Self::Bridge, Self::Device, Self::Arp];
+    pub const ALL: [Self; 6] = [
+        Self::Inet,
+        Self::Ipv4,
+        Self::Ipv6,
+        Self::Bridge,
+        Self::Device,
+        Self::Arp,
+    ];
 }
 
 impl fmt::Display for Family {
@@ -109,14 +118,16 @@ pub struct Table {
 /// A chain of rules.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Chain {
-    /// The hook of a base chain. `None` for a regular chain, which is reached only by `jump` or `goto`.
+    /// The hook of a base chain. `None` for a regular chain, which is reached only by `jump` or
+    /// `goto`.
     pub base: Option<Base>,
     /// The rules, in order.
     pub rules: Vec<Rule>,
 }
 
 impl Chain {
-    /// Whether adding this chain affects traffic at once: it has a hook, or a `ct` expression that enables conntrack.
+    /// Whether adding this chain affects traffic at once: it has a hook, or a `ct` expression that
+    /// enables conntrack.
     pub(crate) fn takes_effect(&self) -> bool {
         let mut parts = self.rules.iter().flat_map(|rule| rule.expressions.iter());
         self.base.is_some() || parts.any(|part| matches!(part, Expression::Ct(_)))
@@ -172,13 +183,16 @@ pub enum Expression {
         /// The length in bytes.
         length: u32,
     },
-    /// Appends the packet mark to the values already loaded, at this offset within the key, in bytes.
+    /// Appends the packet mark to the values already loaded, at this offset within the key, in
+    /// bytes.
     ConcatMark(u32),
     /// Loads the next value of a counter that cycles from 0 to N - 1 (`numgen inc mod N`).
     RoundRobin(u32),
-    /// Loads the destination's address type (`fib daddr type`), for matches such as [`Expression::this_host`].
+    /// Loads the destination's address type (`fib daddr type`), for matches such as
+    /// [`Expression::this_host`].
     DestinationType,
-    /// Loads the source's address type (`fib saddr type`), for matches such as [`Expression::this_host`].
+    /// Loads the source's address type (`fib saddr type`), for matches such as
+    /// [`Expression::this_host`].
     SourceType,
     /// Loads a field of the packet's conntrack entry (`ct`).
     Ct(CtKey),
@@ -196,7 +210,8 @@ pub enum Expression {
     },
     /// Loads a constant (`immediate`).
     Value(Vec<u8>),
-    /// Stores the register in a field of the conntrack entry. For labels, it sets bits but never clears them.
+    /// Stores the register in a field of the conntrack entry. For labels, it sets bits but never
+    /// clears them.
     SetCt(CtKey),
     /// Sets the packet mark to the register.
     SetMark,
@@ -214,7 +229,8 @@ pub enum Expression {
     In(String),
     /// Matches if the register is not in the named set.
     NotIn(String),
-    /// Looks up the register in a verdict map and jumps to the resulting chain (`vmap`). A miss ends the rule.
+    /// Looks up the register in a verdict map and jumps to the resulting chain (`vmap`). A miss
+    /// ends the rule.
     VerdictMap(String),
     /// Looks up the register in a map and loads the resulting value. A miss ends the rule.
     MapLookup(String),
@@ -229,15 +245,17 @@ pub enum Expression {
     },
     /// Overwrites the TTL of an IPv4 packet with the register, and updates the header checksum.
     SetTtl,
-    /// Matches if the packets with the key in the register exceed a rate limit (`limit rate over`). The named dynamic
-    /// set holds one token bucket per key.
+    /// Matches if the packets with the key in the register exceed a rate limit (`limit rate over`).
+    /// The named dynamic set holds one token bucket per key.
     OverRate(String, Limit),
-    /// Matches if the key in the register has more open connections than the limit, counting this one
-    /// (`ct count over`). The named set holds the counts, and must be created with [`Set::counting`].
+    /// Matches if the key in the register has more open connections than the limit, counting this
+    /// one (`ct count over`). The named set holds the counts, and must be created with
+    /// [`Set::counting`].
     OverConnections(String, u32),
     /// Adds the key in the register to a dynamic set, or refreshes its timeout (`update @set`).
     UpdateSet(String),
-    /// Counts the packet in the element of a dynamic set that has the key in the register. A full set ends the rule.
+    /// Counts the packet in the element of a dynamic set that has the key in the register. A full
+    /// set ends the rule.
     CountIn(String),
     /// Counts the packet.
     Counter,
@@ -247,10 +265,12 @@ pub enum Expression {
     Reject,
     /// Accepts the packet in this table. Other tables may still drop it.
     Accept,
-    /// Replaces the register with an ifindex, as `jhash … mod 1 offset N`. `nft` would print a plain constant as the
-    /// interface's name, and refuse that name while the interface does not exist.
+    /// Replaces the register with an ifindex, as `jhash … mod 1 offset N`. `nft` would print a
+    /// plain constant as the interface's name, and refuse that name while the interface does not
+    /// exist.
     Ifindex(u32),
-    /// Transmits the packet on the ifindex in the register (`fwd`). Only for tables of [`Family::Device`].
+    /// Transmits the packet on the ifindex in the register (`fwd`). Only for tables of
+    /// [`Family::Device`].
     Fwd,
     /// Continues in another chain and does not return.
     Goto(String),
@@ -258,9 +278,11 @@ pub enum Expression {
     Jump(String),
     /// Returns to the calling chain.
     Return,
-    /// Rewrites the source to the egress interface's address and a random port (`masquerade fully-random`).
+    /// Rewrites the source to the egress interface's address and a random port
+    /// (`masquerade fully-random`).
     Masquerade,
-    /// Rewrites the destination to the address in the register (DNAT). No later chain can translate it again.
+    /// Rewrites the destination to the address in the register (DNAT). No later chain can translate
+    /// it again.
     Dnat {
         /// The IP version of the address.
         version: IpVersion,
@@ -269,11 +291,14 @@ pub enum Expression {
     },
     /// Loads the port for [`Expression::DnatToPort`] into a separate register.
     Port(u16),
-    /// Rewrites the destination to the address in the register and the port from the preceding [`Expression::Port`].
+    /// Rewrites the destination to the address in the register and the port from the preceding
+    /// [`Expression::Port`].
     DnatToPort(IpVersion),
-    /// Rewrites the source to the address in the register (SNAT). The source port is kept if it is free.
+    /// Rewrites the source to the address in the register (SNAT). The source port is kept if it is
+    /// free.
     Snat(IpVersion),
-    /// Matches `--ctstate RELATED,ESTABLISHED,DNAT`. Encoded as an xtables match, as iptables-nft does.
+    /// Matches `--ctstate RELATED,ESTABLISHED,DNAT`. Encoded as an xtables match, as iptables-nft
+    /// does.
     Established,
     /// An unsupported expression, by name. Only decoded, never written.
     Other(String),
@@ -320,7 +345,8 @@ pub enum Meta {
     Mark,
     /// The length in bytes, from the network header on, in host byte order.
     Length,
-    /// Whether the frame is for this host, for a group or for another host (`pkttype`), in one byte.
+    /// Whether the frame is for this host, for a group or for another host (`pkttype`), in one
+    /// byte.
     PacketType,
 }
 
@@ -382,59 +408,100 @@ pub struct Set {
 impl Set {
     const DYNAMIC: u32 = NFT_SET_TIMEOUT | NFT_SET_EVAL;
 
-    /// The kernel's default size limit for a dynamic set. A set with this limit is created without a size attribute, so
-    /// its hash table starts small and grows on demand.
+    /// The kernel's default size limit for a dynamic set. A set with this limit is created without
+    /// a size attribute, so its hash table starts small and grows on demand.
     ///
-    /// Given an explicit size, the kernel would allocate all buckets up front and scan them every second. For 65,535
-    /// elements, each scan costs five million instructions.
+    /// Given an explicit size, the kernel would allocate all buckets up front and scan them every
+    /// second. For 65,535 elements, each scan costs five million instructions.
     pub const GROWING: u32 = 65_535;
 
     /// Returns a static set, whose elements are written by the caller and not by rules.
     pub fn new(key: Key, elements: Elements) -> Self {
-        Self { key, flags: 0, timeout: 0, size: 0, elements }
+        Self {
+            key,
+            flags: 0,
+            timeout: 0,
+            size: 0,
+            elements,
+        }
     }
 
     /// A verdict map that jumps to chains. Its elements are [`Element::Chain`].
     pub fn chains(key: Key, elements: Elements) -> Self {
-        Self { flags: NFT_SET_MAP, ..Self::new(key, elements) }
+        Self {
+            flags: NFT_SET_MAP,
+            ..Self::new(key, elements)
+        }
     }
 
-    /// A map from an (IPv4 address, MAC) pair to a next-hop MAC. Its elements are [`Element::NextMac`].
+    /// A map from an (IPv4 address, MAC) pair to a next-hop MAC. Its elements are
+    /// [`Element::NextMac`].
     pub fn next_macs(elements: Elements) -> Self {
-        Self { flags: NFT_SET_MAP, ..Self::new(Key::Ipv4Mac, elements) }
+        Self {
+            flags: NFT_SET_MAP,
+            ..Self::new(Key::Ipv4Mac, elements)
+        }
     }
 
     /// An interval set of inclusive address ranges, which must not overlap or be adjacent.
     pub fn ranges(key: Key, ranges: &[(IpAddr, IpAddr)]) -> Self {
         let after = |last: IpAddr| match last {
-            IpAddr::V4(four) => four.to_bits().checked_add(1).map(|bits| Ipv4Addr::from_bits(bits).into()),
-            IpAddr::V6(six) => six.to_bits().checked_add(1).map(|bits| Ipv6Addr::from_bits(bits).into()),
+            IpAddr::V4(four) => four
+                .to_bits()
+                .checked_add(1)
+                .map(|bits| Ipv4Addr::from_bits(bits).into()),
+            IpAddr::V6(six) => six
+                .to_bits()
+                .checked_add(1)
+                .map(|bits| Ipv6Addr::from_bits(bits).into()),
         };
         let ends = |(first, last): &(IpAddr, IpAddr)| {
             // A range that ends at the highest address has no end element.
             let end = after(*last).map(|address| Element::Bound(address, Bound::End));
-            [Some(Element::Bound(*first, Bound::Begin)), end].into_iter().flatten()
+            [Some(Element::Bound(*first, Bound::Begin)), end]
+                .into_iter()
+                .flatten()
         };
-        Self { flags: NFT_SET_INTERVAL, ..Self::new(key, ranges.iter().flat_map(ends).collect()) }
+        Self {
+            flags: NFT_SET_INTERVAL,
+            ..Self::new(key, ranges.iter().flat_map(ends).collect())
+        }
     }
 
     /// An interval set of inclusive port ranges, which must not overlap or be adjacent.
     pub fn port_ranges(ranges: &[(u16, u16)]) -> Self {
         let ends = |(first, last): &(u16, u16)| {
-            let end = last.checked_add(1).map(|port| Element::PortBound(port, Bound::End));
-            [Some(Element::PortBound(*first, Bound::Begin)), end].into_iter().flatten()
+            let end = last
+                .checked_add(1)
+                .map(|port| Element::PortBound(port, Bound::End));
+            [Some(Element::PortBound(*first, Bound::Begin)), end]
+                .into_iter()
+                .flatten()
         };
-        Self { flags: NFT_SET_INTERVAL, ..Self::new(Key::Port, ranges.iter().flat_map(ends).collect()) }
+        Self {
+            flags: NFT_SET_INTERVAL,
+            ..Self::new(Key::Port, ranges.iter().flat_map(ends).collect())
+        }
     }
 
     /// A set to which rules add up to `size` elements, each expiring after `timeout` seconds.
     pub fn dynamic(key: Key, timeout: u64, size: u32) -> Self {
-        Self { key, flags: Self::DYNAMIC, timeout, size, elements: Elements::default() }
+        Self {
+            key,
+            flags: Self::DYNAMIC,
+            timeout,
+            size,
+            elements: Elements::default(),
+        }
     }
 
-    /// A set in which rules count connections. The kernel removes an element when its last connection has ended.
+    /// A set in which rules count connections. The kernel removes an element when its last
+    /// connection has ended.
     pub fn counting(key: Key, size: u32) -> Self {
-        Self { flags: NFT_SET_EVAL, ..Self::dynamic(key, 0, size) }
+        Self {
+            flags: NFT_SET_EVAL,
+            ..Self::dynamic(key, 0, size)
+        }
     }
 
     /// The definition of the set without its elements: key, flags, timeout and size.
@@ -465,7 +532,8 @@ pub enum Key {
     Mark,
     /// MAC addresses.
     Mac,
-    /// (IPv4 address, MAC) pairs in [`Set::next_macs`], for lookups of both destinations in an egress hook.
+    /// (IPv4 address, MAC) pairs in [`Set::next_macs`], for lookups of both destinations in an
+    /// egress hook.
     Ipv4Mac,
     /// Pairs of IPv4 addresses.
     Ipv4Pair,
@@ -481,7 +549,8 @@ pub enum Key {
     InterfaceIpv6,
     /// IPv6 addresses, for lookups of [`NDP_TARGET`](crate::field::NDP_TARGET).
     NdpTarget,
-    /// (Interface name, IPv6 address) pairs, for lookups of [`NDP_TARGET`](crate::field::NDP_TARGET).
+    /// (Interface name, IPv6 address) pairs, for lookups of
+    /// [`NDP_TARGET`](crate::field::NDP_TARGET).
     InterfaceNdpTarget,
     /// (Interface name, MAC) pairs, for lookups of [`NDP_MAC`](crate::field::NDP_MAC).
     InterfaceNdpMac,
@@ -593,7 +662,13 @@ fn colons([a, b, c, d, e, f]: &[u8; 6]) -> String {
 impl Rule {
     /// Whether this rule drops or rejects unconditionally.
     pub fn drops_everything(&self) -> bool {
-        let mut parts = self.expressions.iter().filter(|part| **part != Expression::Counter);
-        matches!((parts.next(), parts.next()), (Some(Expression::Drop | Expression::Reject), None))
+        let mut parts = self
+            .expressions
+            .iter()
+            .filter(|part| **part != Expression::Counter);
+        matches!(
+            (parts.next(), parts.next()),
+            (Some(Expression::Drop | Expression::Reject), None)
+        )
     }
 }

@@ -1,7 +1,7 @@
 //! Simulates a packet's path through foreign firewall chains, to find those that would drop it.
 //!
-//! Some matches cannot be evaluated, because they are random, depend on time or are unsupported. A chain is reported
-//! only if it drops the packet regardless of how those matches turn out.
+//! Some matches cannot be evaluated, because they are random, depend on time or are unsupported. A
+//! chain is reported only if it drops the packet regardless of how those matches turn out.
 //!
 //! ```text
 //! packet                  the simulated packet
@@ -54,7 +54,8 @@ pub struct Dropped {
     pub base: BaseChain,
     /// The chain whose rule or policy drops it.
     pub chain: String,
-    /// The chains that the packet traversed. Their names reveal which firewall manager created them.
+    /// The chains that the packet traversed. Their names reveal which firewall manager created
+    /// them.
     pub visited: BTreeSet<String>,
 }
 
@@ -80,15 +81,16 @@ struct Effect {
 }
 
 impl Effect {
-    /// Returns whether evaluation of the rule continues after a match with this result. An unknown result (`None`)
-    /// marks the rule as uncertain.
+    /// Returns whether evaluation of the rule continues after a match with this result. An unknown
+    /// result (`None`) marks the rule as uncertain.
     fn passes(&mut self, condition: Option<bool>) -> bool {
         self.uncertain |= condition.is_none();
         condition != Some(false)
     }
 }
 
-/// The result of running a packet through a chain. The packet counts as dropped only if the drop is certain.
+/// The result of running a packet through a chain. The packet counts as dropped only if the drop is
+/// certain.
 #[derive(Debug, Clone)]
 enum Outcome {
     Accepted,
@@ -114,7 +116,11 @@ impl Walk<'_> {
             Outcome::Returned | Outcome::Accepted => return Ok(None),
         };
         let visited = self.outcomes.into_keys().map(|(chain, _)| chain).collect();
-        Ok(Some(Dropped { base: base.clone(), chain, visited }))
+        Ok(Some(Dropped {
+            base: base.clone(),
+            chain,
+            visited,
+        }))
     }
 
     fn enter(&mut self, chain: &str, depth: usize) -> io::Result<Outcome> {
@@ -122,7 +128,11 @@ impl Walk<'_> {
         if let Some(outcome) = self.outcomes.get(&key) {
             return Ok(outcome.clone());
         }
-        let outcome = if depth < DEPTH_LIMIT { self.follow(chain, depth)? } else { Outcome::Accepted };
+        let outcome = if depth < DEPTH_LIMIT {
+            self.follow(chain, depth)?
+        } else {
+            Outcome::Accepted
+        };
         self.outcomes.insert(key, outcome.clone());
         Ok(outcome)
     }
@@ -147,7 +157,9 @@ impl Walk<'_> {
                 Outcome::Returned if effect.uncertain => may_have_returned = true,
                 Outcome::DroppedIn(_) if effect.uncertain => {}
                 Outcome::DroppedIn(_) if may_have_returned => break,
-                Outcome::Accepted | Outcome::Returned | Outcome::DroppedIn(_) => return Ok(outcome),
+                Outcome::Accepted | Outcome::Returned | Outcome::DroppedIn(_) => {
+                    return Ok(outcome);
+                }
             }
         }
         Ok(Outcome::Returned)

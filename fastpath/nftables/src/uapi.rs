@@ -1,4 +1,5 @@
-//! Constants from the kernel's UAPI headers `linux/netfilter/nf_tables.h` and `nfnetlink.h`, under the same names.
+//! Constants from the kernel's UAPI headers `linux/netfilter/nf_tables.h` and `nfnetlink.h`, under
+//! the same names.
 
 /// `NFNL_SUBSYS_NFTABLES`, in the upper byte of every message type.
 pub(crate) const SUBSYSTEM: u16 = 10;
@@ -157,7 +158,8 @@ pub(crate) const NFTA_COUNTER_PACKETS: u16 = 2;
 pub(crate) const NFT_REG_VERDICT: u32 = 0;
 pub(crate) const NFT_REG_1: u32 = 1;
 pub(crate) const NFT_REG_3: u32 = 3;
-/// The first 32-bit register, which aliases the first 4 bytes of `NFT_REG_1`. The others follow consecutively.
+/// The first 32-bit register, which aliases the first 4 bytes of `NFT_REG_1`. The others follow
+/// consecutively.
 pub(crate) const NFT_REG32_00: u32 = 8;
 pub(crate) const NFT_FIB_RESULT_OIF: u32 = 1;
 pub(crate) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
@@ -237,8 +239,8 @@ pub(crate) const IPS_DST_NAT: u32 = 1 << 5;
 /// `linux/netfilter/xt_physdev.h`.
 pub(crate) const XT_PHYSDEV_OP_BRIDGED: u8 = 4;
 
-/// Constants of the `nft` tool, not of the kernel: element datatypes, and the userdata encoding of comments and byte
-/// orders. The kernel stores these values without interpreting them.
+/// Constants of the `nft` tool, not of the kernel: element datatypes, and the userdata encoding of
+/// comments and byte orders. The kernel stores these values without interpreting them.
 pub(crate) const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_IPV4: u32 = 7;
 pub(crate) const TYPE_IPV6: u32 = 8;

@@ -10,7 +10,8 @@
 const HEADER: usize = 16;
 const FAMILY: usize = 4;
 const ATTRIBUTE: usize = 4;
-/// `NLA_TYPE_MASK`: clears the `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER` flags from an attribute type.
+/// `NLA_TYPE_MASK`: clears the `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER` flags from an attribute
+/// type.
 const TYPE: u16 = 0x3fff;
 
 /// Messages to be sent.
@@ -47,7 +48,9 @@ impl Writer {
 
     /// ORs `flags` into the header of the last message.
     pub(crate) fn flag_last(&mut self, flags: u16) {
-        let Some(field) = self.bytes.get_mut(self.last + 6..self.last + 8) else { return };
+        let Some(field) = self.bytes.get_mut(self.last + 6..self.last + 8) else {
+            return;
+        };
         for (byte, more) in field.iter_mut().zip(flags.to_ne_bytes()) {
             *byte |= more;
         }
@@ -59,8 +62,9 @@ impl Writer {
 
     /// Assigns sequence numbers starting at `first`, and returns the next unused one.
     pub(crate) fn renumber(&mut self, first: u32) -> u32 {
-        let lengths: Vec<usize> =
-            messages(&self.bytes).map(|message| HEADER + message.payload.len()).collect();
+        let lengths: Vec<usize> = messages(&self.bytes)
+            .map(|message| HEADER + message.payload.len())
+            .collect();
         let (mut at, mut sequence) = (0, first);
         for length in lengths {
             self.bytes[at + 8..at + 12].copy_from_slice(&sequence.to_ne_bytes());
@@ -95,7 +99,8 @@ impl Attributes<'_> {
         self.0.extend([0; 2]);
         self.0.extend(kind.to_ne_bytes());
         fill(&mut Attributes(self.0));
-        let length = u16::try_from(self.0.len() - start).expect("elements come in chunks far below 64 KiB");
+        let length =
+            u16::try_from(self.0.len() - start).expect("elements come in chunks far below 64 KiB");
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         self.0.resize(self.0.len().next_multiple_of(4), 0);
     }
@@ -119,7 +124,9 @@ impl<'a> Message<'a> {
 
     /// The status code of an `NLMSG_ERROR` or `NLMSG_DONE` message: 0 or a negative errno.
     pub(crate) fn status(&self) -> i32 {
-        self.payload.first_chunk().map_or(0, |bytes| i32::from_ne_bytes(*bytes))
+        self.payload
+            .first_chunk()
+            .map_or(0, |bytes| i32::from_ne_bytes(*bytes))
     }
 }
 
@@ -127,7 +134,9 @@ impl<'a> Message<'a> {
 pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let length = usize::try_from(u32::from_ne_bytes(*bytes.first_chunk()?)).ok()?;
-        let message = bytes.get(..length).filter(|message| message.len() >= HEADER)?;
+        let message = bytes
+            .get(..length)
+            .filter(|message| message.len() >= HEADER)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(Message {
             kind: u16::from_ne_bytes(*message.get(4..)?.first_chunk()?),
@@ -151,17 +160,23 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 
 /// The first attribute of this type.
 pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
-    attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+    attributes(bytes)
+        .find(|(kind, _)| *kind == wanted)
+        .map(|(_, value)| value)
 }
 
 /// The first attribute of this type, as a big-endian `u32`.
 pub(crate) fn number(bytes: &[u8], wanted: u16) -> Option<u32> {
-    Some(u32::from_be_bytes(attribute(bytes, wanted)?.try_into().ok()?))
+    Some(u32::from_be_bytes(
+        attribute(bytes, wanted)?.try_into().ok()?,
+    ))
 }
 
 /// The first attribute of this type, as a big-endian `u64`.
 pub(crate) fn long(bytes: &[u8], wanted: u16) -> Option<u64> {
-    Some(u64::from_be_bytes(attribute(bytes, wanted)?.try_into().ok()?))
+    Some(u64::from_be_bytes(
+        attribute(bytes, wanted)?.try_into().ok()?,
+    ))
 }
 
 /// The first attribute of this type, as a string.
@@ -171,7 +186,10 @@ pub(crate) fn text(bytes: &[u8], wanted: u16) -> Option<String> {
 
 /// Decodes a string up to the first NUL.
 pub(crate) fn until_zero(bytes: &[u8]) -> String {
-    let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
+    let end = bytes
+        .iter()
+        .position(|byte| *byte == 0)
+        .unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
@@ -180,7 +198,12 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const HEAD: Head = Head { kind: 0x0a06, flags: 5, family: 1, resource: 10 };
+    const HEAD: Head = Head {
+        kind: 0x0a06,
+        flags: 5,
+        family: 1,
+        resource: 10,
+    };
 
     #[test]
     fn what_is_written_is_read_back() {
@@ -195,13 +218,20 @@ mod tests {
         assert_eq!((found[0].kind, found[0].flags), (0x0a06, 5));
         assert_eq!(found[0].payload[..4], [1, 0, 0, 10]);
         assert_eq!(text(found[0].attributes(), 1).as_deref(), Some("weft"));
-        assert_eq!(number(attribute(found[0].attributes(), 2).unwrap(), 3), Some(0xdead_beef));
+        assert_eq!(
+            number(attribute(found[0].attributes(), 2).unwrap(), 3),
+            Some(0xdead_beef)
+        );
         assert_eq!(found[1].attributes(), []);
         writer.flag_last(0x100);
-        let flags: Vec<u16> = messages(writer.bytes()).map(|message| message.flags).collect();
+        let flags: Vec<u16> = messages(writer.bytes())
+            .map(|message| message.flags)
+            .collect();
         assert_eq!(flags, [5, 0x105]);
         assert_eq!(writer.renumber(u32::MAX), 1);
-        let numbers: Vec<u32> = messages(writer.bytes()).map(|message| message.sequence).collect();
+        let numbers: Vec<u32> = messages(writer.bytes())
+            .map(|message| message.sequence)
+            .collect();
         assert_eq!(numbers, [u32::MAX, 0]);
     }
 

@@ -1,4 +1,5 @@
-//! The addresses of the endpoints, kept apart from the resolved policies because they change far more often.
+//! The addresses of the endpoints, kept apart from the resolved policies because they change far
+//! more often.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +19,8 @@ pub enum Owner {
     Identity(Identity),
 }
 
-/// The owners of all addresses. [`Self::fill`] writes them into newly resolved policies, and [`Self::apply_changes`]
-/// keeps those up to date.
+/// The owners of all addresses. [`Self::fill`] writes them into newly resolved policies, and
+/// [`Self::apply_changes`] keeps those up to date.
 #[derive(Debug, Default)]
 pub struct AddressMap {
     /// How many pods of each owner have each address. That exceeds one only while an address moves.
@@ -43,7 +44,9 @@ impl AddressMap {
 
     /// Removes the address of one pod.
     pub fn remove(&mut self, address: IpAddr, owner: Owner) {
-        let Entry::Occupied(mut count) = self.counts.entry((address, owner)) else { return };
+        let Entry::Occupied(mut count) = self.counts.entry((address, owner)) else {
+            return;
+        };
         *count.get_mut() -= 1;
         if *count.get() == 0 {
             count.remove();
@@ -58,13 +61,18 @@ impl AddressMap {
     }
 
     pub(crate) fn owners(&self, address: IpAddr) -> impl Iterator<Item = Owner> {
-        let keys = self.counts.range((address, Owner::Unknown)..).map(|(key, _)| *key);
-        keys.take_while(move |(other, _)| *other == address).map(|(_, owner)| owner)
+        let keys = self
+            .counts
+            .range((address, Owner::Unknown)..)
+            .map(|(key, _)| *key);
+        keys.take_while(move |(other, _)| *other == address)
+            .map(|(_, owner)| owner)
     }
 
     /// Returns the indices of the endpoints that have an address.
     pub fn endpoints(&self, address: IpAddr) -> impl Iterator<Item = usize> {
-        self.owners(address).filter_map(|owner| self.endpoint(owner))
+        self.owners(address)
+            .filter_map(|owner| self.endpoint(owner))
     }
 
     fn endpoint(&self, owner: Owner) -> Option<usize> {
@@ -76,12 +84,13 @@ impl AddressMap {
         index.map(|index| index as usize)
     }
 
-    /// Gives the endpoints their addresses. The identities are among the endpoints from index `first` on, and
-    /// `unknown` is the endpoint of [`Owner::Unknown`], if a rule needs one.
+    /// Gives the endpoints their addresses. The identities are among the endpoints from index
+    /// `first` on, and `unknown` is the endpoint of [`Owner::Unknown`], if a rule needs one.
     pub fn fill(&mut self, policies: &mut Policies, first: usize, unknown: Option<u32>) {
         let endpoints = policies.endpoints.iter().zip(0..).skip(first);
-        self.identities =
-            endpoints.filter_map(|(endpoint, index)| Some((Identity::of(endpoint)?, index))).collect();
+        self.identities = endpoints
+            .filter_map(|(endpoint, index)| Some((Identity::of(endpoint)?, index)))
+            .collect();
         self.unknown = unknown;
         self.changed.clear();
         let mut lists = vec![Vec::new(); policies.endpoints.len()];
@@ -103,8 +112,12 @@ impl AddressMap {
     /// Updates the policies that were last passed to [`Self::fill`].
     pub fn apply_changes(&mut self, policies: &mut Policies) {
         for (address, owner) in std::mem::take(&mut self.changed) {
-            let Some(index) = self.endpoint(owner) else { continue };
-            let Some(endpoint) = policies.endpoints.get_mut(index) else { continue };
+            let Some(index) = self.endpoint(owner) else {
+                continue;
+            };
+            let Some(endpoint) = policies.endpoints.get_mut(index) else {
+                continue;
+            };
             if self.endpoints(address).any(|other| other == index) {
                 endpoint.addresses.insert(address);
             } else {

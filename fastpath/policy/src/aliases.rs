@@ -9,15 +9,24 @@ use crate::blocks::Block;
 use crate::model::{Peers, Policies};
 
 impl Policies {
-    /// Makes every selector and IP block match each key of `aliases` if and only if it matches the value.
+    /// Makes every selector and IP block match each key of `aliases` if and only if it matches the
+    /// value.
     pub fn add_aliases(&mut self, aliases: &BTreeMap<IpAddr, IpAddr>) {
         for (alias, own) in aliases {
-            for endpoint in self.endpoints.iter_mut().filter(|endpoint| endpoint.addresses.contains(own)) {
+            for endpoint in self
+                .endpoints
+                .iter_mut()
+                .filter(|endpoint| endpoint.addresses.contains(own))
+            {
                 endpoint.addresses.insert(*alias);
             }
         }
         for policy in &mut self.policies {
-            let rules = policy.ingress.iter_mut().chain(&mut policy.egress).flatten();
+            let rules = policy
+                .ingress
+                .iter_mut()
+                .chain(&mut policy.egress)
+                .flatten();
             for peers in rules.filter_map(|rule| rule.peers.as_mut()) {
                 adjust_blocks(peers, aliases);
             }
@@ -30,9 +39,15 @@ fn adjust_blocks(peers: &mut Peers, aliases: &BTreeMap<IpAddr, IpAddr>) {
     for (alias, own) in aliases {
         let net = IpNet::from(*alias);
         if blocks.iter().any(|block| block.contains(*own)) {
-            peers.blocks.insert(Block { net, except: Vec::new() });
+            peers.blocks.insert(Block {
+                net,
+                except: Vec::new(),
+            });
         } else {
-            blocks.iter_mut().filter(|block| block.contains(*alias)).for_each(|block| block.except.push(net));
+            blocks
+                .iter_mut()
+                .filter(|block| block.contains(*alias))
+                .for_each(|block| block.except.push(net));
         }
     }
     peers.blocks.extend(blocks);

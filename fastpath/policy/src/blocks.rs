@@ -35,21 +35,29 @@ impl fmt::Display for Block {
     }
 }
 
-/// Returns the union of the blocks of one IP version (IPv4 if `ipv4`) as sorted, inclusive, non-adjacent ranges.
+/// Returns the union of the blocks of one IP version (IPv4 if `ipv4`) as sorted, inclusive,
+/// non-adjacent ranges.
 pub fn ranges<'a>(blocks: impl Iterator<Item = &'a Block>, ipv4: bool) -> Vec<(IpAddr, IpAddr)> {
     let mut all = RangeInclusiveSet::<u128>::new();
     for block in blocks.filter(|block| block.net.addr().is_ipv4() == ipv4) {
         let mut one = RangeInclusiveSet::new();
         one.insert(ends(&block.net));
-        let except = block.except.iter().filter(|net| net.addr().is_ipv4() == ipv4);
+        let except = block
+            .except
+            .iter()
+            .filter(|net| net.addr().is_ipv4() == ipv4);
         except.for_each(|net| one.remove(ends(net)));
         all.extend(one);
     }
     let address = |number: u128| match ipv4 {
-        true => IpAddr::V4(Ipv4Addr::from_bits(u32::try_from(number).unwrap_or(u32::MAX))),
+        true => IpAddr::V4(Ipv4Addr::from_bits(
+            u32::try_from(number).unwrap_or(u32::MAX),
+        )),
         false => IpAddr::V6(Ipv6Addr::from_bits(number)),
     };
-    all.iter().map(|range| (address(*range.start()), address(*range.end()))).collect()
+    all.iter()
+        .map(|range| (address(*range.start()), address(*range.end())))
+        .collect()
 }
 
 /// The first and the last address of a network.
@@ -69,12 +77,19 @@ mod tests {
 
     fn block(net: &str, except: &[&str]) -> Block {
         let except = except.iter().map(|net| net.parse().unwrap()).collect();
-        Block { net: net.parse().unwrap(), except }
+        Block {
+            net: net.parse().unwrap(),
+            except,
+        }
     }
 
     fn text(blocks: &[Block], ipv4: bool) -> String {
         let ranges = ranges(blocks.iter(), ipv4);
-        ranges.iter().map(|(first, last)| format!("{first}-{last}")).collect::<Vec<_>>().join(" ")
+        ranges
+            .iter()
+            .map(|(first, last)| format!("{first}-{last}"))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -88,10 +103,13 @@ mod tests {
         ];
         assert_eq!(
             text(&blocks, true),
-            "10.0.0.0-10.0.255.255 10.1.2.0-10.1.2.255 10.2.0.0-10.254.255.255 11.0.0.0-11.255.255.255 \
-             255.255.255.0-255.255.255.255"
+            "10.0.0.0-10.0.255.255 10.1.2.0-10.1.2.255 10.2.0.0-10.254.255.255 \
+             11.0.0.0-11.255.255.255 255.255.255.0-255.255.255.255"
         );
-        assert_eq!(text(&blocks, false), "fd00::8000:0:0:0-fd00::ffff:ffff:ffff:ffff");
+        assert_eq!(
+            text(&blocks, false),
+            "fd00::8000:0:0:0-fd00::ffff:ffff:ffff:ffff"
+        );
         assert_eq!(
             text(&[block("0.0.0.0/0", &[]), block("10.0.0.0/8", &[])], true),
             "0.0.0.0-255.255.255.255"

@@ -8,11 +8,12 @@ use serde_json::Value;
 const POLICY_LIMIT: usize = 12_000_000;
 const NAMESPACE_LIMIT: usize = 32_000_000;
 
-/// What each pod or identity and each namespace of the cluster adds to the budget of a policy. That pays for two
-/// selectors that match them all. A namespace gets twice as much.
+/// What each pod or identity and each namespace of the cluster adds to the budget of a policy. That
+/// pays for two selectors that match them all. A namespace gets twice as much.
 const PER_OBJECT: usize = 2 * (MEMBER + 8);
 
-/// The work charged per policy, per JSON value, per byte of text, and per pod that a selector matches.
+/// The work charged per policy, per JSON value, per byte of text, and per pod that a selector
+/// matches.
 const POLICY: usize = 8192;
 pub(crate) const VALUE: usize = 512;
 pub(crate) const BYTE: usize = 16;
@@ -24,9 +25,10 @@ pub(crate) fn charge_for(value: &Value) -> usize {
         Value::Null | Value::Bool(_) | Value::Number(_) => 0,
         Value::String(text) => BYTE * text.len(),
         Value::Array(values) => values.iter().map(charge_for).sum(),
-        Value::Object(fields) => {
-            fields.iter().map(|(name, value)| BYTE * name.len() + charge_for(value)).sum()
-        }
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, value)| BYTE * name.len() + charge_for(value))
+            .sum(),
     };
     VALUE + inside
 }
@@ -49,10 +51,15 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn unlimited() -> Self {
-        Self { policy_limit: usize::MAX, namespace_limit: usize::MAX, ..Self::default() }
+        Self {
+            policy_limit: usize::MAX,
+            namespace_limit: usize::MAX,
+            ..Self::default()
+        }
     }
 
-    /// Returns the budget of one namespace, in a cluster with this many pods and namespaces together.
+    /// Returns the budget of one namespace, in a cluster with this many pods and namespaces
+    /// together.
     pub(crate) fn for_namespace(objects: usize) -> Self {
         let growth = PER_OBJECT * objects;
         Self {
@@ -62,15 +69,16 @@ impl Budget {
         }
     }
 
-    /// Resets the per-policy budget and charges it for parsing `spec`. Returns `false` if that exceeds the budget.
+    /// Resets the per-policy budget and charges it for parsing `spec`. Returns `false` if that
+    /// exceeds the budget.
     pub(crate) fn begin_policy(&mut self, spec: &Value) -> bool {
         self.policy = 0;
         self.exceeded = false;
         self.spend(POLICY + charge_for(spec))
     }
 
-    /// Deducts `more` from the budget, and returns `false` if too little is left. After one failure, all calls fail
-    /// until the next policy starts.
+    /// Deducts `more` from the budget, and returns `false` if too little is left. After one
+    /// failure, all calls fail until the next policy starts.
     pub(crate) fn spend(&mut self, more: usize) -> bool {
         self.exceeded |=
             more > self.policy_limit - self.policy || more > self.namespace_limit - self.namespace;

@@ -20,23 +20,32 @@ const NAMESPACE_LIMIT: usize = 63;
 
 /// Returns the value of [`Pod::namespace`] or [`Object::namespace`] for a namespace.
 pub fn namespace_of(namespace: Option<&str>) -> &str {
-    namespace.filter(|namespace| *namespace != DEFAULT_NAMESPACE).unwrap_or_default()
+    namespace
+        .filter(|namespace| *namespace != DEFAULT_NAMESPACE)
+        .unwrap_or_default()
 }
 
 /// The inverse of [`namespace_of`]: the name by which users know a namespace.
 pub fn namespace_name(namespace: &str) -> &str {
-    if namespace.is_empty() { DEFAULT_NAMESPACE } else { namespace }
+    if namespace.is_empty() {
+        DEFAULT_NAMESPACE
+    } else {
+        namespace
+    }
 }
 
-/// Whether a namespace can have this name. Unlike Kubernetes, this allows underscores, because Compose projects have them.
+/// Whether a namespace can have this name. Unlike Kubernetes, this allows underscores, because
+/// Compose projects have them.
 pub fn is_namespace(name: &str) -> bool {
-    let is_allowed = |one: char| one.is_ascii_lowercase() || one.is_ascii_digit() || "-_".contains(one);
+    let is_allowed =
+        |one: char| one.is_ascii_lowercase() || one.is_ascii_digit() || "-_".contains(one);
     let fits = (1..=NAMESPACE_LIMIT).contains(&name.len()) && name.chars().all(is_allowed);
     fits && !name.starts_with('-') && !name.ends_with('-')
 }
 
 impl Pod {
-    /// Describes a container. It has the `built_in` labels besides its `own`, which may also name its ports.
+    /// Describes a container. It has the `built_in` labels besides its `own`, which may also name
+    /// its ports.
     pub fn container<'a>(
         name: String,
         namespace: Option<&str>,
@@ -44,28 +53,58 @@ impl Pod {
         own: &'a ContainerLabels,
         addresses: BTreeSet<IpAddr>,
     ) -> Self {
-        let ports = own.iter().filter_map(|(key, value)| named_port(key, value)).collect();
-        // An own label adds a value and never replaces one. Many images have a label `name`, which must not hide a
-        // container from the policies that select its real name.
-        let own = own.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        let ports = own
+            .iter()
+            .filter_map(|(key, value)| named_port(key, value))
+            .collect();
+        // An own label adds a value and never replaces one. Many images have a label `name`, which
+        // must not hide a container from the policies that select its real name.
+        let own = own
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.as_str()));
         let labels = labels(own.chain(built_in));
-        Self { namespace: namespace_of(namespace).to_owned(), name, labels, addresses, ports }
+        Self {
+            namespace: namespace_of(namespace).to_owned(),
+            name,
+            labels,
+            addresses,
+            ports,
+        }
     }
 
-    /// Returns a placeholder that no policy for containers selects, because its namespace has an invalid name.
+    /// Returns a placeholder that no policy for containers selects, because its namespace has an
+    /// invalid name.
     pub fn unselectable(name: String, addresses: BTreeSet<IpAddr>) -> Self {
-        Self { namespace: "(none)".to_owned(), name, addresses, ..Self::default() }
+        Self {
+            namespace: "(none)".to_owned(),
+            name,
+            addresses,
+            ..Self::default()
+        }
     }
 }
 
 impl Objects {
     /// Combines containers and their policies.
     pub fn of_containers(pods: Vec<Pod>, policies: Vec<Object>) -> Self {
-        let names = pods.iter().map(|pod| pod.namespace.as_str()).filter(|name| is_namespace(name));
+        let names = pods
+            .iter()
+            .map(|pod| pod.namespace.as_str())
+            .filter(|name| is_namespace(name));
         let names: BTreeSet<&str> = names.chain([""]).collect();
-        let namespace = |name: &str| (name.to_owned(), labels([(NAMESPACE_LABEL, namespace_name(name))]));
+        let namespace = |name: &str| {
+            (
+                name.to_owned(),
+                labels([(NAMESPACE_LABEL, namespace_name(name))]),
+            )
+        };
         let namespaces = names.into_iter().map(namespace).collect();
-        Self { pods, nodes: Vec::new(), namespaces, policies }
+        Self {
+            pods,
+            nodes: Vec::new(),
+            namespaces,
+            policies,
+        }
     }
 }
 

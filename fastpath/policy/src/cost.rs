@@ -1,8 +1,10 @@
-//! Limits the size of the nftables ruleset that policies create on a host. Policies within the limits are unchanged.
+//! Limits the size of the nftables ruleset that policies create on a host. Policies within the
+//! limits are unchanged.
 //!
 //! Cost is measured in set elements. A policy costs nothing on hosts where it selects no container.
 //!
-//! The limits grow with the cluster, and the set of all pods is free, because a host has it only once.
+//! The limits grow with the cluster, and the set of all pods is free, because a host has it only
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +21,23 @@ struct Limit {
     subject: &'static str,
 }
 
-const POLICY_LIMIT: Limit = Limit { base: 40_000, per_pod: 2, subject: "its rules" };
-const NAMESPACE_LIMIT: Limit = Limit { base: 60_000, per_pod: 4, subject: "the policies of its namespace" };
-const HOST_LIMIT: Limit = Limit { base: 200_000, per_pod: 8, subject: "the policies on this host" };
-/// The cost of one nftables rule, in set elements. Each rule is written for both IP versions and both directions.
+const POLICY_LIMIT: Limit = Limit {
+    base: 40_000,
+    per_pod: 2,
+    subject: "its rules",
+};
+const NAMESPACE_LIMIT: Limit = Limit {
+    base: 60_000,
+    per_pod: 4,
+    subject: "the policies of its namespace",
+};
+const HOST_LIMIT: Limit = Limit {
+    base: 200_000,
+    per_pod: 8,
+    subject: "the policies on this host",
+};
+/// The cost of one nftables rule, in set elements. Each rule is written for both IP versions and
+/// both directions.
 const RULE: usize = 50;
 
 /// The number of pods in the cluster, and in each group.
@@ -35,11 +50,25 @@ impl Sizes {
     fn of(policies: &Policies) -> Self {
         // A pod with two IP versions counts once.
         let pods = |endpoint: &Endpoint| {
-            endpoint.addresses.iter().take_while(|address| address.is_ipv4()).count().max(1)
+            endpoint
+                .addresses
+                .iter()
+                .take_while(|address| address.is_ipv4())
+                .count()
+                .max(1)
         };
         let endpoints: Vec<usize> = policies.endpoints.iter().map(pods).collect();
-        let size = |group: &Group| group.members.iter().filter_map(|at| endpoints.get(*at as usize)).sum();
-        Self { pods: endpoints.iter().sum(), groups: policies.groups.iter().map(size).collect() }
+        let size = |group: &Group| {
+            group
+                .members
+                .iter()
+                .filter_map(|at| endpoints.get(*at as usize))
+                .sum()
+        };
+        Self {
+            pods: endpoints.iter().sum(),
+            groups: policies.groups.iter().map(size).collect(),
+        }
     }
 
     fn allow(&self, limit: &Limit) -> usize {
@@ -55,25 +84,46 @@ struct Cost {
 }
 
 impl Cost {
-    /// Computes the cost of a policy that selects `selected` local containers. Once the cost exceeds the per-policy
-    /// limit, further address sets are not counted.
+    /// Computes the cost of a policy that selects `selected` local containers. Once the cost
+    /// exceeds the per-policy limit, further address sets are not counted.
     fn of(policy: &Policy, selected: usize, policies: &Policies, sizes: &Sizes) -> Self {
         let mut cost = Self::default();
-        for (at, rule) in policy.ingress.iter().chain(&policy.egress).flatten().enumerate() {
+        for (at, rule) in policy
+            .ingress
+            .iter()
+            .chain(&policy.egress)
+            .flatten()
+            .enumerate()
+        {
             let (no_peers, ports) = (Peers::default(), rule.port_sets().unwrap_or_default());
             let peers = rule.peers.as_ref().unwrap_or(&no_peers);
             let groups = peers.group_sets();
-            let blocks: usize = peers.blocks.iter().map(|block| 1 + block.except.len()).sum();
+            let blocks: usize = peers
+                .blocks
+                .iter()
+                .map(|block| 1 + block.except.len())
+                .sum();
             let ranges: usize = ports.iter().map(|ports| ports.ranges.len()).sum();
-            cost.total +=
-                RULE * rule.lookups() + 2 * (blocks + ranges) + if at == 0 { 2 * selected } else { 0 };
-            for set in groups.into_iter().chain(ports.iter().filter_map(|ports| Some(vec![ports.at?]))) {
+            cost.total += RULE * rule.lookups()
+                + 2 * (blocks + ranges)
+                + if at == 0 { 2 * selected } else { 0 };
+            for set in groups
+                .into_iter()
+                .chain(ports.iter().filter_map(|ports| Some(vec![ports.at?])))
+            {
                 let is_all = |at: &usize| {
-                    policies.groups.get(*at).is_some_and(|group| ALL_PODS.contains(&&*group.name))
+                    policies
+                        .groups
+                        .get(*at)
+                        .is_some_and(|group| ALL_PODS.contains(&&*group.name))
                 };
                 let is_free = set.iter().all(is_all);
-                if !is_free && cost.total <= sizes.allow(&POLICY_LIMIT) && !cost.sets.contains_key(&set) {
-                    // Count a pod again for each group that contains it, because building the set iterates every group.
+                if !is_free
+                    && cost.total <= sizes.allow(&POLICY_LIMIT)
+                    && !cost.sets.contains_key(&set)
+                {
+                    // Count a pod again for each group that contains it, because building the set
+                    // iterates every group.
                     let size = set.iter().filter_map(|at| sizes.groups.get(*at)).sum();
                     cost.total += size;
                     cost.sets.insert(set, size);
@@ -95,20 +145,26 @@ impl Cost {
     }
 }
 
-/// Strips the rules from each `NetworkPolicy` that exceeds a cost limit, and reports it in [`Policies::too_large`].
-/// [`Policies::near_limit`] names the largest policy of each namespace that is close to that.
+/// Strips the rules from each `NetworkPolicy` that exceeds a cost limit, and reports it in
+/// [`Policies::too_large`]. [`Policies::near_limit`] names the largest policy of each namespace
+/// that is close to that.
 ///
-/// `here` holds the indices of this host's endpoints. Namespaces are processed in order of increasing cost, and so are
-/// the policies within each namespace.
+/// `here` holds the indices of this host's endpoints. Namespaces are processed in order of
+/// increasing cost, and so are the policies within each namespace.
 pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item = &'a u32>) {
     let here: BTreeSet<u32> = here.into_iter().copied().collect();
     let sizes = Sizes::of(policies);
     let mut namespaces = BTreeMap::<&str, Vec<(usize, Cost)>>::new();
-    for (at, policy) in
-        policies.policies.iter().enumerate().filter(|(_, policy)| policy.tier == Tier::Network)
+    for (at, policy) in policies
+        .policies
+        .iter()
+        .enumerate()
+        .filter(|(_, policy)| policy.tier == Tier::Network)
     {
-        let selected =
-            policies.groups.get(policy.selects).map_or(0, |group| group.members.intersection(&here).count());
+        let selected = policies
+            .groups
+            .get(policy.selects)
+            .map_or(0, |group| group.members.intersection(&here).count());
         if selected > 0 {
             namespaces
                 .entry(policy.namespace())
@@ -130,7 +186,10 @@ pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item
                 (namespace.with(&cost), NAMESPACE_LIMIT),
                 (host.with(&cost), HOST_LIMIT),
             ];
-            if let Some((_, limit)) = totals.iter().find(|(total, limit)| *total > sizes.allow(limit)) {
+            if let Some((_, limit)) = totals
+                .iter()
+                .find(|(total, limit)| *total > sizes.allow(limit))
+            {
                 policy.allow_nothing();
                 policies.too_large.push(format!(
                     "policy {} allows nothing: {} exceed their size limit",
@@ -138,7 +197,9 @@ pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item
                 ));
                 continue;
             }
-            if let Some((_, limit)) = totals.iter().find(|(total, limit)| is_near(*total, sizes.allow(limit)))
+            if let Some((_, limit)) = totals
+                .iter()
+                .find(|(total, limit)| is_near(*total, sizes.allow(limit)))
             {
                 warning = Some(format!(
                     "policy {}: {} are above 80 % of their size limit",

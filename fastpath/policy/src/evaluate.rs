@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::model::{Action, Direction, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
 
-/// The link-local address on which every router serves DNS to its containers (UDP and TCP port 53). It is the same on
-/// all hosts, so one resolver setting works wherever a container runs. No policy denies these queries.
+/// The link-local address on which every router serves DNS to its containers (UDP and TCP port 53).
+/// It is the same on all hosts, so one resolver setting works wherever a container runs. No policy
+/// denies these queries.
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 32, 53);
 
 /// A connection attempt.
@@ -25,19 +26,25 @@ pub struct Connection {
 pub struct Denial<'a> {
     /// `Ingress` if the server's policies deny it, `Egress` if the client's do.
     pub direction: Direction,
-    /// The names of the responsible policies. If a deny rule matched, this is the policy with that rule. If no rule
-    /// allowed the connection, these are all policies that select the endpoint.
+    /// The names of the responsible policies. If a deny rule matched, this is the policy with that
+    /// rule. If no rule allowed the connection, these are all policies that select the endpoint.
     pub policies: Vec<&'a str>,
 }
 
 impl fmt::Display for Denial<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "denied by {} ({})", self.policies.join(", "), self.direction.as_str())
+        write!(
+            f,
+            "denied by {} ({})",
+            self.policies.join(", "),
+            self.direction.as_str()
+        )
     }
 }
 
 impl Connection {
-    /// Checks the connection against the client's egress policies, then the server's ingress policies.
+    /// Checks the connection against the client's egress policies, then the server's ingress
+    /// policies.
     ///
     /// # Errors
     /// The connection is denied; the error names the policies and the direction.
@@ -63,16 +70,35 @@ impl Connection {
             Direction::Ingress => &ends[1],
             Direction::Egress => &ends[0],
         };
-        let about: Vec<&Policy> =
-            policies.about(own, direction).into_iter().map(|(_, policy)| policy).collect();
-        let of = |tier| about.iter().copied().filter(move |policy| policy.tier == tier);
+        let about: Vec<&Policy> = policies
+            .about(own, direction)
+            .into_iter()
+            .map(|(_, policy)| policy)
+            .collect();
+        let of = |tier| {
+            about
+                .iter()
+                .copied()
+                .filter(move |policy| policy.tier == tier)
+        };
         let decide = |tier| {
             let rules = |policy| -> Vec<(&Policy, &Rule)> {
-                Policy::rules(policy, direction).into_iter().flatten().map(|rule| (policy, rule)).collect()
+                Policy::rules(policy, direction)
+                    .into_iter()
+                    .flatten()
+                    .map(|rule| (policy, rule))
+                    .collect()
             };
-            of(tier).flat_map(rules).find(|(_, rule)| self.matches(rule, policies, &ends, direction))
+            of(tier)
+                .flat_map(rules)
+                .find(|(_, rule)| self.matches(rule, policies, &ends, direction))
         };
-        let deny = |policies| Err(Denial { direction, policies });
+        let deny = |policies| {
+            Err(Denial {
+                direction,
+                policies,
+            })
+        };
         match decide(Tier::Admin).map(|(policy, rule)| (policy, rule.action)) {
             Some((_, Action::Accept)) => return Ok(()),
             Some((policy, Action::Deny)) => return deny(vec![policy.name.as_str()]),
@@ -81,7 +107,11 @@ impl Connection {
         if of(Tier::Network).next().is_some() {
             return match decide(Tier::Network) {
                 Some(_) => Ok(()),
-                None => deny(of(Tier::Network).map(|policy| policy.name.as_str()).collect()),
+                None => deny(
+                    of(Tier::Network)
+                        .map(|policy| policy.name.as_str())
+                        .collect(),
+                ),
             };
         }
         match decide(Tier::Baseline) {
@@ -90,7 +120,8 @@ impl Connection {
         }
     }
 
-    /// Whether a rule matches the connection. `client` and `server` are the endpoint indices of its two ends.
+    /// Whether a rule matches the connection. `client` and `server` are the endpoint indices of its
+    /// two ends.
     fn matches(
         &self,
         rule: &Rule,
@@ -103,14 +134,24 @@ impl Connection {
             Direction::Egress => (self.server, server),
         };
         let peer = |peers: &Peers| {
-            peers.groups.iter().any(|group| policies.is_member(endpoints, *group))
+            peers
+                .groups
+                .iter()
+                .any(|group| policies.is_member(endpoints, *group))
                 || peers.blocks.iter().any(|block| block.contains(other))
         };
         let port = |ports: &Ports| {
             let numbers = ports.first..=ports.last;
-            self.port.is_some_and(|(protocol, port)| protocol == ports.protocol && numbers.contains(&port))
-                && ports.at.is_none_or(|group| policies.is_member(server, group))
+            self.port.is_some_and(|(protocol, port)| {
+                protocol == ports.protocol && numbers.contains(&port)
+            }) && ports
+                .at
+                .is_none_or(|group| policies.is_member(server, group))
         };
-        rule.peers.as_ref().is_none_or(peer) && rule.ports.as_ref().is_none_or(|ports| ports.iter().any(port))
+        rule.peers.as_ref().is_none_or(peer)
+            && rule
+                .ports
+                .as_ref()
+                .is_none_or(|ports| ports.iter().any(port))
     }
 }

@@ -1,11 +1,13 @@
 //! Identities: the classes of pods that no policy can tell apart.
 //!
-//! A selector or a named port can only depend on the strings that occur in the policies. An identity is a namespace,
-//! with the labels and ports that such a string names. So replicas share one, and so do all pods of a namespace that no
-//! policy mentions. The number of identities follows the policies, not the size of the cluster.
+//! A selector or a named port can only depend on the strings that occur in the policies. An
+//! identity is a namespace, with the labels and ports that such a string names. So replicas share
+//! one, and so do all pods of a namespace that no policy mentions. The number of identities follows
+//! the policies, not the size of the cluster.
 //!
-//! [`Objects::resolve`](crate::Objects::resolve) gets one pod for each identity. A pod that starts or stops then only
-//! adds an address to an endpoint, or removes one, and nothing is resolved again.
+//! [`Objects::resolve`](crate::Objects::resolve) gets one pod for each identity. A pod that starts
+//! or stops then only adds an address to an endpoint, or removes one, and nothing is resolved
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -64,16 +66,22 @@ struct Usage {
 }
 
 impl Identities {
-    /// Sets the policies. Returns whether they name other strings than before. All identities are then gone, and the
-    /// caller must add every pod again.
+    /// Sets the policies. Returns whether they name other strings than before. All identities are
+    /// then gone, and the caller must add every pod again.
     pub fn set_policies<'a>(&mut self, policies: impl IntoIterator<Item = &'a Object>) -> bool {
         let mut strings = BTreeSet::new();
-        policies.into_iter().for_each(|policy| collect_strings(&policy.spec, &mut strings));
+        policies
+            .into_iter()
+            .for_each(|policy| collect_strings(&policy.spec, &mut strings));
         if strings.iter().eq(&self.strings) {
             return false;
         }
         let strings = strings.into_iter().map(str::to_owned).collect();
-        *self = Self { strings, is_changed: true, ..Self::default() };
+        *self = Self {
+            strings,
+            is_changed: true,
+            ..Self::default()
+        };
         true
     }
 
@@ -85,11 +93,24 @@ impl Identities {
         ports: impl IntoIterator<Item = NamedPort>,
     ) -> Attributes {
         let mut visible = Labels::new();
-        for (key, value) in labels.into_iter().filter(|(key, _)| self.strings.contains(*key)) {
-            visible.entry(key.to_owned()).or_default().extend(self.strings.get(value).cloned());
+        for (key, value) in labels
+            .into_iter()
+            .filter(|(key, _)| self.strings.contains(*key))
+        {
+            visible
+                .entry(key.to_owned())
+                .or_default()
+                .extend(self.strings.get(value).cloned());
         }
-        let ports = ports.into_iter().filter(|port| self.strings.contains(&port.name)).collect();
-        Attributes { namespace: namespace.to_owned(), labels: visible, ports }
+        let ports = ports
+            .into_iter()
+            .filter(|port| self.strings.contains(&port.name))
+            .collect();
+        Attributes {
+            namespace: namespace.to_owned(),
+            labels: visible,
+            ports,
+        }
     }
 
     /// Returns the identity of a pod that was added.
@@ -100,22 +121,32 @@ impl Identities {
     /// Adds a pod, and returns its identity.
     pub fn add(&mut self, attributes: Attributes) -> Identity {
         let has_ports = !attributes.ports.is_empty();
-        let identity = *self.by_attributes.entry(attributes).or_insert_with_key(|attributes| {
-            self.is_changed = true;
-            // With a hash, an identity keeps its number when the policies change or the process restarts.
-            let mut number = BuildHasherDefault::<DefaultHasher>::new().hash_one(attributes);
-            while self.usage.contains_key(&Identity(number)) {
-                number = number.wrapping_add(1);
-            }
-            Identity(number)
-        });
-        self.usage.entry(identity).or_insert(Usage { pods: 0, has_ports }).pods += 1;
+        let identity = *self
+            .by_attributes
+            .entry(attributes)
+            .or_insert_with_key(|attributes| {
+                self.is_changed = true;
+                // With a hash, an identity keeps its number when the policies change or the process
+                // restarts.
+                let mut number = BuildHasherDefault::<DefaultHasher>::new().hash_one(attributes);
+                while self.usage.contains_key(&Identity(number)) {
+                    number = number.wrapping_add(1);
+                }
+                Identity(number)
+            });
+        self.usage
+            .entry(identity)
+            .or_insert(Usage { pods: 0, has_ports })
+            .pods += 1;
         identity
     }
 
-    /// Removes a pod. An identity without pods stays until [`Self::take_pods`], because it often gets a new one.
+    /// Removes a pod. An identity without pods stays until [`Self::take_pods`], because it often
+    /// gets a new one.
     pub fn remove(&mut self, identity: Identity) {
-        let Some(usage) = self.usage.get_mut(&identity) else { return };
+        let Some(usage) = self.usage.get_mut(&identity) else {
+            return;
+        };
         usage.pods = usage.pods.saturating_sub(1);
         // The number of a named port is part of the rules.
         self.is_changed |= usage.pods == 0 && usage.has_ports;
@@ -130,10 +161,21 @@ impl Identities {
     pub fn take_pods(&mut self) -> Vec<Pod> {
         self.is_changed = false;
         self.usage.retain(|_, usage| usage.pods > 0);
-        self.by_attributes.retain(|_, identity| self.usage.contains_key(identity));
+        self.by_attributes
+            .retain(|_, identity| self.usage.contains_key(identity));
         let pod = |(attributes, identity): (&Attributes, &Identity)| {
-            let Attributes { namespace, labels, ports } = attributes.clone();
-            Pod { namespace, name: identity.to_string(), labels, addresses: BTreeSet::new(), ports }
+            let Attributes {
+                namespace,
+                labels,
+                ports,
+            } = attributes.clone();
+            Pod {
+                namespace,
+                name: identity.to_string(),
+                labels,
+                addresses: BTreeSet::new(),
+                ports,
+            }
         };
         self.by_attributes.iter().map(pod).collect()
     }
@@ -146,7 +188,9 @@ fn collect_strings<'a>(value: &'a Value, strings: &mut BTreeSet<&'a str>) {
         Value::Array(items) => items.iter().for_each(|item| collect_strings(item, strings)),
         Value::Object(fields) => {
             strings.extend(fields.keys().map(String::as_str));
-            fields.values().for_each(|field| collect_strings(field, strings));
+            fields
+                .values()
+                .for_each(|field| collect_strings(field, strings));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The syntax of labels, and the labels of a container outside Kubernetes.
 //!
-//! The syntax is that of Kubernetes: <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/>.
+//! The syntax is that of Kubernetes:
+//! <https://kubernetes.io/docs/concepts/overview/working-with-objects/labels/>.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use crate::object::NamedPort;
 /// The prefix of a label that names a port: `port.weft.internal/dns=53/udp`.
 pub(crate) const PORT_PREFIX: &str = "port.weft.internal/";
 
-/// Stands for a value that is not valid in a selector. It is not valid either, so it equals no value of a selector.
+/// Stands for a value that is not valid in a selector. It is not valid either, so it equals no
+/// value of a selector.
 const OTHER_VALUE: &str = "*";
 
 /// The longest label value or DNS label, and the longest DNS subdomain, in bytes.
@@ -22,26 +24,31 @@ const PORT_NAME_LIMIT: usize = 15;
 /// The labels of a container.
 pub type ContainerLabels = BTreeMap<String, String>;
 
-/// Labels in one allocation, for the indexes that hold those of the whole cluster. A map would take ten times as much.
+/// Labels in one allocation, for the indexes that hold those of the whole cluster. A map would take
+/// ten times as much.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PackedLabels(Box<str>);
 
 impl PackedLabels {
     /// Packs the [selectable](selectable_labels) part of these labels.
     pub fn new(labels: &ContainerLabels) -> Self {
-        let pairs =
-            labels.iter().filter_map(|(key, value)| Some([key, "=", selectable_value(key, value)?, ","]));
+        let pairs = labels
+            .iter()
+            .filter_map(|(key, value)| Some([key, "=", selectable_value(key, value)?, ","]));
         Self(pairs.flatten().collect::<Vec<&str>>().concat().into())
     }
 
     /// Returns the keys and values.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.split_terminator(',').filter_map(|pair| pair.split_once('='))
+        self.0
+            .split_terminator(',')
+            .filter_map(|pair| pair.split_once('='))
     }
 
     /// Returns the ports that the labels of a container name.
     pub fn ports(&self) -> impl Iterator<Item = NamedPort> {
-        self.iter().filter_map(|(key, value)| named_port(key, value))
+        self.iter()
+            .filter_map(|(key, value)| named_port(key, value))
     }
 }
 
@@ -50,18 +57,21 @@ impl PackedLabels {
 pub enum LabelError {
     /// The key is invalid.
     #[error(
-        "{0:?} is not a valid label key: use 1 to 63 letters, digits, '-', '_' and '.', with a letter or digit at \
-         both ends, optionally after a prefix such as example.com/"
+        "{0:?} is not a valid label key: use 1 to 63 letters, digits, '-', '_' and '.', with a \
+         letter or digit at both ends, optionally after a prefix such as example.com/"
     )]
     Key(String),
     /// The value is invalid.
     #[error(
-        "{0:?} is not a valid label value: use at most 63 letters, digits, '-', '_' and '.', with a letter or digit \
-         at both ends"
+        "{0:?} is not a valid label value: use at most 63 letters, digits, '-', '_' and '.', with \
+         a letter or digit at both ends"
     )]
     Value(String),
     /// The label has the prefix of a named port, but does not define one.
-    #[error("{0:?} does not name a port: write it like {PORT_PREFIX}http=8080 or {PORT_PREFIX}dns=53/udp")]
+    #[error(
+        "{0:?} does not name a port: write it like {PORT_PREFIX}http=8080 or \
+         {PORT_PREFIX}dns=53/udp"
+    )]
     Port(String),
 }
 
@@ -74,17 +84,20 @@ pub fn check_label(key: &str, value: &str) -> Result<(), LabelError> {
     if !key.starts_with(PORT_PREFIX) {
         return check_value(value);
     }
-    named_port(key, value).map(drop).ok_or_else(|| LabelError::Port(format!("{key}={value}")))
+    named_port(key, value)
+        .map(drop)
+        .ok_or_else(|| LabelError::Port(format!("{key}={value}")))
 }
 
 /// Reduces arbitrary labels, such as Docker's, to what a valid selector can tell apart.
 ///
-/// No selector can name an invalid key, so such a label is dropped. No selector can name an invalid value either, but
-/// `Exists` matches its key, so the value is replaced by `*`. Every valid selector therefore matches the result if and
-/// only if it matches `labels`.
+/// No selector can name an invalid key, so such a label is dropped. No selector can name an invalid
+/// value either, but `Exists` matches its key, so the value is replaced by `*`. Every valid
+/// selector therefore matches the result if and only if it matches `labels`.
 pub fn selectable_labels(labels: &ContainerLabels) -> ContainerLabels {
-    let reduce =
-        |(key, value): (&String, &String)| Some((key.clone(), selectable_value(key, value)?.to_owned()));
+    let reduce = |(key, value): (&String, &String)| {
+        Some((key.clone(), selectable_value(key, value)?.to_owned()))
+    };
     labels.iter().filter_map(reduce).collect()
 }
 
@@ -98,11 +111,22 @@ fn selectable_value<'a>(key: &str, value: &'a str) -> Option<&'a str> {
 
 /// Returns the port that a label names, if any.
 pub(crate) fn named_port(key: &str, value: &str) -> Option<NamedPort> {
-    let name = key.strip_prefix(PORT_PREFIX).filter(|name| is_port_name(name))?;
+    let name = key
+        .strip_prefix(PORT_PREFIX)
+        .filter(|name| is_port_name(name))?;
     let (number, protocol) = value.split_once('/').unwrap_or((value, "tcp"));
-    let protocol = Protocol::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(protocol))?;
-    let port = number.parse().ok().filter(|port: &u16| *port != 0 && port.to_string() == number)?;
-    Some(NamedPort { name: name.to_owned(), protocol, port })
+    let protocol = Protocol::ALL
+        .into_iter()
+        .find(|known| known.as_str().eq_ignore_ascii_case(protocol))?;
+    let port = number
+        .parse()
+        .ok()
+        .filter(|port: &u16| *port != 0 && port.to_string() == number)?;
+    Some(NamedPort {
+        name: name.to_owned(),
+        protocol,
+        port,
+    })
 }
 
 pub(crate) fn check_key(key: &str) -> Result<(), LabelError> {
@@ -110,11 +134,19 @@ pub(crate) fn check_key(key: &str) -> Result<(), LabelError> {
         Some((prefix, name)) => is_subdomain(prefix) && is_word(name),
         None => is_word(key),
     };
-    if is_valid { Ok(()) } else { Err(LabelError::Key(key.to_owned())) }
+    if is_valid {
+        Ok(())
+    } else {
+        Err(LabelError::Key(key.to_owned()))
+    }
 }
 
 pub(crate) fn check_value(value: &str) -> Result<(), LabelError> {
-    if value.is_empty() || is_word(value) { Ok(()) } else { Err(LabelError::Value(value.to_owned())) }
+    if value.is_empty() || is_word(value) {
+        Ok(())
+    } else {
+        Err(LabelError::Value(value.to_owned()))
+    }
 }
 
 /// Whether `text` is a lowercase DNS subdomain (RFC 1123), like the name of a Kubernetes object.
@@ -133,14 +165,21 @@ fn is_word(text: &str) -> bool {
 }
 
 fn is_lowercase_word(text: &str) -> bool {
-    consists_of(text, |one| one.is_ascii_lowercase() || one.is_ascii_digit(), "-")
+    consists_of(
+        text,
+        |one| one.is_ascii_lowercase() || one.is_ascii_digit(),
+        "-",
+    )
 }
 
-/// Whether `text` starts and ends with a `letter`, and has only such letters and `separators` in between.
+/// Whether `text` starts and ends with a `letter`, and has only such letters and `separators` in
+/// between.
 fn consists_of(text: &str, letter: fn(char) -> bool, separators: &str) -> bool {
     text.starts_with(letter)
         && text.ends_with(letter)
-        && text.chars().all(|one| letter(one) || separators.contains(one))
+        && text
+            .chars()
+            .all(|one| letter(one) || separators.contains(one))
 }
 
 #[cfg(test)]
@@ -149,34 +188,71 @@ mod tests {
 
     #[test]
     fn a_label_has_the_syntax_of_kubernetes() {
-        for (key, value) in [("app", "db"), ("a", ""), ("app.kubernetes.io/part-of", "A_b.9")] {
+        for (key, value) in [
+            ("app", "db"),
+            ("a", ""),
+            ("app.kubernetes.io/part-of", "A_b.9"),
+        ] {
             assert_eq!(check_label(key, value), Ok(()));
         }
-        for key in ["", "a b", "-a", "a.", "/a", "a/", "a/b/c", "Example.com/a", "a..b/c", &"k".repeat(64)] {
+        for key in [
+            "",
+            "a b",
+            "-a",
+            "a.",
+            "/a",
+            "a/",
+            "a/b/c",
+            "Example.com/a",
+            "a..b/c",
+            &"k".repeat(64),
+        ] {
             assert_eq!(check_label(key, "v"), Err(LabelError::Key(key.to_owned())));
         }
         for value in ["a b", "_a", "a/b", "é", OTHER_VALUE, &"v".repeat(64)] {
-            assert_eq!(check_label("k", value), Err(LabelError::Value(value.to_owned())));
+            assert_eq!(
+                check_label("k", value),
+                Err(LabelError::Value(value.to_owned()))
+            );
         }
     }
 
     #[test]
     fn a_label_can_name_a_port() {
         let port = named_port("port.weft.internal/dns", "53/udp").unwrap();
-        assert_eq!((port.name.as_str(), port.protocol, port.port), ("dns", Protocol::Udp, 53));
-        for (name, value) in [("http", "0"), ("http", "80/icmp"), ("http", "+80"), ("80", "80")] {
+        assert_eq!(
+            (port.name.as_str(), port.protocol, port.port),
+            ("dns", Protocol::Udp, 53)
+        );
+        for (name, value) in [
+            ("http", "0"),
+            ("http", "80/icmp"),
+            ("http", "+80"),
+            ("80", "80"),
+        ] {
             let checked = check_label(&format!("{PORT_PREFIX}{name}"), value);
-            assert!(matches!(checked, Err(LabelError::Port(_))), "{name}={value}");
+            assert!(
+                matches!(checked, Err(LabelError::Port(_))),
+                "{name}={value}"
+            );
         }
     }
 
     #[test]
     fn a_label_keeps_all_that_a_selector_can_name() {
         let owned = |pairs: &[(&str, &str)]| -> ContainerLabels {
-            pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
+            pairs
+                .iter()
+                .map(|&(key, value)| (key.to_owned(), value.to_owned()))
+                .collect()
         };
         let (app, port) = (("app", "db"), ("port.weft.internal/dns", "53/udp"));
-        let kept = selectable_labels(&owned(&[app, port, ("url", "https://example.com"), ("a[0]", "b")]));
+        let kept = selectable_labels(&owned(&[
+            app,
+            port,
+            ("url", "https://example.com"),
+            ("a[0]", "b"),
+        ]));
         assert_eq!(kept, owned(&[app, port, ("url", "*")]));
         assert_eq!(selectable_labels(&kept), kept);
     }

@@ -1,7 +1,8 @@
 //! Adds the addresses that routers gossip to policies that were resolved from the Kubernetes API.
 //!
-//! The API server says which labels a pod has and where it is scheduled. It learns the pod's address only after the pod
-//! has started, and never learns a node's bridge address. The routers know both, from their leases.
+//! The API server says which labels a pod has and where it is scheduled. It learns the pod's
+//! address only after the pod has started, and never learns a node's bridge address. The routers
+//! know both, from their leases.
 //!
 //! | The leased address is that of | It belongs to |
 //! |---|---|
@@ -9,8 +10,9 @@
 //! | any other pod, such as one of another cluster | the group [`UNKNOWN_PODS`], which only `Deny` rules use |
 //! | the bridge of a node | that node, and the IP blocks that match the node |
 //!
-//! An address in a pod's status counts until a reachable router contradicts it. That covers the pods that have no lease
-//! because another network plugin has connected them, as during a migration.
+//! An address in a pod's status counts until a reachable router contradicts it. That covers the
+//! pods that have no lease because another network plugin has connected them, as during a
+//! migration.
 
 mod bridges;
 
@@ -24,7 +26,8 @@ use crate::addresses::{AddressMap, Owner};
 use crate::identity::Identity;
 use crate::model::Policies;
 
-/// The name of the group of the pods that the API server does not list. [`PodIndex::fill`] gives it an endpoint.
+/// The name of the group of the pods that the API server does not list. [`PodIndex::fill`] gives it
+/// an endpoint.
 pub(crate) const UNKNOWN_PODS: &str = "unknown pods";
 
 /// A Kubernetes node that runs a router.
@@ -105,7 +108,9 @@ struct NamesByAddress(BTreeSet<(IpAddr, Arc<str>)>);
 impl NamesByAddress {
     fn get(&self, address: IpAddr) -> impl Iterator<Item = &str> {
         let following = self.0.range((address, Arc::default())..);
-        following.take_while(move |(other, _)| *other == address).map(|(_, name)| &**name)
+        following
+            .take_while(move |(other, _)| *other == address)
+            .map(|(_, name)| &**name)
     }
 
     fn set(&mut self, address: IpAddr, name: &Arc<str>, is_present: bool) {
@@ -118,7 +123,8 @@ impl NamesByAddress {
     }
 }
 
-/// The pods and leases of a cluster, and the owner of each address. A change revisits only the addresses that it names.
+/// The pods and leases of a cluster, and the owner of each address. A change revisits only the
+/// addresses that it names.
 #[derive(Debug, Default)]
 pub struct PodIndex {
     pods: BTreeMap<Arc<str>, KnownPod>,
@@ -139,7 +145,9 @@ pub struct PodIndex {
 impl PodIndex {
     /// Replaces the pods that have an endpoint of their own in `policies`.
     pub fn set_endpoints(&mut self, policies: &Policies, nodes: &[Node]) {
-        let scheduled = nodes.iter().flat_map(|node| node.pods.iter().map(|pod| (pod, node.peer.as_str())));
+        let scheduled = nodes
+            .iter()
+            .flat_map(|node| node.pods.iter().map(|pod| (pod, node.peer.as_str())));
         let peers: BTreeMap<&String, &str> = scheduled.collect();
         let nodes: BTreeSet<&String> = nodes.iter().map(|node| &node.name).collect();
         let mut gone = std::mem::take(&mut self.listed);
@@ -150,7 +158,14 @@ impl PodIndex {
             let name = Arc::from(endpoint.name.as_str());
             let peer = peers.get(&endpoint.name).copied().map(Box::from);
             let addresses = endpoint.addresses.iter().copied().collect();
-            self.set_pod(&name, Some(KnownPod { owner: Owner::Endpoint(index), peer, addresses }));
+            self.set_pod(
+                &name,
+                Some(KnownPod {
+                    owner: Owner::Endpoint(index),
+                    peer,
+                    addresses,
+                }),
+            );
             gone.remove(&name);
             self.listed.insert(name);
         }
@@ -168,8 +183,17 @@ impl PodIndex {
             }
         }
         for pod in &changes.updated {
-            let RemotePod { name, identity, peer, addresses } = pod.clone();
-            let known = KnownPod { owner: Owner::Identity(identity), peer, addresses };
+            let RemotePod {
+                name,
+                identity,
+                peer,
+                addresses,
+            } = pod.clone();
+            let known = KnownPod {
+                owner: Owner::Identity(identity),
+                peer,
+                addresses,
+            };
             if !self.listed.contains(&name) && self.set_pod(&name, Some(known)) {
                 effective.updated.push(pod.clone());
             }
@@ -180,23 +204,44 @@ impl PodIndex {
     /// Replaces all pods on other nodes. Returns the difference.
     pub fn replace(&mut self, pods: &[RemotePod]) -> PodChanges {
         let kept: BTreeSet<&Arc<str>> = pods.iter().map(|pod| &pod.name).collect();
-        let deleted = self.pods.keys().filter(|name| !kept.contains(name)).cloned().collect();
-        self.update(&PodChanges { updated: pods.to_vec(), deleted })
+        let deleted = self
+            .pods
+            .keys()
+            .filter(|name| !kept.contains(name))
+            .cloned()
+            .collect();
+        self.update(&PodChanges {
+            updated: pods.to_vec(),
+            deleted,
+        })
     }
 
     /// Returns the pods on other nodes.
     pub fn remote_pods(&self) -> impl Iterator<Item = RemotePod> {
         self.pods.iter().filter_map(|(name, pod)| {
-            let KnownPod { owner: Owner::Identity(identity), peer, addresses } = pod.clone() else {
+            let KnownPod {
+                owner: Owner::Identity(identity),
+                peer,
+                addresses,
+            } = pod.clone()
+            else {
                 return None;
             };
-            Some(RemotePod { name: Arc::clone(name), identity, peer, addresses })
+            Some(RemotePod {
+                name: Arc::clone(name),
+                identity,
+                peer,
+                addresses,
+            })
         })
     }
 
     /// Returns a pod that has this address in its status, if no other router has a lease for it.
     pub fn unleased_pod(&self, address: IpAddr) -> Option<&str> {
-        self.reporters.get(address).next().filter(|_| self.lessors.get(address).next().is_none())
+        self.reporters
+            .get(address)
+            .next()
+            .filter(|_| self.lessors.get(address).next().is_none())
     }
 
     /// Returns whether the pod has changed.
@@ -206,61 +251,96 @@ impl PodIndex {
         }
         let mut affected = self.candidates(name);
         if let Some(old) = self.pods.remove(name) {
-            old.addresses.iter().for_each(|address| self.reporters.set(*address, name, false));
+            old.addresses
+                .iter()
+                .for_each(|address| self.reporters.set(*address, name, false));
         }
         if let Some(new) = pod {
-            new.addresses.iter().for_each(|address| self.reporters.set(*address, name, true));
+            new.addresses
+                .iter()
+                .for_each(|address| self.reporters.set(*address, name, true));
             self.pods.insert(Arc::clone(name), new);
         }
         affected.extend(self.candidates(name));
-        affected.into_iter().for_each(|address| self.assign(address));
+        affected
+            .into_iter()
+            .for_each(|address| self.assign(address));
         true
     }
 
-    /// Replaces the leases of a peer. Returns whether its bridge addresses have changed, which needs a new
-    /// [`Self::fill`].
+    /// Replaces the leases of a peer. Returns whether its bridge addresses have changed, which
+    /// needs a new [`Self::fill`].
     pub fn set_leases(&mut self, peer: &str, leases: Leases) -> bool {
-        let (name, old) = self.leases.remove_entry(peer).unwrap_or_else(|| (peer.into(), Leases::default()));
+        let (name, old) = self
+            .leases
+            .remove_entry(peer)
+            .unwrap_or_else(|| (peer.into(), Leases::default()));
         let differs = |address: &&IpAddr| {
-            old.is_current != leases.is_current || old.addresses.get(address) != leases.addresses.get(address)
+            old.is_current != leases.is_current
+                || old.addresses.get(address) != leases.addresses.get(address)
         };
-        let affected: BTreeSet<IpAddr> =
-            old.addresses.keys().chain(leases.addresses.keys()).filter(differs).copied().collect();
+        let affected: BTreeSet<IpAddr> = old
+            .addresses
+            .keys()
+            .chain(leases.addresses.keys())
+            .filter(differs)
+            .copied()
+            .collect();
         for address in &affected {
-            self.lessors.set(*address, &name, leases.addresses.contains_key(address));
+            self.lessors
+                .set(*address, &name, leases.addresses.contains_key(address));
         }
-        let bridges = leases.addresses.iter().filter(|(_, lessee)| **lessee == Lessee::Bridge);
+        let bridges = leases
+            .addresses
+            .iter()
+            .filter(|(_, lessee)| **lessee == Lessee::Bridge);
         let bridges: Vec<IpAddr> = bridges.map(|(address, _)| *address).collect();
         let has_other_bridges = self.bridges.remove(peer).unwrap_or_default() != bridges;
         if !leases.addresses.is_empty() {
             self.bridges.insert(peer.to_owned(), bridges);
             self.leases.insert(name, leases);
         }
-        affected.into_iter().for_each(|address| self.assign(address));
+        affected
+            .into_iter()
+            .for_each(|address| self.assign(address));
         has_other_bridges
     }
 
     /// Returns the addresses that a pod's status or its router gives it.
     fn candidates(&self, name: &str) -> BTreeSet<IpAddr> {
-        let Some(pod) = self.pods.get(name) else { return BTreeSet::new() };
+        let Some(pod) = self.pods.get(name) else {
+            return BTreeSet::new();
+        };
         let leases = pod.peer.iter().filter_map(|peer| self.leases.get(&**peer));
         let leases = leases.flat_map(|leases| &leases.addresses);
         let leased = leases.filter(|(_, lessee)| matches!(lessee, Lessee::Pod(own) if own == name));
-        leased.map(|(address, _)| address).chain(&pod.addresses).copied().collect()
+        leased
+            .map(|(address, _)| address)
+            .chain(&pod.addresses)
+            .copied()
+            .collect()
     }
 
-    /// Returns the pods that have an address, by the table at the top of this module. `None` is an unknown pod.
+    /// Returns the pods that have an address, by the table at the top of this module. `None` is an
+    /// unknown pod.
     fn users(&self, address: IpAddr) -> Vec<Option<&str>> {
         let lease = |peer| (peer, &self.leases[peer].addresses[&address]);
         let leases: Vec<(&str, &Lessee)> = self.lessors.get(address).map(lease).collect();
-        let current = leases.iter().rfind(|(peer, _)| self.leases[*peer].is_current);
+        let current = leases
+            .iter()
+            .rfind(|(peer, _)| self.leases[*peer].is_current);
         let peer_of = |pod: &str| self.pods.get(pod)?.peer.as_deref();
         let is_undisputed = |pod: &&str| {
             current.is_none_or(|(peer, lessee)| {
                 peer_of(pod).is_none_or(|own| own == *peer) && lessee.may_be_pod(pod)
             })
         };
-        let mut users: Vec<_> = self.reporters.get(address).filter(is_undisputed).map(Some).collect();
+        let mut users: Vec<_> = self
+            .reporters
+            .get(address)
+            .filter(is_undisputed)
+            .map(Some)
+            .collect();
         if users.is_empty() {
             for (peer, lessee) in leases {
                 let Lessee::Pod(pod) = lessee else { continue };
@@ -275,8 +355,10 @@ impl PodIndex {
         let owner = |user: Option<&str>| user.map_or(Owner::Unknown, |pod| self.pods[pod].owner);
         let new: BTreeSet<Owner> = self.users(address).into_iter().map(owner).collect();
         let old: BTreeSet<Owner> = self.addresses.owners(address).collect();
-        old.difference(&new).for_each(|owner| self.addresses.remove(address, *owner));
-        new.difference(&old).for_each(|owner| self.addresses.insert(address, *owner));
+        old.difference(&new)
+            .for_each(|owner| self.addresses.remove(address, *owner));
+        new.difference(&old)
+            .for_each(|owner| self.addresses.insert(address, *owner));
     }
 
     /// Returns the `NAMESPACE/NAME` of the pod that has an address.
@@ -287,23 +369,29 @@ impl PodIndex {
     /// Returns the addresses of the pod on another node that has this `NAMESPACE/NAME`.
     pub fn addresses_of(&self, name: &str) -> BTreeSet<IpAddr> {
         let mut addresses = self.candidates(name);
-        addresses.retain(|address| !self.listed.contains(name) && self.users(*address).contains(&Some(name)));
+        addresses.retain(|address| {
+            !self.listed.contains(name) && self.users(*address).contains(&Some(name))
+        });
         addresses
     }
 
-    /// Gives pods and nodes their addresses. The arguments are those of the last [`Self::set_endpoints`]. Endpoints and
-    /// groups keep their indices.
+    /// Gives pods and nodes their addresses. The arguments are those of the last
+    /// [`Self::set_endpoints`]. Endpoints and groups keep their indices.
     pub fn fill(&mut self, policies: &mut Policies, nodes: &[Node]) {
         for endpoint in &mut policies.endpoints {
             if self.listed.contains(endpoint.name.as_str()) {
                 endpoint.addresses.clear();
             }
         }
-        let unknown = policies.groups.iter().position(|group| group.name == UNKNOWN_PODS).map(|group| {
-            let endpoint = policies.add_endpoint(UNKNOWN_PODS.to_owned(), BTreeSet::new());
-            policies.groups[group].members.insert(endpoint);
-            endpoint
-        });
+        let unknown = policies
+            .groups
+            .iter()
+            .position(|group| group.name == UNKNOWN_PODS)
+            .map(|group| {
+                let endpoint = policies.add_endpoint(UNKNOWN_PODS.to_owned(), BTreeSet::new());
+                policies.groups[group].members.insert(endpoint);
+                endpoint
+            });
         self.addresses.fill(policies, 0, unknown);
         bridges::add(policies, nodes, &self.bridges);
     }

@@ -6,9 +6,9 @@
 //!  pods or containers with their labels ┘                     └──► an nftables table (in `weft-fastpath`)
 //! ```
 //!
-//! [`Objects`] holds the input: policy objects, pods and namespaces. [`Objects::resolve`] evaluates each distinct
-//! label selector once. The resulting [`Policies`] contain no labels, only named groups of endpoints, IP blocks, and
-//! rules that refer to them.
+//! [`Objects`] holds the input: policy objects, pods and namespaces. [`Objects::resolve`] evaluates
+//! each distinct label selector once. The resulting [`Policies`] contain no labels, only named
+//! groups of endpoints, IP blocks, and rules that refer to them.
 //!
 //! ```
 //! use serde_json::json;
@@ -88,7 +88,8 @@ pub use label::{ContainerLabels, LabelError, PackedLabels, check_label, selectab
 pub use leases::{Leases, Lessee, Node, PodChanges, PodIndex, RemotePod};
 pub use manifest::{Manifest, ManifestError};
 pub use model::{
-    Action, Direction, Endpoint, Group, Peers, Policies, Policy, PortSet, Ports, Protocol, Rule, Tier,
+    Action, Direction, Endpoint, Group, Peers, Policies, Policy, PortSet, Ports, Protocol, Rule,
+    Tier,
 };
 pub use object::{Kind, Labels, NamedPort, Object, Objects, Pod, labels};
 

@@ -1,4 +1,5 @@
-//! Reads policies from the documents of a file, as `kubectl apply` and the Kubernetes API server would.
+//! Reads policies from the documents of a file, as `kubectl apply` and the Kubernetes API server
+//! would.
 
 mod field;
 mod spec;
@@ -52,14 +53,18 @@ pub struct ManifestError {
 }
 
 impl Manifest {
-    /// Collects the policies among `documents`. Those without a namespace get `namespace`, or else `default`.
+    /// Collects the policies among `documents`. Those without a namespace get `namespace`, or else
+    /// `default`.
     ///
     /// # Errors
-    /// The Kubernetes API would reject a policy, a policy cannot mean on plain hosts what it means in Kubernetes, or it
-    /// names another namespace than `namespace`.
+    /// The Kubernetes API would reject a policy, a policy cannot mean on plain hosts what it means
+    /// in Kubernetes, or it names another namespace than `namespace`.
     pub fn read(documents: &[Value], namespace: Option<&str>) -> Result<Self, ManifestError> {
         let mut manifest = Self::default();
-        for (number, document) in (1..).zip(documents).filter(|(_, document)| !document.is_null()) {
+        for (number, document) in (1..)
+            .zip(documents)
+            .filter(|(_, document)| !document.is_null())
+        {
             manifest.add(document, &format!("document {number}"), None, namespace)?;
         }
         Ok(manifest)
@@ -68,7 +73,8 @@ impl Manifest {
     /// Returns the document from which [`Self::read`] and `kubectl apply` read these policies.
     pub fn export(policies: &[Object]) -> Value {
         let item = |policy: &Object| {
-            let metadata = json!({"name": policy.name, "namespace": namespace_name(&policy.namespace)});
+            let metadata =
+                json!({"name": policy.name, "namespace": namespace_name(&policy.namespace)});
             json!({"apiVersion": API_VERSION, "kind": policy.kind, "metadata": metadata, "spec": policy.spec})
         };
         json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(policies.iter().map(item))})
@@ -76,13 +82,19 @@ impl Manifest {
 
     /// Returns messages about the objects that are not applied.
     pub fn notes(&self) -> Vec<String> {
-        let skipped = self.skipped.iter().map(|(kind, count)| format!("skipped {count} of kind {kind}"));
-        let foreign = self.foreign.iter().map(|object| format!("skipped {object}: Weft does NOT enforce it"));
+        let skipped = self
+            .skipped
+            .iter()
+            .map(|(kind, count)| format!("skipped {count} of kind {kind}"));
+        let foreign = self
+            .foreign
+            .iter()
+            .map(|object| format!("skipped {object}: Weft does NOT enforce it"));
         skipped.chain(foreign).collect()
     }
 
-    /// Adds one object, or the items of a list. The API server omits the type from the items of a typed list, so they
-    /// inherit it as `of_list`: an API version and a kind.
+    /// Adds one object, or the items of a list. The API server omits the type from the items of a
+    /// typed list, so they inherit it as `of_list`: an API version and a kind.
     fn add(
         &mut self,
         object: &Value,
@@ -91,20 +103,36 @@ impl Manifest {
         namespace: Option<&str>,
     ) -> Result<(), ManifestError> {
         let root = Field::root(object);
-        let unnamed = |invalid| ManifestError { object: position.to_owned(), invalid };
+        let unnamed = |invalid| ManifestError {
+            object: position.to_owned(),
+            invalid,
+        };
         let (version, kind) = type_of(&root, of_list).map_err(unnamed)?;
-        if let Some(item_kind) = kind.strip_suffix("List").filter(|_| object.get("items").is_some()) {
+        if let Some(item_kind) = kind
+            .strip_suffix("List")
+            .filter(|_| object.get("items").is_some())
+        {
             let of_list = Some((version, item_kind)).filter(|_| !item_kind.is_empty());
             for (number, item) in (1..).zip(root.get("items").items().map_err(unnamed)?) {
-                self.add(item.value, &format!("{position}, item {number}"), of_list, namespace)?;
+                self.add(
+                    item.value,
+                    &format!("{position}, item {number}"),
+                    of_list,
+                    namespace,
+                )?;
             }
             return Ok(());
         }
-        let name = object["metadata"]["name"].as_str().filter(|name| !name.is_empty());
+        let name = object["metadata"]["name"]
+            .as_str()
+            .filter(|name| !name.is_empty());
         let shown = name.map_or_else(|| position.to_owned(), |name| format!("{kind} {name}"));
         if is_meant_as_policy(version, kind) {
             let added = self.add_policy(&root, (version, kind), namespace);
-            return added.map_err(|invalid| ManifestError { object: shown, invalid });
+            return added.map_err(|invalid| ManifestError {
+                object: shown,
+                invalid,
+            });
         }
         if kind.ends_with(KIND) {
             self.foreign.push(format!("{shown} of {version}"));
@@ -120,34 +148,55 @@ impl Manifest {
         (version, kind): (&str, &str),
         namespace: Option<&str>,
     ) -> Result<(), Invalid> {
-        root.get("apiVersion")
-            .ensure(version == API_VERSION, format!("change {version} to {API_VERSION}"))?;
-        root.get("kind").ensure(kind == KIND, format!("change {kind} to {KIND}"))?;
+        root.get("apiVersion").ensure(
+            version == API_VERSION,
+            format!("change {version} to {API_VERSION}"),
+        )?;
+        root.get("kind")
+            .ensure(kind == KIND, format!("change {kind} to {KIND}"))?;
         root.has_only(&["apiVersion", "kind", "metadata", "spec", "status"])?;
         let metadata = root.get("metadata");
         let (namespace, name) = read_metadata(&metadata, namespace)?;
-        let is_new = self.policies.iter().all(|other| other.name != name || other.namespace != namespace);
-        metadata.get("name").ensure(is_new, "the file has two policies of this name; rename one")?;
+        let is_new = self
+            .policies
+            .iter()
+            .all(|other| other.name != name || other.namespace != namespace);
+        metadata
+            .get("name")
+            .ensure(is_new, "the file has two policies of this name; rename one")?;
         let spec = spec::read(&root.get("spec"))?;
-        self.policies.push(Object { kind: Kind::NetworkPolicy, namespace, name: name.to_owned(), spec });
+        self.policies.push(Object {
+            kind: Kind::NetworkPolicy,
+            namespace,
+            name: name.to_owned(),
+            spec,
+        });
         Ok(())
     }
 }
 
 /// Returns an object's API version and kind.
-fn type_of<'a>(root: &Field<'a>, of_list: Option<(&'a str, &'a str)>) -> Result<(&'a str, &'a str), Invalid> {
-    root.ensure(root.value.is_object(), "expected a Kubernetes object, with apiVersion and kind")?;
+fn type_of<'a>(
+    root: &Field<'a>,
+    of_list: Option<(&'a str, &'a str)>,
+) -> Result<(&'a str, &'a str), Invalid> {
+    root.ensure(
+        root.value.is_object(),
+        "expected a Kubernetes object, with apiVersion and kind",
+    )?;
     let read = |name, inherited: Option<&'a str>| {
         let field = root.get(name);
-        let text = Some(field.text()?).filter(|text| !text.is_empty()).or(inherited);
+        let text = Some(field.text()?)
+            .filter(|text| !text.is_empty())
+            .or(inherited);
         text.ok_or_else(|| field.invalid("is required"))
     };
     let (version, kind) = of_list.unzip();
     Ok((read("apiVersion", version)?, read("kind", kind)?))
 }
 
-/// Whether an object is a Kubernetes `NetworkPolicy`, or one with a mistake in its type. Skipping the latter would
-/// leave containers open.
+/// Whether an object is a Kubernetes `NetworkPolicy`, or one with a mistake in its type. Skipping
+/// the latter would leave containers open.
 fn is_meant_as_policy(version: &str, kind: &str) -> bool {
     let group = version.split_once('/').map_or("", |(group, _)| group);
     if group == "networking.k8s.io" {
@@ -158,11 +207,17 @@ fn is_meant_as_policy(version: &str, kind: &str) -> bool {
 }
 
 /// Returns a policy's namespace and name. `given` is the namespace that the user has asked for.
-fn read_metadata<'a>(metadata: &Field<'a>, given: Option<&str>) -> Result<(String, &'a str), Invalid> {
+fn read_metadata<'a>(
+    metadata: &Field<'a>,
+    given: Option<&str>,
+) -> Result<(String, &'a str), Invalid> {
     let used = ["name", "namespace", "labels", "annotations"];
     metadata.entries()?.iter().try_for_each(|(key, field)| {
         let is_known = used.contains(key) || OTHER_METADATA.contains(key);
-        field.ensure(is_known, format!("unknown field; expected one of {}", used.join(", ")))
+        field.ensure(
+            is_known,
+            format!("unknown field; expected one of {}", used.join(", ")),
+        )
     })?;
     spec::check_labels(&metadata.get("labels"))?;
     for (key, annotation) in metadata.get("annotations").entries()? {
@@ -175,11 +230,15 @@ fn read_metadata<'a>(metadata: &Field<'a>, given: Option<&str>) -> Result<(Strin
     field.ensure(!name.is_empty(), "is required")?;
     field.ensure(
         label::is_subdomain(name),
-        "use at most 253 lowercase letters, digits, '-' and '.', with a letter or digit at both ends",
+        "use at most 253 lowercase letters, digits, '-' and '.', with a letter or digit at both \
+         ends",
     )?;
 
     let field = metadata.get("namespace");
-    let namespace = Some(field.text()?).filter(|own| !own.is_empty()).or(given).unwrap_or(DEFAULT_NAMESPACE);
+    let namespace = Some(field.text()?)
+        .filter(|own| !own.is_empty())
+        .or(given)
+        .unwrap_or(DEFAULT_NAMESPACE);
     field.ensure(
         is_namespace(namespace),
         "use at most 63 lowercase letters, digits, '-' and '_', without '-' at either end",

@@ -1,7 +1,7 @@
 //! Resolved policies: groups of endpoints, IP blocks, and rules that refer to them.
 //!
-//! A policy selects a group and restricts traffic to its members (ingress), from them (egress), or both. Policies are
-//! evaluated by tier:
+//! A policy selects a group and restricts traffic to its members (ingress), from them (egress), or
+//! both. Policies are evaluated by tier:
 //!
 //! ```text
 //! Admin      the first matching rule decides: accept, deny, or pass to the next tier
@@ -20,14 +20,16 @@ use crate::blocks::Block;
 use crate::identity::Identity;
 use crate::leases::UNKNOWN_PODS;
 
-/// A rule with at most this many groups uses one address set per group, and shares those sets with other rules. A rule
-/// with more groups gets one merged set. Sharing saves space, because a group may contain every pod of the cluster.
+/// A rule with at most this many groups uses one address set per group, and shares those sets with
+/// other rules. A rule with more groups gets one merged set. Sharing saves space, because a group
+/// may contain every pod of the cluster.
 const SHARED_GROUPS: usize = 3;
 
 /// All resolved policies, with the endpoints and groups that they refer to.
 ///
-/// `weft-kube` sends them as JSON, and the router saves that. An unknown field is an error at every depth, because it
-/// may restrict traffic. So a new field must be omitted while it has its default value.
+/// `weft-kube` sends them as JSON, and the router saves that. An unknown field is an error at every
+/// depth, because it may restrict traffic. So a new field must be omitted while it has its default
+/// value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policies {
@@ -40,8 +42,8 @@ pub struct Policies {
     /// Messages about unknown or invalid fields. Such fields allow no traffic.
     #[serde(default)]
     pub problems: Vec<String>,
-    /// Messages about policies that exceed a size limit. An oversized policy still isolates its pods, but allows
-    /// nothing.
+    /// Messages about policies that exceed a size limit. An oversized policy still isolates its
+    /// pods, but allows nothing.
     #[serde(default)]
     pub too_large: Vec<String>,
     /// Messages about policies that use more than 80 % of a size limit.
@@ -116,20 +118,28 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// Returns the number of nftables rules that this rule expands to: one per pair of address set and port set.
+    /// Returns the number of nftables rules that this rule expands to: one per pair of address set
+    /// and port set.
     pub fn lookups(&self) -> usize {
-        let peers = self
-            .peers
-            .as_ref()
-            .map_or(0, |peers| peers.group_sets().len() + usize::from(!peers.blocks.is_empty()));
+        let peers = self.peers.as_ref().map_or(0, |peers| {
+            peers.group_sets().len() + usize::from(!peers.blocks.is_empty())
+        });
         peers.max(1) * self.port_sets().map_or(1, |sets| sets.len().max(1))
     }
 
-    /// Groups the ports into one set per protocol and one per resolved named port. `None` means any port.
+    /// Groups the ports into one set per protocol and one per resolved named port. `None` means any
+    /// port.
     pub fn port_sets(&self) -> Option<Vec<PortSet>> {
         let mut sets = BTreeMap::<_, RangeInclusiveSet<u16>>::new();
-        for ports in self.ports.as_ref()?.iter().filter(|ports| ports.first <= ports.last) {
-            sets.entry((ports.protocol, ports.at)).or_default().insert(ports.first..=ports.last);
+        for ports in self
+            .ports
+            .as_ref()?
+            .iter()
+            .filter(|ports| ports.first <= ports.last)
+        {
+            sets.entry((ports.protocol, ports.at))
+                .or_default()
+                .insert(ports.first..=ports.last);
         }
         let sets = sets.into_iter().map(|((protocol, at), ranges)| PortSet {
             protocol,
@@ -183,12 +193,13 @@ pub struct Ports {
     pub first: u16,
     /// The last port.
     pub last: u16,
-    /// For a named port, the index of the group of servers that define the name as this port number. The port matches
-    /// only on those servers.
+    /// For a named port, the index of the group of servers that define the name as this port
+    /// number. The port matches only on those servers.
     pub at: Option<usize>,
 }
 
-/// A subset of a rule's ports that share a protocol and servers, so that one nftables set can hold them.
+/// A subset of a rule's ports that share a protocol and servers, so that one nftables set can hold
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortSet {
     /// The transport protocol.
@@ -256,19 +267,29 @@ impl Direction {
 
     /// Returns the name of the direction, as used in a policy spec.
     pub fn as_str(self) -> &'static str {
-        if self == Self::Ingress { "ingress" } else { "egress" }
+        if self == Self::Ingress {
+            "ingress"
+        } else {
+            "egress"
+        }
     }
 }
 
 impl Policy {
     /// Returns the policy's namespace, or an empty string if it has none.
     pub fn namespace(&self) -> &str {
-        self.name.split_once('/').map_or("", |(namespace, _)| namespace)
+        self.name
+            .split_once('/')
+            .map_or("", |(namespace, _)| namespace)
     }
 
-    /// Removes all rules. A `Network` policy then denies all traffic in the directions that it restricts.
+    /// Removes all rules. A `Network` policy then denies all traffic in the directions that it
+    /// restricts.
     pub(crate) fn allow_nothing(&mut self) {
-        self.ingress.iter_mut().chain(&mut self.egress).for_each(|rules| *rules = Vec::new());
+        self.ingress
+            .iter_mut()
+            .chain(&mut self.egress)
+            .for_each(|rules| *rules = Vec::new());
     }
 
     /// The rules for this direction; `None` if the policy does not restrict it.
@@ -283,22 +304,29 @@ impl Policy {
 impl Policies {
     /// Returns the policies that restrict a container in this direction, with their indices.
     ///
-    /// `endpoints` holds the container's endpoint indices, one per policy source (Kubernetes or `weft policy apply`).
+    /// `endpoints` holds the container's endpoint indices, one per policy source (Kubernetes or
+    /// `weft policy apply`).
     pub fn about(&self, endpoints: &[u32], direction: Direction) -> Vec<(usize, &Policy)> {
         let all = self.policies.iter().enumerate();
         let restricting = all.filter(|(_, policy)| policy.rules(direction).is_some());
-        restricting.filter(|(_, policy)| self.is_member(endpoints, policy.selects)).collect()
+        restricting
+            .filter(|(_, policy)| self.is_member(endpoints, policy.selects))
+            .collect()
     }
 
     /// Whether any of `endpoints` is a member of the group with index `group`.
     pub fn is_member(&self, endpoints: &[u32], group: usize) -> bool {
-        self.groups.get(group).is_some_and(|group| endpoints.iter().any(|one| group.members.contains(one)))
+        self.groups
+            .get(group)
+            .is_some_and(|group| endpoints.iter().any(|one| group.members.contains(one)))
     }
 
     /// The indices of the endpoints with this address.
     pub fn at(&self, address: IpAddr) -> Vec<u32> {
         let all = (0..).zip(&self.endpoints);
-        all.filter(|(_, endpoint)| endpoint.addresses.contains(&address)).map(|(at, _)| at).collect()
+        all.filter(|(_, endpoint)| endpoint.addresses.contains(&address))
+            .map(|(at, _)| at)
+            .collect()
     }
 
     /// Appends an endpoint, and returns its index.
@@ -310,34 +338,64 @@ impl Policies {
 
     /// Whether any endpoint has an IPv6 address.
     pub fn has_ipv6(&self) -> bool {
-        self.endpoints.iter().any(|endpoint| endpoint.addresses.last().is_some_and(IpAddr::is_ipv6))
+        self.endpoints
+            .iter()
+            .any(|endpoint| endpoint.addresses.last().is_some_and(IpAddr::is_ipv6))
     }
 
-    /// Whether all group and endpoint indices are in range. Check this on policies received from another process.
+    /// Whether all group and endpoint indices are in range. Check this on policies received from
+    /// another process.
     pub fn is_sound(&self) -> bool {
         let endpoint = |at: &u32| usize::try_from(*at).is_ok_and(|at| at < self.endpoints.len());
         let group = |at: &usize| *at < self.groups.len();
         let sound = |rule: &Rule| {
-            let at = rule.ports.iter().flatten().filter_map(|ports| ports.at.as_ref());
-            rule.peers.iter().flat_map(|peers| &peers.groups).chain(at).all(group)
+            let at = rule
+                .ports
+                .iter()
+                .flatten()
+                .filter_map(|ports| ports.at.as_ref());
+            rule.peers
+                .iter()
+                .flat_map(|peers| &peers.groups)
+                .chain(at)
+                .all(group)
         };
         let policy = |policy: &Policy| {
-            group(&policy.selects) && policy.ingress.iter().chain(&policy.egress).flatten().all(sound)
+            group(&policy.selects)
+                && policy
+                    .ingress
+                    .iter()
+                    .chain(&policy.egress)
+                    .flatten()
+                    .all(sound)
         };
-        self.groups.iter().all(|group| group.members.iter().all(endpoint)) && self.policies.iter().all(policy)
+        self.groups
+            .iter()
+            .all(|group| group.members.iter().all(endpoint))
+            && self.policies.iter().all(policy)
     }
 
-    /// Merges two sets of policies from different sources. Policies of the same tier are evaluated together.
+    /// Merges two sets of policies from different sources. Policies of the same tier are evaluated
+    /// together.
     #[must_use]
     pub fn join(mut self, mut other: Self) -> Self {
         let endpoints = u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX);
         let groups = self.groups.len();
         for group in &mut other.groups {
-            group.members = group.members.iter().map(|at| at.saturating_add(endpoints)).collect();
+            group.members = group
+                .members
+                .iter()
+                .map(|at| at.saturating_add(endpoints))
+                .collect();
         }
         for policy in &mut other.policies {
             policy.selects += groups;
-            for rule in policy.ingress.iter_mut().chain(&mut policy.egress).flatten() {
+            for rule in policy
+                .ingress
+                .iter_mut()
+                .chain(&mut policy.egress)
+                .flatten()
+            {
                 if let Some(peers) = &mut rule.peers {
                     peers.groups = peers.groups.iter().map(|at| at + groups).collect();
                 }

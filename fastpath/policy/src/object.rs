@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use crate::model::Protocol;
 
-/// A map from label keys to values. A key normally has one value; a container outside Kubernetes can have several
-/// names, which are stored under one key.
+/// A map from label keys to values. A key normally has one value; a container outside Kubernetes
+/// can have several names, which are stored under one key.
 pub type Labels = BTreeMap<String, BTreeSet<String>>;
 
 /// The input of [`Objects::resolve`].
@@ -91,7 +91,11 @@ impl Object {
 }
 
 fn full_name(namespace: &str, name: &str) -> String {
-    if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
+    if namespace.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{namespace}/{name}")
+    }
 }
 
 /// Builds labels from key-value pairs.

@@ -1,7 +1,7 @@
 //! Turns policy objects into the model: parses their rules and resolves their selectors to groups.
 //!
-//! An object may have fields that this version does not know. Ignoring them could allow more than the author
-//! intended, so a rule or peer with an unknown field matches nothing.
+//! An object may have fields that this version does not know. Ignoring them could allow more than
+//! the author intended, so a rule or peer with an unknown field matches nothing.
 
 mod cluster;
 
@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 
 use crate::blocks::Block;
 use crate::budget::{self, Budget};
-use crate::model::{Action, Direction, Endpoint, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
+use crate::model::{
+    Action, Direction, Endpoint, Peers, Policies, Policy, Ports, Protocol, Rule, Tier,
+};
 use crate::object::{Kind, Object, Objects, Pod};
 use crate::selector::{Groups, Selector, Within, null_as_default};
 
@@ -24,25 +26,48 @@ const WRONG_END: &str = "ingress rules have `from`, egress rules have `to`";
 const PROBLEMS: usize = 8;
 
 impl Objects {
-    /// Resolves all selectors to groups. Unknown and invalid fields are reported in [`Policies::problems`].
+    /// Resolves all selectors to groups. Unknown and invalid fields are reported in
+    /// [`Policies::problems`].
     pub fn resolve(&self) -> Policies {
-        let mut resolver = Resolver { groups: Groups::new(self), read: Policies::default() };
-        let of_cluster = cluster::read_all(&self.policies, &mut resolver.groups, &mut resolver.read.problems);
+        let mut resolver = Resolver {
+            groups: Groups::new(self),
+            read: Policies::default(),
+        };
+        let of_cluster = cluster::read_all(
+            &self.policies,
+            &mut resolver.groups,
+            &mut resolver.read.problems,
+        );
         let mut namespaces = BTreeMap::<&str, Vec<&Object>>::new();
-        for object in self.policies.iter().filter(|object| object.kind == Kind::NetworkPolicy) {
-            namespaces.entry(&object.namespace).or_default().push(object);
+        for object in self
+            .policies
+            .iter()
+            .filter(|object| object.kind == Kind::NetworkPolicy)
+        {
+            namespaces
+                .entry(&object.namespace)
+                .or_default()
+                .push(object);
         }
         for objects in namespaces.into_values() {
             resolver.groups.budget = Budget::for_namespace(self.pods.len() + self.namespaces.len());
             resolver.namespace(objects);
         }
         let Resolver { groups, mut read } = resolver;
-        read.policies.sort_by(|one, other| one.name.cmp(&other.name));
+        read.policies
+            .sort_by(|one, other| one.name.cmp(&other.name));
         read.policies.extend(of_cluster);
         read.policies.sort_by_key(|policy| policy.tier); // stable, so each tier keeps its order
-        let endpoint = |pod: &Pod| Endpoint { name: pod.full_name(), addresses: pod.addresses.clone() };
+        let endpoint = |pod: &Pod| Endpoint {
+            name: pod.full_name(),
+            addresses: pod.addresses.clone(),
+        };
         let endpoints = self.pods.iter().chain(&self.nodes).map(endpoint).collect();
-        Policies { endpoints, groups: groups.all, ..read }
+        Policies {
+            endpoints,
+            groups: groups.all,
+            ..read
+        }
     }
 }
 
@@ -60,23 +85,37 @@ impl Resolver<'_> {
         let mut near_limit = None;
         for (at, object) in objects.iter().enumerate() {
             if self.read(object) {
-                near_limit = self.groups.budget.is_near_limit().then_some(object).or(near_limit);
+                near_limit = self
+                    .groups
+                    .budget
+                    .is_near_limit()
+                    .then_some(object)
+                    .or(near_limit);
             } else if !self.read_without_rules(object) {
                 return self.isolate_namespace(object, objects.len() - at - 1);
             }
         }
         if let Some(name) = near_limit.map(|object| object.full_name()) {
-            self.read.near_limit.push(format!("policy {name} is above 80 % of the size limit, alone or together with the other policies of its namespace"));
+            self.read.near_limit.push(format!(
+                "policy {name} is above 80 % of the size limit, alone or together with the \
+                 other policies of its namespace"
+            ));
         }
     }
 
-    /// Resolves one policy. If it exceeds the budget, discards the partial result and returns `false`.
+    /// Resolves one policy. If it exceeds the budget, discards the partial result and returns
+    /// `false`.
     fn read(&mut self, object: &Object) -> bool {
         if !self.groups.budget.begin_policy(&object.spec) {
             return false;
         }
         let (before, mut problems) = (self.groups.all.len(), Vec::new());
-        let policy = Reader { object, groups: &mut self.groups, problems: &mut problems }.network_policy();
+        let policy = Reader {
+            object,
+            groups: &mut self.groups,
+            problems: &mut problems,
+        }
+        .network_policy();
         if self.groups.budget.exceeded {
             self.groups.truncate(before);
             return false;
@@ -86,24 +125,33 @@ impl Resolver<'_> {
         true
     }
 
-    /// Resolves an oversized policy as deny-all for the pods that it selects. Returns `false` if even that exceeds the
-    /// budget.
+    /// Resolves an oversized policy as deny-all for the pods that it selects. Returns `false` if
+    /// even that exceeds the budget.
     fn read_without_rules(&mut self, object: &Object) -> bool {
         let fits = self.read(&object.without_rules());
         if fits {
             let name = object.full_name();
-            self.read.too_large.push(format!("policy {name} allows nothing: it exceeds the size limit, alone or together with the other policies of its namespace"));
+            self.read.too_large.push(format!(
+                "policy {name} allows nothing: it exceeds the size limit, alone or \
+                 together with the other policies of its namespace"
+            ));
         }
         fits
     }
 
-    /// Isolates a whole namespace with one deny-all policy, when the budget is too small even to resolve pod selectors.
-    /// `first` is the first unresolved policy, and `more` is the number of other unresolved policies.
+    /// Isolates a whole namespace with one deny-all policy, when the budget is too small even to
+    /// resolve pod selectors. `first` is the first unresolved policy, and `more` is the number of
+    /// other unresolved policies.
     fn isolate_namespace(&mut self, first: &Object, more: usize) {
         self.groups.budget = Budget::unlimited();
         let name = first.full_name();
-        self.read.too_large.push(format!("policy {name} and {more} more allow nothing and isolate every container in their namespace: together they exceed the size limit"));
-        self.read.policies.push(isolate_all(first, &mut self.groups));
+        self.read.too_large.push(format!(
+            "policy {name} and {more} more allow nothing and isolate every container in \
+             their namespace: together they exceed the size limit"
+        ));
+        self.read
+            .policies
+            .push(isolate_all(first, &mut self.groups));
     }
 }
 
@@ -111,11 +159,18 @@ impl Resolver<'_> {
 fn isolate_all(object: &Object, groups: &mut Groups<'_>) -> Policy {
     let selects = groups.pods(&Within::Namespace(&object.namespace), &Selector::default());
     let (ingress, egress) = (Some(Vec::new()), Some(Vec::new()));
-    Policy { name: object.full_name(), tier: Tier::Network, selects, ingress, egress }
+    Policy {
+        name: object.full_name(),
+        tier: Tier::Network,
+        selects,
+        ingress,
+        egress,
+    }
 }
 
 impl Object {
-    /// Returns a `NetworkPolicy` that isolates the same pods in the same directions, and allows nothing.
+    /// Returns a `NetworkPolicy` that isolates the same pods in the same directions, and allows
+    /// nothing.
     #[must_use]
     pub fn without_rules(&self) -> Self {
         let spec = &self.spec;
@@ -124,11 +179,17 @@ impl Object {
             _ => &spec["policyTypes"],
         };
         let spec = json!({"podSelector": spec["podSelector"], "policyTypes": types});
-        Self { kind: self.kind, namespace: self.namespace.clone(), name: self.name.clone(), spec }
+        Self {
+            kind: self.kind,
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+            spec,
+        }
     }
 }
 
-/// The spec of a `NetworkPolicy`. Each rule is parsed separately, so an invalid one does not affect the others.
+/// The spec of a `NetworkPolicy`. Each rule is parsed separately, so an invalid one does not affect
+/// the others.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct NetworkPolicy {
@@ -142,12 +203,17 @@ struct NetworkPolicy {
 }
 
 impl NetworkPolicy {
-    /// Whether the policy isolates its pods in this direction. An unknown policy type isolates both directions.
+    /// Whether the policy isolates its pods in this direction. An unknown policy type isolates both
+    /// directions.
     fn isolates(&self, direction: Direction) -> bool {
         if self.policy_types.is_empty() {
             return direction == Direction::Ingress || !self.egress.is_empty();
         }
-        let opposite = if direction == Direction::Ingress { "Egress" } else { "Ingress" };
+        let opposite = if direction == Direction::Ingress {
+            "Egress"
+        } else {
+            "Ingress"
+        };
         self.policy_types.iter().any(|kind| kind != opposite)
     }
 }
@@ -206,12 +272,14 @@ impl Reader<'_, '_> {
     /// Parses one part of the object, and records a problem if that fails.
     fn part<T: DeserializeOwned>(&mut self, part: &str, value: &Value) -> Option<T> {
         let read = T::deserialize(value);
-        read.map_err(|error| self.problem(format!("{part}: {error}"))).ok()
+        read.map_err(|error| self.problem(format!("{part}: {error}")))
+            .ok()
     }
 
     fn problem(&mut self, text: String) {
         if self.problems.len() < PROBLEMS {
-            self.problems.push(format!("policy {}: {text}", self.object.full_name()));
+            self.problems
+                .push(format!("policy {}: {text}", self.object.full_name()));
         }
     }
 
@@ -219,17 +287,29 @@ impl Reader<'_, '_> {
         let Some(spec) = self.part::<NetworkPolicy>("spec", &self.object.spec) else {
             return isolate_all(self.object, self.groups);
         };
-        let selector = self.part::<Option<Selector>>("podSelector", &spec.pod_selector).flatten();
-        let selects =
-            self.groups.pods(&Within::Namespace(&self.object.namespace), &selector.unwrap_or_default());
-        if let Some(unexpected) =
-            spec.policy_types.iter().find(|kind| *kind != "Ingress" && *kind != "Egress")
+        let selector = self
+            .part::<Option<Selector>>("podSelector", &spec.pod_selector)
+            .flatten();
+        let selects = self.groups.pods(
+            &Within::Namespace(&self.object.namespace),
+            &selector.unwrap_or_default(),
+        );
+        if let Some(unexpected) = spec
+            .policy_types
+            .iter()
+            .find(|kind| *kind != "Ingress" && *kind != "Egress")
         {
             self.problem(format!("policyTypes: unknown type {unexpected}"));
         }
         let ingress = self.network_rules(&spec, Direction::Ingress, selects);
         let egress = self.network_rules(&spec, Direction::Egress, selects);
-        Policy { name: self.object.full_name(), tier: Tier::Network, selects, ingress, egress }
+        Policy {
+            name: self.object.full_name(),
+            tier: Tier::Network,
+            selects,
+            ingress,
+            egress,
+        }
     }
 
     /// Parses the rules of one direction; `None` if the policy does not restrict it.
@@ -239,7 +319,11 @@ impl Reader<'_, '_> {
         direction: Direction,
         selects: usize,
     ) -> Option<Vec<Rule>> {
-        let rules = if direction == Direction::Ingress { &spec.ingress } else { &spec.egress };
+        let rules = if direction == Direction::Ingress {
+            &spec.ingress
+        } else {
+            &spec.egress
+        };
         let before = self.groups.all.len();
         let read = |(at, rule)| self.network_rule(direction, at, rule, selects);
         let rules = (1..).zip(rules).filter_map(read).collect();
@@ -251,7 +335,13 @@ impl Reader<'_, '_> {
         Some(rules)
     }
 
-    fn network_rule(&mut self, direction: Direction, at: u32, value: &Value, selects: usize) -> Option<Rule> {
+    fn network_rule(
+        &mut self,
+        direction: Direction,
+        at: u32,
+        value: &Value,
+        selects: usize,
+    ) -> Option<Rule> {
         let part = &format!("{} rule {at}", direction.as_str());
         let rule: NetworkRule = self.part(part, value)?;
         let (others, unexpected) = match direction {
@@ -264,39 +354,76 @@ impl Reader<'_, '_> {
         }
         let peers = (!others.is_empty()).then(|| {
             let mut peers = Peers::default();
-            others.iter().for_each(|peer| self.network_peer(part, peer, &mut peers));
+            others
+                .iter()
+                .for_each(|peer| self.network_peer(part, peer, &mut peers));
             peers
         });
-        let servers =
-            if direction == Direction::Ingress { Some(selects) } else { peers.as_ref().and_then(only_group) };
-        let ports = (!rule.ports.is_empty())
-            .then(|| rule.ports.iter().flat_map(|port| self.network_port(part, port, servers)).collect());
-        Some(Rule { action: Action::Accept, peers, ports })
+        let servers = if direction == Direction::Ingress {
+            Some(selects)
+        } else {
+            peers.as_ref().and_then(only_group)
+        };
+        let ports = (!rule.ports.is_empty()).then(|| {
+            rule.ports
+                .iter()
+                .flat_map(|port| self.network_port(part, port, servers))
+                .collect()
+        });
+        Some(Rule {
+            action: Action::Accept,
+            peers,
+            ports,
+        })
     }
 
     fn network_peer(&mut self, part: &str, value: &Value, into: &mut Peers) {
-        let Some(peer) = self.part::<NetworkPeer>(part, value) else { return };
+        let Some(peer) = self.part::<NetworkPeer>(part, value) else {
+            return;
+        };
         let pods = peer.pod_selector.unwrap_or_default();
-        match (value.get("podSelector"), peer.namespace_selector, peer.ip_block) {
+        match (
+            value.get("podSelector"),
+            peer.namespace_selector,
+            peer.ip_block,
+        ) {
             (None, None, Some(block)) => {
-                into.blocks.insert(Block { net: block.cidr, except: block.except });
+                into.blocks.insert(Block {
+                    net: block.cidr,
+                    except: block.except,
+                });
             }
             (_, Some(namespaces), None) => {
-                into.groups.insert(self.groups.pods(&Within::Selected(&namespaces), &pods));
+                into.groups
+                    .insert(self.groups.pods(&Within::Selected(&namespaces), &pods));
             }
             (Some(_), None, None) => {
-                into.groups.insert(self.groups.pods(&Within::Namespace(&self.object.namespace), &pods));
+                into.groups.insert(
+                    self.groups
+                        .pods(&Within::Namespace(&self.object.namespace), &pods),
+                );
             }
             (_, _, Some(_)) | (None, None, None) => {
-                self.problem(format!("{part}: a peer must have either selectors or an ipBlock"));
+                self.problem(format!(
+                    "{part}: a peer must have either selectors or an ipBlock"
+                ));
             }
         }
     }
 
     fn network_port(&mut self, part: &str, value: &Value, servers: Option<usize>) -> Vec<Ports> {
-        let Some(port) = self.part::<NetworkPort>(part, value) else { return Vec::new() };
+        let Some(port) = self.part::<NetworkPort>(part, value) else {
+            return Vec::new();
+        };
         let protocol = port.protocol.unwrap_or(Protocol::Tcp);
-        let range = |first, last| vec![Ports { protocol, first, last, at: None }];
+        let range = |first, last| {
+            vec![Ports {
+                protocol,
+                first,
+                last,
+                at: None,
+            }]
+        };
         match (port.port, port.end_port) {
             (None, None) => range(0, u16::MAX),
             (Some(PortNumber::Number(first)), last) if last.is_none_or(|last| first <= last) => {
@@ -304,20 +431,38 @@ impl Reader<'_, '_> {
             }
             (Some(PortNumber::Name(name)), None) => self.named_port(&name, Some(protocol), servers),
             (_, Some(last)) => {
-                self.problem(format!("{part}: endPort {last} requires a numeric port of at most {last}"));
+                self.problem(format!(
+                    "{part}: endPort {last} requires a numeric port of at most {last}"
+                ));
                 Vec::new()
             }
             (Some(PortNumber::Number(_)), None) => Vec::new(), // a port is never larger than itself
         }
     }
 
-    fn named_port(&mut self, name: &str, protocol: Option<Protocol>, servers: Option<usize>) -> Vec<Ports> {
+    fn named_port(
+        &mut self,
+        name: &str,
+        protocol: Option<Protocol>,
+        servers: Option<usize>,
+    ) -> Vec<Ports> {
         let found = self.groups.named_port(name, protocol, servers).into_iter();
-        found.map(|(protocol, port, at)| Ports { protocol, first: port, last: port, at: Some(at) }).collect()
+        found
+            .map(|(protocol, port, at)| Ports {
+                protocol,
+                first: port,
+                last: port,
+                at: Some(at),
+            })
+            .collect()
     }
 }
 
 /// Returns the group if the peers consist of exactly one group and no IP blocks.
 fn only_group(peers: &Peers) -> Option<usize> {
-    peers.groups.first().copied().filter(|_| peers.groups.len() == 1 && peers.blocks.is_empty())
+    peers
+        .groups
+        .first()
+        .copied()
+        .filter(|_| peers.groups.len() == 1 && peers.blocks.is_empty())
 }

@@ -47,38 +47,56 @@ pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserializ
 impl Selector {
     /// An upper bound on the comparisons that [`Self::selects`] makes; never zero.
     fn comparisons(&self) -> usize {
-        let expressions: usize = self.match_expressions.iter().map(|one| 1 + one.values.len()).sum();
+        let expressions: usize = self
+            .match_expressions
+            .iter()
+            .map(|one| 1 + one.values.len())
+            .sum();
         (self.match_labels.len() + expressions).max(1)
     }
 
     /// Whether the selector matches these labels.
     pub(crate) fn selects(&self, labels: &Labels) -> bool {
-        let is =
-            |(key, value): (&String, &String)| labels.get(key).is_some_and(|values| values.contains(value));
-        self.match_labels.iter().all(is) && self.match_expressions.iter().all(|one| one.is_met(labels))
+        let is = |(key, value): (&String, &String)| {
+            labels.get(key).is_some_and(|values| values.contains(value))
+        };
+        self.match_labels.iter().all(is)
+            && self.match_expressions.iter().all(|one| one.is_met(labels))
     }
 
-    /// Returns the terms that none of the `candidates` meets, or the whole selector if each term is met by some.
+    /// Returns the terms that none of the `candidates` meets, or the whole selector if each term is
+    /// met by some.
     pub(crate) fn unmet_by<'l>(&self, candidates: impl Iterator<Item = &'l Labels>) -> Self {
         let mut unmet = self.clone();
         for labels in candidates {
-            unmet.match_labels.retain(|key, value| labels.get(key).is_none_or(|own| !own.contains(value)));
+            unmet
+                .match_labels
+                .retain(|key, value| labels.get(key).is_none_or(|own| !own.contains(value)));
             unmet.match_expressions.retain(|one| !one.is_met(labels));
         }
-        if unmet == Self::default() { self.clone() } else { unmet }
+        if unmet == Self::default() {
+            self.clone()
+        } else {
+            unmet
+        }
     }
 
     /// Returns the keys of the terms that a pod meets by not having the label.
     pub(crate) fn excluding_keys(&self) -> impl Iterator<Item = &String> {
-        let excludes = |one: &&Requirement| matches!(one.operator, Operator::NotIn | Operator::DoesNotExist);
-        self.match_expressions.iter().filter(excludes).map(|one| &one.key)
+        let excludes =
+            |one: &&Requirement| matches!(one.operator, Operator::NotIn | Operator::DoesNotExist);
+        self.match_expressions
+            .iter()
+            .filter(excludes)
+            .map(|one| &one.key)
     }
 }
 
 impl Requirement {
     fn is_met(&self, labels: &Labels) -> bool {
         let found = labels.get(&self.key);
-        let listed = || found.is_some_and(|found| self.values.iter().any(|value| found.contains(value)));
+        let listed =
+            || found.is_some_and(|found| self.values.iter().any(|value| found.contains(value)));
         match self.operator {
             Operator::In => listed(),
             Operator::NotIn => !listed(),
@@ -90,16 +108,28 @@ impl Requirement {
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let labels = self.match_labels.iter().map(|(key, value)| format!("{key}={value}"));
-        let words: Vec<String> =
-            labels.chain(self.match_expressions.iter().map(ToString::to_string)).collect();
-        if words.is_empty() { f.write_str("all") } else { f.write_str(&words.join(" and ")) }
+        let labels = self
+            .match_labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"));
+        let words: Vec<String> = labels
+            .chain(self.match_expressions.iter().map(ToString::to_string))
+            .collect();
+        if words.is_empty() {
+            f.write_str("all")
+        } else {
+            f.write_str(&words.join(" and "))
+        }
     }
 }
 
 impl fmt::Display for Requirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { key, operator, values } = self;
+        let Self {
+            key,
+            operator,
+            values,
+        } = self;
         let values = values.join(", ");
         match operator {
             Operator::In => write!(f, "{key} in ({values})"),
@@ -111,7 +141,10 @@ impl fmt::Display for Requirement {
 }
 
 /// The names that [`Groups::pods`] gives to `namespaceSelector: {}`, in Kubernetes and outside it.
-pub(crate) const ALL_PODS: [&str; 2] = ["pods all of namespaces all", "containers all of namespaces all"];
+pub(crate) const ALL_PODS: [&str; 2] = [
+    "pods all of namespaces all",
+    "containers all of namespaces all",
+];
 
 /// The namespaces in which pods are selected.
 pub(crate) enum Within<'a> {
@@ -136,21 +169,39 @@ pub(crate) struct Groups<'a> {
 
 impl<'a> Groups<'a> {
     pub(crate) fn new(objects: &'a Objects) -> Self {
-        let (mut pods, mut ports) =
-            (BTreeMap::<_, Vec<u32>>::new(), BTreeMap::<_, BTreeMap<_, Vec<_>>>::new());
+        let (mut pods, mut ports) = (
+            BTreeMap::<_, Vec<u32>>::new(),
+            BTreeMap::<_, BTreeMap<_, Vec<_>>>::new(),
+        );
         for (at, pod) in (0..).zip(&objects.pods) {
             pods.entry(pod.namespace.as_str()).or_default().push(at);
             for port in &pod.ports {
-                ports.entry(port.name.as_str()).or_default().entry(at).or_default().push(port);
+                ports
+                    .entry(port.name.as_str())
+                    .or_default()
+                    .entry(at)
+                    .or_default()
+                    .push(port);
             }
         }
-        Self { objects, pods, ports, all: Vec::new(), known: BTreeMap::new(), budget: Budget::unlimited() }
+        Self {
+            objects,
+            pods,
+            ports,
+            all: Vec::new(),
+            known: BTreeMap::new(),
+            budget: Budget::unlimited(),
+        }
     }
 
     /// Returns the group of the pods that a selector matches.
     pub(crate) fn pods(&mut self, within: &Within<'_>, selector: &Selector) -> usize {
         // Only containers have the namespace without a name.
-        let noun = if self.objects.namespaces.contains_key("") { "containers" } else { "pods" };
+        let noun = if self.objects.namespaces.contains_key("") {
+            "containers"
+        } else {
+            "pods"
+        };
         let name = match within {
             Within::Namespace("") => format!("containers {selector}"),
             Within::Namespace(namespace) => format!("{noun} {selector} of namespace {namespace}"),
@@ -163,10 +214,17 @@ impl<'a> Groups<'a> {
             Within::Namespace(namespace) => vec![*namespace],
             Within::Selected(selector) => self.namespaces(selector),
         };
-        let pods = namespaces.iter().filter_map(|namespace| self.pods.get(namespace)).flatten().copied();
+        let pods = namespaces
+            .iter()
+            .filter_map(|namespace| self.pods.get(namespace))
+            .flatten()
+            .copied();
         let selected = |at: &u32| selector.selects(&self.objects.pods[*at as usize].labels);
         let comparisons = selector.comparisons();
-        let members = pods.take_while(|_| self.budget.spend(comparisons)).filter(selected).collect();
+        let members = pods
+            .take_while(|_| self.budget.spend(comparisons))
+            .filter(selected)
+            .collect();
         self.add(name, members)
     }
 
@@ -176,10 +234,14 @@ impl<'a> Groups<'a> {
         if !self.budget.spend(all.len() * selector.comparisons()) {
             return Vec::new();
         }
-        all.iter().filter(|(_, labels)| selector.selects(labels)).map(|(name, _)| name.as_str()).collect()
+        all.iter()
+            .filter(|(_, labels)| selector.selects(labels))
+            .map(|(name, _)| name.as_str())
+            .collect()
     }
 
-    /// Returns the group of the nodes that a selector matches. In the list of endpoints, the nodes come after all pods.
+    /// Returns the group of the nodes that a selector matches. In the list of endpoints, the nodes
+    /// come after all pods.
     pub(crate) fn nodes(&mut self, selector: &Selector) -> usize {
         let name = format!("nodes {selector}");
         if let Some(known) = self.known.get(&name) {
@@ -187,21 +249,26 @@ impl<'a> Groups<'a> {
         }
         let all = self.objects.pods.iter().chain(&self.objects.nodes);
         let nodes = (0..).zip(all).skip(self.objects.pods.len());
-        let members = nodes.filter(|(_, node)| selector.selects(&node.labels)).map(|(at, _)| at).collect();
+        let members = nodes
+            .filter(|(_, node)| selector.selects(&node.labels))
+            .map(|(at, _)| at)
+            .collect();
         self.add(name, members)
     }
 
-    /// Returns the group of the pods that the API server does not list. It is empty until the router fills it.
+    /// Returns the group of the pods that the API server does not list. It is empty until the
+    /// router fills it.
     pub(crate) fn unknown_pods(&mut self) -> usize {
         let known = self.known.get(UNKNOWN_PODS).copied();
         known.unwrap_or_else(|| self.add(UNKNOWN_PODS.to_owned(), BTreeSet::new()))
     }
 
-    /// Resolves a named port to its port numbers. Returns each protocol and number with the group of pods that use it.
-    /// Only the pods in the group `servers` are considered, or all pods if it is `None`.
+    /// Resolves a named port to its port numbers. Returns each protocol and number with the group
+    /// of pods that use it. Only the pods in the group `servers` are considered, or all pods if it
+    /// is `None`.
     ///
-    /// The ports of other pods are not charged to the budget, so another tenant cannot exhaust this policy's budget by
-    /// defining many ports.
+    /// The ports of other pods are not charged to the budget, so another tenant cannot exhaust this
+    /// policy's budget by defining many ports.
     pub(crate) fn named_port(
         &mut self,
         name: &str,
@@ -209,26 +276,41 @@ impl<'a> Groups<'a> {
         servers: Option<usize>,
     ) -> Vec<(Protocol, u16, usize)> {
         let servers = servers.and_then(|at| self.all.get(at));
-        let Some(pods) = self.ports.get(name).filter(|pods| self.budget.spend(pods.len())) else {
+        let Some(pods) = self
+            .ports
+            .get(name)
+            .filter(|pods| self.budget.spend(pods.len()))
+        else {
             return Vec::new();
         };
         let mut found = BTreeMap::<_, BTreeSet<u32>>::new();
-        for (pod, ports) in
-            pods.iter().filter(|(pod, _)| servers.is_none_or(|group| group.members.contains(pod)))
+        for (pod, ports) in pods
+            .iter()
+            .filter(|(pod, _)| servers.is_none_or(|group| group.members.contains(pod)))
         {
             for port in ports.iter().take_while(|_| self.budget.spend(1)) {
-                found.entry((port.protocol, port.port)).or_default().insert(*pod);
+                found
+                    .entry((port.protocol, port.port))
+                    .or_default()
+                    .insert(*pod);
             }
         }
         found.retain(|(one, _), _| protocol.is_none_or(|protocol| protocol == *one));
         let among = servers.map_or("pods", |group| &group.name).to_owned();
-        if !self.budget.spend(found.len() * (budget::VALUE + budget::BYTE * among.len())) {
+        if !self
+            .budget
+            .spend(found.len() * (budget::VALUE + budget::BYTE * among.len()))
+        {
             return Vec::new();
         }
         let group = |((protocol, port), members)| {
             let text = format!("port {name} {port}/{protocol} of {among}");
             let known = self.known.get(&text).copied();
-            (protocol, port, known.unwrap_or_else(|| self.add(text, members)))
+            (
+                protocol,
+                port,
+                known.unwrap_or_else(|| self.add(text, members)),
+            )
         };
         found.into_iter().map(group).collect()
     }
@@ -263,13 +345,34 @@ mod tests {
             (json!({}), true),
             (json!({"matchLabels": null}), true),
             (json!({"matchLabels": {"app": "web"}}), true),
-            (json!({"matchLabels": {"app": "web", "tier": "back"}}), false),
-            (json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["db", "web"]}]}), true),
-            (json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["db"]}]}), true),
-            (json!({"matchExpressions": [{"key": "none", "operator": "NotIn", "values": ["db"]}]}), true),
-            (json!({"matchExpressions": [{"key": "none", "operator": "In", "values": ["db"]}]}), false),
-            (json!({"matchExpressions": [{"key": "app", "operator": "Exists"}]}), true),
-            (json!({"matchExpressions": [{"key": "app", "operator": "DoesNotExist"}]}), false),
+            (
+                json!({"matchLabels": {"app": "web", "tier": "back"}}),
+                false,
+            ),
+            (
+                json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["db", "web"]}]}),
+                true,
+            ),
+            (
+                json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["db"]}]}),
+                true,
+            ),
+            (
+                json!({"matchExpressions": [{"key": "none", "operator": "NotIn", "values": ["db"]}]}),
+                true,
+            ),
+            (
+                json!({"matchExpressions": [{"key": "none", "operator": "In", "values": ["db"]}]}),
+                false,
+            ),
+            (
+                json!({"matchExpressions": [{"key": "app", "operator": "Exists"}]}),
+                true,
+            ),
+            (
+                json!({"matchExpressions": [{"key": "app", "operator": "DoesNotExist"}]}),
+                false,
+            ),
         ] {
             let read: Selector = serde_json::from_value(selector.clone()).unwrap();
             assert_eq!(read.selects(&web), selects, "{selector}");
@@ -281,10 +384,16 @@ mod tests {
     fn a_container_with_two_names_is_selected_by_either() {
         let named = labels([("name", "web"), ("name", "web-1")]);
         for name in ["web", "web-1"] {
-            let selector: Selector = serde_json::from_value(json!({"matchLabels": {"name": name}})).unwrap();
+            let selector: Selector =
+                serde_json::from_value(json!({"matchLabels": {"name": name}})).unwrap();
             assert!(selector.selects(&named));
         }
-        let others = json!({"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["web"]}]});
-        assert!(!serde_json::from_value::<Selector>(others).unwrap().selects(&named));
+        let others =
+            json!({"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["web"]}]});
+        assert!(
+            !serde_json::from_value::<Selector>(others)
+                .unwrap()
+                .selects(&named)
+        );
     }
 }

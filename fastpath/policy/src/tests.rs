@@ -1,4 +1,5 @@
-//! Examples of policy objects and their verdicts. `weft-tests` also checks random policies against a reference model.
+//! Examples of policy objects and their verdicts. `weft-tests` also checks random policies against
+//! a reference model.
 
 use serde_json::{Value, json};
 
@@ -19,12 +20,24 @@ fn objects(policies: &[(Kind, &str, Value)]) -> Objects {
     };
     let names = [("x", "a"), ("x", "b"), ("y", "a"), ("y", "b")];
     let policy = |(kind, name, spec): &(Kind, &str, Value)| {
-        let namespace = if *kind == Kind::NetworkPolicy { "x" } else { "" }.to_owned();
-        Object { kind: *kind, namespace, name: (*name).to_owned(), spec: spec.clone() }
+        let namespace = if *kind == Kind::NetworkPolicy {
+            "x"
+        } else {
+            ""
+        }
+        .to_owned();
+        Object {
+            kind: *kind,
+            namespace,
+            name: (*name).to_owned(),
+            spec: spec.clone(),
+        }
     };
     Objects {
         pods: (1..).zip(&names).map(pod).collect(),
-        namespaces: ["x", "y"].map(|name| (name.to_owned(), labels([("ns", name)]))).into(),
+        namespaces: ["x", "y"]
+            .map(|name| (name.to_owned(), labels([("ns", name)])))
+            .into(),
         policies: policies.iter().map(policy).collect(),
         nodes: Vec::new(),
     }
@@ -37,7 +50,9 @@ fn verdict(policies: &Policies, from: u8, to: u8, port: u16) -> String {
         server: [10, 0, 0, to].into(),
         port: Some((Protocol::Tcp, port)),
     };
-    connection.evaluate(policies).map_or_else(|denial| denial.to_string(), |()| "yes".to_owned())
+    connection
+        .evaluate(policies)
+        .map_or_else(|denial| denial.to_string(), |()| "yes".to_owned())
 }
 
 #[test]
@@ -54,11 +69,27 @@ fn an_isolated_pod_accepts_only_what_its_rules_allow() {
     assert_eq!(policies.problems, Vec::<String>::new());
     assert!(policies.is_sound());
     let denied = "denied by x/web (ingress)";
-    assert_eq!([verdict(&policies, 2, 1, 81), verdict(&policies, 2, 1, 83)], ["yes", denied]);
-    assert_eq!([verdict(&policies, 4, 1, 83), verdict(&policies, 3, 1, 80)], ["yes", denied]);
-    assert_eq!([verdict(&policies, 3, 1, 8001), verdict(&policies, 3, 1, 8002)], ["yes", denied]);
     assert_eq!(
-        [verdict(&policies, 1, 3, 9), verdict(&policies, 3, 2, 9), verdict(&policies, 1, 1, 9)],
+        [verdict(&policies, 2, 1, 81), verdict(&policies, 2, 1, 83)],
+        ["yes", denied]
+    );
+    assert_eq!(
+        [verdict(&policies, 4, 1, 83), verdict(&policies, 3, 1, 80)],
+        ["yes", denied]
+    );
+    assert_eq!(
+        [
+            verdict(&policies, 3, 1, 8001),
+            verdict(&policies, 3, 1, 8002)
+        ],
+        ["yes", denied]
+    );
+    assert_eq!(
+        [
+            verdict(&policies, 1, 3, 9),
+            verdict(&policies, 3, 2, 9),
+            verdict(&policies, 1, 1, 9)
+        ],
         ["yes"; 3]
     );
 }
@@ -68,8 +99,7 @@ fn tiers_are_evaluated_in_order() {
     let cluster = |name, tier: &str, priority: u32, action: &str, port: u16| {
         let to = json!([{"tcp": {"destinationPort": {"number": port}}}]);
         let rule = json!({"action": action, "from": [{"namespaces": {}}], "protocols": to});
-        let spec =
-            json!({"tier": tier, "priority": priority, "subject": {"namespaces": {}}, "ingress": [rule]});
+        let spec = json!({"tier": tier, "priority": priority, "subject": {"namespaces": {}}, "ingress": [rule]});
         (Kind::ClusterNetworkPolicy, name, spec)
     };
     let policies = objects(&[
@@ -79,43 +109,87 @@ fn tiers_are_evaluated_in_order() {
         cluster("pass", "Admin", 3, "Pass", 3),
         cluster("not-passed", "Admin", 4, "Accept", 3),
         cluster("base", "Baseline", 0, "Deny", 4),
-        (Kind::NetworkPolicy, "none", json!({"podSelector": {"matchLabels": {"pod": "a"}}})),
+        (
+            Kind::NetworkPolicy,
+            "none",
+            json!({"podSelector": {"matchLabels": {"pod": "a"}}}),
+        ),
     ])
     .resolve();
     let isolated = "denied by x/none (ingress)";
     let verdicts = [1, 2, 3, 4].map(|port| verdict(&policies, 3, 1, port));
-    assert_eq!(verdicts, ["yes", "denied by never (ingress)", isolated, isolated]);
+    assert_eq!(
+        verdicts,
+        ["yes", "denied by never (ingress)", isolated, isolated]
+    );
     let verdicts = [1, 2, 3, 4, 5].map(|port| verdict(&policies, 3, 2, port));
-    assert_eq!(verdicts, ["yes", "denied by never (ingress)", "yes", "denied by base (ingress)", "yes"]);
+    assert_eq!(
+        verdicts,
+        [
+            "yes",
+            "denied by never (ingress)",
+            "yes",
+            "denied by base (ingress)",
+            "yes"
+        ]
+    );
 }
 
 #[test]
 fn an_invalid_field_allows_nothing() {
     for (spec, problem) in [
-        (json!({"podSelector": {}, "ingress": [{"from": [], "when": "noon"}]}), "unknown field `when`"),
+        (
+            json!({"podSelector": {}, "ingress": [{"from": [], "when": "noon"}]}),
+            "unknown field `when`",
+        ),
         (
             json!({"podSelector": {}, "ingress": [{"from": [{"serviceSelector": {}}]}]}),
             "unknown field `serviceSelector`",
         ),
-        (json!({"podSelector": {}, "ingress": [{"from": [{}]}]}), "either selectors or an ipBlock"),
-        (json!({"podSelector": {}, "ingress": [{"to": [{"podSelector": {}}]}]}), "ingress rules have `from`"),
-        (json!({"podSelector": {}, "ingress": [{"ports": [{"port": 9, "endPort": 8}]}]}), "endPort 8"),
+        (
+            json!({"podSelector": {}, "ingress": [{"from": [{}]}]}),
+            "either selectors or an ipBlock",
+        ),
+        (
+            json!({"podSelector": {}, "ingress": [{"to": [{"podSelector": {}}]}]}),
+            "ingress rules have `from`",
+        ),
+        (
+            json!({"podSelector": {}, "ingress": [{"ports": [{"port": 9, "endPort": 8}]}]}),
+            "endPort 8",
+        ),
         (
             json!({"podSelector": {}, "ingress": [{"ports": [{"port": 9, "name": "x"}]}]}),
             "unknown field `name`",
         ),
-        (json!({"podSelector": {}, "ingress": [{}], "schedule": "night"}), "unknown field `schedule`"),
-        (json!({"podSelector": {"matchNames": ["a"]}}), "unknown field `matchNames`"),
+        (
+            json!({"podSelector": {}, "ingress": [{}], "schedule": "night"}),
+            "unknown field `schedule`",
+        ),
+        (
+            json!({"podSelector": {"matchNames": ["a"]}}),
+            "unknown field `matchNames`",
+        ),
         (
             json!({"podSelector": {"matchLabels": {"pod": "none"}}, "policyTypes": ["Sideways"]}),
             "unknown type Sideways",
         ),
     ] {
         let policies = objects(&[(Kind::NetworkPolicy, "new", spec.clone())]).resolve();
-        let found = policies.problems.first().unwrap_or_else(|| panic!("{spec} has no problem"));
-        assert!(found.starts_with("policy x/new: ") && found.contains(problem), "{found}");
+        let found = policies
+            .problems
+            .first()
+            .unwrap_or_else(|| panic!("{spec} has no problem"));
+        assert!(
+            found.starts_with("policy x/new: ") && found.contains(problem),
+            "{found}"
+        );
         if problem != "unknown type Sideways" {
-            assert_eq!(verdict(&policies, 3, 1, 9), "denied by x/new (ingress)", "{spec}");
+            assert_eq!(
+                verdict(&policies, 3, 1, 9),
+                "denied by x/new (ingress)",
+                "{spec}"
+            );
         }
     }
 }
@@ -123,17 +197,19 @@ fn an_invalid_field_allows_nothing() {
 #[test]
 fn an_invalid_cluster_rule_denies_unless_its_action_is_accept() {
     let rule = |action: &str| json!([{"action": action, "to": [{"domainNames": ["example.com"]}]}]);
-    for (action, expected) in
-        [("Accept", "yes"), ("Pass", "denied by new (egress)"), ("Deny", "denied by new (egress)")]
-    {
-        let spec =
-            json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": rule(action)});
+    for (action, expected) in [
+        ("Accept", "yes"),
+        ("Pass", "denied by new (egress)"),
+        ("Deny", "denied by new (egress)"),
+    ] {
+        let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": rule(action)});
         let policies = objects(&[(Kind::ClusterNetworkPolicy, "new", spec)]).resolve();
         assert_eq!(policies.problems.len(), 1);
         assert_eq!(verdict(&policies, 1, 2, 9), expected, "{action}");
     }
     let accept = json!([{"action": "Accept", "from": [{"namespaces": {}}]}]);
-    let spec = json!({"tier": "Admin", "priority": 1, "subject": {"services": {}}, "ingress": accept});
+    let spec =
+        json!({"tier": "Admin", "priority": 1, "subject": {"services": {}}, "ingress": accept});
     let isolate = (Kind::NetworkPolicy, "none", json!({"podSelector": {}}));
     let policies = objects(&[(Kind::ClusterNetworkPolicy, "new", spec), isolate]).resolve();
     assert_eq!(
@@ -145,10 +221,11 @@ fn an_invalid_cluster_rule_denies_unless_its_action_is_accept() {
 
 #[test]
 fn nodes_are_selected_by_their_labels() {
-    let to = json!([{"nodes": {"matchLabels": {"disk": "fast"}}}, {"domainNames": ["example.com"]}]);
-    let rules =
-        json!([{"action": "Accept", "to": to}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
-    let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": rules});
+    let to =
+        json!([{"nodes": {"matchLabels": {"disk": "fast"}}}, {"domainNames": ["example.com"]}]);
+    let rules = json!([{"action": "Accept", "to": to}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
+    let spec =
+        json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": rules});
     let node = |(at, disk): (u8, &str)| Pod {
         name: format!("node {at}"),
         labels: labels([("disk", disk)]),
@@ -156,9 +233,19 @@ fn nodes_are_selected_by_their_labels() {
         ..Pod::default()
     };
     let nodes = [(11, "fast"), (12, "slow")].map(node).into();
-    let policies = Objects { nodes, ..objects(&[(Kind::ClusterNetworkPolicy, "out", spec)]) }.resolve();
-    assert_eq!([11, 12, 2].map(|to| verdict(&policies, 1, to, 9) == "yes"), [true, false, false]);
-    assert!(policies.problems.len() == 1 && policies.problems[0].contains("domainNames are not enforced"));
+    let policies = Objects {
+        nodes,
+        ..objects(&[(Kind::ClusterNetworkPolicy, "out", spec)])
+    }
+    .resolve();
+    assert_eq!(
+        [11, 12, 2].map(|to| verdict(&policies, 1, to, 9) == "yes"),
+        [true, false, false]
+    );
+    assert!(
+        policies.problems.len() == 1
+            && policies.problems[0].contains("domainNames are not enforced")
+    );
 }
 
 #[test]
@@ -181,25 +268,39 @@ fn a_rule_is_described_by_its_peers_and_ports() {
         {},
     ]});
     let policies = objects(&[(Kind::NetworkPolicy, "out", spec)]).resolve();
-    let words: Vec<String> =
-        policies.policies[0].egress.iter().flatten().map(|rule| describe(&policies, rule)).collect();
+    let words: Vec<String> = policies.policies[0]
+        .egress
+        .iter()
+        .flatten()
+        .map(|rule| describe(&policies, rule))
+        .collect();
     assert_eq!(
         words,
-        ["pods pod=a of namespace x, 10.0.0.0/8 except 10.1.0.0/16: UDP 53, SCTP, TCP 1-9", "any",]
+        [
+            "pods pod=a of namespace x, 10.0.0.0/8 except 10.1.0.0/16: UDP 53, SCTP, TCP 1-9",
+            "any",
+        ]
     );
 }
 
 #[test]
 fn a_cluster_policy_with_an_invalid_field_keeps_only_its_deny_rules() {
-    let rules = ["Accept", "Deny"].map(|action| json!({"action": action, "from": [{"namespaces": {}}]}));
-    for (field, value) in
-        [("newer", json!(1)), ("priority", json!("high")), ("tier", json!("Newer")), ("ingress", json!({}))]
-    {
-        let mut spec =
-            json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules});
+    let rules =
+        ["Accept", "Deny"].map(|action| json!({"action": action, "from": [{"namespaces": {}}]}));
+    for (field, value) in [
+        ("newer", json!(1)),
+        ("priority", json!("high")),
+        ("tier", json!("Newer")),
+        ("ingress", json!({})),
+    ] {
+        let mut spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules});
         spec[field] = value;
         let policies = objects(&[(Kind::ClusterNetworkPolicy, "all", spec)]).resolve();
-        assert_eq!(verdict(&policies, 1, 2, 80), "denied by all (ingress)", "{field}");
+        assert_eq!(
+            verdict(&policies, 1, 2, 80),
+            "denied by all (ingress)",
+            "{field}"
+        );
         assert_eq!(policies.problems.len(), 1);
     }
 }
@@ -208,8 +309,16 @@ fn a_cluster_policy_with_an_invalid_field_keeps_only_its_deny_rules() {
 fn an_oversized_policy_allows_nothing_and_does_not_affect_others() {
     let selector = json!({"matchLabels": {"pod": "a"}});
     let policies = objects(&[
-        (Kind::NetworkPolicy, "big", json!({"podSelector": selector, "egress": vec![json!({}); 30_000]})),
-        (Kind::NetworkPolicy, "small", json!({"podSelector": selector, "ingress": [{}]})),
+        (
+            Kind::NetworkPolicy,
+            "big",
+            json!({"podSelector": selector, "egress": vec![json!({}); 30_000]}),
+        ),
+        (
+            Kind::NetworkPolicy,
+            "small",
+            json!({"podSelector": selector, "ingress": [{}]}),
+        ),
     ])
     .resolve();
     assert!(policies.is_sound() && policies.too_large[0].contains("x/big"));
@@ -221,10 +330,17 @@ fn an_oversized_policy_allows_nothing_and_does_not_affect_others() {
 
 #[test]
 fn named_ports_of_another_namespace_cost_a_policy_nothing() {
-    let mut objects =
-        objects(&[(Kind::NetworkPolicy, "web", json!({"ingress": [{"ports": [{"port": "http"}]}]}))]);
+    let mut objects = objects(&[(
+        Kind::NetworkPolicy,
+        "web",
+        json!({"ingress": [{"ports": [{"port": "http"}]}]}),
+    )]);
     objects.pods[3].ports = (1..30_000)
-        .map(|port| NamedPort { name: "http".to_owned(), protocol: Protocol::Tcp, port })
+        .map(|port| NamedPort {
+            name: "http".to_owned(),
+            protocol: Protocol::Tcp,
+            port,
+        })
         .collect();
     let mut policies = objects.resolve();
     fit_into_kernel(&mut policies, &[0, 3]);
@@ -249,7 +365,10 @@ fn all_without(key: &str) -> Value {
 
 #[test]
 fn a_selector_that_matches_all_pods_fits_at_any_size() {
-    let policies = among_replicas(300_000, &[json!({"namespaceSelector": {}}), all_without("a")]);
+    let policies = among_replicas(
+        300_000,
+        &[json!({"namespaceSelector": {}}), all_without("a")],
+    );
     assert_eq!(verdict(&policies, 4, 1, 53), "yes");
     assert!(policies.near_limit.is_empty());
 }
@@ -261,13 +380,20 @@ fn a_growing_cluster_brings_a_warning_before_a_policy_is_cut() {
         let policies = among_replicas(replicas, &peers);
         [policies.near_limit.len(), policies.too_large.len()]
     };
-    assert_eq!([10_000, 15_000, 25_000].map(messages), [[0, 0], [1, 0], [0, 1]]);
+    assert_eq!(
+        [10_000, 15_000, 25_000].map(messages),
+        [[0, 0], [1, 0], [0, 1]]
+    );
 }
 
 #[test]
 fn a_policy_near_the_size_limit_works_and_is_reported() {
-    let policies =
-        objects(&[(Kind::NetworkPolicy, "big", json!({"egress": vec![json!({}); 20_000]}))]).resolve();
+    let policies = objects(&[(
+        Kind::NetworkPolicy,
+        "big",
+        json!({"egress": vec![json!({}); 20_000]}),
+    )])
+    .resolve();
     assert_eq!(verdict(&policies, 1, 3, 80), "yes");
     assert!(policies.near_limit[0].contains("x/big"));
 }

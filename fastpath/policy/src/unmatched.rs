@@ -1,7 +1,7 @@
 //! Finds the selectors and named ports that have no effect on the current containers.
 //!
-//! These are not errors, because the containers may start later. But a misspelt label looks the same, and leaves
-//! containers open, so `weft policy apply` names them.
+//! These are not errors, because the containers may start later. But a misspelt label looks the
+//! same, and leaves containers open, so `weft policy apply` names them.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,15 @@ use crate::object::{Object, Objects, Pod};
 use crate::selector::Selector;
 
 impl Objects {
-    /// Returns one message for each selector or named port without effect. A message starts with the full name of its
-    /// policy and a colon.
+    /// Returns one message for each selector or named port without effect. A message starts with
+    /// the full name of its policy and a colon.
     pub fn unmatched(&self) -> Vec<String> {
         let of_policy = |policy: &Object| {
-            let mut review = Review { objects: self, policy, notes: Vec::new() };
+            let mut review = Review {
+                objects: self,
+                policy,
+                notes: Vec::new(),
+            };
             review.run();
             review.notes
         };
@@ -38,7 +42,9 @@ impl<'a> Review<'a> {
         let (objects, spec) = (self.objects, &self.policy.spec);
         let selected = self.select("spec.podSelector", spec);
         let selector = selector(&spec["podSelector"]).unwrap_or_default();
-        if self.policy.namespace.is_empty() && (selected.is_empty() || selector == Selector::default()) {
+        if self.policy.namespace.is_empty()
+            && (selected.is_empty() || selector == Selector::default())
+        {
             self.other_namespaces(&selector);
         }
         for (direction, end) in [("ingress", "from"), ("egress", "to")] {
@@ -46,56 +52,90 @@ impl<'a> Review<'a> {
                 let mut peers = Vec::new();
                 for (index, peer) in items(&rule[end]).enumerate() {
                     if peer["ipBlock"].is_null() {
-                        peers.extend(self.select(&format!("spec.{direction}[{at}].{end}[{index}]"), peer));
+                        peers.extend(
+                            self.select(&format!("spec.{direction}[{at}].{end}[{index}]"), peer),
+                        );
                     }
                 }
                 if peers.is_empty() {
                     peers.extend(&objects.pods);
                 }
-                let servers = if direction == "ingress" { &selected } else { &peers };
+                let servers = if direction == "ingress" {
+                    &selected
+                } else {
+                    &peers
+                };
                 items(&rule["ports"]).for_each(|port| self.named_port(port, servers));
             }
         }
     }
 
-    /// Returns the containers that the selectors in `fields` match, and notes those that have no effect.
+    /// Returns the containers that the selectors in `fields` match, and notes those that have no
+    /// effect.
     fn select(&mut self, path: &str, fields: &Value) -> Vec<&'a Pod> {
-        let (Objects { pods, namespaces, .. }, own) = (self.objects, &self.policy.namespace);
+        let (
+            Objects {
+                pods, namespaces, ..
+            },
+            own,
+        ) = (self.objects, &self.policy.namespace);
         let (candidates, scope): (Vec<&Pod>, _) = match selector(&fields["namespaceSelector"]) {
             Some(selector) => {
-                let is_in =
-                    |pod: &&Pod| namespaces.get(&pod.namespace).is_some_and(|one| selector.selects(one));
-                (pods.iter().filter(is_in).collect(), format!("namespaces {selector}"))
+                let is_in = |pod: &&Pod| {
+                    namespaces
+                        .get(&pod.namespace)
+                        .is_some_and(|one| selector.selects(one))
+                };
+                (
+                    pods.iter().filter(is_in).collect(),
+                    format!("namespaces {selector}"),
+                )
             }
             None => {
                 let scope = format!("namespace {}", namespace_name(own));
-                (pods.iter().filter(|pod| pod.namespace == *own).collect(), scope)
+                (
+                    pods.iter().filter(|pod| pod.namespace == *own).collect(),
+                    scope,
+                )
             }
         };
         let selector = selector(&fields["podSelector"]).unwrap_or_default();
-        let selected: Vec<&Pod> =
-            candidates.iter().copied().filter(|pod| selector.selects(&pod.labels)).collect();
+        let selected: Vec<&Pod> = candidates
+            .iter()
+            .copied()
+            .filter(|pod| selector.selects(&pod.labels))
+            .collect();
         if selected.is_empty() {
             let unmet = selector.unmet_by(candidates.iter().map(|pod| &pod.labels));
-            self.note(&format!("{path} selects no container yet: {unmet} in {scope}"));
+            self.note(&format!(
+                "{path} selects no container yet: {unmet} in {scope}"
+            ));
             return selected;
         }
         for key in selector.excluding_keys() {
             if candidates.iter().all(|pod| !pod.labels.contains_key(key)) {
-                self.note(&format!("{path} excludes no container yet: none has the label {key}"));
+                self.note(&format!(
+                    "{path} excludes no container yet: none has the label {key}"
+                ));
             }
         }
         selected
     }
 
-    /// Notes the namespaces in which the policy would select containers, and which have no policy. Its author may expect a
-    /// policy without a namespace to apply everywhere.
+    /// Notes the namespaces in which the policy would select containers, and which have no policy.
+    /// Its author may expect a policy without a namespace to apply everywhere.
     fn other_namespaces(&mut self, selector: &Selector) {
-        let Objects { pods, namespaces, policies, .. } = self.objects;
+        let Objects {
+            pods,
+            namespaces,
+            policies,
+            ..
+        } = self.objects;
         let matching = pods.iter().filter(|pod| selector.selects(&pod.labels));
         let matched: BTreeSet<&str> = matching.map(|pod| pod.namespace.as_str()).collect();
         let is_open = |namespace: &&str| {
-            namespaces.contains_key(*namespace) && policies.iter().all(|one| one.namespace != *namespace)
+            namespaces.contains_key(*namespace)
+                && policies.iter().all(|one| one.namespace != *namespace)
         };
         let open: Vec<&str> = matched.into_iter().filter(is_open).collect();
         if !open.is_empty() {
@@ -107,12 +147,19 @@ impl<'a> Review<'a> {
     }
 
     fn named_port(&mut self, port: &Value, servers: &[&Pod]) {
-        let Some(name) = port["port"].as_str() else { return };
+        let Some(name) = port["port"].as_str() else {
+            return;
+        };
         let protocol = port["protocol"].as_str().unwrap_or("TCP");
         let mut defined = servers.iter().flat_map(|pod| &pod.ports);
         if !defined.any(|one| one.name == name && one.protocol.as_str() == protocol) {
-            let label = format!("{PORT_PREFIX}{name}=NUMBER/{}", protocol.to_ascii_lowercase());
-            self.note(&format!("port {name} allows nothing yet: give the server the label {label}"));
+            let label = format!(
+                "{PORT_PREFIX}{name}=NUMBER/{}",
+                protocol.to_ascii_lowercase()
+            );
+            self.note(&format!(
+                "port {name} allows nothing yet: give the server the label {label}"
+            ));
         }
     }
 

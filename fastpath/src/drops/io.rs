@@ -15,19 +15,30 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// Reads the counters again, and adds their growth to `dropped`. After an error, both are unchanged.
-    pub(crate) fn advance(&mut self, table: &Connection, dropped: &mut Dropped) -> Result<(), Error> {
+    /// Reads the counters again, and adds their growth to `dropped`. After an error, both are
+    /// unchanged.
+    pub(crate) fn advance(
+        &mut self,
+        table: &Connection,
+        dropped: &mut Dropped,
+    ) -> Result<(), Error> {
         let next = Self::read(table)?;
         for ((_, comment), more) in growth(&self.rules, &next.rules) {
             *dropped.totals.entry(reason_of(comment)).or_default() += more;
         }
-        let comments: BTreeMap<u32, &String> =
-            next.rules.keys().map(|(_, why)| (mark_of(why), why)).collect();
+        let comments: BTreeMap<u32, &String> = next
+            .rules
+            .keys()
+            .map(|(_, why)| (mark_of(why), why))
+            .collect();
         for (element, more) in growth(&self.elements, &next.elements) {
             if let Some((subject, mark)) = subject_and_mark(element)
                 && let Some(&comment) = comments.get(&mark)
             {
-                *dropped.by_subject.entry((subject, reason_of(comment))).or_default() += more;
+                *dropped
+                    .by_subject
+                    .entry((subject, reason_of(comment)))
+                    .or_default() += more;
             }
         }
         *self = next;
@@ -44,12 +55,16 @@ impl Reading {
             next.elements.extend(table.element_counts(set, key)?);
         }
         next.rules = table.counts()?;
-        next.rules.retain(|(chain, _), count| count.packets > 0 && !chain.starts_with(CHAINS));
+        next.rules
+            .retain(|(chain, _), count| count.packets > 0 && !chain.starts_with(CHAINS));
         Ok(next)
     }
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "the sets hold no other elements")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the sets hold no other elements"
+)]
 fn subject_and_mark(element: &Element) -> Option<(Subject, u32)> {
     match element {
         Element::InterfaceMark(port, mark) => Some((Subject::Port(port.clone()), *mark)),
@@ -58,14 +73,17 @@ fn subject_and_mark(element: &Element) -> Option<(Subject, u32)> {
     }
 }
 
-/// Returns by how many packets each counter has grown. One that has shrunk was recreated, and began again at zero.
+/// Returns by how many packets each counter has grown. One that has shrunk was recreated, and began
+/// again at zero.
 fn growth<'a, K: Ord>(
     before: &'a BTreeMap<K, Count>,
     now: &'a BTreeMap<K, Count>,
 ) -> impl Iterator<Item = (&'a K, u64)> {
     now.iter().filter_map(|(key, now)| {
-        let more =
-            before.get(key).and_then(|then| now.packets.checked_sub(then.packets)).unwrap_or(now.packets);
+        let more = before
+            .get(key)
+            .and_then(|then| now.packets.checked_sub(then.packets))
+            .unwrap_or(now.packets);
         (more > 0).then_some((key, more))
     })
 }

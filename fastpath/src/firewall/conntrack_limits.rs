@@ -1,7 +1,7 @@
 //! Per-source limits on the conntrack table, which the host shares with all its containers.
 //!
-//! The limits apply only above 50 % occupancy. Then each address behind the bridge, local or remote, may use only a
-//! fraction of the remaining entries. With the usual 262,144 entries:
+//! The limits apply only above 50 % occupancy. Then each address behind the bridge, local or
+//! remote, may use only a fraction of the remaining entries. With the usual 262,144 entries:
 //!
 //! ```text
 //! table inet weftlimits-<bridge> {
@@ -17,11 +17,12 @@
 //! }
 //! ```
 //!
-//! Only the first packet of a connection can be dropped, so a dropped connection takes no entry. The rate is limited
-//! as well, because `ct count` ignores closed connections, whose entries remain for two minutes in TIME_WAIT.
+//! Only the first packet of a connection can be dropped, so a dropped connection takes no entry.
+//! The rate is limited as well, because `ct count` ignores closed connections, whose entries remain
+//! for two minutes in TIME_WAIT.
 //!
-//! **Why not always apply the limits?** The rules would enable conntrack on hosts that do not need it, and would
-//! throttle a busy proxy although the conntrack table has free entries.
+//! **Why not always apply the limits?** The rules would enable conntrack on hosts that do not need
+//! it, and would throttle a busy proxy although the conntrack table has free entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -42,8 +43,8 @@ const WHAT: &str = "conntrack limits";
 const CONFIRMED: u32 = 1 << 3;
 /// How long conntrack keeps a closed TCP connection, in seconds.
 const TIME_WAIT: u32 = 120;
-/// The highest per-source connection limit that is ever applied. The cap keeps `ct count` cheap: it scans all of a
-/// source's connections each time that source opens a new one.
+/// The highest per-source connection limit that is ever applied. The cap keeps `ct count` cheap: it
+/// scans all of a source's connections each time that source opens a new one.
 const OPEN_LIMIT: u32 = 8192;
 /// The maximum number of source addresses that are tracked.
 const ADDRESSES: u32 = Set::GROWING;
@@ -58,14 +59,16 @@ pub struct ConntrackLimits {
 /// Returns the warning about a conntrack table that is too small with this many `entries`.
 pub(crate) fn conntrack_problem(entries: u64, message: String) -> Problem {
     let name = "net.netfilter.nf_conntrack_max";
-    let text = "unless `conntrack -L` shows a flood, enlarge the table, and persist that in /etc/sysctl.d";
+    let text =
+        "unless `conntrack -L` shows a flood, enlarge the table, and persist that in /etc/sysctl.d";
     let enlarge = Command::local(["sysctl", "-w", &format!("{name}={}", entries * 4)]);
     Problem::warning(Code::Sysctl, name, message, Remedy::new(text).with(enlarge))
 }
 
 impl ConntrackLimits {
-    /// Returns the limits to apply, or `None` if none are needed. `entries` is the size of the conntrack table, and
-    /// `used` is its occupancy. Limiting starts when the table is half full, and stops when it is less than 3/8 full.
+    /// Returns the limits to apply, or `None` if none are needed. `entries` is the size of the
+    /// conntrack table, and `used` is its occupancy. Limiting starts when the table is half full,
+    /// and stops when it is less than 3/8 full.
     pub(crate) fn needed(before: Option<Self>, used: u32, entries: u32) -> Option<Self> {
         let eighths = if before.is_some() { 3 } else { 4 };
         (entries > 0 && used >= entries / 8 * eighths).then_some(Self { entries })
@@ -76,8 +79,8 @@ impl ConntrackLimits {
         (self.entries / 32).clamp(1, OPEN_LIMIT)
     }
 
-    /// Returns how many connections one source address may open per second. The rate is chosen so that one source's
-    /// TIME_WAIT entries fill at most a quarter of the conntrack table.
+    /// Returns how many connections one source address may open per second. The rate is chosen so
+    /// that one source's TIME_WAIT entries fill at most a quarter of the conntrack table.
     fn per_second(self) -> u32 {
         (self.entries / 4 / TIME_WAIT).max(1)
     }
@@ -85,7 +88,8 @@ impl ConntrackLimits {
     /// Returns the warning that the limits are in effect.
     pub fn warning(self) -> Problem {
         let message = format!(
-            "the conntrack table is filling up: each container is limited to {} more connections and {} new connections per second",
+            "the conntrack table is filling up: each container is limited to {} more connections \
+             and {} new connections per second",
             self.open(),
             self.per_second()
         );
@@ -104,17 +108,24 @@ impl ConntrackLimits {
                 [first_packet.clone(), from, vec![goto("per_source")]].concat(),
             )
         };
-        let mut dispatches =
-            vec![dispatch(vec![Expression::Meta(Meta::InterfaceIn), is(format!("{bridge}\0").as_bytes())])];
-        let limit = Limit { packets: self.per_second().into(), seconds: 1, burst: self.open() };
+        let mut dispatches = vec![dispatch(vec![
+            Expression::Meta(Meta::InterfaceIn),
+            is(format!("{bridge}\0").as_bytes()),
+        ])];
+        let limit = Limit {
+            packets: self.per_second().into(),
+            seconds: 1,
+            burst: self.open(),
+        };
         let (mut rules, mut sets) = (Vec::new(), BTreeMap::new());
-        for (version, key, digit) in [(IpVersion::V4, Key::Ipv4, 4), (IpVersion::V6, Key::Ipv6, 6)] {
+        for (version, key, digit) in [(IpVersion::V4, Key::Ipv4, 4), (IpVersion::V6, Key::Ipv6, 6)]
+        {
             let (rate, open) = (format!("rate{digit}"), format!("open{digit}"));
             let sender = |condition| [version.only(), vec![version.source(), condition]].concat();
-            rules.push(
-                Blame::Source
-                    .drop(DropReason::ConnectionRateLimit, sender(Expression::OverRate(rate.clone(), limit))),
-            );
+            rules.push(Blame::Source.drop(
+                DropReason::ConnectionRateLimit,
+                sender(Expression::OverRate(rate.clone(), limit)),
+            ));
             rules.push(Blame::Source.drop(
                 DropReason::ConnectionLimit,
                 sender(Expression::OverConnections(open.clone(), self.open())),
@@ -123,20 +134,35 @@ impl ConntrackLimits {
             sets.insert(open, Set::counting(key, ADDRESSES));
 
             let others = format!("others{digit}");
-            let addresses = other_addresses.iter().filter(|address| address.is_ipv4() == (digit == 4));
+            let addresses = other_addresses
+                .iter()
+                .filter(|address| address.is_ipv4() == (digit == 4));
             dispatches.push(dispatch(sender(within(&others))));
-            sets.insert(others, Set::new(key, addresses.copied().map(Element::Address).collect()));
+            sets.insert(
+                others,
+                Set::new(key, addresses.copied().map(Element::Address).collect()),
+            );
         }
         let prerouting = pipeline::CONNTRACK_LIMITS.with(dispatches);
-        let chains =
-            [("prerouting".to_owned(), prerouting), ("per_source".to_owned(), Chain { base: None, rules })];
-        with_counters(Table { flags: 0, chains: chains.into(), sets })
+        let chains = [
+            ("prerouting".to_owned(), prerouting),
+            ("per_source".to_owned(), Chain { base: None, rules }),
+        ];
+        with_counters(Table {
+            flags: 0,
+            chains: chains.into(),
+            sets,
+        })
     }
 }
 
 /// Returns the ID of the nftables table that holds the conntrack limits for a bridge.
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: table_name("limits", bridge), what: WHAT }
+    TableId {
+        family: Family::Inet,
+        name: table_name("limits", bridge),
+        what: WHAT,
+    }
 }
 
 /// Plans the changes to the nftables table that holds the conntrack limits.
@@ -146,8 +172,15 @@ pub(crate) fn plan(
     other_addresses: &BTreeSet<IpAddr>,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
-    let wanted = conntrack_limits.map(|conntrack_limits| conntrack_limits.table(bridge, other_addresses));
-    Table::plan(wanted.as_ref().map(|table| (table, "limits for each container")), found, WHAT)
+    let wanted =
+        conntrack_limits.map(|conntrack_limits| conntrack_limits.table(bridge, other_addresses));
+    Table::plan(
+        wanted
+            .as_ref()
+            .map(|table| (table, "limits for each container")),
+        found,
+        WHAT,
+    )
 }
 
 #[cfg(test)]
@@ -162,6 +195,10 @@ mod tests {
             conntrack_limits.is_some()
         });
         assert_eq!(limited, [false, true, true, false, false]);
-        assert_eq!(ConntrackLimits::needed(None, 5, 0), None, "a table without a limit");
+        assert_eq!(
+            ConntrackLimits::needed(None, 5, 0),
+            None,
+            "a table without a limit"
+        );
     }
 }

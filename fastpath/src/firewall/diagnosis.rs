@@ -1,9 +1,11 @@
-//! Finds the chains of other programs that drop Weft's traffic, and suggests a command that allows it.
+//! Finds the chains of other programs that drop Weft's traffic, and suggests a command that allows
+//! it.
 //!
-//! In netfilter an accept in one table cannot override a drop in another, so Weft cannot fix this with its own rules.
-//! `flows` builds a sample flow for each kind of required traffic, `weft-nftables` traces its packets through the
-//! host's chains, and `advice` builds the command for the firewall that owns the dropping chain. Rules for individual
-//! containers or container ports are assumed to be intentional and are not reported.
+//! In netfilter an accept in one table cannot override a drop in another, so Weft cannot fix this
+//! with its own rules. `flows` builds a sample flow for each kind of required traffic,
+//! `weft-nftables` traces its packets through the host's chains, and `advice` builds the command
+//! for the firewall that owns the dropping chain. Rules for individual containers or container
+//! ports are assumed to be intentional and are not reported.
 
 mod advice;
 mod flows;
@@ -24,7 +26,8 @@ pub(crate) use flows::{Flow, HostView, Route, flows};
 pub struct NeededTraffic {
     /// The bridge.
     pub bridge: BridgeName,
-    /// The command that gives the host an address on the bridge; `None` without a range to take it from.
+    /// The command that gives the host an address on the bridge; `None` without a range to take it
+    /// from.
     pub expose: Option<Command>,
     /// The container networks, one for each IP version.
     pub networks: Vec<IpNet>,
@@ -32,7 +35,8 @@ pub struct NeededTraffic {
     pub addresses: BTreeSet<IpNet>,
     /// The address of the DNS server for containers.
     pub name_server: Option<IpAddr>,
-    /// Whether our bridge passes bridged packets to netfilter regardless of the host's `bridge-nf-call-*` sysctls.
+    /// Whether our bridge passes bridged packets to netfilter regardless of the host's
+    /// `bridge-nf-call-*` sysctls.
     pub netfilter: bool,
     /// Whether a container publishes a port for other hosts.
     pub published: bool,
@@ -81,7 +85,8 @@ fn protocol(transport: Transport) -> &'static str {
     }
 }
 
-/// Returns a problem for each chain that drops any of `flows`. `trace` returns where a packet is dropped.
+/// Returns a problem for each chain that drops any of `flows`. `trace` returns where a packet is
+/// dropped.
 pub(crate) fn diagnose(
     needs: &NeededTraffic,
     flows: &[Flow],
@@ -90,9 +95,15 @@ pub(crate) fn diagnose(
     let mut found: BTreeMap<String, Blocked> = BTreeMap::new();
     for flow in flows {
         for dropped in trace(&flow.packet, flow.hooks())? {
-            let with_route = trace(&Packet { has_route_back: true, ..flow.packet.clone() }, flow.hooks())?;
-            // If the packet passes once a return route exists, a reverse path check has dropped it. `weft expose`
-            // gives the host a route to the containers.
+            let with_route = trace(
+                &Packet {
+                    has_route_back: true,
+                    ..flow.packet.clone()
+                },
+                flow.hooks(),
+            )?;
+            // If the packet passes once a return route exists, a reverse path check has dropped it.
+            // `weft expose` gives the host a route to the containers.
             let lacks_route = with_route.iter().all(|still| still.base != dropped.base);
             let commands = match needs.expose.clone().filter(|_| lacks_route) {
                 Some(expose) => vec![expose],
@@ -107,7 +118,10 @@ pub(crate) fn diagnose(
             }
         }
     }
-    Ok(found.into_iter().map(|(chain, blocked)| blocked.problem(&chain)).collect())
+    Ok(found
+        .into_iter()
+        .map(|(chain, blocked)| blocked.problem(&chain))
+        .collect())
 }
 
 /// What one chain drops, and the commands that let it pass.
@@ -123,13 +137,30 @@ impl Blocked {
         let words: Vec<&str> = purposes.iter().map(|purpose| purpose.words()).collect();
         let message = format!("{chain} drops packets {}", words.join(", and "));
         let text =
-            "unless you block them on purpose, allow them, also in that firewall's saved rules".to_owned();
-        // Three kinds of blocked traffic are only warnings. Traffic between routers has fallback paths, and total
-        // failure is reported separately. Published ports and subnets may have been blocked on purpose.
-        let is_minor = purposes
-            .iter()
-            .all(|purpose| matches!(purpose, Purpose::Routers | Purpose::Published | Purpose::Subnets));
-        let severity = if is_minor { Severity::Warning } else { Severity::Error };
-        Problem { severity, ..Problem::error(Code::FirewallDrops, chain, message, Remedy { text, commands }) }
+            "unless you block them on purpose, allow them, also in that firewall's saved rules"
+                .to_owned();
+        // Three kinds of blocked traffic are only warnings. Traffic between routers has fallback
+        // paths, and total failure is reported separately. Published ports and subnets may have
+        // been blocked on purpose.
+        let is_minor = purposes.iter().all(|purpose| {
+            matches!(
+                purpose,
+                Purpose::Routers | Purpose::Published | Purpose::Subnets
+            )
+        });
+        let severity = if is_minor {
+            Severity::Warning
+        } else {
+            Severity::Error
+        };
+        Problem {
+            severity,
+            ..Problem::error(
+                Code::FirewallDrops,
+                chain,
+                message,
+                Remedy { text, commands },
+            )
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The host firewall rules that give containers connectivity and restrict what they may send.
 //!
-//! Each feature of [`HostRules`] has its own nftables table. If the kernel lacks a module for one feature, the other
-//! features still work, most importantly the VXLAN source filter:
+//! Each feature of [`HostRules`] has its own nftables table. If the kernel lacks a module for one
+//! feature, the other features still work, most importantly the VXLAN source filter:
 //!
 //! ```text
 //! table inet   weft-<bridge>   the VXLAN source filter (see `vxlan::filter`)
@@ -48,9 +48,11 @@ const NF_INET_FORWARD: u32 = 2;
 /// The desired firewall state for one bridge. The default has no rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostRules {
-    /// IPv4 masquerade for traffic that leaves the container range. `None` keeps the source addresses.
+    /// IPv4 masquerade for traffic that leaves the container range. `None` keeps the source
+    /// addresses.
     pub masquerade: Option<Masquerade>,
-    /// IPv6 masquerade for traffic that leaves the container range. `None` keeps the source addresses.
+    /// IPv6 masquerade for traffic that leaves the container range. `None` keeps the source
+    /// addresses.
     pub masquerade6: Option<Masquerade>,
     /// Published and reserved ports of this host.
     pub nat: Nat,
@@ -64,25 +66,29 @@ pub struct HostRules {
     pub has_kube_proxy: bool,
     /// The ports at which `docker-proxy` listens. They stay open on a hidden host.
     pub proxied: Vec<HostPort>,
-    /// The rate limits for local ports. Also enables the rules that stop containers from using the MAC address of a
-    /// VXLAN device. Set this to `None` if the kernel lacks the module `nft_limit`; otherwise the kernel rejects the
-    /// whole table, including the anti-spoofing rules.
+    /// The rate limits for local ports. Also enables the rules that stop containers from using the
+    /// MAC address of a VXLAN device. Set this to `None` if the kernel lacks the module
+    /// `nft_limit`; otherwise the kernel rejects the whole table, including the anti-spoofing
+    /// rules.
     pub local_ports: Option<LocalPorts>,
-    /// The addresses that each container may send from, by host veth. Ports that are not listed may use any address.
+    /// The addresses that each container may send from, by host veth. Ports that are not listed may
+    /// use any address.
     pub spoof_checks: BTreeMap<String, SpoofCheck>,
     /// The MAC addresses of the containers without a spoof check, by host veth.
     pub unchecked: BTreeMap<String, MacAddr>,
-    /// Other programs' host interfaces that receive packets from our containers. Traffic from these interfaces to the
-    /// mesh ports is dropped.
+    /// Other programs' host interfaces that receive packets from our containers. Traffic from these
+    /// interfaces to the mesh ports is dropped.
     pub other_ingress: BTreeSet<String>,
-    /// The addresses that each container may send from on Docker's gateway bridge, by its port there.
+    /// The addresses that each container may send from on Docker's gateway bridge, by its port
+    /// there.
     pub gateway_checks: BTreeMap<String, SpoofCheck>,
     /// Docker's gateway bridge.
     pub gateway_bridge: GatewayBridge,
-    /// The addresses that our containers have on other programs' bridges. The conntrack limits cover these addresses.
+    /// The addresses that our containers have on other programs' bridges. The conntrack limits
+    /// cover these addresses.
     pub other_addresses: BTreeSet<IpAddr>,
-    /// The IPv4 addresses of the host and of its containers with a spoof check. ARP requests for them are not
-    /// flooded to other hosts.
+    /// The IPv4 addresses of the host and of its containers with a spoof check. ARP requests for
+    /// them are not flooded to other hosts.
     pub local_addresses: BTreeSet<Ipv4Addr>,
     /// Whether the host's IPv4 FORWARD chain must accept the traffic of our bridge.
     pub forward: bool,
@@ -118,31 +124,58 @@ pub struct PortLimits {
 
 impl Default for PortLimits {
     fn default() -> Self {
-        Self { multicast: 25_000, broadcast: 1_000, arp: 500, dns: 5_000, macs: 128 }
+        Self {
+            multicast: 25_000,
+            broadcast: 1_000,
+            arp: 500,
+            dns: 5_000,
+            macs: 128,
+        }
     }
 }
 
 impl HostRules {
     /// Plans the IPv4 masquerade table.
-    pub(crate) fn plan_masquerade(&self, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
+    pub(crate) fn plan_masquerade(
+        &self,
+        bridge: &BridgeName,
+        found: Option<&Table>,
+    ) -> Vec<TableChange> {
         plan_masquerade(self.masquerade.as_ref(), bridge, found, MASQUERADE)
     }
 
     /// Plans the IPv6 masquerade table.
-    pub(crate) fn plan_masquerade6(&self, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
+    pub(crate) fn plan_masquerade6(
+        &self,
+        bridge: &BridgeName,
+        found: Option<&Table>,
+    ) -> Vec<TableChange> {
         plan_masquerade(self.masquerade6.as_ref(), bridge, found, MASQUERADE6)
     }
 
-    /// Plans the changes to the nftables table for local ports. Without rate limits, the table is created only when the
-    /// first container is attached. The table is kept after the last container is removed, so that the next attach only
-    /// has to add set elements.
-    pub(crate) fn plan_ports(&self, bridge: &BridgeName, found: Option<&Table>) -> Vec<TableChange> {
+    /// Plans the changes to the nftables table for local ports. Without rate limits, the table is
+    /// created only when the first container is attached. The table is kept after the last
+    /// container is removed, so that the next attach only has to add set elements.
+    pub(crate) fn plan_ports(
+        &self,
+        bridge: &BridgeName,
+        found: Option<&Table>,
+    ) -> Vec<TableChange> {
         let stays = found.is_some() && *self != Self::default();
         let wanted = (stays || self.has_port_rules()).then(|| {
             let table = ports::table(bridge, self);
-            (table, format!("{} ports with a spoof check", self.spoof_checks.len()))
+            (
+                table,
+                format!("{} ports with a spoof check", self.spoof_checks.len()),
+            )
         });
-        Table::plan(wanted.as_ref().map(|(table, summary)| (table, summary.as_str())), found, PORTS)
+        Table::plan(
+            wanted
+                .as_ref()
+                .map(|(table, summary)| (table, summary.as_str())),
+            found,
+            PORTS,
+        )
     }
 
     /// Plans the `bridge` or the `inet` table for the secondary interfaces of containers.
@@ -160,7 +193,11 @@ impl HostRules {
             wanted = wanted.map(link_local::add_to);
         }
         let summary = format!("{} interfaces", self.other_ingress.len());
-        Table::plan(wanted.as_ref().map(|table| (table, summary.as_str())), found, secondary::WHAT)
+        Table::plan(
+            wanted.as_ref().map(|table| (table, summary.as_str())),
+            found,
+            secondary::WHAT,
+        )
     }
 
     /// Whether the FORWARD chain of `backend` must accept the traffic of our bridge.
@@ -173,7 +210,9 @@ impl HostRules {
 
     /// Whether this configuration needs any nftables rules for local ports.
     pub(crate) fn has_port_rules(&self) -> bool {
-        self.local_ports.is_some() || !self.spoof_checks.is_empty() || !self.local_addresses.is_empty()
+        self.local_ports.is_some()
+            || !self.spoof_checks.is_empty()
+            || !self.local_addresses.is_empty()
     }
 }
 
@@ -184,28 +223,50 @@ fn plan_masquerade(
     what: &'static str,
 ) -> Vec<TableChange> {
     let wanted = desired.map(|desired| (desired.table(bridge), desired.to_string()));
-    Table::plan(wanted.as_ref().map(|(table, summary)| (table, summary.as_str())), found, what)
+    Table::plan(
+        wanted
+            .as_ref()
+            .map(|(table, summary)| (table, summary.as_str())),
+        found,
+        what,
+    )
 }
 
 /// Identifies the IPv4 masquerade table of a bridge.
 pub(crate) fn masquerade_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Ipv4, name: table_name("", bridge), what: MASQUERADE }
+    TableId {
+        family: Family::Ipv4,
+        name: table_name("", bridge),
+        what: MASQUERADE,
+    }
 }
 
 /// Identifies the IPv6 masquerade table of a bridge.
 pub(crate) fn masquerade6_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Ipv6, name: table_name("", bridge), what: MASQUERADE6 }
+    TableId {
+        family: Family::Ipv6,
+        name: table_name("", bridge),
+        what: MASQUERADE6,
+    }
 }
 
 /// Returns the iptables FORWARD chain of a family, which must accept the traffic of our bridges.
 pub(crate) fn forward_chain(family: Family) -> ForeignChain {
-    let table_id = TableId { family, name: "filter".to_owned(), what: "FORWARD chain in table" };
+    let table_id = TableId {
+        family,
+        name: "filter".to_owned(),
+        what: "FORWARD chain in table",
+    };
     ForeignChain::open(table_id, "FORWARD", NF_INET_FORWARD)
 }
 
 /// Identifies the table for the local ports of a bridge.
 pub(crate) fn ports_table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Bridge, name: table_name("", bridge), what: PORTS }
+    TableId {
+        family: Family::Bridge,
+        name: table_name("", bridge),
+        what: PORTS,
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use weft_nftables::{
-    Connection, Element, Key, Ownership, Session, Table, TableChange, TableId, TableList, TableState,
+    Connection, Element, Key, Ownership, Session, Table, TableChange, TableId, TableList,
+    TableState,
 };
 use weft_problem::Problem;
 
@@ -58,10 +59,16 @@ pub struct Firewall {
 impl Firewall {
     pub(crate) fn open(bridge: BridgeName) -> Self {
         let session = Session::open();
-        let connections: Vec<_> = tables(&bridge, None, &HostRules::default(), &Enforcement::default(), None)
-            .into_iter()
-            .map(|table| (table.component, session.connect(table.id)))
-            .collect();
+        let connections: Vec<_> = tables(
+            &bridge,
+            None,
+            &HostRules::default(),
+            &Enforcement::default(),
+            None,
+        )
+        .into_iter()
+        .map(|table| (table.component, session.connect(table.id)))
+        .collect();
         Self {
             bridge: bridge.clone(),
             session,
@@ -71,51 +78,72 @@ impl Firewall {
             all_tables: TableList::open(),
             readings: BTreeMap::new(),
             conntrack_limits: None,
-            routing: Arc::new(HostRouting { opened: forwarding::tagged(), ..HostRouting::default() }),
+            routing: Arc::new(HostRouting {
+                opened: forwarding::tagged(),
+                ..HostRouting::default()
+            }),
             conntrack: ConntrackCleaner::open(),
             forward: ForwardChains::open(bridge),
         }
     }
 
-    /// Returns a number that changes whenever another process has changed an nftables table; `None` if it is unknown.
+    /// Returns a number that changes whenever another process has changed an nftables table; `None`
+    /// if it is unknown.
     pub fn foreign_revision(&self) -> Option<u32> {
         self.session.foreign_revision()
     }
 
-    /// Returns the conntrack limits in effect, as last computed by [`Self::update_conntrack_limits`].
+    /// Returns the conntrack limits in effect, as last computed by
+    /// [`Self::update_conntrack_limits`].
     pub fn conntrack_limits(&self) -> Option<ConntrackLimits> {
         self.conntrack_limits
     }
 
-    /// Recomputes the conntrack limits from the occupancy of the conntrack table. Returns whether they have changed.
+    /// Recomputes the conntrack limits from the occupancy of the conntrack table. Returns whether
+    /// they have changed.
     pub fn update_conntrack_limits(&mut self) -> bool {
-        let conntrack_limits = settings::connections()
-            .and_then(|(used, entries)| ConntrackLimits::needed(self.conntrack_limits, used, entries));
+        let conntrack_limits = settings::connections().and_then(|(used, entries)| {
+            ConntrackLimits::needed(self.conntrack_limits, used, entries)
+        });
         std::mem::replace(&mut self.conntrack_limits, conntrack_limits) != conntrack_limits
     }
 
-    /// Looks for copies of our tables in the host's saved ruleset. Returns whether [`Self::protect`] is due.
+    /// Looks for copies of our tables in the host's saved ruleset. Returns whether
+    /// [`Self::protect`] is due.
     pub fn update_saved_ruleset(&mut self) -> bool {
         self.saved.update(&self.bridge)
     }
 
     /// Returns the warnings about conntrack limits and about saved copies of our tables.
     pub fn warnings(&self) -> Vec<Problem> {
-        let copies = self.saved.copies.iter().map(|file| super::saved::warning(file, &self.bridge));
-        copies.chain(self.conntrack_limits.map(ConntrackLimits::warning)).collect()
+        let copies = self
+            .saved
+            .copies
+            .iter()
+            .map(|file| super::saved::warning(file, &self.bridge));
+        copies
+            .chain(self.conntrack_limits.map(ConntrackLimits::warning))
+            .collect()
     }
 
     fn position(&self, table_id: &TableId) -> Result<usize, Error> {
-        let position = self.connections.iter().position(|(_, connection)| connection.table_id() == table_id);
+        let position = self
+            .connections
+            .iter()
+            .position(|(_, connection)| connection.table_id() == table_id);
         position.ok_or_else(|| {
-            Error::refused(table_id.to_string(), "the nftables table does not belong to this bridge")
+            Error::refused(
+                table_id.to_string(),
+                "the nftables table does not belong to this bridge",
+            )
         })
     }
 
     /// Reads a table and the counters of its rules.
     ///
     /// # Errors
-    /// Fails if the kernel lacks nf_tables or rejects the request, or if the table keeps changing during the dump.
+    /// Fails if the kernel lacks nf_tables or rejects the request, or if the table keeps changing
+    /// during the dump.
     pub fn observe(&self, table_id: &TableId) -> Result<TableState, Error> {
         let (_, connection) = &self.connections[self.position(table_id)?];
         Ok(connection.observe()?.1)
@@ -124,7 +152,8 @@ impl Firewall {
     /// Returns the changes that [`Self::converge`] would make to a table, without applying them.
     ///
     /// # Errors
-    /// Fails like [`Self::observe`], except that read errors are ignored for a table that should not exist.
+    /// Fails like [`Self::observe`], except that read errors are ignored for a table that should
+    /// not exist.
     pub fn plan(&self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
         let plan = self.planner(table);
         match self.observe(&table.id) {
@@ -134,12 +163,14 @@ impl Firewall {
         }
     }
 
-    /// Brings a table to its desired state, and returns the changes. The call is synchronous. For a source filter with
-    /// a thousand peers, it takes 0.2 ms without changes, 0.4 ms to add a peer, and 2 ms to write the whole table.
+    /// Brings a table to its desired state, and returns the changes. The call is synchronous. For a
+    /// source filter with a thousand peers, it takes 0.2 ms without changes, 0.4 ms to add a peer,
+    /// and 2 ms to write the whole table.
     ///
     /// # Errors
-    /// Fails if the table is desired and the kernel lacks nf_tables, or if the kernel rejects the transaction, which
-    /// then changes nothing. Returns [`Error::NotConverged`] if another program keeps reverting the changes.
+    /// Fails if the table is desired and the kernel lacks nf_tables, or if the kernel rejects the
+    /// transaction, which then changes nothing. Returns [`Error::NotConverged`] if another program
+    /// keeps reverting the changes.
     pub fn converge(&mut self, table: &OwnTable<'_>) -> Result<Vec<TableChange>, Error> {
         let position = self.position(&table.id)?;
         let plan = self.planner(table);
@@ -150,10 +181,10 @@ impl Firewall {
         Ok(changes)
     }
 
-    /// Keeps other processes from changing or removing the filtering tables, if `enforcement` asks for that and the
-    /// kernel is Linux 6.9 or later. Subnet routes ask for it by themselves.
-    /// Ties the tables that need the router to its process. Does neither while the host's
-    /// saved ruleset has our tables, because it would not load. Call it after [`Self::converge`].
+    /// Keeps other processes from changing or removing the filtering tables, if `enforcement` asks
+    /// for that and the kernel is Linux 6.9 or later. Subnet routes ask for it by themselves. Ties
+    /// the tables that need the router to its process. Does neither while the host's saved ruleset
+    /// has our tables, because it would not load. Call it after [`Self::converge`].
     ///
     /// # Errors
     /// Fails if the kernel rejects the transaction for a table, which then stays as it was.
@@ -163,8 +194,10 @@ impl Firewall {
         let can_own = release.is_some_and(Release::has_table_owners);
         let can_protect = release.is_some_and(Release::has_persistent_tables);
         for (component, connection) in &mut self.connections {
-            let filters =
-                matches!(component, Component::SourceFilter | Component::Policies | Component::PortRules);
+            let filters = matches!(
+                component,
+                Component::SourceFilter | Component::Policies | Component::PortRules
+            );
             let is_wanted = match *component == Component::SubnetRules {
                 true => enforcement.is_protected() || self.routing.has_subnets,
                 false => enforcement.is_protected() && filters,
@@ -179,15 +212,18 @@ impl Firewall {
             result = result.and(connection.protect(ownership));
         }
         match result {
-            // A later version may have left expressions that this one cannot write. It soon replaces those tables.
-            Err(error) if enforcement.is_inherited() => tracing::debug!(%error, "cannot protect a table"),
+            // A later version may have left expressions that this one cannot write. It soon
+            // replaces those tables.
+            Err(error) if enforcement.is_inherited() => {
+                tracing::debug!(%error, "cannot protect a table")
+            }
             result => result?,
         }
         Ok(())
     }
 
-    /// Changes the tables of [`Stage::Together`] in one transaction. It neither retries nor verifies, so call
-    /// [`Self::converge`] for each table afterwards.
+    /// Changes the tables of [`Stage::Together`] in one transaction. It neither retries nor
+    /// verifies, so call [`Self::converge`] for each table afterwards.
     ///
     /// # Errors
     /// Fails if the kernel rejects the transaction, which then changes nothing.
@@ -203,14 +239,19 @@ impl Firewall {
         let was_untracked = !conntrack::has_entries();
         let connections = self.connections.iter_mut().enumerate();
         let mut changing: Vec<_> = connections
-            .filter_map(|(position, (_, connection))| Some((connection, planned.get(&position)?.1.clone())))
+            .filter_map(|(position, (_, connection))| {
+                Some((connection, planned.get(&position)?.1.clone()))
+            })
             .collect();
         Connection::apply_together(&mut changing)?;
-        planned.values().for_each(|(table, changes)| self.table_changed(table, changes, was_untracked));
+        planned
+            .values()
+            .for_each(|(table, changes)| self.table_changed(table, changes, was_untracked));
         Ok(())
     }
 
-    /// Lists the tables that are named like those of this bridge, but that only another version of Weft writes.
+    /// Lists the tables that are named like those of this bridge, but that only another version of
+    /// Weft writes.
     ///
     /// # Errors
     /// Fails if the kernel rejects the request. A kernel without nf_tables has no tables.
@@ -241,12 +282,19 @@ impl Firewall {
     }
 
     /// Tells the conntrack cleaner about the changes to a table.
-    fn table_changed(&mut self, table: &OwnTable<'_>, changes: &[TableChange], was_untracked: bool) {
+    fn table_changed(
+        &mut self,
+        table: &OwnTable<'_>,
+        changes: &[TableChange],
+        was_untracked: bool,
+    ) {
         let has_rules = table.component == Component::Policies && table.stage != Stage::Permits;
         if was_untracked && has_rules && matches!(changes, [TableChange::Create { .. }]) {
             self.conntrack.policies_began_tracking();
         }
-        if table.component == Component::SubnetRules && matches!(changes, [TableChange::Create { .. }]) {
+        if table.component == Component::SubnetRules
+            && matches!(changes, [TableChange::Create { .. }])
+        {
             self.conntrack.subnet_rules_created();
         }
         if table.component == Component::HostPorts {
@@ -261,65 +309,103 @@ impl Firewall {
 
     /// Whether the source filter in the kernel is that of an exposed host. A missing one is not.
     pub fn is_host_open(&self) -> bool {
-        self.source_filter().is_some_and(|table| !filter::Hidden::is_in(&table))
+        self.source_filter()
+            .is_some_and(|table| !filter::Hidden::is_in(&table))
     }
 
     /// Returns the [stamp](crate::Permits::stamp) of the permits in the kernel, if there is one.
     pub fn stamp(&self) -> Option<u32> {
-        let stamp = |element| if let Element::Mark(stamp) = element { Some(stamp) } else { None };
-        self.elements_of_permits(permits::STAMP).into_iter().find_map(stamp)
+        let stamp = |element| {
+            if let Element::Mark(stamp) = element {
+                Some(stamp)
+            } else {
+                None
+            }
+        };
+        self.elements_of_permits(permits::STAMP)
+            .into_iter()
+            .find_map(stamp)
     }
 
-    /// Returns the ARP requests that closed ports have just sent, each as the port and the target address.
+    /// Returns the ARP requests that closed ports have just sent, each as the port and the target
+    /// address.
     pub(crate) fn dropped_arp_requests(&self) -> Vec<(String, IpAddr)> {
         let request = |element| {
-            if let Element::InterfaceAddress(port, target) = element { Some((port, target)) } else { None }
+            if let Element::InterfaceAddress(port, target) = element {
+                Some((port, target))
+            } else {
+                None
+            }
         };
-        self.elements_of_permits(permits::ASKED).into_iter().filter_map(request).collect()
+        self.elements_of_permits(permits::ASKED)
+            .into_iter()
+            .filter_map(request)
+            .collect()
     }
 
     /// Reads a set of the table of permits. A kernel without nftables has no such set.
     fn elements_of_permits(&self, (set, key): (&str, Key)) -> BTreeSet<Element> {
-        let Ok(at) = self.position(&permits::table_id(&self.bridge)) else { return BTreeSet::new() };
-        self.connections[at].1.elements(set, key).unwrap_or_default()
+        let Ok(at) = self.position(&permits::table_id(&self.bridge)) else {
+            return BTreeSet::new();
+        };
+        self.connections[at]
+            .1
+            .elements(set, key)
+            .unwrap_or_default()
     }
 
-    /// Returns the planning function for a table. If this host does not need the table, the function plans its removal.
-    fn planner<'a>(&self, table: &'a OwnTable<'a>) -> impl Fn(Option<&Table>) -> Vec<TableChange> + use<'a> {
+    /// Returns the planning function for a table. If this host does not need the table, the
+    /// function plans its removal.
+    fn planner<'a>(
+        &self,
+        table: &'a OwnTable<'a>,
+    ) -> impl Fn(Option<&Table>) -> Vec<TableChange> + use<'a> {
         let is_needed = !table.only_beside_nat || self.conntrack.others_translate(&table.id.name);
         let routing = Arc::clone(&self.routing);
         move |found| {
-            if is_needed { (table.plan)(found, &routing) } else { Table::plan(None, found, table.id.what) }
+            if is_needed {
+                (table.plan)(found, &routing)
+            } else {
+                Table::plan(None, found, table.id.what)
+            }
         }
     }
 
-    /// Returns what the rules of all tables have dropped since the last call. The drops of a table that cannot be read
-    /// are left for the next call.
+    /// Returns what the rules of all tables have dropped since the last call. The drops of a table
+    /// that cannot be read are left for the next call.
     pub fn newly_dropped(&mut self) -> Dropped {
         let mut dropped = Dropped::default();
         for (position, (_, connection)) in self.connections.iter().enumerate() {
-            if let Err(error) = self.readings.entry(position).or_default().advance(connection, &mut dropped) {
+            if let Err(error) = self
+                .readings
+                .entry(position)
+                .or_default()
+                .advance(connection, &mut dropped)
+            {
                 tracing::debug!(%error, "failed to read drop counters");
             }
         }
         dropped
     }
 
-    /// Returns the connections that network policies have recently denied. Each is a tuple of IP protocol number,
-    /// client address and server address.
+    /// Returns the connections that network policies have recently denied. Each is a tuple of IP
+    /// protocol number, client address and server address.
     ///
     /// # Errors
     /// Fails if the tables cannot be read.
     pub fn denied(&self) -> Result<BTreeSet<(u8, SocketAddr, SocketAddr)>, Error> {
         let mut found = BTreeSet::new();
-        for (_, connection) in
-            self.connections.iter().filter(|(component, _)| *component == Component::Policies)
+        for (_, connection) in self
+            .connections
+            .iter()
+            .filter(|(component, _)| *component == Component::Policies)
         {
             for (set, key) in denied::sets() {
                 for element in connection.elements(set, key)? {
                     if let Element::Connection(protocol, mut client, mut server) = element {
                         if Protocol::ALL.iter().all(|known| *known as u8 != protocol) {
-                            // This protocol has no ports, so the recorded port numbers are arbitrary packet bytes.
+                            // This protocol has no ports, so the recorded port numbers are
+                            // arbitrary packet bytes.
                             client.set_port(0);
                             server.set_port(0);
                         }
@@ -343,7 +429,8 @@ impl Firewall {
         self.remove_unknown_tables(done);
         let report = self.forward.converge(&HostRules::default()).await;
         for change in report.changes {
-            done.removed.push(format!("rule in the FORWARD chain of {}", change.backend()));
+            done.removed
+                .push(format!("rule in the FORWARD chain of {}", change.backend()));
         }
         done.errors.extend(report.unmet);
     }

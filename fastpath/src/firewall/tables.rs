@@ -1,12 +1,12 @@
 //! The list of our nftables tables.
 //!
-//! To add a table, add one entry to [`tables`]. The table is then written before a container that needs it is attached,
-//! restored when another program changes it, shown by `weft doctor --plan`, and removed by `weft reset`. Only the
-//! native routing table is not listed: it refers to interfaces by ifindex, so it is written after they have been
-//! created.
+//! To add a table, add one entry to [`tables`]. The table is then written before a container that
+//! needs it is attached, restored when another program changes it, shown by `weft doctor --plan`,
+//! and removed by `weft reset`. Only the native routing table is not listed: it refers to
+//! interfaces by ifindex, so it is written after they have been created.
 //!
-//! Every table is named by [`table_name`](crate::names::table_name). After a rollback, a router recognises the tables
-//! of the later version by that pattern, and removes them.
+//! Every table is named by [`table_name`](crate::names::table_name). After a rollback, a router
+//! recognises the tables of the later version by that pattern, and removes them.
 
 use weft_nftables::{Family, Table, TableChange, TableId};
 
@@ -24,7 +24,8 @@ use crate::vip::ingress::IngressTable;
 use crate::vip::{DesiredVips, egress};
 use crate::vxlan::filter::{self, Filter};
 
-/// A function that takes the table found in the kernel, if any, and returns the changes that produce the desired table.
+/// A function that takes the table found in the kernel, if any, and returns the changes that
+/// produce the desired table.
 type Planner<'a> = Box<dyn Fn(Option<&Table>, &HostRouting) -> Vec<TableChange> + Send + 'a>;
 
 /// When the reconciler writes a table.
@@ -32,8 +33,8 @@ type Planner<'a> = Box<dyn Fn(Option<&Table>, &HostRouting) -> Vec<TableChange> 
 pub enum Stage {
     /// In a transaction of its own.
     Alone,
-    /// In one transaction with the other policy and NAT tables, so that NAT never leads to a container whose policies
-    /// are not in effect.
+    /// In one transaction with the other policy and NAT tables, so that NAT never leads to a
+    /// container whose policies are not in effect.
     Together,
     /// Before and after all other changes (see [`Grant`]).
     Permits,
@@ -48,12 +49,13 @@ pub struct OwnTable<'a> {
     /// When the table is written.
     pub stage: Stage,
     pub(crate) plan: Planner<'a>,
-    /// If true, the table is installed only while some other table performs DNAT. Installing it enables conntrack for
-    /// all traffic, an overhead that hosts without NAT should avoid.
+    /// If true, the table is installed only while some other table performs DNAT. Installing it
+    /// enables conntrack for all traffic, an overhead that hosts without NAT should avoid.
     pub(crate) only_beside_nat: bool,
 }
 
-/// Lists all tables of a bridge in the order in which they are written, including those that must be absent.
+/// Lists all tables of a bridge in the order in which they are written, including those that must
+/// be absent.
 pub fn tables<'a>(
     bridge: &'a BridgeName,
     filter: Option<&'a Filter>,
@@ -62,45 +64,82 @@ pub fn tables<'a>(
     conntrack_limits: Option<ConntrackLimits>,
 ) -> Vec<OwnTable<'a>> {
     let mut all = vec![
-        table(Component::SourceFilter, filter::table_id(bridge), move |found| {
-            filter::plan_table(filter, found)
-        }),
+        table(
+            Component::SourceFilter,
+            filter::table_id(bridge),
+            move |found| filter::plan_table(filter, found),
+        ),
         policy_table(bridge, enforcement),
-        table(Component::Policies, policy::frames_table_id(bridge), |found| enforcement.plan_frames(found)),
+        table(
+            Component::Policies,
+            policy::frames_table_id(bridge),
+            |found| enforcement.plan_frames(found),
+        ),
     ];
     all.extend(routing_tables(bridge, rules));
-    all.extend(tables_of_host_rules(bridge, filter, rules, conntrack_limits));
-    let needs_permits = enforcement.permits().is_some_and(|permits| permits.gateway.is_some());
-    all.push(table(Component::PortRules, host_rules::gateway::table_id(bridge), move |found| {
-        host_rules::gateway::plan(&rules.gateway_checks, &rules.gateway_bridge, needs_permits, found)
-    }));
+    all.extend(tables_of_host_rules(
+        bridge,
+        filter,
+        rules,
+        conntrack_limits,
+    ));
+    let needs_permits = enforcement
+        .permits()
+        .is_some_and(|permits| permits.gateway.is_some());
+    all.push(table(
+        Component::PortRules,
+        host_rules::gateway::table_id(bridge),
+        move |found| {
+            host_rules::gateway::plan(
+                &rules.gateway_checks,
+                &rules.gateway_bridge,
+                needs_permits,
+                found,
+            )
+        },
+    ));
     all.extend(permits_tables(bridge, enforcement, Grant::All));
     all
 }
 
-/// Whether a table is correct only while the router runs, so that the kernel should delete it when the router exits.
+/// Whether a table is correct only while the router runs, so that the kernel should delete it when
+/// the router exits.
 pub(super) fn ends_with_router(id: &TableId, bridge: &BridgeName) -> bool {
-    [IngressTable::WithRouter.table_id(bridge), host_rules::gateway::table_id(bridge)].contains(id)
+    [
+        IngressTable::WithRouter.table_id(bridge),
+        host_rules::gateway::table_id(bridge),
+    ]
+    .contains(id)
 }
 
-/// Returns the table that evaluates packets. No other policy table has the addresses of remote containers.
+/// Returns the table that evaluates packets. No other policy table has the addresses of remote
+/// containers.
 pub fn policy_table<'a>(bridge: &BridgeName, enforcement: &'a Enforcement) -> OwnTable<'a> {
-    table(Component::Policies, policy::packets_table_id(bridge), |found| enforcement.plan_packets(found))
+    table(
+        Component::Policies,
+        policy::packets_table_id(bridge),
+        |found| enforcement.plan_packets(found),
+    )
 }
 
 /// Returns the tables that have the backends and the egress clients of VIPs.
 pub fn vip_tables<'a>(bridge: &'a BridgeName, vips: &'a DesiredVips) -> [OwnTable<'a>; 3] {
     let ingress = |kind: IngressTable| {
-        table(Component::VipRules, kind.table_id(bridge), move |found| kind.plan(vips, found))
+        table(Component::VipRules, kind.table_id(bridge), move |found| {
+            kind.plan(vips, found)
+        })
     };
     [
         ingress(IngressTable::Persistent),
         ingress(IngressTable::WithRouter),
-        table(Component::VipRules, egress::table_id(bridge), |found| egress::plan(vips, bridge, found)),
+        table(Component::VipRules, egress::table_id(bridge), |found| {
+            egress::plan(vips, bridge, found)
+        }),
     ]
 }
 
-/// Returns the tables of permits, with those that `grant` allows: by address on Docker's gateway bridge, and by port.
+/// Returns the tables of permits, with those that `grant` allows: by address on Docker's gateway
+/// bridge, and by port.
 pub fn permits_tables<'a>(
     bridge: &'a BridgeName,
     enforcement: &'a Enforcement,
@@ -112,22 +151,46 @@ pub fn permits_tables<'a>(
         table(Component::Policies, gateway::table_id(bridge), addresses),
         table(Component::Policies, permits::table_id(bridge), ports),
     ];
-    tables.map(|table| OwnTable { stage: Stage::Permits, ..table })
-}
-
-/// Returns the tables that depend on the [`HostRouting`]: the forwarding filter, and the subnet routes.
-pub fn routing_tables<'a>(bridge: &'a BridgeName, rules: &'a HostRules) -> [OwnTable<'a>; 2] {
-    let HostRules { subnets, vips, nat, .. } = rules;
-    let filter: Planner<'a> =
-        Box::new(|found, host| forwarding::plan(subnets, rules.has_kube_proxy, host, bridge, found));
-    let routes: Planner<'a> =
-        Box::new(|found, host| SubnetRules { subnets, vips, ports: &nat.reserved, host, bridge }.plan(found));
-    [(forwarding::table_id(bridge), filter), (subnets::rules::table_id(bridge), routes)].map(|(id, plan)| {
-        OwnTable { component: Component::SubnetRules, id, stage: Stage::Alone, plan, only_beside_nat: false }
+    tables.map(|table| OwnTable {
+        stage: Stage::Permits,
+        ..table
     })
 }
 
-/// Lists the tables that are derived from the [`HostRules`]: NAT, VIPs, port rules and conntrack limits.
+/// Returns the tables that depend on the [`HostRouting`]: the forwarding filter, and the subnet
+/// routes.
+pub fn routing_tables<'a>(bridge: &'a BridgeName, rules: &'a HostRules) -> [OwnTable<'a>; 2] {
+    let HostRules {
+        subnets, vips, nat, ..
+    } = rules;
+    let filter: Planner<'a> = Box::new(|found, host| {
+        forwarding::plan(subnets, rules.has_kube_proxy, host, bridge, found)
+    });
+    let routes: Planner<'a> = Box::new(|found, host| {
+        SubnetRules {
+            subnets,
+            vips,
+            ports: &nat.reserved,
+            host,
+            bridge,
+        }
+        .plan(found)
+    });
+    [
+        (forwarding::table_id(bridge), filter),
+        (subnets::rules::table_id(bridge), routes),
+    ]
+    .map(|(id, plan)| OwnTable {
+        component: Component::SubnetRules,
+        id,
+        stage: Stage::Alone,
+        plan,
+        only_beside_nat: false,
+    })
+}
+
+/// Lists the tables that are derived from the [`HostRules`]: NAT, VIPs, port rules and conntrack
+/// limits.
 fn tables_of_host_rules<'a>(
     bridge: &'a BridgeName,
     filter: Option<&'a Filter>,
@@ -136,34 +199,52 @@ fn tables_of_host_rules<'a>(
 ) -> Vec<OwnTable<'a>> {
     let others = move |family| {
         let plan = move |found: Option<&Table>| rules.plan_secondary(family, filter, found);
-        table(Component::PortRules, secondary::table_id(family, bridge), plan)
+        table(
+            Component::PortRules,
+            secondary::table_id(family, bridge),
+            plan,
+        )
     };
     let [persistent, with_router, egress] = vip_tables(bridge, &rules.vips);
     vec![
-        table(Component::Translation, host_rules::masquerade_table_id(bridge), |found| {
-            rules.plan_masquerade(bridge, found)
-        }),
-        table(Component::Translation, host_rules::masquerade6_table_id(bridge), |found| {
-            rules.plan_masquerade6(bridge, found)
-        }),
-        table(Component::Translation, invalid::table_id(bridge), move |found| {
-            invalid::plan(rules, filter, bridge, found)
-        }),
+        table(
+            Component::Translation,
+            host_rules::masquerade_table_id(bridge),
+            |found| rules.plan_masquerade(bridge, found),
+        ),
+        table(
+            Component::Translation,
+            host_rules::masquerade6_table_id(bridge),
+            |found| rules.plan_masquerade6(bridge, found),
+        ),
+        table(
+            Component::Translation,
+            invalid::table_id(bridge),
+            move |found| invalid::plan(rules, filter, bridge, found),
+        ),
         OwnTable {
             only_beside_nat: rules.masquerade.is_none() && !rules.nat.publishes(),
-            ..table(Component::HostPorts, nat::table_id(bridge), |found| rules.nat.plan(found))
+            ..table(Component::HostPorts, nat::table_id(bridge), |found| {
+                rules.nat.plan(found)
+            })
         },
         persistent,
         with_router,
         egress,
-        table(Component::PortRules, host_rules::ports_table_id(bridge), |found| {
-            rules.plan_ports(bridge, found)
-        }),
+        table(
+            Component::PortRules,
+            host_rules::ports_table_id(bridge),
+            |found| rules.plan_ports(bridge, found),
+        ),
         others(Family::Bridge),
         others(Family::Inet),
-        table(Component::ConntrackLimits, conntrack_limits::table_id(bridge), move |found| {
-            conntrack_limits::plan(conntrack_limits, bridge, &rules.other_addresses, found)
-        }),
+        table(
+            Component::ConntrackLimits,
+            conntrack_limits::table_id(bridge),
+            move |found| {
+                conntrack_limits::plan(conntrack_limits, bridge, &rules.other_addresses, found)
+            },
+        ),
     ]
 }
 
@@ -176,6 +257,16 @@ fn table<'a>(
         component,
         Component::Policies | Component::Translation | Component::HostPorts | Component::VipRules
     );
-    let stage = if is_policy_or_nat { Stage::Together } else { Stage::Alone };
-    OwnTable { component, id, stage, plan: Box::new(move |found, _| plan(found)), only_beside_nat: false }
+    let stage = if is_policy_or_nat {
+        Stage::Together
+    } else {
+        Stage::Alone
+    };
+    OwnTable {
+        component,
+        id,
+        stage,
+        plan: Box::new(move |found, _| plan(found)),
+        only_beside_nat: false,
+    }
 }

@@ -1,8 +1,9 @@
 //! Detects that the neighbour table or the conntrack table is full.
 //!
-//! All network namespaces share one neighbour table per IP version, with 1,024 entries by default, so 33 containers
-//! that all talk to each other fill it. The entry count is a poor indicator, because permanent entries do not count
-//! against the limit. The kernel's overflow counter (`table_fulls`) is used instead.
+//! All network namespaces share one neighbour table per IP version, with 1,024 entries by default,
+//! so 33 containers that all talk to each other fill it. The entry count is a poor indicator,
+//! because permanent entries do not count against the limit. The kernel's overflow counter
+//! (`table_fulls`) is used instead.
 
 use std::time::{Duration, Instant};
 
@@ -31,8 +32,14 @@ pub(crate) struct NeighbourTable {
 }
 
 impl NeighbourTable {
-    /// Records a sample, and returns a problem if the table is full. `protocol` is `ipv4` or `ipv6`.
-    pub(crate) fn update(&mut self, protocol: &str, reading: Reading, now: Instant) -> Option<Problem> {
+    /// Records a sample, and returns a problem if the table is full. `protocol` is `ipv4` or
+    /// `ipv6`.
+    pub(crate) fn update(
+        &mut self,
+        protocol: &str,
+        reading: Reading,
+        now: Instant,
+    ) -> Option<Problem> {
         let last = self.last.replace(reading)?;
         if reading.limit > last.limit {
             self.full_until = None;
@@ -46,7 +53,8 @@ impl NeighbourTable {
             Code::Sysctl,
             &name,
             format!(
-                "the kernel's neighbour table is full ({limit} entries, {protocol}): containers lose packets"
+                "the kernel's neighbour table is full ({limit} entries, {protocol}): containers \
+                 lose packets"
             ),
             remedy(&name, larger),
         ))
@@ -69,13 +77,25 @@ mod tests {
 
     #[test]
     fn a_table_is_full_for_a_minute_after_an_overflow_unless_it_is_enlarged() {
-        #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "any instant will do, time is moved by hand"
+        )]
         let start = Instant::now();
         let mut table = NeighbourTable::default();
         let mut is_full = |second, limit, overflows| {
-            table.update("ipv4", Reading { limit, overflows }, start + Duration::from_secs(second)).is_some()
+            table
+                .update(
+                    "ipv4",
+                    Reading { limit, overflows },
+                    start + Duration::from_secs(second),
+                )
+                .is_some()
         };
-        assert!(!is_full(0, 1024, 7) && !is_full(1, 1024, 7), "these were refused before the router began");
+        assert!(
+            !is_full(0, 1024, 7) && !is_full(1, 1024, 7),
+            "these were refused before the router began"
+        );
         assert!(is_full(2, 1024, 8) && is_full(61, 1024, 8) && !is_full(62, 1024, 8));
         assert!(is_full(63, 1024, 9) && !is_full(64, 8192, 10));
     }

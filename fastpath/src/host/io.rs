@@ -1,4 +1,5 @@
-//! Checks the host prerequisites, fixes those that Weft may change, and reports the rest as problems.
+//! Checks the host prerequisites, fixes those that Weft may change, and reports the rest as
+//! problems.
 
 mod affecting;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
@@ -55,12 +56,16 @@ impl Prerequisites {
         }
     }
 
-    /// Returns a problem for each route of another program that overlaps a container range. This check is read-only.
+    /// Returns a problem for each route of another program that overlaps a container range. This
+    /// check is read-only.
     ///
     /// # Errors
     /// Fails if the netlink request fails or times out.
     pub async fn overlapping_routes(&self, needs: &Needs) -> Result<Vec<Problem>, Error> {
-        Ok(check::overlapping(needs, &affecting(&self.kernel, needs).await?))
+        Ok(check::overlapping(
+            needs,
+            &affecting(&self.kernel, needs).await?,
+        ))
     }
 
     /// Writes the routes that keep packets for containers off the default route.
@@ -87,14 +92,17 @@ impl Prerequisites {
         ranges::retain(&self.kernel, &self.bridge, &BTreeSet::new()).await
     }
 
-    /// Restores the bridge's missing routes, and reports foreign routes and routing rules that conflict with them. This
-    /// dumps all routes of the host, so call it only after a relevant route has changed ([`Needs::is_affected_by`]).
+    /// Restores the bridge's missing routes, and reports foreign routes and routing rules that
+    /// conflict with them. This dumps all routes of the host, so call it only after a relevant
+    /// route has changed ([`Needs::is_affected_by`]).
     ///
     /// # Errors
     /// Fails if a netlink request times out, or the kernel rejects a route.
     pub async fn keep_routes(&mut self, needs: &Needs) -> Result<Vec<Problem>, Error> {
         let found = affecting(&self.kernel, needs).await?;
-        let defaults = found.iter().filter(|route| route.is_default() && route.destination.addr().is_ipv4());
+        let defaults = found
+            .iter()
+            .filter(|route| route.is_default() && route.destination.addr().is_ipv4());
         self.nics.has_default_route = defaults.clone().next().is_some();
         let defaults = defaults.filter(|route| route.is_main);
         self.nics.outward = defaults.filter_map(|route| route.device.clone()).collect();
@@ -104,39 +112,58 @@ impl Prerequisites {
         }
         let mut problems = check::overlapping(needs, &found);
         for address in needs.routed() {
-            let Some(other) = address.hosts().skip(1).find(|other| *other != address.addr()) else {
+            let Some(other) = address
+                .hosts()
+                .skip(1)
+                .find(|other| *other != address.addr())
+            else {
                 continue;
             };
             let device = routes::device_towards(&self.kernel, other).await?;
-            if device.as_ref().is_none_or(|device| device != self.bridge.as_str() && device != "lo") {
+            if device
+                .as_ref()
+                .is_none_or(|device| device != self.bridge.as_str() && device != "lo")
+            {
                 // No routing rule helps against a route of the main table.
                 match check::capturing(needs, &found, address.trunc(), other) {
                     Some(overlap) => {
                         problems.retain(|problem| problem.subject != overlap.subject);
                         problems.push(overlap);
                     }
-                    None => problems.push(check::diverted(needs, address.trunc(), device.as_deref())),
+                    None => {
+                        problems.push(check::diverted(needs, address.trunc(), device.as_deref()))
+                    }
                 }
             }
         }
         Ok(problems)
     }
 
-    /// Reports addresses that other programs have added to the bridge. Link-local IPv6 addresses are removed instead:
-    /// they appear when a network manager touches the interface, and would expose the host's services to containers.
+    /// Reports addresses that other programs have added to the bridge. Link-local IPv6 addresses
+    /// are removed instead: they appear when a network manager touches the interface, and would
+    /// expose the host's services to containers.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn keep_addresses(&mut self, needs: &Needs) -> Result<Vec<Problem>, Error> {
-        let messages = all("addresses", "list", || self.kernel.handle.address().get().execute()).await?;
+        let messages = all("addresses", "list", || {
+            self.kernel.handle.address().get().execute()
+        })
+        .await?;
         let mut problems = Vec::new();
         self.nics.addressed.clear();
         for message in &messages {
             let index = message.header.index;
-            let Some(address) = observe::address_of(message) else { continue };
-            let Ok(name) = sys::name(self.kernel.socket()?, index) else { continue };
+            let Some(address) = observe::address_of(message) else {
+                continue;
+            };
+            let Ok(name) = sys::name(self.kernel.socket()?, index) else {
+                continue;
+            };
             if name != self.bridge.as_str() && name != self.bridge.capture() {
-                if address.addr().is_ipv4() && message.header.scope == AddressScope::Universe && name != "lo"
+                if address.addr().is_ipv4()
+                    && message.header.scope == AddressScope::Universe
+                    && name != "lo"
                 {
                     self.nics.addressed.insert(name);
                 }
@@ -152,19 +179,33 @@ impl Prerequisites {
         Ok(problems)
     }
 
-    /// Updates the interfaces that forward for Weft alone. Returns whether they have changed. Write the
-    /// [`routing_tables`](crate::routing_tables) then, before [`Self::enable_forwarding`].
+    /// Updates the interfaces that forward for Weft alone. Returns whether they have changed. Write
+    /// the [`routing_tables`](crate::routing_tables) then, before [`Self::enable_forwarding`].
     pub async fn plan_forwarding(&mut self, needs: &Needs, host: &mut Arc<HostRouting>) -> bool {
         self.nics.is_router = settings::is_router(false);
         self.nics.is_router6 = settings::is_router(true);
         self.nics.filtered.clear();
-        let four = self.nics.addressed.union(&self.nics.outward).filter(|_| needs.forwards);
-        let wanted = four.map(|name| (name, false)).chain(needs.forwarding6.iter().map(|name| (name, true)));
-        let wanted: BTreeSet<_> =
-            wanted.map(|(name, is_ipv6)| Forwarding { interface: name.clone(), is_ipv6 }).collect();
+        let four = self
+            .nics
+            .addressed
+            .union(&self.nics.outward)
+            .filter(|_| needs.forwards);
+        let wanted = four
+            .map(|name| (name, false))
+            .chain(needs.forwarding6.iter().map(|name| (name, true)));
+        let wanted: BTreeSet<_> = wanted
+            .map(|(name, is_ipv6)| Forwarding {
+                interface: name.clone(),
+                is_ipv6,
+            })
+            .collect();
         let mut opened = BTreeSet::new();
         for nic in wanted.union(&host.opened) {
-            let is_router = if nic.is_ipv6 { self.nics.is_router6 } else { self.nics.is_router };
+            let is_router = if nic.is_ipv6 {
+                self.nics.is_router6
+            } else {
+                self.nics.is_router
+            };
             if !is_router && (nic.is_tagged() || wanted.contains(nic) && nic.is_off()) {
                 opened.insert(nic.clone());
             } else if is_router
@@ -179,7 +220,8 @@ impl Prerequisites {
         has_changed
     }
 
-    /// Enables forwarding on the interfaces that the forwarding filter covers. [`Self::keep_settings`] reports a failure.
+    /// Enables forwarding on the interfaces that the forwarding filter covers.
+    /// [`Self::keep_settings`] reports a failure.
     pub async fn enable_forwarding(&mut self, host: &HostRouting) {
         for nic in &host.opened {
             if nic.is_tagged() || nic.open(&self.kernel).await.is_ok() {
@@ -188,20 +230,31 @@ impl Prerequisites {
         }
     }
 
-    /// Corrects the sysctls that the router manages. Reports other misconfigured sysctls, and kernel tables that are
-    /// full. Call this periodically, because netlink does not report most of these changes. A call reads about a dozen
-    /// small files, so it is cheap enough to run every second.
+    /// Corrects the sysctls that the router manages. Reports other misconfigured sysctls, and
+    /// kernel tables that are full. Call this periodically, because netlink does not report most of
+    /// these changes. A call reads about a dozen small files, so it is cheap enough to run every
+    /// second.
     pub async fn keep_settings(&mut self, needs: &Needs) -> Vec<Problem> {
-        let nics = self.nics.addressed.difference(&needs.other_bridges).filter(|_| needs.has_routes);
-        self.nics.strict = nics.filter(|nic| settings::has_strict_rp_filter(nic)).cloned().collect();
+        let nics = self
+            .nics
+            .addressed
+            .difference(&needs.other_bridges)
+            .filter(|_| needs.has_routes);
+        self.nics.strict = nics
+            .filter(|nic| settings::has_strict_rp_filter(nic))
+            .cloned()
+            .collect();
         let mut problems = Vec::new();
         for setting in needed(needs, &self.nics) {
-            let Some(value) = settings::read(&setting.path).filter(|value| !setting.good.contains(value))
+            let Some(value) =
+                settings::read(&setting.path).filter(|value| !setting.good.contains(value))
             else {
                 continue;
             };
             if setting.is_managed
-                && settings::write(&self.kernel, &setting.path, setting.good[0]).await.is_ok()
+                && settings::write(&self.kernel, &setting.path, setting.good[0])
+                    .await
+                    .is_ok()
             {
                 tracing::info!(
                     setting = setting.name(),

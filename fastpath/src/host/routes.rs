@@ -1,4 +1,5 @@
-//! Checks the host's routes: the bridge's routes must exist, and no other route may capture container traffic.
+//! Checks the host's routes: the bridge's routes must exist, and no other route may capture
+//! container traffic.
 
 use std::net::IpAddr;
 
@@ -7,8 +8,8 @@ use weft_problem::{Code, Command, Problem, Remedy, Severity};
 
 use super::Needs;
 
-/// The maximum number of overlapping routes to report. The list is capped because another container network may
-/// install a route for every host in the cluster.
+/// The maximum number of overlapping routes to report. The list is capped because another container
+/// network may install a route for every host in the cluster.
 const NAMED: usize = 3;
 
 /// A route of the host.
@@ -23,7 +24,8 @@ pub(crate) struct HostRoute {
 }
 
 impl HostRoute {
-    /// Whether it is a default route, or one of the two /1 routes with which VPNs override the default route.
+    /// Whether it is a default route, or one of the two /1 routes with which VPNs override the
+    /// default route.
     pub(crate) fn is_default(&self) -> bool {
         self.destination.prefix_len() <= 1
     }
@@ -40,15 +42,29 @@ pub(super) fn overlap(one: IpNet, other: IpNet) -> bool {
 
 /// Returns the bridge addresses that lack their connected route.
 pub(crate) fn missing(needs: &Needs, routes: &[HostRoute]) -> Vec<IpNet> {
-    let ours = || routes.iter().filter(|route| route.is_main && route.uses_bridge(needs));
-    needs.routed().filter(|address| !ours().any(|route| route.destination == address.trunc())).collect()
+    let ours = || {
+        routes
+            .iter()
+            .filter(|route| route.is_main && route.uses_bridge(needs))
+    };
+    needs
+        .routed()
+        .filter(|address| !ours().any(|route| route.destination == address.trunc()))
+        .collect()
 }
 
 /// Returns a warning for each foreign route that overlaps a container range.
 pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for route in routes.iter().filter(|route| !route.is_default() && !route.uses_bridge(needs)) {
-        let Some(range) = needs.ranges.iter().find(|range| overlap(**range, route.destination)) else {
+    for route in routes
+        .iter()
+        .filter(|route| !route.is_default() && !route.uses_bridge(needs))
+    {
+        let Some(range) = needs
+            .ranges
+            .iter()
+            .find(|range| overlap(**range, route.destination))
+        else {
             continue;
         };
         problems.push(overlap_problem(needs, *range, route));
@@ -57,26 +73,44 @@ pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Problem> {
     problems
 }
 
-/// Returns an error if a foreign route of the main table beats the bridge's route to `network` for `address`.
+/// Returns an error if a foreign route of the main table beats the bridge's route to `network` for
+/// `address`.
 pub(crate) fn capturing(
     needs: &Needs,
     routes: &[HostRoute],
     network: IpNet,
     address: IpAddr,
 ) -> Option<Problem> {
-    let mut foreign = routes.iter().filter(|route| route.is_main && !route.uses_bridge(needs));
-    let route =
-        foreign.find(|route| network.contains(&route.destination) && route.destination.contains(&address))?;
-    Some(Problem { severity: Severity::Error, ..overlap_problem(needs, network, route) })
+    let mut foreign = routes
+        .iter()
+        .filter(|route| route.is_main && !route.uses_bridge(needs));
+    let route = foreign.find(|route| {
+        network.contains(&route.destination) && route.destination.contains(&address)
+    })?;
+    Some(Problem {
+        severity: Severity::Error,
+        ..overlap_problem(needs, network, route)
+    })
 }
 
 fn overlap_problem(needs: &Needs, range: IpNet, route: &HostRoute) -> Problem {
-    let device = route.device.as_ref().map(|device| format!(" (device {device})")).unwrap_or_default();
-    let setting = needs.host.setting(if range.addr().is_ipv4() { "range" } else { "ipv6-prefix" });
+    let device = route
+        .device
+        .as_ref()
+        .map(|device| format!(" (device {device})"))
+        .unwrap_or_default();
+    let setting = needs.host.setting(if range.addr().is_ipv4() {
+        "range"
+    } else {
+        "ipv6-prefix"
+    });
     Problem::warning(
         Code::RouteOverlap,
         route.destination,
-        format!("range {range} overlaps the host's route to {}{device}", route.destination),
+        format!(
+            "range {range} overlaps the host's route to {}{device}",
+            route.destination
+        ),
         format!("remove that route, or choose another range on every host with {setting}"),
     )
 }
@@ -84,16 +118,26 @@ fn overlap_problem(needs: &Needs, range: IpNet, route: &HostRoute) -> Problem {
 /// Returns the problem to report when policy routing diverts `network` away from the bridge.
 pub(crate) fn diverted(needs: &Needs, network: IpNet, device: Option<&str>) -> Problem {
     let family = if network.addr().is_ipv4() { "-4" } else { "-6" };
-    let add = Command::local(["ip", family, "rule", "add", "to", &network.to_string(), "lookup", "main"]);
+    let add = Command::local([
+        "ip",
+        family,
+        "rule",
+        "add",
+        "to",
+        &network.to_string(),
+        "lookup",
+        "main",
+    ]);
     let route = device.map_or_else(|| "nowhere".to_owned(), |device| format!("to {device}"));
     Problem::error(
         Code::RouteDiverted,
         network,
         format!(
-            "this host routes packets for {network} {route}, not to the bridge {}: containers can reach neither \
-             this host nor external networks",
+            "this host routes packets for {network} {route}, not to the bridge {}: containers can \
+             reach neither this host nor external networks",
             needs.bridge
         ),
-        Remedy::new("put a routing rule before that of the VPN, now and whenever the VPN starts").with(add),
+        Remedy::new("put a routing rule before that of the VPN, now and whenever the VPN starts")
+            .with(add),
     )
 }

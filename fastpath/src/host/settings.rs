@@ -1,4 +1,5 @@
-//! The sysctls that Weft depends on. Linux documents them in `Documentation/networking/ip-sysctl.rst`.
+//! The sysctls that Weft depends on. Linux documents them in
+//! `Documentation/networking/ip-sysctl.rst`.
 
 use std::collections::BTreeSet;
 
@@ -29,28 +30,51 @@ pub(crate) struct Setting {
 
 impl Setting {
     fn managed(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
-        Self { path: path.into(), good, harm, condition: "", is_managed: true, is_required: false }
+        Self {
+            path: path.into(),
+            good,
+            harm,
+            condition: "",
+            is_managed: true,
+            is_required: false,
+        }
     }
 
     fn reported(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
-        Self { is_managed: false, ..Self::managed(path, good, harm) }
+        Self {
+            is_managed: false,
+            ..Self::managed(path, good, harm)
+        }
     }
 
-    /// Returns the name to pass to `sysctl`. The separator is normally a dot, but is a slash if an interface name in
-    /// the path contains a dot.
+    /// Returns the name to pass to `sysctl`. The separator is normally a dot, but is a slash if an
+    /// interface name in the path contains a dot.
     pub(crate) fn name(&self) -> String {
-        if self.path.contains('.') { self.path.clone() } else { self.path.replace('/', ".") }
+        if self.path.contains('.') {
+            self.path.clone()
+        } else {
+            self.path.replace('/', ".")
+        }
     }
 
     /// Returns the problem to report when the sysctl has the unacceptable `value`.
     pub(crate) fn problem(&self, value: i32) -> Problem {
         let name = self.name();
-        let severity = if self.is_managed || self.is_required { Severity::Error } else { Severity::Warning };
+        let severity = if self.is_managed || self.is_required {
+            Severity::Error
+        } else {
+            Severity::Warning
+        };
         let mut remedy = remedy(&name, self.good[0]);
         remedy.text.insert_str(0, self.condition);
         Problem {
             severity,
-            ..Problem::error(Code::Sysctl, &name, format!("{name} is {value}: {}", self.harm), remedy)
+            ..Problem::error(
+                Code::Sysctl,
+                &name,
+                format!("{name} is {value}: {}", self.harm),
+                remedy,
+            )
         }
     }
 }
@@ -86,37 +110,64 @@ pub(crate) struct Nics {
 pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
     let bridge = needs.bridge.as_str();
     let ipv4 = |interface: &str, name: &str| format!("net/ipv4/conf/{interface}/{name}");
-    let no_arp =
-        "this host does not answer all ARP requests from containers and peers, so DNS or fastpath may fail";
+    let no_arp = "this host does not answer all ARP requests from containers and peers, so DNS or \
+                  fastpath may fail";
     let mut settings = vec![
         Setting::managed(ipv4(bridge, "arp_ignore"), &[0, 1, 3], no_arp),
         Setting::reported(ipv4("all", "arp_ignore"), &[1, 0, 3], no_arp),
     ];
     // Even the loose check needs some route back to the source.
-    let not_strict: &[i32] = if nics.has_default_route { &[2, 0] } else { &[0] };
+    let not_strict: &[i32] = if nics.has_default_route {
+        &[2, 0]
+    } else {
+        &[0]
+    };
     if needs.answers_without_route {
         let harm = "containers get no DNS replies, unless `weft expose` gives this host an address \
                     in their network";
-        settings.push(Setting::reported(ipv4("all", "rp_filter"), not_strict, harm));
+        settings.push(Setting::reported(
+            ipv4("all", "rp_filter"),
+            not_strict,
+            harm,
+        ));
     }
     if needs.has_egress {
-        let harm = "packets from other hosts' routed subnets are dropped, and Docker containers get no replies while another \
-                    host owns their `weft egress` VIP";
-        settings.push(Setting::reported(ipv4("all", "rp_filter"), not_strict, harm));
+        let harm = "packets from other hosts' routed subnets are dropped, and Docker containers \
+                    get no replies while another host owns their `weft egress` VIP";
+        settings.push(Setting::reported(
+            ipv4("all", "rp_filter"),
+            not_strict,
+            harm,
+        ));
     }
     for nic in &nics.strict {
-        let harm = "rp_filter drops the connections that come from a routed subnet by this interface";
-        settings.push(Setting::managed(ipv4(nic, "src_valid_mark"), &[MARK_IS_VALID, 1], harm));
+        let harm =
+            "rp_filter drops the connections that come from a routed subnet by this interface";
+        settings.push(Setting::managed(
+            ipv4(nic, "src_valid_mark"),
+            &[MARK_IS_VALID, 1],
+            harm,
+        ));
     }
-    if needs.addresses.iter().any(|address| address.addr().is_ipv6()) {
+    if needs
+        .addresses
+        .iter()
+        .any(|address| address.addr().is_ipv6())
+    {
         let harm = "this host and its containers cannot reach each other over IPv6";
-        settings.push(Setting::managed(format!("net/ipv6/conf/{bridge}/disable_ipv6"), &[0], harm));
+        settings.push(Setting::managed(
+            format!("net/ipv6/conf/{bridge}/disable_ipv6"),
+            &[0],
+            harm,
+        ));
     }
     if needs.is_next_hop && nics.is_router {
-        let harm =
-            "while Weft is not running, machines are told to bypass this host, and then send unencrypted";
+        let harm = "while Weft is not running, machines are told to bypass this host, and then \
+                    send unencrypted";
         let interfaces = nics.outward.iter().map(String::as_str).chain(["all"]);
-        settings.extend(interfaces.map(|nic| Setting::managed(ipv4(nic, "send_redirects"), &[0], harm)));
+        settings.extend(
+            interfaces.map(|nic| Setting::managed(ipv4(nic, "send_redirects"), &[0], harm)),
+        );
     }
     settings.extend(forwarding(needs, nics));
     settings
@@ -125,27 +176,50 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
 fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
     let mut settings = Vec::new();
     let of_nic = |interface: &String, is_ipv6: bool, harm| {
-        let nic = Forwarding { interface: interface.clone(), is_ipv6 };
+        let nic = Forwarding {
+            interface: interface.clone(),
+            is_ipv6,
+        };
         let is_managed = nics.is_router && !is_ipv6 || nics.filtered.contains(&nic);
-        Setting { is_managed, ..Setting::reported(nic.path(), &[1], harm) }
+        Setting {
+            is_managed,
+            ..Setting::reported(nic.path(), &[1], harm)
+        }
     };
     if needs.forwards {
         let harm = "IP forwarding is off, so containers cannot reach external networks";
-        settings.push(Setting::managed(format!("net/ipv4/conf/{}/forwarding", needs.bridge), &[1], harm));
+        settings.push(Setting::managed(
+            format!("net/ipv4/conf/{}/forwarding", needs.bridge),
+            &[1],
+            harm,
+        ));
         settings.extend(nics.outward.iter().map(|nic| of_nic(nic, false, harm)));
-        // On interfaces without a default route, the administrator may have disabled forwarding on purpose, so report
-        // it but do not change it.
+        // On interfaces without a default route, the administrator may have disabled forwarding on
+        // purpose, so report it but do not change it.
         for nic in nics.addressed.difference(&nics.outward) {
             let harm = "containers get no replies from the networks behind this interface";
             let condition = "unless containers must stay out of these networks, ";
-            settings.push(Setting { condition, is_managed: false, ..of_nic(nic, false, harm) });
+            settings.push(Setting {
+                condition,
+                is_managed: false,
+                ..of_nic(nic, false, harm)
+            });
         }
     } else if nics.filtered.iter().any(|nic| !nic.is_ipv6) {
         let harm = "containers can send to external networks, although this host is not exposed";
-        settings.push(Setting::managed(format!("net/ipv4/conf/{}/forwarding", needs.bridge), &[0], harm));
+        settings.push(Setting::managed(
+            format!("net/ipv4/conf/{}/forwarding", needs.bridge),
+            &[0],
+            harm,
+        ));
     }
     if !nics.is_router6 {
-        settings.extend(needs.forwarding6.iter().map(|nic| of_nic(nic, true, "IPv6 VIPs forward nothing")));
+        settings.extend(
+            needs
+                .forwarding6
+                .iter()
+                .map(|nic| of_nic(nic, true, "IPv6 VIPs forward nothing")),
+        );
     }
     if needs.forwards6 {
         let is_required = matches!(needs.host.installation, Installation::DaemonSet { .. });
@@ -154,8 +228,8 @@ fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         } else {
             "without IPv6 forwarding, containers cannot reach external IPv6 networks"
         };
-        let condition =
-            "if this host relies on router advertisements, first set accept_ra=2 on that interface; then ";
+        let condition = "if this host relies on router advertisements, first set accept_ra=2 on \
+                         that interface; then ";
         settings.push(Setting {
             condition,
             is_required,

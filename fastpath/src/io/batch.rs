@@ -1,9 +1,9 @@
 //! Sends netlink requests in batches.
 //!
-//! With one system call and one ACK per request, writing the FDB entries for 20,000 endpoints would take several
-//! seconds. Instead, one `send` carries a hundred requests, and the kernel replies only to the last one and to those
-//! that fail. The kernel processes a batch synchronously, so reading the replies does not block. Other tasks can run
-//! between batches.
+//! With one system call and one ACK per request, writing the FDB entries for 20,000 endpoints would
+//! take several seconds. Instead, one `send` carries a hundred requests, and the kernel replies
+//! only to the last one and to those that fail. The kernel processes a batch synchronously, so
+//! reading the replies does not block. Other tasks can run between batches.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,12 +20,13 @@ use super::retrying::again;
 use super::sys;
 use crate::error::Error;
 
-/// The maximum number of requests in a batch. The socket's receive buffer can hold an error reply for each of them.
+/// The maximum number of requests in a batch. The socket's receive buffer can hold an error reply
+/// for each of them.
 const BATCH_SIZE: usize = 100;
 /// The maximum size of a reply in bytes. An error reply echoes the request.
 const REPLY: usize = 4096;
-/// The size of a part of a dump in bytes, which is the most that the kernel sends. It walks an FDB from the start for
-/// every part, and makes the parts as large as the reads.
+/// The size of a part of a dump in bytes, which is the most that the kernel sends. It walks an FDB
+/// from the start for every part, and makes the parts as large as the reads.
 const DUMP_PART: usize = 32 << 10;
 
 /// A request and its netlink flags, without `NLM_F_REQUEST` and `NLM_F_ACK`.
@@ -41,13 +42,25 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    pub(crate) fn new(object: impl Into<String>, operation: &'static str, request: Request) -> Self {
-        Self { object: object.into(), operation, request, harmless: None }
+    pub(crate) fn new(
+        object: impl Into<String>,
+        operation: &'static str,
+        request: Request,
+    ) -> Self {
+        Self {
+            object: object.into(),
+            operation,
+            request,
+            harmless: None,
+        }
     }
 
     /// Treats this errno as success.
     pub(crate) fn tolerating(self, number: i32) -> Self {
-        Self { harmless: Some(number), ..self }
+        Self {
+            harmless: Some(number),
+            ..self
+        }
     }
 }
 
@@ -57,30 +70,42 @@ pub(crate) struct Batches(Mutex<(Socket, u32)>);
 impl Batches {
     pub(crate) fn open() -> io::Result<Self> {
         let socket = Socket::new(NETLINK_ROUTE)?;
-        // With `NETLINK_CAP_ACK` an error reply echoes only the request's header. Older kernels echo all of it.
+        // With `NETLINK_CAP_ACK` an error reply echoes only the request's header. Older kernels
+        // echo all of it.
         let _ = socket.set_cap_ack(true);
         Ok(Self(Mutex::new((socket, 0))))
     }
 
-    /// Wraps a netlink socket that another process opened. The socket is made non-blocking, because a read would hang
-    /// if that process consumed the reply first.
+    /// Wraps a netlink socket that another process opened. The socket is made non-blocking, because
+    /// a read would hang if that process consumed the reply first.
     pub(crate) fn through(netlink: OwnedFd) -> io::Result<Self> {
         let socket = sys::plain_netlink_socket(netlink);
         socket.set_non_blocking(true)?;
         Ok(Self(Mutex::new((socket, u32::MAX / 2)))) // Other users of the socket start at sequence 0.
     }
 
-    /// Sends all steps in order, and returns the first failure. A failure does not stop the later steps.
+    /// Sends all steps in order, and returns the first failure. A failure does not stop the later
+    /// steps.
     pub(crate) async fn execute(&self, steps: Vec<Step>) -> Result<(), Error> {
-        let refused = self.send(steps.iter().map(|step| step.request.clone()).collect()).await;
+        let refused = self
+            .send(steps.iter().map(|step| step.request.clone()).collect())
+            .await;
         let refused = refused.map_err(|error| Error::kernel("netlink socket", "use", &error))?;
-        match refused.iter().find(|(at, error)| error.raw_os_error() != steps[*at].harmless) {
-            Some((at, error)) => Err(Error::kernel(&steps[*at].object, steps[*at].operation, error)),
+        match refused
+            .iter()
+            .find(|(at, error)| error.raw_os_error() != steps[*at].harmless)
+        {
+            Some((at, error)) => Err(Error::kernel(
+                &steps[*at].object,
+                steps[*at].operation,
+                error,
+            )),
             None => Ok(()),
         }
     }
 
-    /// Sends all requests in order, even if some fail. Returns the index and the error of each failed request.
+    /// Sends all requests in order, even if some fail. Returns the index and the error of each
+    /// failed request.
     pub(crate) async fn send(&self, requests: Vec<Request>) -> io::Result<Vec<(usize, io::Error)>> {
         self.ask(requests, drop).await
     }
@@ -119,7 +144,11 @@ impl Batches {
         let mut bytes = Vec::new();
         for (at, (request, flags)) in requests.into_iter().enumerate() {
             *number = number.wrapping_add(1);
-            append(&mut bytes, (request, flags | if at == last { NLM_F_ACK } else { 0 }), *number);
+            append(
+                &mut bytes,
+                (request, flags | if at == last { NLM_F_ACK } else { 0 }),
+                *number,
+            );
         }
         again(|| socket.send(&bytes, 0))?;
         let mut refused = Vec::new();
@@ -130,13 +159,17 @@ impl Batches {
             let reply = read(&datagram)?;
             // Skip replies to earlier batches, which are left in the socket after a failed read.
             let at = usize::try_from(reply.header.sequence_number.wrapping_sub(first));
-            let Some(at) = at.ok().filter(|at| *at <= last) else { continue };
+            let Some(at) = at.ok().filter(|at| *at <= last) else {
+                continue;
+            };
             match reply.payload {
                 NetlinkPayload::InnerMessage(message) => {
                     each(message);
                     continue;
                 }
-                NetlinkPayload::Error(error) if error.code.is_some() => refused.push((at, error.to_io())),
+                NetlinkPayload::Error(error) if error.code.is_some() => {
+                    refused.push((at, error.to_io()))
+                }
                 _ => {}
             }
             if at == last {
@@ -146,8 +179,8 @@ impl Batches {
     }
 }
 
-/// Dumps a large table in the namespace of the calling thread, and calls `each` with every row. The call is
-/// synchronous.
+/// Dumps a large table in the namespace of the calling thread, and calls `each` with every row. The
+/// call is synchronous.
 pub(crate) fn dump(
     request: RouteNetlinkMessage,
     mut each: impl FnMut(RouteNetlinkMessage),
@@ -163,7 +196,9 @@ pub(crate) fn dump(
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let reply = read(rest)?;
-            rest = rest.get((reply.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
+            rest = rest
+                .get((reply.header.length as usize).next_multiple_of(4)..)
+                .unwrap_or_default();
             match reply.payload {
                 NetlinkPayload::InnerMessage(row) => each(row),
                 NetlinkPayload::Done(done) if done.code >= 0 => return Ok(()),

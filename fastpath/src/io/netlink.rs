@@ -23,19 +23,22 @@ use crate::error::Error;
 /// The timeout for one netlink request. The kernel replies at once unless the RTNL lock is held.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many times a netlink dump is retried while the socket is busy with another dump, and the delay between retries.
+/// How many times a netlink dump is retried while the socket is busy with another dump, and the
+/// delay between retries.
 const ATTEMPTS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// A netlink connection to one network namespace. Cheap to clone; its background task ends when the last clone is
-/// dropped.
+/// A netlink connection to one network namespace. Cheap to clone; its background task ends when the
+/// last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Kernel {
     /// The rtnetlink handle for requests.
     pub(crate) handle: Handle,
-    /// A socket in the same namespace, for ioctls. `None` for a container's namespace, where we have only netlink.
+    /// A socket in the same namespace, for ioctls. `None` for a container's namespace, where we
+    /// have only netlink.
     socket: Option<Arc<OwnedFd>>,
-    /// The socket for deleting interfaces. `None` for a container's namespace, in which Weft never deletes interfaces.
+    /// The socket for deleting interfaces. `None` for a container's namespace, in which Weft never
+    /// deletes interfaces.
     pub(crate) removal: Option<Arc<Removal>>,
 }
 
@@ -43,23 +46,41 @@ impl Kernel {
     /// Connects to the namespace of the calling thread.
     pub(crate) fn open() -> Result<Self, Error> {
         let failed = |error: io::Error| Error::kernel("netlink socket", "open", &error);
-        let (connection, handle, _) = rtnetlink::from_socket(Retrying::new(NETLINK_ROUTE).map_err(failed)?);
-        let ioctl = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)
-            .map_err(|errno| failed(errno.into()))?;
+        let (connection, handle, _) =
+            rtnetlink::from_socket(Retrying::new(NETLINK_ROUTE).map_err(failed)?);
+        let ioctl = socket(
+            AddressFamily::Inet,
+            SockType::Datagram,
+            SockFlag::SOCK_CLOEXEC,
+            None,
+        )
+        .map_err(|errno| failed(errno.into()))?;
         tokio::spawn(connection);
         let removal = Removal::open().map_err(failed)?;
-        Ok(Self { handle, socket: Some(Arc::new(ioctl)), removal: Some(Arc::new(removal)) })
+        Ok(Self {
+            handle,
+            socket: Some(Arc::new(ioctl)),
+            removal: Some(Arc::new(removal)),
+        })
     }
 
-    /// Opens a connection with strict checking (`NETLINK_GET_STRICT_CHK`) in the namespace of the calling thread.
-    /// Without strict checking, the kernel ignores the filter attributes of dump requests.
+    /// Opens a connection with strict checking (`NETLINK_GET_STRICT_CHK`) in the namespace of the
+    /// calling thread. Without strict checking, the kernel ignores the filter attributes of dump
+    /// requests.
     pub(crate) fn strict() -> Result<Self, Error> {
         let failed = |error: io::Error| Error::kernel("netlink socket", "open", &error);
         let socket = Retrying::new(NETLINK_ROUTE).map_err(failed)?;
-        socket.socket_ref().set_netlink_get_strict_chk(true).map_err(failed)?;
+        socket
+            .socket_ref()
+            .set_netlink_get_strict_chk(true)
+            .map_err(failed)?;
         let (connection, handle, _) = rtnetlink::from_socket(socket);
         tokio::spawn(connection);
-        Ok(Self { handle, socket: None, removal: None })
+        Ok(Self {
+            handle,
+            socket: None,
+            removal: None,
+        })
     }
 
     /// Connects through a duplicate of a netlink socket that another process opened.
@@ -67,11 +88,16 @@ impl Kernel {
         let copy = netlink
             .try_clone()
             .map_err(|error| Error::kernel("container's netlink socket", "use", &error))?;
-        let failed = |error: io::Error| Error::kernel("netlink socket of the container", "use", &error);
+        let failed =
+            |error: io::Error| Error::kernel("netlink socket of the container", "use", &error);
         let socket = sys::netlink_socket(copy).map_err(failed)?;
         let (connection, handle, _) = rtnetlink::from_socket(Retrying::from(socket));
         tokio::spawn(connection);
-        Ok(Self { handle, socket: None, removal: None })
+        Ok(Self {
+            handle,
+            socket: None,
+            removal: None,
+        })
     }
 
     /// The socket for ioctls.
@@ -80,8 +106,8 @@ impl Kernel {
         self.socket.as_deref().map(AsFd::as_fd).ok_or_else(none)
     }
 
-    /// Sends a raw request that `rtnetlink` has no builder for, and returns the replies. ACKs are not included, so an
-    /// empty `Ok` means success.
+    /// Sends a raw request that `rtnetlink` has no builder for, and returns the replies. ACKs are
+    /// not included, so an empty `Ok` means success.
     pub(crate) async fn send(
         &self,
         message: RouteNetlinkMessage,
@@ -105,7 +131,10 @@ impl Kernel {
     /// Looks up an interface by its index; None if there is none.
     pub(crate) async fn link_at(&self, index: u32) -> Result<Option<LinkMessage>, Error> {
         let request = || self.handle.link().get().match_index(index).execute();
-        match all(&format!("interface {index}"), "look up", request).await.map(first) {
+        match all(&format!("interface {index}"), "look up", request)
+            .await
+            .map(first)
+        {
             Err(error) if error.is(&[libc::ENODEV]) => Ok(None),
             found => found,
         }
@@ -131,14 +160,17 @@ pub(crate) async fn ask<T>(
     match tokio::time::timeout(REPLY_TIMEOUT, request).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(error)) => Err(Error::kernel(object, operation, &reason(error))),
-        Err(_) => {
-            Err(Error::Timeout { object: object.to_owned(), operation, seconds: REPLY_TIMEOUT.as_secs() })
-        }
+        Err(_) => Err(Error::Timeout {
+            object: object.to_owned(),
+            operation,
+            seconds: REPLY_TIMEOUT.as_secs(),
+        }),
     }
 }
 
-/// Collects the results of a netlink dump. A socket can run only one dump at a time, so the request is retried while
-/// the kernel returns `EBUSY`. That can happen when an earlier caller was cancelled in the middle of its dump.
+/// Collects the results of a netlink dump. A socket can run only one dump at a time, so the request
+/// is retried while the kernel returns `EBUSY`. That can happen when an earlier caller was
+/// cancelled in the middle of its dump.
 pub(crate) async fn all<T, S: Stream<Item = Result<T, rtnetlink::Error>>>(
     object: &str,
     operation: &'static str,

@@ -1,9 +1,9 @@
 //! Removes interfaces without blocking other requests.
 //!
-//! `RTM_DELLINK` returns only when all references to the interface are gone. That takes about 20 ms, mostly spent
-//! waiting, so the request runs on its own thread. Interfaces that are deleted together share one wait: they are moved
-//! into a temporary link group, and the group is deleted. Deleting two hundred interfaces then takes as long as
-//! deleting two.
+//! `RTM_DELLINK` returns only when all references to the interface are gone. That takes about
+//! 20 ms, mostly spent waiting, so the request runs on its own thread. Interfaces that are deleted
+//! together share one wait: they are moved into a temporary link group, and the group is deleted.
+//! Deleting two hundred interfaces then takes as long as deleting two.
 //!
 //! ```text
 //! move each into a new group  ─►  list: is anything else in it?  ─ no ─►  remove the group
@@ -28,11 +28,12 @@ use tokio::sync::oneshot;
 use super::netlink::{Kernel, REPLY_TIMEOUT, all, ask};
 use crate::error::Error;
 
-/// The minimum number of interfaces to delete as a link group. Fewer interfaces are deleted individually.
+/// The minimum number of interfaces to delete as a link group. Fewer interfaces are deleted
+/// individually.
 const MANY: usize = 2;
 
-/// The bit that marks a link group ID as temporary. The remaining bits hold the ifindex of one of the interfaces being
-/// deleted, which makes the ID unique.
+/// The bit that marks a link group ID as temporary. The remaining bits hold the ifindex of one of
+/// the interfaces being deleted, which makes the ID unique.
 const REMOVAL_GROUP: u32 = 1 << 31;
 
 /// The maximum size of a reply in bytes. An error reply echoes the request.
@@ -66,7 +67,8 @@ impl Removal {
             socket.recv(&mut answer, 0)?;
             let answer = NetlinkBuffer::new_checked(&answer).map_err(broken)?;
             let answer = NetlinkMessage::<RouteNetlinkMessage>::parse(&answer).map_err(broken)?;
-            // Other sequence numbers are replies to earlier requests, left in the socket after a failed read.
+            // Other sequence numbers are replies to earlier requests, left in the socket after a
+            // failed read.
             if answer.header.sequence_number == *number {
                 if let NetlinkPayload::Error(error) = answer.payload
                     && error.code.is_some()
@@ -84,9 +86,12 @@ pub(crate) async fn one(kernel: &Kernel, name: &str) -> Result<(), Error> {
     remove(kernel, name, LinkUnspec::new_with_name(name).build()).await
 }
 
-/// Removes the interfaces in `links`, a map from name to ifindex. Returns the error for each interface that could not
-/// be removed.
-pub(crate) async fn many(kernel: &Kernel, links: &BTreeMap<String, u32>) -> BTreeMap<String, Error> {
+/// Removes the interfaces in `links`, a map from name to ifindex. Returns the error for each
+/// interface that could not be removed.
+pub(crate) async fn many(
+    kernel: &Kernel,
+    links: &BTreeMap<String, u32>,
+) -> BTreeMap<String, Error> {
     let together = links.len() >= MANY && remove_group(kernel, links).await;
     let mut failed = BTreeMap::new();
     for (name, index) in links.iter().filter(|_| !together) {
@@ -99,27 +104,45 @@ pub(crate) async fn many(kernel: &Kernel, links: &BTreeMap<String, u32>) -> BTre
     failed
 }
 
-/// Moves the interfaces into a temporary link group and deletes the group. Returns false if that failed, or if the
-/// group also contains other interfaces.
+/// Moves the interfaces into a temporary link group and deletes the group. Returns false if that
+/// failed, or if the group also contains other interfaces.
 async fn remove_group(kernel: &Kernel, links: &BTreeMap<String, u32>) -> bool {
-    let Some(group) = links.values().min().map(|index| REMOVAL_GROUP | index) else { return true };
+    let Some(group) = links.values().min().map(|index| REMOVAL_GROUP | index) else {
+        return true;
+    };
     let regroup = links.iter().map(|(name, index)| async move {
         let message = LinkUnspec::new_with_index(*index).link_group(group).build();
-        ask(name, "set the link group of", kernel.handle.link().change(message).execute()).await
+        ask(
+            name,
+            "set the link group of",
+            kernel.handle.link().change(message).execute(),
+        )
+        .await
     });
     let moved: Vec<Result<(), Error>> = join_all(regroup).await;
-    if moved.iter().any(|moved| matches!(moved, Err(error) if !error.is(&[libc::ENODEV]))) {
+    if moved
+        .iter()
+        .any(|moved| matches!(moved, Err(error) if !error.is(&[libc::ENODEV])))
+    {
         return false;
     }
     if moved.iter().all(Result::is_err) {
         return true;
     }
     let ours: BTreeSet<u32> = links.values().copied().collect();
-    let Ok(existing) = all("interfaces", "list", || kernel.handle.link().get().execute()).await else {
+    let Ok(existing) = all("interfaces", "list", || {
+        kernel.handle.link().get().execute()
+    })
+    .await
+    else {
         return false;
     };
     let in_it = |link: &&LinkMessage| link.attributes.contains(&LinkAttribute::Group(group));
-    if !existing.iter().filter(in_it).all(|link| ours.contains(&link.header.index)) {
+    if !existing
+        .iter()
+        .filter(in_it)
+        .all(|link| ours.contains(&link.header.index))
+    {
         return false;
     }
     let mut message = LinkMessage::default();
@@ -133,7 +156,10 @@ async fn remove_group(kernel: &Kernel, links: &BTreeMap<String, u32>) -> bool {
 
 async fn remove(kernel: &Kernel, object: &str, which: LinkMessage) -> Result<(), Error> {
     let Some(removal) = kernel.removal.clone() else {
-        return Err(Error::refused(object, "interface removal is not supported in this namespace"));
+        return Err(Error::refused(
+            object,
+            "interface removal is not supported in this namespace",
+        ));
     };
     let (reply, asked) = oneshot::channel();
     // Use a plain thread, because `spawn_blocking` panics if the system cannot create a thread.
@@ -144,12 +170,18 @@ async fn remove(kernel: &Kernel, object: &str, which: LinkMessage) -> Result<(),
     }
     match tokio::time::timeout(REPLY_TIMEOUT, asked).await {
         Ok(Ok(done)) => done.map_err(|error| Error::kernel(object, OPERATION, &error)),
-        Ok(Err(_)) => {
-            Err(Error::kernel(object, OPERATION, &io::Error::other("the removal thread exited early")))
-        }
+        Ok(Err(_)) => Err(Error::kernel(
+            object,
+            OPERATION,
+            &io::Error::other("the removal thread exited early"),
+        )),
         Err(_) => {
             let seconds = REPLY_TIMEOUT.as_secs();
-            Err(Error::Timeout { object: object.to_owned(), operation: OPERATION, seconds })
+            Err(Error::Timeout {
+                object: object.to_owned(),
+                operation: OPERATION,
+                seconds,
+            })
         }
     }
 }

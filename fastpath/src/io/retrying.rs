@@ -1,9 +1,9 @@
 //! A netlink socket that survives temporary errors.
 //!
-//! `netlink-proto` treats any failed system call as fatal: later requests get no reply, and a dump in progress ends
-//! early as if it were complete. But under memory pressure the kernel may fail one call and accept the next, so this
-//! wrapper retries transient errors. If they persist, the request is dropped like a lost datagram, and the caller
-//! retries after its timeout.
+//! `netlink-proto` treats any failed system call as fatal: later requests get no reply, and a dump
+//! in progress ends early as if it were complete. But under memory pressure the kernel may fail one
+//! call and accept the next, so this wrapper retries transient errors. If they persist, the request
+//! is dropped like a lost datagram, and the caller retries after its timeout.
 
 use std::io;
 use std::task::{Context, Poll, ready};
@@ -27,21 +27,27 @@ impl From<TokioSocket> for Retrying {
 
 /// Whether an error is transient, so that retrying the call may succeed.
 fn is_temporary(error: &io::Error) -> bool {
-    error.raw_os_error().is_some_and(|errno| TEMPORARY.contains(&errno))
+    error
+        .raw_os_error()
+        .is_some_and(|errno| TEMPORARY.contains(&errno))
 }
 
-/// Retries a call until it succeeds or fails permanently. Returns `None` if every attempt failed transiently.
+/// Retries a call until it succeeds or fails permanently. Returns `None` if every attempt failed
+/// transiently.
 fn until_done<T>(mut call: impl FnMut() -> Poll<io::Result<T>>) -> Poll<Option<io::Result<T>>> {
     for _ in 0..ATTEMPTS {
         match ready!(call()) {
-            Err(error) if is_temporary(&error) => tracing::debug!(%error, "retrying a netlink call"),
+            Err(error) if is_temporary(&error) => {
+                tracing::debug!(%error, "retrying a netlink call")
+            }
             done => return Poll::Ready(Some(done)),
         }
     }
     Poll::Ready(None)
 }
 
-/// Retries a synchronous call after transient errors, and returns the last error if all attempts fail.
+/// Retries a synchronous call after transient errors, and returns the last error if all attempts
+/// fail.
 pub(super) fn again<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     match until_done(|| Poll::Ready(call())) {
         Poll::Ready(Some(done)) => done,
@@ -66,7 +72,12 @@ impl AsyncSocket for Retrying {
         until_done(|| self.0.poll_send(cx, buf)).map(|sent| sent.unwrap_or(Ok(buf.len())))
     }
 
-    fn poll_send_to(&self, cx: &mut Context<'_>, buf: &[u8], addr: &SocketAddr) -> Poll<io::Result<usize>> {
+    fn poll_send_to(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+        addr: &SocketAddr,
+    ) -> Poll<io::Result<usize>> {
         until_done(|| self.0.poll_send_to(cx, buf, addr)).map(|sent| sent.unwrap_or(Ok(buf.len())))
     }
 
@@ -74,16 +85,23 @@ impl AsyncSocket for Retrying {
         until_done(|| self.0.poll_recv(cx, buf)).map(|read| read.unwrap_or_else(|| Err(overrun())))
     }
 
-    fn poll_recv_from<B: BufMut>(&self, cx: &mut Context<'_>, buf: &mut B) -> Poll<io::Result<SocketAddr>> {
-        until_done(|| self.0.poll_recv_from(cx, buf)).map(|read| read.unwrap_or_else(|| Err(overrun())))
+    fn poll_recv_from<B: BufMut>(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut B,
+    ) -> Poll<io::Result<SocketAddr>> {
+        until_done(|| self.0.poll_recv_from(cx, buf))
+            .map(|read| read.unwrap_or_else(|| Err(overrun())))
     }
 
     fn poll_recv_from_full(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {
-        until_done(|| self.0.poll_recv_from_full(cx)).map(|read| read.unwrap_or_else(|| Err(overrun())))
+        until_done(|| self.0.poll_recv_from_full(cx))
+            .map(|read| read.unwrap_or_else(|| Err(overrun())))
     }
 }
 
-/// Returns an `ENOBUFS` error, which signals lost messages. `netlink-proto` treats every other receive error as fatal.
+/// Returns an `ENOBUFS` error, which signals lost messages. `netlink-proto` treats every other
+/// receive error as fatal.
 fn overrun() -> io::Error {
     io::Error::from_raw_os_error(libc::ENOBUFS)
 }
@@ -92,13 +110,18 @@ fn overrun() -> io::Error {
 mod tests {
     use super::*;
 
-    /// Simulates calls that return these errno values (0 is success). Returns the result and the number of calls.
+    /// Simulates calls that return these errno values (0 is success). Returns the result and the
+    /// number of calls.
     fn made(outcomes: &[i32]) -> (Poll<Option<io::Result<usize>>>, usize) {
         let mut calls = 0;
         let end = until_done(|| {
             let outcome = outcomes.get(calls).copied().unwrap_or_default();
             calls += 1;
-            Poll::Ready(if outcome == 0 { Ok(7) } else { Err(io::Error::from_raw_os_error(outcome)) })
+            Poll::Ready(if outcome == 0 {
+                Ok(7)
+            } else {
+                Err(io::Error::from_raw_os_error(outcome))
+            })
         });
         (end, calls)
     }

@@ -17,12 +17,12 @@ use crate::error::Error;
 /// The metric that the kernel gives to connected IPv6 routes.
 const IPV6_METRIC: u32 = 256;
 
-/// Adds the connected route for `address`. The route is identical to one that the kernel creates, so the kernel deletes
-/// it when the address is removed.
+/// Adds the connected route for `address`. The route is identical to one that the kernel creates,
+/// so the kernel deletes it when the address is removed.
 pub(crate) async fn add(kernel: &Kernel, device: &str, address: IpNet) -> Result<(), Error> {
     let object = format!("route to {}", address.trunc());
-    let index =
-        sys::index(kernel.socket()?, device).map_err(|error| Error::kernel(&object, "add", &error))?;
+    let index = sys::index(kernel.socket()?, device)
+        .map_err(|error| Error::kernel(&object, "add", &error))?;
     let mut route = match address {
         IpNet::V4(net) => RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(net.network(), net.prefix_len())
@@ -37,8 +37,15 @@ pub(crate) async fn add(kernel: &Kernel, device: &str, address: IpNet) -> Result
     route.header.protocol = RouteProtocol::Kernel;
     route.attributes.push(RouteAttribute::Oif(index));
     // Omit `NLM_F_REPLACE`, so that another program's route to the same network is not overwritten.
-    match ask(&object, "add", kernel.send(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_ACK))
-        .await
+    match ask(
+        &object,
+        "add",
+        kernel.send(
+            RouteNetlinkMessage::NewRoute(route),
+            NLM_F_CREATE | NLM_F_ACK,
+        ),
+    )
+    .await
     {
         Err(error) if !error.is(&[libc::EEXIST]) => Err(error),
         Ok(_) | Err(_) => Ok(()),
@@ -46,12 +53,20 @@ pub(crate) async fn add(kernel: &Kernel, device: &str, address: IpNet) -> Result
 }
 
 /// Returns the output interface for a destination, or `None` if it is unreachable.
-pub(crate) async fn device_towards(kernel: &Kernel, address: IpAddr) -> Result<Option<String>, Error> {
-    Ok(look_up(kernel, address).await?.and_then(|route| device(kernel, &route)))
+pub(crate) async fn device_towards(
+    kernel: &Kernel,
+    address: IpAddr,
+) -> Result<Option<String>, Error> {
+    Ok(look_up(kernel, address)
+        .await?
+        .and_then(|route| device(kernel, &route)))
 }
 
 /// Looks up the route for a destination, like `ip route get`.
-pub(crate) async fn look_up(kernel: &Kernel, towards: IpAddr) -> Result<Option<RouteMessage>, Error> {
+pub(crate) async fn look_up(
+    kernel: &Kernel,
+    towards: IpAddr,
+) -> Result<Option<RouteMessage>, Error> {
     let bits = if towards.is_ipv4() { 32 } else { 128 };
     let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(towards, bits);
     let Ok(query) = query else { return Ok(None) };
@@ -69,11 +84,20 @@ pub(crate) fn device(kernel: &Kernel, route: &RouteMessage) -> Option<String> {
 }
 
 /// Returns all routes of one address family.
-pub(crate) async fn dump(kernel: &Kernel, family: AddressFamily) -> Result<Vec<RouteMessage>, Error> {
+pub(crate) async fn dump(
+    kernel: &Kernel,
+    family: AddressFamily,
+) -> Result<Vec<RouteMessage>, Error> {
     let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
     query.header.address_family = family;
-    let routes = all("routes", "list", || kernel.handle.route().get(query.clone()).execute()).await?;
-    Ok(routes.into_iter().filter(|route| route.header.address_family == family).collect())
+    let routes = all("routes", "list", || {
+        kernel.handle.route().get(query.clone()).execute()
+    })
+    .await?;
+    Ok(routes
+        .into_iter()
+        .filter(|route| route.header.address_family == family)
+        .collect())
 }
 
 /// Whether a route is a unicast default route in the main table.
@@ -85,10 +109,13 @@ pub(crate) fn is_default(route: &RouteMessage) -> bool {
 
 /// Returns the ifindex of a route's output interface.
 pub(crate) fn interface(route: &RouteMessage) -> Option<u32> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Oif(index) => Some(*index),
-        _ => None,
-    })
+    route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Oif(index) => Some(*index),
+            _ => None,
+        })
 }
 
 /// Returns the destination prefix of an IP route, or `None` for routes in the `local` table.
@@ -99,10 +126,17 @@ pub(crate) fn destination(route: &RouteMessage) -> Option<IpNet> {
         AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         _ => return None,
     };
-    let address = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-        _ => None,
-    });
-    IpNet::new(address.unwrap_or(any), route.header.destination_prefix_length).ok()
+    let address = route
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+            RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+            _ => None,
+        });
+    IpNet::new(
+        address.unwrap_or(any),
+        route.header.destination_prefix_length,
+    )
+    .ok()
 }

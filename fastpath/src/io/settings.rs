@@ -8,7 +8,8 @@ use netlink_packet_route::link::{AfSpecInet, AfSpecUnspec, LinkAttribute};
 use super::netlink::{Kernel, ask, named};
 use crate::error::Error;
 
-/// `IFLA_INET_CONF`: the netlink attribute for per-interface IPv4 sysctls. IPv6 sysctls cannot be written over netlink.
+/// `IFLA_INET_CONF`: the netlink attribute for per-interface IPv4 sysctls. IPv6 sysctls cannot be
+/// written over netlink.
 const INET_CONF: u16 = 1;
 /// The numbers of `IPV4_DEVCONF_*`.
 const FORWARDING: u16 = 1;
@@ -18,12 +19,20 @@ const SRC_VMARK: u16 = 24;
 
 /// Reads a sysctl. Returns `None` if this kernel does not have it, or its interface is gone.
 pub(crate) fn read<T: FromStr>(path: &str) -> Option<T> {
-    std::fs::read_to_string(format!("/proc/sys/{path}")).ok()?.trim().parse().ok()
+    std::fs::read_to_string(format!("/proc/sys/{path}"))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// Whether forwarding of this IP version is enabled for the whole host.
 pub(crate) fn is_router(is_ipv6: bool) -> bool {
-    let path = if is_ipv6 { "net/ipv6/conf/all/forwarding" } else { "net/ipv4/ip_forward" };
+    let path = if is_ipv6 {
+        "net/ipv6/conf/all/forwarding"
+    } else {
+        "net/ipv4/ip_forward"
+    };
     read(path).is_some_and(|value: i32| value != 0)
 }
 
@@ -35,15 +44,22 @@ pub(crate) fn has_strict_rp_filter(interface: &str) -> bool {
 
 /// Returns the names that have IPv4 sysctls: all interfaces, `all` and `default`.
 pub(crate) fn interfaces() -> impl Iterator<Item = String> {
-    let entries = std::fs::read_dir("/proc/sys/net/ipv4/conf").into_iter().flatten().flatten();
+    let entries = std::fs::read_dir("/proc/sys/net/ipv4/conf")
+        .into_iter()
+        .flatten()
+        .flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok())
 }
 
-/// Writes a sysctl through `/proc/sys`. If that fails, as it does in a pod, a per-interface IPv4 sysctl is written over
-/// netlink instead.
+/// Writes a sysctl through `/proc/sys`. If that fails, as it does in a pod, a per-interface IPv4
+/// sysctl is written over netlink instead.
 pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(), Error> {
-    let Err(error) = std::fs::write(format!("/proc/sys/{path}"), value.to_string()) else { return Ok(()) };
-    let (interface, number) = match path.strip_prefix("net/ipv4/conf/").and_then(|rest| rest.split_once('/'))
+    let Err(error) = std::fs::write(format!("/proc/sys/{path}"), value.to_string()) else {
+        return Ok(());
+    };
+    let (interface, number) = match path
+        .strip_prefix("net/ipv4/conf/")
+        .and_then(|rest| rest.split_once('/'))
     {
         Some((interface, "forwarding")) => (interface, FORWARDING),
         Some((interface, "tag")) => (interface, TAG),
@@ -51,17 +67,25 @@ pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
         Some((interface, "src_valid_mark")) => (interface, SRC_VMARK),
         Some(_) | None => return Err(Error::kernel(path, "write", &error)),
     };
-    let message = named(interface).append_extra_attribute(devconf(number, value.cast_unsigned())).build();
-    ask(path, "write", kernel.handle.link().change(message).execute()).await
+    let message = named(interface)
+        .append_extra_attribute(devconf(number, value.cast_unsigned()))
+        .build();
+    ask(
+        path,
+        "write",
+        kernel.handle.link().change(message).execute(),
+    )
+    .await
 }
 
-/// Returns the current and the maximum number of conntrack entries, or `None` if conntrack is not loaded.
+/// Returns the current and the maximum number of conntrack entries, or `None` if conntrack is not
+/// loaded.
 pub(crate) fn connections() -> Option<(u32, u32)> {
     read("net/netfilter/nf_conntrack_count").zip(read("net/netfilter/nf_conntrack_max"))
 }
 
-/// Returns the netlink link attribute that sets a per-interface IPv4 sysctl. Unlike `/proc/sys`, netlink can also
-/// configure interfaces in other namespaces.
+/// Returns the netlink link attribute that sets a per-interface IPv4 sysctl. Unlike `/proc/sys`,
+/// netlink can also configure interfaces in other namespaces.
 pub(crate) fn devconf(setting: u16, value: u32) -> LinkAttribute {
     let mut nest = 8u16.to_ne_bytes().to_vec();
     nest.extend(setting.to_ne_bytes());

@@ -1,5 +1,5 @@
-//! The system calls that have no safe wrapper: four ioctls, socket options, binding a packet socket, and adopting a
-//! file descriptor.
+//! The system calls that have no safe wrapper: four ioctls, socket options, binding a packet
+//! socket, and adopting a file descriptor.
 
 use std::ffi::c_int;
 use std::io;
@@ -18,7 +18,8 @@ const GET_FEATURES: u32 = 0x3a;
 const SET_FEATURES: u32 = 0x3b;
 /// `ETH_GSTRING_LEN`.
 const STRING: usize = 32;
-/// The maximum number of ethtool features that is accepted from the kernel. It bounds the buffer size.
+/// The maximum number of ethtool features that is accepted from the kernel. It bounds the buffer
+/// size.
 const FEATURE_LIMIT: usize = 4096;
 /// `SIOCGSKNS`: the network namespace of a socket.
 const SOCKET_NAMESPACE: u32 = 0x894c;
@@ -29,7 +30,9 @@ pub(crate) struct FeatureBits(Vec<u32>);
 impl FeatureBits {
     /// Whether a feature is in the set.
     pub(crate) fn get(&self, feature: usize) -> bool {
-        self.0.get(feature / 32).is_some_and(|block| block >> (feature % 32) & 1 == 1)
+        self.0
+            .get(feature / 32)
+            .is_some_and(|block| block >> (feature % 32) & 1 == 1)
     }
 }
 
@@ -50,7 +53,10 @@ pub(crate) fn feature_names(socket: BorrowedFd<'_>, device: &str) -> io::Result<
     let [low, high] = halves(mask);
     let mut info = vec![GET_SET_INFO, 0, low, high, 0];
     ethtool(socket, device, &mut info)?;
-    let count = info.get(4).and_then(|count| usize::try_from(*count).ok()).unwrap_or(0);
+    let count = info
+        .get(4)
+        .and_then(|count| usize::try_from(*count).ok())
+        .unwrap_or(0);
     if count == 0 || count > FEATURE_LIMIT {
         return Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP));
     }
@@ -58,8 +64,17 @@ pub(crate) fn feature_names(socket: BorrowedFd<'_>, device: &str) -> io::Result<
     let mut strings = vec![GET_STRINGS, SET_OF_FEATURES, 0];
     strings.resize(3 + count * STRING / size_of::<u32>(), 0);
     ethtool(socket, device, &mut strings)?;
-    let bytes: Vec<u8> = strings.iter().skip(3).flat_map(|word| word.to_ne_bytes()).collect();
-    let text = |raw: &[u8]| raw.iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte)).collect();
+    let bytes: Vec<u8> = strings
+        .iter()
+        .skip(3)
+        .flat_map(|word| word.to_ne_bytes())
+        .collect();
+    let text = |raw: &[u8]| {
+        raw.iter()
+            .take_while(|byte| **byte != 0)
+            .map(|byte| char::from(*byte))
+            .collect()
+    };
     Ok(bytes.chunks_exact(STRING).map(text).collect())
 }
 
@@ -67,14 +82,22 @@ pub(crate) fn feature_names(socket: BorrowedFd<'_>, device: &str) -> io::Result<
 pub(crate) fn features(socket: BorrowedFd<'_>, device: &str, count: usize) -> io::Result<Features> {
     // struct ethtool_gfeatures: cmd, size, { available, requested, active, never_changed }[size]
     let blocks = count.div_ceil(32);
-    let mut words = vec![GET_FEATURES, u32::try_from(blocks).map_err(io::Error::other)?];
+    let mut words = vec![
+        GET_FEATURES,
+        u32::try_from(blocks).map_err(io::Error::other)?,
+    ];
     words.resize(2 + 4 * blocks, 0);
     ethtool(socket, device, &mut words)?;
     let column = |at: usize| FeatureBits(words.iter().skip(2 + at).step_by(4).copied().collect());
-    Ok(Features { available: column(0), requested: column(1), active: column(2) })
+    Ok(Features {
+        available: column(0),
+        requested: column(1),
+        active: column(2),
+    })
 }
 
-/// Enables or disables features of a device. `count` is the number of features that the kernel knows.
+/// Enables or disables features of a device. `count` is the number of features that the kernel
+/// knows.
 pub(crate) fn set_features(
     socket: BorrowedFd<'_>,
     device: &str,
@@ -83,7 +106,10 @@ pub(crate) fn set_features(
 ) -> io::Result<()> {
     // struct ethtool_sfeatures: cmd, size, { valid, requested }[size]
     let blocks = count.div_ceil(32);
-    let mut words = vec![SET_FEATURES, u32::try_from(blocks).map_err(io::Error::other)?];
+    let mut words = vec![
+        SET_FEATURES,
+        u32::try_from(blocks).map_err(io::Error::other)?,
+    ];
     words.resize(2 + 2 * blocks, 0);
     for &(feature, on) in chosen.iter().filter(|(feature, _)| *feature < count) {
         let (block, bit) = (2 + 2 * (feature / 32), 1 << (feature % 32));
@@ -93,7 +119,8 @@ pub(crate) fn set_features(
     ethtool(socket, device, &mut words)
 }
 
-/// Calls `getsockopt` for an option whose buffer holds the request on input and the reply on output.
+/// Calls `getsockopt` for an option whose buffer holds the request on input and the reply on
+/// output.
 pub(crate) fn query_option(
     socket: BorrowedFd<'_>,
     level: c_int,
@@ -101,23 +128,43 @@ pub(crate) fn query_option(
     buffer: &mut [u8],
 ) -> io::Result<()> {
     let mut length = libc::socklen_t::try_from(buffer.len()).map_err(io::Error::other)?;
-    // SAFETY: both pointers outlive the call, and the kernel touches at most `length` bytes of the buffer.
+    // SAFETY: both pointers outlive the call, and the kernel touches at most `length` bytes of the
+    // buffer.
     let status = unsafe {
-        libc::getsockopt(socket.as_raw_fd(), level, name, buffer.as_mut_ptr().cast(), &raw mut length)
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            name,
+            buffer.as_mut_ptr().cast(),
+            &raw mut length,
+        )
     };
-    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if status < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
 fn halves(mask: u64) -> [u32; 2] {
     let [a, b, c, d, e, f, g, h] = mask.to_ne_bytes();
-    [u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h])]
+    [
+        u32::from_ne_bytes([a, b, c, d]),
+        u32::from_ne_bytes([e, f, g, h]),
+    ]
 }
 
 /// The index of an interface, in the socket's namespace.
 pub(crate) fn index(socket: BorrowedFd<'_>, device: &str) -> io::Result<u32> {
     let mut request = request(device)?;
     // SAFETY: `request` outlives the call; the kernel reads the name and writes one number into it.
-    let status = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFINDEX as _, &raw mut request) };
+    let status = unsafe {
+        libc::ioctl(
+            socket.as_raw_fd(),
+            libc::SIOCGIFINDEX as _,
+            &raw mut request,
+        )
+    };
     if status < 0 {
         return Err(io::Error::last_os_error());
     }
@@ -129,13 +176,20 @@ pub(crate) fn index(socket: BorrowedFd<'_>, device: &str) -> io::Result<u32> {
 pub(crate) fn name(socket: BorrowedFd<'_>, index: u32) -> io::Result<String> {
     let mut request = request("")?;
     request.ifr_ifru.ifru_ifindex = i32::try_from(index).map_err(io::Error::other)?;
-    // SAFETY: `request` outlives the call; the kernel reads the index and writes a NUL-terminated name.
-    let status = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFNAME as _, &raw mut request) };
+    // SAFETY: `request` outlives the call; the kernel reads the index and writes a NUL-terminated
+    // name.
+    let status =
+        unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFNAME as _, &raw mut request) };
     if status < 0 {
         return Err(io::Error::last_os_error());
     }
     let name = request.ifr_name.iter().take_while(|byte| **byte != 0);
-    Ok(String::from_utf8_lossy(&name.flat_map(|byte| byte.to_ne_bytes()).collect::<Vec<u8>>()).into_owned())
+    Ok(String::from_utf8_lossy(
+        &name
+            .flat_map(|byte| byte.to_ne_bytes())
+            .collect::<Vec<u8>>(),
+    )
+    .into_owned())
 }
 
 /// Returns an `ifreq` that is zeroed except for the interface name.
@@ -151,15 +205,17 @@ fn request(device: &str) -> io::Result<libc::ifreq> {
     Ok(request)
 }
 
-/// Attaches a classic BPF filter to a socket. The kernel drops the messages that the filter rejects.
+/// Attaches a classic BPF filter to a socket. The kernel drops the messages that the filter
+/// rejects.
 pub(crate) fn filter(socket: &impl AsRawFd, program: &[libc::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog {
         len: u16::try_from(program.len()).map_err(io::Error::other)?,
         filter: program.as_ptr().cast_mut(),
     };
-    let length = libc::socklen_t::try_from(size_of::<libc::sock_fprog>()).map_err(io::Error::other)?;
-    // SAFETY: `program` and what it points to outlive the call, `len` says how many instructions there are, and the
-    // kernel copies them and writes nothing back.
+    let length =
+        libc::socklen_t::try_from(size_of::<libc::sock_fprog>()).map_err(io::Error::other)?;
+    // SAFETY: `program` and what it points to outlive the call, `len` says how many instructions
+    // there are, and the kernel copies them and writes nothing back.
     let status = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -169,7 +225,11 @@ pub(crate) fn filter(socket: &impl AsRawFd, program: &[libc::sock_filter]) -> io
             length,
         )
     };
-    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if status < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
 /// Binds a packet socket to one interface and one EtherType.
@@ -179,21 +239,33 @@ pub(crate) fn bind_packet(socket: BorrowedFd<'_>, index: u32, ethertype: u16) ->
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
     address.sll_protocol = ethertype.to_be();
     address.sll_ifindex = i32::try_from(index).map_err(io::Error::other)?;
-    let length = libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).map_err(io::Error::other)?;
+    let length =
+        libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).map_err(io::Error::other)?;
     // SAFETY: `address` outlives the call and `length` says how large it is.
     let status = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
-    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if status < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
-/// Issues `SIOCETHTOOL`. The first word is the command, and the caller must size `words` for that command's struct.
+/// Issues `SIOCETHTOOL`. The first word is the command, and the caller must size `words` for that
+/// command's struct.
 fn ethtool(socket: BorrowedFd<'_>, device: &str, words: &mut [u32]) -> io::Result<()> {
     let mut request = request(device)?;
     request.ifr_ifru.ifru_data = words.as_mut_ptr().cast();
-    // SAFETY: `request` outlives the call, and its name has at most 15 bytes, so it is NUL-terminated. `ifru_data`
-    // points to `words`, which is mutable, 4-byte aligned and large enough for the reply to its command: one word per
-    // bit of the mask, 32 bytes per feature, or as many blocks as its `size` field says.
-    let status = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) };
-    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    // SAFETY: `request` outlives the call, and its name has at most 15 bytes, so it is
+    // NUL-terminated. `ifru_data` points to `words`, which is mutable, 4-byte aligned and large
+    // enough for the reply to its command: one word per bit of the mask, 32 bytes per feature, or
+    // as many blocks as its `size` field says.
+    let status =
+        unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) };
+    if status < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
 /// The network namespace a socket belongs to.
@@ -216,7 +288,8 @@ pub(crate) fn is_route_netlink(descriptor: BorrowedFd<'_>) -> bool {
 fn socket_option(socket: BorrowedFd<'_>, option: c_int) -> io::Result<c_int> {
     let mut value: c_int = 0;
     let mut length = libc::socklen_t::try_from(size_of::<c_int>()).map_err(io::Error::other)?;
-    // SAFETY: `value` and `length` are ours, outlive the call, and `length` says how large `value` is.
+    // SAFETY: `value` and `length` are ours, outlive the call, and `length` says how large `value`
+    // is.
     let status = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -226,12 +299,17 @@ fn socket_option(socket: BorrowedFd<'_>, option: c_int) -> io::Result<c_int> {
             &raw mut length,
         )
     };
-    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(value) }
+    if status < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(value)
+    }
 }
 
 /// Registers a socket with the runtime.
 pub(crate) fn watch(socket: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and unchanged for as long as it is registered.
+    // SAFETY: the `AsyncFd` owns the descriptor, so it stays open and unchanged for as long as it
+    // is registered.
     Ok(unsafe { AsyncFd::register(socket) }?)
 }
 
@@ -243,11 +321,12 @@ pub(crate) fn plain_netlink_socket(socket: OwnedFd) -> netlink_sys::Socket {
 
 /// Registers a netlink socket with the runtime.
 pub(crate) fn netlink_socket(socket: OwnedFd) -> io::Result<TokioSocket> {
-    // `TokioSocket::from_raw_fd` panics if it cannot make the socket non-blocking or register it with the runtime. Try
-    // both steps first, so that a failure is returned as an error.
+    // `TokioSocket::from_raw_fd` panics if it cannot make the socket non-blocking or register it
+    // with the runtime. Try both steps first, so that a failure is returned as an error.
     let flags = OFlag::from_bits_retain(fcntl(&socket, FcntlArg::F_GETFL)?);
     fcntl(&socket, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
-    // SAFETY: the `AsyncFd` owns the cloned descriptor, so the clone stays open until the `AsyncFd` is dropped.
+    // SAFETY: the `AsyncFd` owns the cloned descriptor, so the clone stays open until the `AsyncFd`
+    // is dropped.
     drop(unsafe { AsyncFd::register(socket.try_clone()?) }?);
     // SAFETY: we give up our ownership with `into_raw_fd`, so the new owner is the only one.
     Ok(unsafe { TokioSocket::from_raw_fd(socket.into_raw_fd()) })

@@ -1,7 +1,7 @@
 //! [`Fastpath`], the entry point for observing and converging the kernel state of one bridge.
 //!
-//! A netlink socket belongs to the namespace of the thread that opened it, so the thread that calls [`Fastpath::new`]
-//! selects the namespace. Requests are sequential, and each has a timeout.
+//! A netlink socket belongs to the namespace of the thread that opened it, so the thread that calls
+//! [`Fastpath::new`] selects the namespace. Requests are sequential, and each has a timeout.
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod addresses;
@@ -66,10 +66,11 @@ pub struct Converged {
     pub changes: Plan,
     /// The failures of optional interface changes.
     pub unmet: Vec<Error>,
-    /// Why FDB or neighbour entries could not be written. The interfaces have converged nevertheless.
+    /// Why FDB or neighbour entries could not be written. The interfaces have converged
+    /// nevertheless.
     pub entries_error: Option<Error>,
-    /// The error for each VXLAN device that could not be set up, by underlay. All other state has converged, and the
-    /// next call retries the device.
+    /// The error for each VXLAN device that could not be set up, by underlay. All other state has
+    /// converged, and the next call retries the device.
     pub no_vxlan: BTreeMap<Underlay, Error>,
 }
 
@@ -81,8 +82,8 @@ impl Converged {
 }
 
 impl Fastpath {
-    /// Opens the netlink sockets in the namespace of the calling thread. Must be called within a tokio runtime that has
-    /// timers and I/O enabled.
+    /// Opens the netlink sockets in the namespace of the calling thread. Must be called within a
+    /// tokio runtime that has timers and I/O enabled.
     ///
     /// # Errors
     /// Fails if a netlink socket cannot be opened.
@@ -92,7 +93,8 @@ impl Fastpath {
         Ok(Self {
             entries: KernelEntries::open(bridge.clone(), kernel.clone())?,
             discovery: InterfaceDiscovery::open(bridge.clone())?,
-            batches: Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?,
+            batches: Batches::open()
+                .map_err(|error| Error::kernel("netlink socket", "open", &error))?,
             native: NativePath::open(bridge.clone(), kernel.clone(), &firewall.session),
             firewall,
             vips: VipKeeper::new(bridge.clone(), kernel.clone()),
@@ -103,8 +105,9 @@ impl Fastpath {
         })
     }
 
-    /// Reopens the netlink connection on the current tokio runtime. Until then, the connection runs on the runtime that
-    /// called [`Self::new`], and blocks that runtime while the kernel processes a request.
+    /// Reopens the netlink connection on the current tokio runtime. Until then, the connection runs
+    /// on the runtime that called [`Self::new`], and blocks that runtime while the kernel processes
+    /// a request.
     ///
     /// # Errors
     /// Fails if a netlink socket cannot be opened. The existing connection then stays in use.
@@ -126,7 +129,10 @@ impl Fastpath {
 
     /// Returns the inspector for the capabilities of this host.
     pub fn inspector(&self) -> Inspector<'_> {
-        Inspector { bridge: &self.bridge, kernel: &self.kernel }
+        Inspector {
+            bridge: &self.bridge,
+            kernel: &self.kernel,
+        }
     }
 
     /// Reads the actual state.
@@ -134,10 +140,13 @@ impl Fastpath {
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn observe(&self) -> Result<Actual, Error> {
-        Ok(observe::observe(&self.kernel, &self.bridge, None).await?.actual)
+        Ok(observe::observe(&self.kernel, &self.bridge, None)
+            .await?
+            .actual)
     }
 
-    /// Reads the actual state without the FDB and neighbour entries, whose number grows with the cluster.
+    /// Reads the actual state without the FDB and neighbour entries, whose number grows with the
+    /// cluster.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out.
@@ -147,7 +156,9 @@ impl Fastpath {
 
     /// Whether an earlier run has left its sleeve port up, and no flush has removed its rules.
     pub async fn can_forward(&self) -> bool {
-        let Ok(actual) = self.observe_links().await else { return false };
+        let Ok(actual) = self.observe_links().await else {
+            return false;
+        };
         let capture = actual.links.get(&self.bridge.capture());
         let is_up = capture.is_some_and(|link| link.flags.get(&Flag::Up) == Some(&true));
         is_up && self.firewall.source_filter().is_some()
@@ -156,10 +167,16 @@ impl Fastpath {
     /// Returns the changes that converging to `desired` would make, without applying them.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`plan::plan`], and if a netlink request fails or times out.
+    /// Fails under the same conditions as [`plan::plan`], and if a netlink request fails or times
+    /// out.
     pub async fn plan(&self, desired: &Desired) -> Result<Plan, Error> {
         self.same_bridge(desired)?;
-        plan(desired, &observe::observe(&self.kernel, &self.bridge, Some(&desired.fdb())).await?.actual)
+        plan(
+            desired,
+            &observe::observe(&self.kernel, &self.bridge, Some(&desired.fdb()))
+                .await?
+                .actual,
+        )
     }
 
     /// Brings the interfaces and then their entries to the desired state.
@@ -176,15 +193,17 @@ impl Fastpath {
         Ok(report)
     }
 
-    /// Brings the interfaces to the desired state: observes, plans and applies until the plan is empty.
+    /// Brings the interfaces to the desired state: observes, plans and applies until the plan is
+    /// empty.
     ///
-    /// If a VXLAN device cannot be created because its name or UDP port is taken, everything else still converges: see
-    /// [`Converged::no_vxlan`].
+    /// If a VXLAN device cannot be created because its name or UDP port is taken, everything else
+    /// still converges: see [`Converged::no_vxlan`].
     ///
     /// # Errors
-    /// Returns [`Error::Conflict`], before changing anything, if a foreign interface has a name that Weft needs. If the
-    /// kernel rejects a change, returns that error; earlier changes stay in effect, and the next call continues from
-    /// there. Returns [`Error::NotConverged`] if the changes keep being reverted.
+    /// Returns [`Error::Conflict`], before changing anything, if a foreign interface has a name
+    /// that Weft needs. If the kernel rejects a change, returns that error; earlier changes stay in
+    /// effect, and the next call continues from there. Returns [`Error::NotConverged`] if the
+    /// changes keep being reverted.
     pub async fn converge_links(&mut self, desired: &Desired) -> Result<Converged, Error> {
         self.same_bridge(desired)?;
         let mut report = Converged::default();
@@ -196,7 +215,12 @@ impl Fastpath {
             (changes, _) = plan::link_changes(desired, actual)?;
             changes.retain(|change| !refused.contains(change) && !self.left_out(change, &report));
             if changes.is_empty() {
-                if report.changes.links.iter().any(|change| matches!(change, Change::SetMac { .. })) {
+                if report
+                    .changes
+                    .links
+                    .iter()
+                    .any(|change| matches!(change, Change::SetMac { .. }))
+                {
                     announce::announce_bridge(desired);
                 }
                 log_changes(&report.changes.links);
@@ -205,9 +229,14 @@ impl Fastpath {
             self.round(&changes, &mut refused, &mut report).await?;
         }
         let first = changes.first().map(ToString::to_string).unwrap_or_default();
-        let not_converged = Error::NotConverged { rounds: ROUNDS, first };
+        let not_converged = Error::NotConverged {
+            rounds: ROUNDS,
+            first,
+        };
         for change in &changes {
-            let Some(underlay) = self.bridge.underlay_of(change.link()) else { return Err(not_converged) };
+            let Some(underlay) = self.bridge.underlay_of(change.link()) else {
+                return Err(not_converged);
+            };
             report.no_vxlan.insert(underlay, not_converged.clone());
         }
         log_changes(&report.changes.links);
@@ -231,7 +260,8 @@ impl Fastpath {
                     report.changes.links.push(change.clone());
                 }
                 Err(error) if change.is_best_effort() => {
-                    tracing::debug!(%change, %error, "skipped an optional interface change that failed");
+                    tracing::debug!(%change, %error, "skipped an optional interface change that \
+                                                      failed");
                     refused.push(change.clone());
                     report.unmet.push(error);
                 }
@@ -244,15 +274,26 @@ impl Fastpath {
         Ok(())
     }
 
-    /// Corrects the differences between the desired entries and those that a [`Dump`](crate::Dump) has `found`, and
-    /// returns them. An outdated dump does no harm: it only repeats changes that were made since.
+    /// Corrects the differences between the desired entries and those that a [`Dump`](crate::Dump)
+    /// has `found`, and returns them. An outdated dump does no harm: it only repeats changes that
+    /// were made since.
     ///
     /// # Errors
-    /// Fails if a netlink request fails or times out, or if the kernel rejects an entry. The others are still written.
-    pub async fn converge_entries(&self, desired: &Desired, found: Fdb) -> Result<EntryChanges, Error> {
-        let mut actual = Actual { fdb: found, ..self.observe_links().await? };
+    /// Fails if a netlink request fails or times out, or if the kernel rejects an entry. The others
+    /// are still written.
+    pub async fn converge_entries(
+        &self,
+        desired: &Desired,
+        found: Fdb,
+    ) -> Result<EntryChanges, Error> {
+        let mut actual = Actual {
+            fdb: found,
+            ..self.observe_links().await?
+        };
         // A VXLAN device whose UDP port is taken stays down, and takes no entries.
-        actual.links.retain(|_, link| link.flags.get(&Flag::Up) == Some(&true));
+        actual
+            .links
+            .retain(|_, link| link.flags.get(&Flag::Up) == Some(&true));
         let mut changes = plan::entry_changes(desired, &actual);
         self.entries.spare_learned(&mut changes.writes).await?;
         self.write_entries(&changes).await?;
@@ -264,14 +305,16 @@ impl Fastpath {
         Ok(changes)
     }
 
-    /// Applies FDB and neighbour changes once their uplinks forward, which a new one does only after a moment.
+    /// Applies FDB and neighbour changes once their uplinks forward, which a new one does only
+    /// after a moment.
     ///
     /// # Errors
     /// Fails like [`KernelEntries::write`].
     pub async fn write_entries(&self, entries: &EntryChanges) -> Result<(), Error> {
         let ports: BTreeSet<UplinkPort> = entries.writes.iter().filter_map(Entry::port).collect();
         for port in ports {
-            // A failure can be ignored here, because writing the port's FDB entries reports it again.
+            // A failure can be ignored here, because writing the port's FDB entries reports it
+            // again.
             let _ = attach::wait_until_forwarding(&self.kernel, &self.bridge.uplink(port)).await;
         }
         self.entries.write(entries).await
@@ -282,8 +325,9 @@ impl Fastpath {
         report.lacks(self.bridge.underlay_of(change.link()))
     }
 
-    /// Deletes container links in one batch, which is almost as fast as deleting a single link. Returns the error for
-    /// each link that could not be deleted. Missing links and foreign interfaces are skipped without an error.
+    /// Deletes container links in one batch, which is almost as fast as deleting a single link.
+    /// Returns the error for each link that could not be deleted. Missing links and foreign
+    /// interfaces are skipped without an error.
     pub async fn detach_all(&mut self, ports: &BTreeSet<PortId>) -> BTreeMap<PortId, Error> {
         let (mut attached, mut failed) = (BTreeMap::new(), BTreeMap::new());
         let mut port_of = BTreeMap::new();
@@ -299,22 +343,29 @@ impl Fastpath {
         }
         let refused = removal::many(&self.kernel, &attached).await;
         failed.extend(
-            refused.into_iter().filter_map(|(name, why)| Some(((*port_of.get(&name)?).clone(), why))),
+            refused
+                .into_iter()
+                .filter_map(|(name, why)| Some(((*port_of.get(&name)?).clone(), why))),
         );
         failed
     }
 
-    /// Returns the name and ifindex of a container's host veth, if it exists and is ours. A veth in our link group
-    /// without an alias also counts as ours: it is left behind when a router crashes before setting the alias.
+    /// Returns the name and ifindex of a container's host veth, if it exists and is ours. A veth in
+    /// our link group without an alias also counts as ours: it is left behind when a router crashes
+    /// before setting the alias.
     async fn removable(&self, port: &PortId) -> Result<Option<(String, u32)>, Error> {
         let host_veth = self.bridge.host_veth(port);
         let observed = observe::pair(&self.kernel, &self.bridge, &host_veth).await?;
-        let (Some(link), Some(seen)) = (observed.actual.links.get(&host_veth), observed.seen.get(&host_veth))
-        else {
+        let (Some(link), Some(seen)) = (
+            observed.actual.links.get(&host_veth),
+            observed.seen.get(&host_veth),
+        ) else {
             return Ok(None);
         };
         let ours = match &link.owner {
-            Owner::Ours(mark) => mark.bridge == self.bridge && mark.role == Role::Container(port.clone()),
+            Owner::Ours(mark) => {
+                mark.bridge == self.bridge && mark.role == Role::Container(port.clone())
+            }
             Owner::Unmarked => true,
             Owner::Foreign => false,
         };
@@ -331,8 +382,12 @@ impl Fastpath {
 
     fn container_links(&self, observed: &observe::Observed) -> BTreeSet<AttachedLink> {
         let attached = |(name, link): (&String, &Link)| {
-            let Owner::Ours(mark) = &link.owner else { return None };
-            let Role::Container(port) = &mark.role else { return None };
+            let Owner::Ours(mark) = &link.owner else {
+                return None;
+            };
+            let Role::Container(port) = &mark.role else {
+                return None;
+            };
             let seen = observed.seen.get(name)?;
             (mark.bridge == self.bridge).then(|| AttachedLink {
                 port: port.clone(),
@@ -350,33 +405,48 @@ impl Fastpath {
         observed.actual.links.iter().filter_map(attached).collect()
     }
 
-    /// Sets a container's host veth up or down. It is set down during an address conflict. The caller must also update
-    /// [`Desired::ports`], or the next convergence reverts the change.
+    /// Sets a container's host veth up or down. It is set down during an address conflict. The
+    /// caller must also update [`Desired::ports`], or the next convergence reverts the change.
     ///
     /// # Errors
     /// Returns [`Error::Refused`] if the link does not exist, and otherwise the kernel's error.
     pub async fn set_port_up(&mut self, id: &str, ifname: &str, up: bool) -> Result<(), Error> {
         let port = PortId::new(id, ifname)?;
         let Some(link) = self.attached(&port).await? else {
-            return Err(Error::refused(format!("container link {port}"), "it does not exist"));
+            return Err(Error::refused(
+                format!("container link {port}"),
+                "it does not exist",
+            ));
         };
         if link.up == up {
             return Ok(());
         }
-        apply::apply(&self.kernel, &Change::Set { link: link.host_veth, flag: Flag::Up, on: up }).await
+        apply::apply(
+            &self.kernel,
+            &Change::Set {
+                link: link.host_veth,
+                flag: Flag::Up,
+                on: up,
+            },
+        )
+        .await
     }
 
     /// Removes all our interfaces and then our firewall rules, continuing after errors.
     pub async fn teardown(&mut self) -> Teardown {
         let mut done = Teardown::default();
-        done.errors.extend(self.vips.converge(&DesiredVips::default()).await.err());
+        done.errors
+            .extend(self.vips.converge(&DesiredVips::default()).await.err());
         done.errors.extend(self.subnets.teardown().await.err());
         match self.native.remove() {
             Ok(true) => done.removed.push(self.native.table_id().to_string()),
             Ok(false) => {}
             Err(error) => done.errors.push(error),
         }
-        let ours = self.observe_links().await.map(|actual| actual.ours(&self.bridge));
+        let ours = self
+            .observe_links()
+            .await
+            .map(|actual| actual.ours(&self.bridge));
         for link in ours.unwrap_or_else(|error| {
             done.errors.push(error);
             Vec::new()
@@ -386,46 +456,60 @@ impl Fastpath {
                 Err(error) => done.errors.push(error),
             }
         }
-        done.errors.extend(self.prerequisites.teardown().await.err());
-        // Remove the firewall rules last, because a VXLAN device must never exist without the source filter.
+        done.errors
+            .extend(self.prerequisites.teardown().await.err());
+        // Remove the firewall rules last, because a VXLAN device must never exist without the
+        // source filter.
         self.firewall.teardown(&mut done).await;
         done
     }
 
     async fn attached(&self, port: &PortId) -> Result<Option<AttachedLink>, Error> {
-        let observed = observe::pair(&self.kernel, &self.bridge, &self.bridge.host_veth(port)).await?;
-        Ok(self.container_links(&observed).into_iter().find(|link| link.port == *port))
+        let observed =
+            observe::pair(&self.kernel, &self.bridge, &self.bridge.host_veth(port)).await?;
+        Ok(self
+            .container_links(&observed)
+            .into_iter()
+            .find(|link| link.port == *port))
     }
 
     fn same_bridge(&self, desired: &Desired) -> Result<(), Error> {
         if desired.bridge == self.bridge {
             return Ok(());
         }
-        let cause = format!("the fastpath handle belongs to a different bridge, {}", self.bridge);
+        let cause = format!(
+            "the fastpath handle belongs to a different bridge, {}",
+            self.bridge
+        );
         Err(Error::refused(format!("bridge {}", desired.bridge), cause))
     }
 }
 
-/// Creates a container link, or completes an existing one. `namespace` is the container's network namespace, and
-/// `netlink` a route netlink socket that was opened in it. If a step fails or the future is dropped, a newly created
-/// link is deleted and all changes on the host are rolled back.
+/// Creates a container link, or completes an existing one. `namespace` is the container's network
+/// namespace, and `netlink` a route netlink socket that was opened in it. If a step fails or the
+/// future is dropped, a newly created link is deleted and all changes on the host are rolled back.
 ///
 /// # Errors
-/// Returns [`Error::Refused`] for invalid arguments or descriptors, [`Error::Conflict`] if the name on the host is
-/// taken, and otherwise the kernel's error.
+/// Returns [`Error::Refused`] for invalid arguments or descriptors, [`Error::Conflict`] if the name
+/// on the host is taken, and otherwise the kernel's error.
 pub async fn attach(
     host: &mut Fastpath,
     link: &ContainerLink,
     namespace: BorrowedFd<'_>,
     netlink: OwnedFd,
 ) -> Result<(), Error> {
-    let side = attach::Host { bridge: &host.bridge, kernel: &host.kernel, batches: &host.batches };
-    host.discovery.note(attach::attach(side, link, namespace, netlink).await?);
+    let side = attach::Host {
+        bridge: &host.bridge,
+        kernel: &host.kernel,
+        batches: &host.batches,
+    };
+    host.discovery
+        .note(attach::attach(side, link, namespace, netlink).await?);
     Ok(())
 }
 
-/// Logs interface changes in one line. FDB changes are omitted, because the peer events that cause them are already
-/// logged.
+/// Logs interface changes in one line. FDB changes are omitted, because the peer events that cause
+/// them are already logged.
 fn log_changes(changes: &[Change]) {
     match changes {
         [] => {}

@@ -1,7 +1,9 @@
-//! The actual kernel state: every interface in our namespace, ours or foreign, and the FDB of our bridge.
+//! The actual kernel state: every interface in our namespace, ours or foreign, and the FDB of our
+//! bridge.
 //!
-//! [`Actual::after`] simulates a change. The planner uses it, so that a step never relies on something that an earlier
-//! step of the same plan has undone. The kernel tests check the simulation against a real kernel.
+//! [`Actual::after`] simulates a change. The planner uses it, so that a step never relies on
+//! something that an earlier step of the same plan has undone. The kernel tests check the
+//! simulation against a real kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,26 +26,45 @@ pub struct Actual {
 }
 
 impl Actual {
-    /// Returns the names of the interfaces that belong to this bridge's router, in the order in which `weft reset`
-    /// deletes them. The bridge comes last.
+    /// Returns the names of the interfaces that belong to this bridge's router, in the order in
+    /// which `weft reset` deletes them. The bridge comes last.
     pub fn ours(&self, bridge: &BridgeName) -> Vec<String> {
         let [vxlan, vxlan6] = Underlay::ALL.map(|underlay| bridge.vxlan(underlay));
-        let fixed = [bridge.capture(), bridge.sleeve_port(), vxlan, vxlan6, bridge.to_string()];
+        let fixed = [
+            bridge.capture(),
+            bridge.sleeve_port(),
+            vxlan,
+            vxlan6,
+            bridge.to_string(),
+        ];
         let ours = |name: &String, link: &Link| match &link.owner {
             Owner::Ours(mark) => mark.bridge == *bridge,
             Owner::Unmarked => {
-                let near = link.bridge.as_deref().is_none_or(|joined| joined == bridge.as_str());
+                let near = link
+                    .bridge
+                    .as_deref()
+                    .is_none_or(|joined| joined == bridge.as_str());
                 fixed.contains(name) || near && name.starts_with("wv")
             }
             Owner::Foreign => false,
         };
-        let mut names: Vec<String> =
-            self.links.iter().filter(|(name, link)| ours(name, link)).map(|(name, _)| name.clone()).collect();
-        names.sort_by_key(|name| fixed.iter().position(|fixed| fixed == name).map_or(0, |at| at + 1));
+        let mut names: Vec<String> = self
+            .links
+            .iter()
+            .filter(|(name, link)| ours(name, link))
+            .map(|(name, _)| name.clone())
+            .collect();
+        names.sort_by_key(|name| {
+            fixed
+                .iter()
+                .position(|fixed| fixed == name)
+                .map_or(0, |at| at + 1)
+        });
         names
     }
 
-    /// Returns the interfaces that are marked as Weft's but are not in `wanted`, such as those left after a crash.
+    /// Returns the interfaces that are marked as Weft's but are not in `wanted`, such as those left
+    /// after a crash.
     pub fn leftovers(&self, bridge: &BridgeName, wanted: &BTreeSet<String>) -> Vec<String> {
         let stray = |link: &Link| match &link.owner {
             Owner::Ours(mark) => {
@@ -61,7 +82,10 @@ impl Actual {
 
     /// Whether the Weft bridge with this name is missing.
     fn orphan(&self, bridge: &BridgeName) -> bool {
-        !self.links.get(bridge.as_str()).is_some_and(|link| matches!(link.owner, Owner::Ours(_)))
+        !self
+            .links
+            .get(bridge.as_str())
+            .is_some_and(|link| matches!(link.owner, Owner::Ours(_)))
     }
 
     /// Simulates an interface change.
@@ -85,11 +109,21 @@ impl Actual {
                 for (end, other) in [(link, peer), (peer, link)] {
                     self.links.insert(
                         end.clone(),
-                        created(Kind::Veth { peer: Some(other.clone()) }, &[Flag::IgnoreIpv4]),
+                        created(
+                            Kind::Veth {
+                                peer: Some(other.clone()),
+                            },
+                            &[Flag::IgnoreIpv4],
+                        ),
                     );
                 }
             }
-            Change::CreateVxlan { link, settings, mac, .. } => {
+            Change::CreateVxlan {
+                link,
+                settings,
+                mac,
+                ..
+            } => {
                 let mut device = created(Kind::Vxlan(*settings), &[]);
                 device.mac = Some(*mac);
                 self.links.insert(link.clone(), device);
@@ -121,21 +155,30 @@ impl Actual {
         self.fdb.apply(changes);
     }
 
-    /// Removes an interface. Deleting a veth also deletes its peer, and deleting a bridge releases its ports.
+    /// Removes an interface. Deleting a veth also deletes its peer, and deleting a bridge releases
+    /// its ports.
     fn remove(&mut self, name: &str) {
-        let Some(removed) = self.links.remove(name) else { return };
+        let Some(removed) = self.links.remove(name) else {
+            return;
+        };
         if let Kind::Veth { peer: Some(peer) } = &removed.kind {
             self.links.remove(peer);
         }
         self.forget(name, &removed);
-        for link in self.links.values_mut().filter(|link| link.bridge.as_deref() == Some(name)) {
+        for link in self
+            .links
+            .values_mut()
+            .filter(|link| link.bridge.as_deref() == Some(name))
+        {
             leave(link);
         }
     }
 
     /// Removes the FDB and neighbour entries that the kernel deletes together with an interface.
     fn forget(&mut self, name: &str, removed: &Link) {
-        let Owner::Ours(mark) = &removed.owner else { return };
+        let Owner::Ours(mark) = &removed.owner else {
+            return;
+        };
         let port = match &mark.role {
             Role::Bridge => return self.fdb = Fdb::default(),
             Role::SleevePort | Role::Capture => UplinkPort::Sleeve,
@@ -152,11 +195,12 @@ fn leave(link: &mut Link) {
     link.flags.retain(|flag, _| !flag.is_of_port());
 }
 
-/// Returns the simulated state of a newly created interface, which is down and in our link group. The flags listed in
-/// `off` are false, and all other flags are unknown.
+/// Returns the simulated state of a newly created interface, which is down and in our link group.
+/// The flags listed in `off` are false, and all other flags are unknown.
 fn created(kind: Kind, off: &[Flag]) -> Link {
     let mut link = Link::new(kind, Owner::Unmarked);
-    link.flags.extend([(Flag::Grouped, true), (Flag::Up, false)]);
+    link.flags
+        .extend([(Flag::Grouped, true), (Flag::Up, false)]);
     link.flags.extend(off.iter().map(|flag| (*flag, false)));
     link
 }
@@ -170,8 +214,13 @@ fn alter(link: &mut Link, change: &Change) {
         Change::Join { bridge, .. } => {
             leave(link);
             link.bridge = Some(bridge.clone());
-            link.flags.extend([(Flag::Learning, true), (Flag::Flood, true)]);
-            link.flags.extend([(Flag::Isolated, false), (Flag::Hairpin, false), (Flag::ArpProxy, false)]);
+            link.flags
+                .extend([(Flag::Learning, true), (Flag::Flood, true)]);
+            link.flags.extend([
+                (Flag::Isolated, false),
+                (Flag::Hairpin, false),
+                (Flag::ArpProxy, false),
+            ]);
         }
         Change::Leave { .. } => leave(link),
         Change::Set { flag, on, .. } => {

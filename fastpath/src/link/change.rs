@@ -1,7 +1,8 @@
 //! One step of a plan: a change to an interface.
 //!
-//! Each change prints as one line, for `weft doctor --plan` and the log, and most have an inverse for rollback.
-//! Changes are idempotent: one that is already in effect, or whose object is already deleted, succeeds.
+//! Each change prints as one line, for `weft doctor --plan` and the log, and most have an inverse
+//! for rollback. Changes are idempotent: one that is already in effect, or whose object is already
+//! deleted, succeeds.
 
 use std::fmt;
 
@@ -16,7 +17,8 @@ use crate::vxlan::VxlanSettings;
 /// A change to one of our interfaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Creates a bridge. It is down, and has STP, multicast snooping and link-local learning disabled.
+    /// Creates a bridge. It is down, and has STP, multicast snooping and link-local learning
+    /// disabled.
     CreateBridge {
         /// The name of the bridge.
         link: String,
@@ -149,34 +151,76 @@ impl Change {
             Self::CreateBridge { link, .. }
             | Self::CreatePair { link, .. }
             | Self::CreateVxlan { link, .. } => Self::Delete { link },
-            Self::UpdateVxlan { link, underlay, from, to } => {
-                Self::UpdateVxlan { link, underlay, from: to, to: from }
-            }
+            Self::UpdateVxlan {
+                link,
+                underlay,
+                from,
+                to,
+            } => Self::UpdateVxlan {
+                link,
+                underlay,
+                from: to,
+                to: from,
+            },
             Self::Delete { .. } | Self::Mark { .. } => return None,
-            Self::SetMac { link, from, to } => Self::SetMac { link, to: from?, from: Some(to) },
-            Self::SetMtu { link, from, to } => Self::SetMtu { link, from: to, to: from },
-            Self::Join { link, bridge, from: Some(old) } => {
-                Self::Join { link, bridge: old, from: Some(bridge) }
-            }
-            Self::Join { link, bridge, from: None } => Self::Leave { link, bridge },
-            Self::Leave { link, bridge } => Self::Join { link, bridge, from: None },
-            Self::Set { link, flag, on } => Self::Set { link, flag, on: !on },
+            Self::SetMac { link, from, to } => Self::SetMac {
+                link,
+                to: from?,
+                from: Some(to),
+            },
+            Self::SetMtu { link, from, to } => Self::SetMtu {
+                link,
+                from: to,
+                to: from,
+            },
+            Self::Join {
+                link,
+                bridge,
+                from: Some(old),
+            } => Self::Join {
+                link,
+                bridge: old,
+                from: Some(bridge),
+            },
+            Self::Join {
+                link,
+                bridge,
+                from: None,
+            } => Self::Leave { link, bridge },
+            Self::Leave { link, bridge } => Self::Join {
+                link,
+                bridge,
+                from: None,
+            },
+            Self::Set { link, flag, on } => Self::Set {
+                link,
+                flag,
+                on: !on,
+            },
             Self::AddAddress { link, address } => Self::RemoveAddress { link, address },
             Self::RemoveAddress { link, address } => Self::AddAddress { link, address },
         })
     }
 
-    /// Whether the rest of the plan continues if this change fails. This applies to two changes. Setting `accept_ra`
-    /// needs `/proc/sys`, which is read-only in some containers. Enabling bridge netfilter needs `br_netfilter`, which
-    /// some kernels lack.
+    /// Whether the rest of the plan continues if this change fails. This applies to two changes.
+    /// Setting `accept_ra` needs `/proc/sys`, which is read-only in some containers. Enabling
+    /// bridge netfilter needs `br_netfilter`, which some kernels lack.
     pub fn is_best_effort(&self) -> bool {
-        matches!(self, Self::Set { flag: Flag::RouterAdvertisements | Flag::Netfilter, .. })
+        matches!(
+            self,
+            Self::Set {
+                flag: Flag::RouterAdvertisements | Flag::Netfilter,
+                ..
+            }
+        )
     }
 
     /// Returns the operation as a verb phrase for error messages.
     pub(crate) fn operation(&self) -> &'static str {
         match self {
-            Self::CreateBridge { .. } | Self::CreatePair { .. } | Self::CreateVxlan { .. } => "create",
+            Self::CreateBridge { .. } | Self::CreatePair { .. } | Self::CreateVxlan { .. } => {
+                "create"
+            }
             Self::UpdateVxlan { .. } => "change the settings of",
             Self::Delete { .. } => "delete",
             Self::Mark { .. } => "set the alias of",
@@ -184,25 +228,83 @@ impl Change {
             Self::SetMtu { .. } => "set the MTU of",
             Self::Join { .. } => "set the bridge of",
             Self::Leave { .. } => "clear the bridge of",
-            Self::Set { flag: Flag::Up, on: true, .. } => "set up",
-            Self::Set { flag: Flag::Up, on: false, .. } => "set down",
-            Self::Set { flag: Flag::Grouped, .. } => "set the link group of",
-            Self::Set { flag: Flag::SpanningTree, .. } => "set the spanning tree of",
-            Self::Set { flag: Flag::MulticastSnooping, .. } => "set multicast snooping of",
-            Self::Set { flag: Flag::LinkLocalLearning, .. } => "set learning from link-local frames of",
-            Self::Set { flag: Flag::LldpToPort, .. } => "set the group forwarding mask of",
-            Self::Set { flag: Flag::Netfilter, .. } => "set bridge netfilter of",
-            Self::Set { flag: Flag::AddressGeneration, .. } => "set IPv6 address generation of",
-            Self::Set { flag: Flag::RouterAdvertisements, .. } => "set IPv6 router advertisements of",
-            Self::Set { flag: Flag::RoutesLoopback, .. } => "set routing of loopback addresses of",
-            Self::Set { flag: Flag::IgnoreIpv4, .. } => "set ARP and reverse path filter of",
-            Self::Set { flag: Flag::StrictSources, .. } => "set the reverse path filter of",
-            Self::Set { flag: Flag::Offloads, .. } => "set transmit offloads of",
-            Self::Set { flag: Flag::Learning, .. } => "set learning of",
-            Self::Set { flag: Flag::Flood, .. } => "set flooding of",
-            Self::Set { flag: Flag::Isolated, .. } => "set isolation of",
-            Self::Set { flag: Flag::Hairpin, .. } => "set hairpin of",
-            Self::Set { flag: Flag::ArpProxy, .. } => "set proxy ARP of",
+            Self::Set {
+                flag: Flag::Up,
+                on: true,
+                ..
+            } => "set up",
+            Self::Set {
+                flag: Flag::Up,
+                on: false,
+                ..
+            } => "set down",
+            Self::Set {
+                flag: Flag::Grouped,
+                ..
+            } => "set the link group of",
+            Self::Set {
+                flag: Flag::SpanningTree,
+                ..
+            } => "set the spanning tree of",
+            Self::Set {
+                flag: Flag::MulticastSnooping,
+                ..
+            } => "set multicast snooping of",
+            Self::Set {
+                flag: Flag::LinkLocalLearning,
+                ..
+            } => "set learning from link-local frames of",
+            Self::Set {
+                flag: Flag::LldpToPort,
+                ..
+            } => "set the group forwarding mask of",
+            Self::Set {
+                flag: Flag::Netfilter,
+                ..
+            } => "set bridge netfilter of",
+            Self::Set {
+                flag: Flag::AddressGeneration,
+                ..
+            } => "set IPv6 address generation of",
+            Self::Set {
+                flag: Flag::RouterAdvertisements,
+                ..
+            } => "set IPv6 router advertisements of",
+            Self::Set {
+                flag: Flag::RoutesLoopback,
+                ..
+            } => "set routing of loopback addresses of",
+            Self::Set {
+                flag: Flag::IgnoreIpv4,
+                ..
+            } => "set ARP and reverse path filter of",
+            Self::Set {
+                flag: Flag::StrictSources,
+                ..
+            } => "set the reverse path filter of",
+            Self::Set {
+                flag: Flag::Offloads,
+                ..
+            } => "set transmit offloads of",
+            Self::Set {
+                flag: Flag::Learning,
+                ..
+            } => "set learning of",
+            Self::Set {
+                flag: Flag::Flood, ..
+            } => "set flooding of",
+            Self::Set {
+                flag: Flag::Isolated,
+                ..
+            } => "set isolation of",
+            Self::Set {
+                flag: Flag::Hairpin,
+                ..
+            } => "set hairpin of",
+            Self::Set {
+                flag: Flag::ArpProxy,
+                ..
+            } => "set proxy ARP of",
             Self::AddAddress { .. } => "add an address to",
             Self::RemoveAddress { .. } => "remove an address from",
         }
@@ -214,24 +316,51 @@ impl fmt::Display for Change {
         match self {
             Self::CreateBridge { link, mac } => write!(f, "create bridge {link} with MAC {mac}"),
             Self::CreatePair { link, peer } => write!(f, "create veth pair {link} and {peer}"),
-            Self::CreateVxlan { link, settings, mac, .. } => {
+            Self::CreateVxlan {
+                link,
+                settings,
+                mac,
+                ..
+            } => {
                 write!(f, "create VXLAN device {link} with MAC {mac}, {settings}")
             }
             Self::UpdateVxlan { link, from, to, .. } => write!(f, "{link}: {from} -> {to}"),
             Self::Delete { link } => write!(f, "delete {link}"),
             Self::Mark { link, mark } => write!(f, "{link}: set alias {mark}"),
-            Self::SetMac { link, from: Some(from), to } => write!(f, "{link}: MAC {from} -> {to}"),
-            Self::SetMac { link, from: None, to } => write!(f, "{link}: MAC -> {to}"),
+            Self::SetMac {
+                link,
+                from: Some(from),
+                to,
+            } => write!(f, "{link}: MAC {from} -> {to}"),
+            Self::SetMac {
+                link,
+                from: None,
+                to,
+            } => write!(f, "{link}: MAC -> {to}"),
             Self::SetMtu { link, from, to } => write!(f, "{link}: MTU {from} -> {to}"),
-            Self::Join { link, bridge, from: None } => write!(f, "{link}: join bridge {bridge}"),
-            Self::Join { link, bridge, from: Some(old) } => {
+            Self::Join {
+                link,
+                bridge,
+                from: None,
+            } => write!(f, "{link}: join bridge {bridge}"),
+            Self::Join {
+                link,
+                bridge,
+                from: Some(old),
+            } => {
                 write!(f, "{link}: move from {old} to bridge {bridge}")
             }
             Self::Leave { link, bridge } => write!(f, "{link}: leave bridge {bridge}"),
-            Self::Set { link, flag: Flag::Up, on } => {
+            Self::Set {
+                link,
+                flag: Flag::Up,
+                on,
+            } => {
                 write!(f, "{link}: {}", if *on { "up" } else { "down" })
             }
-            Self::Set { link, flag, on } => write!(f, "{link}: {flag} {}", if *on { "on" } else { "off" }),
+            Self::Set { link, flag, on } => {
+                write!(f, "{link}: {flag} {}", if *on { "on" } else { "off" })
+            }
             Self::AddAddress { link, address } => write!(f, "{link}: add address {address}"),
             Self::RemoveAddress { link, address } => write!(f, "{link}: remove address {address}"),
         }

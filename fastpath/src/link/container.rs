@@ -1,4 +1,5 @@
-//! A container link (the veth pair between a container and the bridge), as requested and as observed.
+//! A container link (the veth pair between a container and the bridge), as requested and as
+//! observed.
 //!
 //! ```text
 //! container's namespace                      host's namespace
@@ -26,18 +27,19 @@ pub struct ContainerLink {
     pub addresses: Vec<IpNet>,
     /// The MTU of the link, in bytes.
     pub mtu: u32,
-    /// The container's default routes, at most one per address family. A route is skipped if another interface of the
-    /// container already has a default route in that family.
+    /// The container's default routes, at most one per address family. A route is skipped if
+    /// another interface of the container already has a default route in that family.
     pub default_routes: Vec<ContainerRoute>,
     /// The container's routes other than the default routes.
     pub routes: Vec<ContainerRoute>,
     /// Whether hairpin mode is enabled on the bridge port.
     pub hairpin: bool,
-    /// Whether the spoof check allows only one IPv4 address and the MAC address derived from it. A router that has lost
-    /// its state can rebuild this kind of spoof check from the host veth's MAC address.
+    /// Whether the spoof check allows only one IPv4 address and the MAC address derived from it. A
+    /// router that has lost its state can rebuild this kind of spoof check from the host veth's MAC
+    /// address.
     pub plain_spoof_check: bool,
-    /// When the addresses were leased, in milliseconds since the Unix epoch. The alias of the host veth keeps this
-    /// for a router that loses its state.
+    /// When the addresses were leased, in milliseconds since the Unix epoch. The alias of the host
+    /// veth keeps this for a router that loses its state.
     pub leased_at: u64,
 }
 
@@ -72,30 +74,47 @@ pub struct AttachedLink {
 impl ContainerLink {
     /// Returns the MAC address of the host veth, or `None` if the container has no IPv4 address.
     pub fn host_mac(&self) -> Option<MacAddr> {
-        let IpAddr::V4(address) = self.addresses.first()?.addr() else { return None };
+        let IpAddr::V4(address) = self.addresses.first()?.addr() else {
+            return None;
+        };
         Some(MacAddr::for_host_veth(address, self.plain_spoof_check))
     }
 
     /// Validates the fields without asking the kernel, and returns the port ID.
     ///
     /// # Errors
-    /// Returns [`Error::Refused`] if a field is invalid. The message names the value and the constraint.
+    /// Returns [`Error::Refused`] if a field is invalid. The message names the value and the
+    /// constraint.
     pub(crate) fn port(&self) -> Result<PortId, Error> {
         let port = PortId::new(&self.id, &self.ifname)?;
         let object = || format!("attachment of {port}");
         if self.mac.is_multicast() {
-            return Err(Error::refused(object(), format!("{} is a multicast MAC address", self.mac)));
+            return Err(Error::refused(
+                object(),
+                format!("{} is a multicast MAC address", self.mac),
+            ));
         }
         if self.addresses.len() > 16 {
-            return Err(Error::refused(object(), "too many IP addresses; the limit is 16"));
+            return Err(Error::refused(
+                object(),
+                "too many IP addresses; the limit is 16",
+            ));
         }
         if !(576..=65_535).contains(&self.mtu) {
-            return Err(Error::refused(object(), format!("MTU {} is not between 576 and 65535", self.mtu)));
+            return Err(Error::refused(
+                object(),
+                format!("MTU {} is not between 576 and 65535", self.mtu),
+            ));
         }
-        if let Some(bad) =
-            self.addresses.iter().find(|net| net.addr().is_multicast() || net.addr().is_unspecified())
+        if let Some(bad) = self
+            .addresses
+            .iter()
+            .find(|net| net.addr().is_multicast() || net.addr().is_unspecified())
         {
-            return Err(Error::refused(object(), format!("{bad} is not a unicast address")));
+            return Err(Error::refused(
+                object(),
+                format!("{bad} is not a unicast address"),
+            ));
         }
         Ok(port)
     }

@@ -8,8 +8,8 @@
 //!                                             (do not learn)
 //! ```
 //!
-//! [`Desired::links`] returns the interfaces in creation order, and [`Desired::fdb`] the FDB and neighbour entries for
-//! remote endpoints.
+//! [`Desired::links`] returns the interfaces in creation order, and [`Desired::fdb`] the FDB and
+//! neighbour entries for remote endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,17 +32,18 @@ pub struct Desired {
     pub mac: MacAddr,
     /// The MTU of the bridge and its uplinks, in bytes.
     pub mtu: u32,
-    /// The host's own addresses on the bridge: the one from `weft expose`, and that of the DNS server.
+    /// The host's own addresses on the bridge: the one from `weft expose`, and that of the DNS
+    /// server.
     pub addresses: BTreeSet<IpNet>,
     /// The ranges from which containers get their addresses. No foreign route should overlap them.
     pub ranges: BTreeSet<IpNet>,
     /// Whether bridged packets between containers traverse netfilter.
     pub netfilter: bool,
-    /// Whether this host's containers use an egress VIP. If so, replies from external networks arrive on the bridge,
-    /// forwarded by the host that owns the VIP.
+    /// Whether this host's containers use an egress VIP. If so, replies from external networks
+    /// arrive on the bridge, forwarded by the host that owns the VIP.
     pub has_egress: bool,
-    /// Whether to enable `route_localnet`, for ports that are published on 127.0.0.1. False leaves the sysctl
-    /// unchanged, because the CNI plugin `portmap` may need it.
+    /// Whether to enable `route_localnet`, for ports that are published on 127.0.0.1. False leaves
+    /// the sysctl unchanged, because the CNI plugin `portmap` may need it.
     pub routes_loopback: bool,
     /// The sleeve veth pair. `None` means that it must not exist.
     pub sleeve: Option<Sleeve>,
@@ -50,22 +51,22 @@ pub struct Desired {
     pub vxlan: Option<Vxlan>,
     /// The other routers, and the endpoints behind each.
     pub remotes: BTreeMap<RemoteId, Remote>,
-    /// FDB and neighbour entries left by the router's previous run. They are kept for peers that the router has not yet
-    /// rediscovered.
+    /// FDB and neighbour entries left by the router's previous run. They are kept for peers that
+    /// the router has not yet rediscovered.
     pub inherited: Fdb,
-    /// The container links recorded in the router's journal. Convergence keeps these links attached to the bridge, but
-    /// never creates or deletes them.
+    /// The container links recorded in the router's journal. Convergence keeps these links attached
+    /// to the bridge, but never creates or deletes them.
     pub ports: BTreeMap<PortId, ContainerPort>,
-    /// The permanent neighbour entries for local containers. Only those with a spoof check have any, because the others
-    /// may change their MAC address.
+    /// The permanent neighbour entries for local containers. Only those with a spoof check have
+    /// any, because the others may change their MAC address.
     pub neighbours: BTreeMap<IpAddr, MacAddr>,
 }
 
 /// The settings of the sleeve port, which connects the bridge to the router's data plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sleeve {
-    /// If true, the router accepts GSO frames and partial checksums (`vnet`). If false, the kernel must segment and
-    /// checksum frames first (`pcap`).
+    /// If true, the router accepts GSO frames and partial checksums (`vnet`). If false, the kernel
+    /// must segment and checksum frames first (`pcap`).
     pub offloads: bool,
 }
 
@@ -110,7 +111,10 @@ impl Desired {
         }
         if let Some(vxlan) = &self.vxlan {
             for underlay in self.underlays() {
-                links.push((self.bridge.vxlan(underlay), self.vxlan_link(vxlan, underlay)));
+                links.push((
+                    self.bridge.vxlan(underlay),
+                    self.vxlan_link(vxlan, underlay),
+                ));
             }
         }
         for (id, port) in &self.ports {
@@ -122,7 +126,12 @@ impl Desired {
     /// The underlays that need a VXLAN device: IPv4 always, IPv6 when a peer is reached over it.
     pub fn underlays(&self) -> BTreeSet<Underlay> {
         let inherited = self.inherited.hosts.keys().map(|(underlay, _)| *underlay);
-        self.remotes.values().filter_map(Remote::underlay).chain(inherited).chain([Underlay::V4]).collect()
+        self.remotes
+            .values()
+            .filter_map(Remote::underlay)
+            .chain(inherited)
+            .chain([Underlay::V4])
+            .collect()
     }
 
     /// Returns the desired FDB and neighbour entries.
@@ -132,7 +141,8 @@ impl Desired {
         fdb
     }
 
-    /// Returns the entries for remote endpoints. Without VXLAN, all of them are behind the sleeve port.
+    /// Returns the entries for remote endpoints. Without VXLAN, all of them are behind the sleeve
+    /// port.
     fn remote_fdb(&self) -> Fdb {
         let remotes = self.remotes.iter().map(|(id, remote)| (*id, remote));
         if self.vxlan.is_some() {
@@ -141,35 +151,61 @@ impl Desired {
             return fdb;
         }
         let by_sleeve = |(id, remote): (RemoteId, &Remote)| {
-            (id, Remote { allows_fastpath: false, uplink: Some(Uplink::Sleeve), ..remote.clone() })
+            (
+                id,
+                Remote {
+                    allows_fastpath: false,
+                    uplink: Some(Uplink::Sleeve),
+                    ..remote.clone()
+                },
+            )
         };
         let remotes: Vec<(RemoteId, Remote)> = remotes.map(by_sleeve).collect();
-        Fdb::of(remotes.iter().map(|(id, remote)| (*id, remote)), Some(self.mac))
+        Fdb::of(
+            remotes.iter().map(|(id, remote)| (*id, remote)),
+            Some(self.mac),
+        )
     }
 
     fn ours(&self, kind: Kind, role: Role) -> Link {
-        Link { mtu: self.mtu, ..Link::new(kind, Owner::Ours(Mark { bridge: self.bridge.clone(), role })) }
+        Link {
+            mtu: self.mtu,
+            ..Link::new(
+                kind,
+                Owner::Ours(Mark {
+                    bridge: self.bridge.clone(),
+                    role,
+                }),
+            )
+        }
     }
 
-    /// Whether the bridge has only /32 or /128 addresses, so that the host serves containers without having a route to
-    /// them. In that case strict `rp_filter` would drop packets from containers.
+    /// Whether the bridge has only /32 or /128 addresses, so that the host serves containers
+    /// without having a route to them. In that case strict `rp_filter` would drop packets from
+    /// containers.
     pub fn answers_without_route(&self) -> bool {
         let single = |net: &IpNet| net.prefix_len() == net.max_prefix_len();
         !self.addresses.is_empty() && self.addresses.iter().all(single)
     }
 
-    /// Returns the desired addresses of the bridge. A bridge with an IPv6 address also gets a link-local address. The
-    /// kernel needs it to send neighbour solicitations when it forwards packets or checks a neighbour's reachability.
+    /// Returns the desired addresses of the bridge. A bridge with an IPv6 address also gets a
+    /// link-local address. The kernel needs it to send neighbour solicitations when it forwards
+    /// packets or checks a neighbour's reachability.
     fn bridge_addresses(&self) -> BTreeSet<IpNet> {
         let link_local = Ipv6Net::new_assert(self.mac.link_local(), 64);
         let needed = self.addresses.iter().any(|net| net.addr().is_ipv6());
-        let more = [probe_address()].into_iter().chain(needed.then_some(link_local.into()));
+        let more = [probe_address()]
+            .into_iter()
+            .chain(needed.then_some(link_local.into()));
         self.addresses.iter().copied().chain(more).collect()
     }
 
     /// Returns the desired VXLAN device for one underlay.
     fn vxlan_link(&self, vxlan: &Vxlan, underlay: Underlay) -> Link {
-        let mark = Mark { bridge: self.bridge.clone(), role: Role::Vxlan(underlay) };
+        let mark = Mark {
+            bridge: self.bridge.clone(),
+            role: Role::Vxlan(underlay),
+        };
         Link {
             mac: Some(vxlan.mac),
             mtu: self.mtu,
@@ -193,7 +229,8 @@ impl Desired {
         ]);
         flags.extend(self.routes_loopback.then_some((Flag::RoutesLoopback, true)));
         flags.extend(
-            (self.answers_without_route() || self.has_egress).then_some((Flag::StrictSources, false)),
+            (self.answers_without_route() || self.has_egress)
+                .then_some((Flag::StrictSources, false)),
         );
         Link {
             mac: Some(self.mac),
@@ -204,7 +241,9 @@ impl Desired {
     }
 
     fn capture_link(&self) -> Link {
-        let kind = Kind::Veth { peer: Some(self.bridge.sleeve_port()) };
+        let kind = Kind::Veth {
+            peer: Some(self.bridge.sleeve_port()),
+        };
         Link {
             flags: BTreeMap::from([
                 (Flag::Grouped, true),
@@ -218,17 +257,26 @@ impl Desired {
     }
 
     fn sleeve_link(&self, sleeve: Sleeve) -> Link {
-        let kind = Kind::Veth { peer: Some(self.bridge.capture()) };
+        let kind = Kind::Veth {
+            peer: Some(self.bridge.capture()),
+        };
         let mut flags = Flag::of_uplink();
         flags.insert(Flag::Offloads, sleeve.offloads);
-        Link { bridge: Some(self.bridge.to_string()), flags, ..self.ours(kind, Role::SleevePort) }
+        Link {
+            bridge: Some(self.bridge.to_string()),
+            flags,
+            ..self.ours(kind, Role::SleevePort)
+        }
     }
 }
 
 impl ContainerPort {
     /// Returns the desired host veth.
     pub(crate) fn link(self, bridge: &BridgeName, id: &PortId) -> Link {
-        let mark = Mark { bridge: bridge.clone(), role: Role::Container(id.clone()) };
+        let mark = Mark {
+            bridge: bridge.clone(),
+            role: Role::Container(id.clone()),
+        };
         Link {
             mtu: self.mtu,
             bridge: Some(bridge.to_string()),

@@ -1,7 +1,8 @@
 //! The FDB and neighbour entries that forward frames to containers on other hosts.
 //!
-//! The router describes each peer as a [`Remote`], including the uplink to use, and the entries are derived from that.
-//! The uplinks do not learn, so this host can change the datapath to a peer without coordination.
+//! The router describes each peer as a [`Remote`], including the uplink to use, and the entries are
+//! derived from that. The uplinks do not learn, so this host can change the datapath to a peer
+//! without coordination.
 //!
 //! | for each | bridge FDB | VXLAN FDB | neighbour table of the bridge |
 //! |---|---|---|---|
@@ -10,15 +11,17 @@
 //! | peer that allows fastpath | MAC of its VXLAN device → ours | that MAC → the peer's VTEP | |
 //! | peer on fastpath with endpoints | | flood entry → the peer's VTEP | |
 //!
-//! The FDB entries of endpoints are *dynamic*: they age like learned ones, so they must be refreshed
-//! ([`KernelEntries::refresh`](crate::KernelEntries::refresh)). After five minutes without a router, the kernel drops
-//! them and floods instead of using stale entries. When a container appears on a local port, its first frame moves
-//! the entry there. The entries for probes and flooding are static.
+//! The FDB entries of endpoints are *dynamic*: they age like learned ones, so they must be
+//! refreshed ([`KernelEntries::refresh`](crate::KernelEntries::refresh)). After five minutes
+//! without a router, the kernel drops them and floods instead of using stale entries. When a
+//! container appears on a local port, its first frame moves the entry there. The entries for probes
+//! and flooding are static.
 //!
-//! The neighbour entries let the bridge answer ARP requests for announced addresses (proxy ARP). The bridge answers
-//! only while its FDB has the MAC address behind an uplink, so a stale entry is harmless. Neighbour entries are
-//! *permanent*, because the kernel keeps only about a thousand dynamic ones (`gc_thresh3`). For that reason
-//! local containers have them too ([`Desired::neighbours`](crate::Desired::neighbours)).
+//! The neighbour entries let the bridge answer ARP requests for announced addresses (proxy ARP).
+//! The bridge answers only while its FDB has the MAC address behind an uplink, so a stale entry is
+//! harmless. Neighbour entries are *permanent*, because the kernel keeps only about a thousand
+//! dynamic ones (`gc_thresh3`). For that reason local containers have them too
+//! ([`Desired::neighbours`](crate::Desired::neighbours)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -45,7 +48,8 @@ pub struct RemoteId(pub u64);
 pub struct Hop {
     /// The MAC address of the NIC.
     pub mac: MacAddr,
-    /// Whether IPv4 packets are routed natively to this NIC. All other traffic uses [`Remote::uplink`].
+    /// Whether IPv4 packets are routed natively to this NIC. All other traffic uses
+    /// [`Remote::uplink`].
     pub used: bool,
 }
 
@@ -58,31 +62,34 @@ pub struct Remote {
     pub source: Option<IpAddr>,
     /// The UDP port of the peer's VXLAN device.
     pub port: u16,
-    /// Whether both this host and the peer allow fastpath. If so, the peer is probed and its VXLAN packets are
-    /// accepted, whichever datapath is in use.
+    /// Whether both this host and the peer allow fastpath. If so, the peer is probed and its VXLAN
+    /// packets are accepted, whichever datapath is in use.
     pub allows_fastpath: bool,
-    /// The uplink to the peer, or `None` while the peer is unreachable. Frames for an unreachable peer go to the sleeve
-    /// port, as with [`Uplink::Sleeve`]. This keeps the bridge from flooding them, and lets the router drop and count
-    /// them.
+    /// The uplink to the peer, or `None` while the peer is unreachable. Frames for an unreachable
+    /// peer go to the sleeve port, as with [`Uplink::Sleeve`]. This keeps the bridge from flooding
+    /// them, and lets the router drop and count them.
     pub uplink: Option<Uplink>,
-    /// The peer's NIC, if the peer supports native routing. Packets from that NIC are accepted whichever datapath is in
-    /// use.
+    /// The peer's NIC, if the peer supports native routing. Packets from that NIC are accepted
+    /// whichever datapath is in use.
     pub native: Option<Hop>,
-    /// The peer's endpoints, as a map from MAC address to IP addresses. The caller must not list the same address under
-    /// two peers. An endpoint that may change its addresses has none here, and answers ARP requests itself.
+    /// The peer's endpoints, as a map from MAC address to IP addresses. The caller must not list
+    /// the same address under two peers. An endpoint that may change its addresses has none here,
+    /// and answers ARP requests itself.
     pub endpoints: BTreeMap<MacAddr, Vec<IpAddr>>,
 }
 
 impl Remote {
-    /// Returns the peer's VTEP address, or `None` if it is not a usable unicast address. The address is validated
-    /// because another router supplied it. IPv6 link-local addresses are rejected, because their scope ID is not known.
+    /// Returns the peer's VTEP address, or `None` if it is not a usable unicast address. The
+    /// address is validated because another router supplied it. IPv6 link-local addresses are
+    /// rejected, because their scope ID is not known.
     pub fn socket(&self) -> Option<SocketAddr> {
         let address = self.address.to_canonical();
         let of_a_host = match address {
             IpAddr::V4(v4) => !v4.is_broadcast(),
             IpAddr::V6(v6) => !v6.is_unicast_link_local(),
         };
-        let usable = of_a_host && !address.is_unspecified() && !address.is_multicast() && self.port != 0;
+        let usable =
+            of_a_host && !address.is_unspecified() && !address.is_multicast() && self.port != 0;
         usable.then(|| SocketAddr::new(address, self.port))
     }
 
@@ -91,22 +98,30 @@ impl Remote {
         self.uplink == Some(uplink) && !self.endpoints.is_empty()
     }
 
-    /// Returns the IP version of the VXLAN underlay to the peer, or `None` if VXLAN is not used for it.
+    /// Returns the IP version of the VXLAN underlay to the peer, or `None` if VXLAN is not used for
+    /// it.
     pub(crate) fn underlay(&self) -> Option<Underlay> {
         let used = self.allows_fastpath || self.uplink == Some(Uplink::Fastpath);
-        self.socket().filter(|_| used).map(|socket| Underlay::of(socket.ip()))
+        self.socket()
+            .filter(|_| used)
+            .map(|socket| Underlay::of(socket.ip()))
     }
 }
 
-/// The old and the new state of each peer that has changed. `None` means that the peer does not exist.
+/// The old and the new state of each peer that has changed. `None` means that the peer does not
+/// exist.
 pub type ChangedRemotes = BTreeMap<RemoteId, (Option<Remote>, Option<Remote>)>;
 
-/// Returns the source addresses from which VXLAN is accepted: those of peers that allow fastpath, and the VTEPs
-/// inherited from the router's previous run.
+/// Returns the source addresses from which VXLAN is accepted: those of peers that allow fastpath,
+/// and the VTEPs inherited from the router's previous run.
 pub fn sources<'a>(remotes: impl Iterator<Item = &'a Remote>, inherited: &Fdb) -> BTreeSet<IpAddr> {
     let offering = remotes.filter(|remote| remote.allows_fastpath);
-    let addresses = offering.flat_map(|remote| [remote.socket().map(|socket| socket.ip()), remote.source]);
-    addresses.flatten().chain(inherited.hosts.values().map(SocketAddr::ip)).collect()
+    let addresses =
+        offering.flat_map(|remote| [remote.socket().map(|socket| socket.ip()), remote.source]);
+    addresses
+        .flatten()
+        .chain(inherited.hosts.values().map(SocketAddr::ip))
+        .collect()
 }
 
 /// The FDB and neighbour entries for remote endpoints, by kernel table.
@@ -181,14 +196,17 @@ impl fmt::Display for Entry {
             Self::Host { mac, to, .. } => write!(f, "VXLAN: {mac} is behind {to}"),
             Self::Flood { to } => write!(f, "VXLAN: flooded frames go to {to}"),
             Self::Port { mac, port } => write!(f, "bridge: {mac} is behind {port}"),
-            Self::Neighbour { address: IpAddr::V6(address), mac } => write!(f, "NDP: {address} has {mac}"),
+            Self::Neighbour {
+                address: IpAddr::V6(address),
+                mac,
+            } => write!(f, "NDP: {address} has {mac}"),
             Self::Neighbour { address, mac } => write!(f, "ARP: {address} has {mac}"),
         }
     }
 }
 
-/// The difference between two sets of FDB and neighbour entries. Writes are applied before removals, so that no entry
-/// is removed while in use.
+/// The difference between two sets of FDB and neighbour entries. Writes are applied before
+/// removals, so that no entry is removed while in use.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EntryChanges {
     /// The entries to write, in order. Each replaces an existing entry with the same key.
@@ -206,18 +224,26 @@ impl EntryChanges {
 }
 
 impl Fdb {
-    /// Returns the FDB and neighbour changes needed for the peers in `changed`. `own` is the MAC address of our bridge.
-    /// The kernel's state is not consulted, so an address that a peer announces is moved to the uplink even if the
-    /// bridge has learned it on a local port.
+    /// Returns the FDB and neighbour changes needed for the peers in `changed`. `own` is the MAC
+    /// address of our bridge. The kernel's state is not consulted, so an address that a peer
+    /// announces is moved to the uplink even if the bridge has learned it on a local port.
     pub fn changes_for(changed: &ChangedRemotes, own: MacAddr) -> EntryChanges {
-        let before = changed.iter().filter_map(|(id, (before, _))| Some((*id, before.as_ref()?)));
-        let after = changed.iter().filter_map(|(id, (_, after))| Some((*id, after.as_ref()?)));
+        let before = changed
+            .iter()
+            .filter_map(|(id, (before, _))| Some((*id, before.as_ref()?)));
+        let after = changed
+            .iter()
+            .filter_map(|(id, (_, after))| Some((*id, after.as_ref()?)));
         Self::of(before, Some(own)).changes_to(&Self::of(after, Some(own)))
     }
 
-    /// Returns the FDB and neighbour entries for `remotes`. The caller gives each address to at most one. Claims
-    /// for the MAC address of our bridge (`own`) or of our VXLAN device are ignored.
-    pub fn of<'a>(remotes: impl IntoIterator<Item = (RemoteId, &'a Remote)>, own: Option<MacAddr>) -> Self {
+    /// Returns the FDB and neighbour entries for `remotes`. The caller gives each address to at
+    /// most one. Claims for the MAC address of our bridge (`own`) or of our VXLAN device are
+    /// ignored.
+    pub fn of<'a>(
+        remotes: impl IntoIterator<Item = (RemoteId, &'a Remote)>,
+        own: Option<MacAddr>,
+    ) -> Self {
         let mut all = Self::default();
         for (id, remote) in remotes {
             all.add(id, remote, own);
@@ -233,7 +259,8 @@ impl Fdb {
         if remote.allows_fastpath && socket.is_some() && !is_taken {
             self.forward_to(device, socket);
         }
-        self.floods.extend(socket.filter(|_| remote.is_flooded_by(Uplink::Fastpath)));
+        self.floods
+            .extend(socket.filter(|_| remote.is_flooded_by(Uplink::Fastpath)));
         let fastpath = socket.filter(|_| remote.uplink == Some(Uplink::Fastpath));
         for (mac, addresses) in &remote.endpoints {
             if !mac.may_be_endpoint() || own == Some(*mac) || self.ports.contains_key(mac) {
@@ -248,31 +275,50 @@ impl Fdb {
         }
     }
 
-    /// Adds the FDB entries that forward frames for `mac` to the VTEP `host`. If `host` is `None`, the frames go to the
-    /// sleeve port.
+    /// Adds the FDB entries that forward frames for `mac` to the VTEP `host`. If `host` is `None`,
+    /// the frames go to the sleeve port.
     fn forward_to(&mut self, mac: MacAddr, host: Option<SocketAddr>) {
-        let port = host.map_or(UplinkPort::Sleeve, |to| UplinkPort::Vxlan(Underlay::of(to.ip())));
+        let port = host.map_or(UplinkPort::Sleeve, |to| {
+            UplinkPort::Vxlan(Underlay::of(to.ip()))
+        });
         self.ports.insert(mac, port);
         if let Some(to) = host {
             self.hosts.insert((Underlay::of(to.ip()), mac), to);
         }
     }
 
-    /// Returns all entries in a safe order for writing: VXLAN FDB entries come before bridge FDB entries, so the bridge
-    /// never forwards a frame to a VXLAN device that has no VTEP for it.
+    /// Returns all entries in a safe order for writing: VXLAN FDB entries come before bridge FDB
+    /// entries, so the bridge never forwards a frame to a VXLAN device that has no VTEP for it.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = Entry> {
-        let hosts = self.hosts.iter().map(|(&(underlay, mac), &to)| Entry::Host { underlay, mac, to });
+        let hosts = self
+            .hosts
+            .iter()
+            .map(|(&(underlay, mac), &to)| Entry::Host { underlay, mac, to });
         let floods = self.floods.iter().map(|to| Entry::Flood { to: *to });
-        let ports = self.ports.iter().map(|(mac, port)| Entry::Port { mac: *mac, port: *port });
-        let neighbours = self.neighbours.iter().map(|(&address, &mac)| Entry::Neighbour { address, mac });
+        let ports = self.ports.iter().map(|(mac, port)| Entry::Port {
+            mac: *mac,
+            port: *port,
+        });
+        let neighbours = self
+            .neighbours
+            .iter()
+            .map(|(&address, &mac)| Entry::Neighbour { address, mac });
         hosts.chain(floods).chain(ports).chain(neighbours)
     }
 
-    /// Returns the writes and removals that turn `self` into `wanted`. Overwritten entries are not listed as removals.
+    /// Returns the writes and removals that turn `self` into `wanted`. Overwritten entries are not
+    /// listed as removals.
     pub fn changes_to(&self, wanted: &Self) -> EntryChanges {
         EntryChanges {
-            writes: wanted.entries().filter(|entry| !self.contains(entry)).collect(),
-            removals: self.entries().rev().filter(|entry| !wanted.has_key_of(entry)).collect(),
+            writes: wanted
+                .entries()
+                .filter(|entry| !self.contains(entry))
+                .collect(),
+            removals: self
+                .entries()
+                .rev()
+                .filter(|entry| !wanted.has_key_of(entry))
+                .collect(),
         }
     }
 
@@ -304,7 +350,9 @@ impl Fdb {
     #[must_use]
     pub fn without(&self, newer: &Self) -> Self {
         let mut rest = Self::default();
-        self.entries().filter(|entry| !newer.has_key_of(entry)).for_each(|entry| rest.insert(entry));
+        self.entries()
+            .filter(|entry| !newer.has_key_of(entry))
+            .for_each(|entry| rest.insert(entry));
         rest
     }
 
@@ -352,9 +400,25 @@ impl Fdb {
 
     /// Keeps only the entries that satisfy `keep`.
     pub(crate) fn retain(&mut self, keep: impl Fn(&Entry) -> bool) {
-        self.hosts.retain(|&(underlay, mac), to| keep(&Entry::Host { underlay, mac, to: *to }));
+        self.hosts.retain(|&(underlay, mac), to| {
+            keep(&Entry::Host {
+                underlay,
+                mac,
+                to: *to,
+            })
+        });
         self.floods.retain(|to| keep(&Entry::Flood { to: *to }));
-        self.ports.retain(|mac, port| keep(&Entry::Port { mac: *mac, port: *port }));
-        self.neighbours.retain(|address, mac| keep(&Entry::Neighbour { address: *address, mac: *mac }));
+        self.ports.retain(|mac, port| {
+            keep(&Entry::Port {
+                mac: *mac,
+                port: *port,
+            })
+        });
+        self.neighbours.retain(|address, mac| {
+            keep(&Entry::Neighbour {
+                address: *address,
+                mac: *mac,
+            })
+        });
     }
 }

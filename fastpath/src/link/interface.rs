@@ -1,8 +1,9 @@
 //! One network interface. Desired and actual state use the same type.
 //!
-//! Desired state omits the properties that may have any value (the MAC address is `None`, or a flag is absent from the
-//! map), and actual state omits the properties that could not be read. So one comparison shows whether an interface has
-//! converged, and all properties are observed, planned, printed and applied in the same way.
+//! Desired state omits the properties that may have any value (the MAC address is `None`, or a flag
+//! is absent from the map), and actual state omits the properties that could not be read. So one
+//! comparison shows whether an interface has converged, and all properties are observed, planned,
+//! printed and applied in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -65,15 +66,17 @@ impl fmt::Display for Kind {
 pub enum Owner {
     /// Another program. Weft never changes the interface.
     Foreign,
-    /// A Weft router created the interface: it is in our link group, but its alias was never set or was removed.
+    /// A Weft router created the interface: it is in our link group, but its alias was never set or
+    /// was removed.
     Unmarked,
     /// A Weft router created the interface, and its alias names the bridge and the role.
     Ours(Mark),
 }
 
 impl Owner {
-    /// Whether the router that owns `bridge` created the interface. An interface in our link group without an alias
-    /// always counts as ours, so call this only for interface names that this router would use.
+    /// Whether the router that owns `bridge` created the interface. An interface in our link group
+    /// without an alias always counts as ours, so call this only for interface names that this
+    /// router would use.
     pub fn is_of(&self, bridge: &BridgeName) -> bool {
         match self {
             Self::Foreign => false,
@@ -83,43 +86,47 @@ impl Owner {
     }
 }
 
-/// A boolean setting of an interface. Changes are planned in this order: first the flags that must be set before
-/// traffic flows, then the bridge port flags, and `Up` last.
+/// A boolean setting of an interface. Changes are planned in this order: first the flags that must
+/// be set before traffic flows, then the bridge port flags, and `Up` last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Flag {
-    /// The interface is in Weft's link group. The nftables rules match on this group to recognise Weft's interfaces.
+    /// The interface is in Weft's link group. The nftables rules match on this group to recognise
+    /// Weft's interfaces.
     Grouped,
     /// Bridge: the spanning tree protocol runs.
     SpanningTree,
     /// Bridge: IGMP and MLD snooping.
     MulticastSnooping,
-    /// Bridge: MAC learning from link-local frames. They bypass anti-spoofing, so a container could use one to take
-    /// over another container's MAC address.
+    /// Bridge: MAC learning from link-local frames. They bypass anti-spoofing, so a container could
+    /// use one to take over another container's MAC address.
     LinkLocalLearning,
-    /// Bridge: a frame to the address of LLDP skips all bridge hooks, and enters the host's stack on its port. That is
-    /// the kernel's default. If off (`group_fwd_mask`), such a frame is filtered like any multicast.
+    /// Bridge: a frame to the address of LLDP skips all bridge hooks, and enters the host's stack
+    /// on its port. That is the kernel's default. If off (`group_fwd_mask`), such a frame is
+    /// filtered like any multicast.
     LldpToPort,
-    /// Bridge: bridged IP packets traverse netfilter like routed packets. Network policies require this. It is the
-    /// per-bridge equivalent of the sysctl `net.bridge.bridge-nf-call-iptables`.
+    /// Bridge: bridged IP packets traverse netfilter like routed packets. Network policies require
+    /// this. It is the per-bridge equivalent of the sysctl `net.bridge.bridge-nf-call-iptables`.
     Netfilter,
-    /// The kernel generates an IPv6 link-local address (`addr_gen_mode`). On the bridge, a link-local address would
-    /// expose the host's services to containers, so the bridge gets one only if it already has another IPv6 address.
+    /// The kernel generates an IPv6 link-local address (`addr_gen_mode`). On the bridge, a
+    /// link-local address would expose the host's services to containers, so the bridge gets one
+    /// only if it already has another IPv6 address.
     AddressGeneration,
-    /// The host accepts IPv6 router advertisements on the interface (`accept_ra`). This is a risk, because any
-    /// container could send one.
+    /// The host accepts IPv6 router advertisements on the interface (`accept_ra`). This is a risk,
+    /// because any container could send one.
     RouterAdvertisements,
-    /// The host's IPv4 stack ignores the interface (`NOARP` and strict `rp_filter`). This is set on the capture end of
-    /// the sleeve veth pair, which receives flooded frames. Otherwise the host would answer each ARP request twice,
-    /// with two MAC addresses.
+    /// The host's IPv4 stack ignores the interface (`NOARP` and strict `rp_filter`). This is set on
+    /// the capture end of the sleeve veth pair, which receives flooded frames. Otherwise the host
+    /// would answer each ARP request twice, with two MAC addresses.
     ///
-    /// If `net.ipv4.conf.all.rp_filter` is 2 (loose mode), the host's sockets still receive container broadcasts twice.
+    /// If `net.ipv4.conf.all.rp_filter` is 2 (loose mode), the host's sockets still receive
+    /// container broadcasts twice.
     IgnoreIpv4,
     /// Strict reverse path filtering (`rp_filter` is 1).
     StrictSources,
     /// Routing of loopback addresses (`route_localnet`).
     RoutesLoopback,
-    /// Transmit checksum and TCP segmentation offload. If off, the kernel checksums and segments every frame before it
-    /// passes it to this device, wherever the frame came from.
+    /// Transmit checksum and TCP segmentation offload. If off, the kernel checksums and segments
+    /// every frame before it passes it to this device, wherever the frame came from.
     Offloads,
     /// Bridge port: MAC learning.
     Learning,
@@ -129,20 +136,26 @@ pub enum Flag {
     Isolated,
     /// Bridge port: hairpin mode, in which a frame may leave by the port that it arrived on.
     Hairpin,
-    /// Bridge port (`proxy_arp_wifi`): the bridge answers ARP requests for known addresses behind the port, and does
-    /// not forward these requests to the port. Unlike with `neigh_suppress`, gratuitous ARP is still forwarded.
+    /// Bridge port (`proxy_arp_wifi`): the bridge answers ARP requests for known addresses behind
+    /// the port, and does not forward these requests to the port. Unlike with `neigh_suppress`,
+    /// gratuitous ARP is still forwarded.
     ArpProxy,
     /// Administratively up.
     Up,
 }
 
 impl Flag {
-    /// Whether this flag is a bridge port setting, which is reset when the interface joins a bridge.
+    /// Whether this flag is a bridge port setting, which is reset when the interface joins a
+    /// bridge.
     pub fn is_of_port(self) -> bool {
-        matches!(self, Self::Learning | Self::Flood | Self::Isolated | Self::Hairpin | Self::ArpProxy)
+        matches!(
+            self,
+            Self::Learning | Self::Flood | Self::Isolated | Self::Hairpin | Self::ArpProxy
+        )
     }
 
-    /// Returns the flags of an uplink. Uplinks are isolated from each other and have learning disabled.
+    /// Returns the flags of an uplink. Uplinks are isolated from each other and have learning
+    /// disabled.
     pub(crate) fn of_uplink() -> BTreeMap<Self, bool> {
         BTreeMap::from([
             (Self::Grouped, true),

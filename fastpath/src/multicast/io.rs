@@ -24,7 +24,8 @@ const BUFFER: usize = 2 << 20;
 /// The maximum number of frames that one call reads.
 const BATCH: usize = 256;
 
-/// Receives the reports that reach the host through its bridge. They have passed anti-spoofing, so their source is true.
+/// Receives the reports that reach the host through its bridge. They have passed anti-spoofing, so
+/// their source is true.
 #[derive(Debug)]
 pub struct ReportSocket {
     reports: AsyncFd<OwnedFd>,
@@ -60,7 +61,13 @@ impl ReportSocket {
         let _ = setsockopt(&reports, sockopt::RcvBufForce, &BUFFER);
         let ifindex = sys::index(reports.as_fd(), &bridge.to_string())?;
         sys::bind_packet(reports.as_fd(), ifindex, EVERY_PROTOCOL)?;
-        Ok(Self { reports: sys::watch(reports)?, queries, ifindex, mac, buffer: vec![0; 1 << 16] })
+        Ok(Self {
+            reports: sys::watch(reports)?,
+            queries,
+            ifindex,
+            mac,
+            buffer: vec![0; 1 << 16],
+        })
     }
 
     /// Waits for frames, and returns the reports among them. Cancel-safe.
@@ -68,11 +75,17 @@ impl ReportSocket {
     /// # Errors
     /// Fails if the bridge was deleted or set down. The caller should open a new socket.
     pub async fn receive(&mut self) -> io::Result<Vec<Report>> {
-        let mut ready =
-            self.reports.ready(tokio::io::Interest::READABLE | tokio::io::Interest::ERROR).await?;
+        let mut ready = self
+            .reports
+            .ready(tokio::io::Interest::READABLE | tokio::io::Interest::ERROR)
+            .await?;
         let mut reports = Vec::new();
         for _ in 0..BATCH {
-            match recv(self.reports.as_raw_fd(), &mut self.buffer, MsgFlags::MSG_DONTWAIT) {
+            match recv(
+                self.reports.as_raw_fd(),
+                &mut self.buffer,
+                MsgFlags::MSG_DONTWAIT,
+            ) {
                 Ok(length) => reports.extend(self.buffer.get(..length).and_then(Report::read)),
                 Err(Errno::EAGAIN) => {
                     ready.clear_ready();
@@ -90,17 +103,28 @@ impl ReportSocket {
     /// Returns the kernel's error.
     pub fn has_lost_reports(&self) -> io::Result<bool> {
         let mut received_and_dropped = [0; 8];
-        sys::query_option(self.reports.as_fd(), libc::SOL_PACKET, STATISTICS, &mut received_and_dropped)?;
+        sys::query_option(
+            self.reports.as_fd(),
+            libc::SOL_PACKET,
+            STATISTICS,
+            &mut received_and_dropped,
+        )?;
         Ok(received_and_dropped[4..] != [0; 4])
     }
 
-    /// Asks one container for its groups. The queries bypass the bridge, so no other querier sees them and steps back.
+    /// Asks one container for its groups. The queries bypass the bridge, so no other querier sees
+    /// them and steps back.
     ///
     /// # Errors
     /// Fails if the host veth does not exist or is down.
     pub fn query(&self, host_veth: &str) -> io::Result<()> {
-        sys::bind_packet(self.queries.as_fd(), sys::index(self.queries.as_fd(), host_veth)?, 0)?;
-        // Binding to an interface that is down leaves an error, which the next frame for another interface would get.
+        sys::bind_packet(
+            self.queries.as_fd(),
+            sys::index(self.queries.as_fd(), host_veth)?,
+            0,
+        )?;
+        // Binding to an interface that is down leaves an error, which the next frame for another
+        // interface would get.
         nix::sys::socket::getsockopt(&self.queries, sockopt::SocketError)?;
         for frame in [igmp_query(self.mac), mld_query(self.mac)] {
             send(self.queries.as_raw_fd(), &frame, MsgFlags::MSG_DONTWAIT)?;
@@ -108,7 +132,8 @@ impl ReportSocket {
         Ok(())
     }
 
-    /// Returns what the host itself would answer to a query on the bridge, whatever its firewall says.
+    /// Returns what the host itself would answer to a query on the bridge, whatever its firewall
+    /// says.
     ///
     /// # Errors
     /// Fails if `/proc` cannot be read.
@@ -117,6 +142,9 @@ impl ReportSocket {
         // A kernel without IPv6 lacks the file.
         let igmp6 = std::fs::read_to_string("/proc/thread-self/net/igmp6").unwrap_or_default();
         let groups = listed_groups(self.ifindex, &igmp, &igmp6).into_iter();
-        Ok(Report { sender: self.mac, groups: groups.map(|group| (group, Interest::Confirmed)).collect() })
+        Ok(Report {
+            sender: self.mac,
+            groups: groups.map(|group| (group, Interest::Confirmed)).collect(),
+        })
     }
 }

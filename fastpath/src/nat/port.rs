@@ -1,4 +1,5 @@
-//! Ports of a host, and published ports in Docker's notation: `[ADDRESS:]HOST_PORT:CONTAINER_PORT/PROTOCOL`.
+//! Ports of a host, and published ports in Docker's notation:
+//! `[ADDRESS:]HOST_PORT:CONTAINER_PORT/PROTOCOL`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -36,7 +37,8 @@ impl Protocol {
 pub struct HostPort {
     /// The transport protocol.
     pub protocol: Protocol,
-    /// The host address. `0.0.0.0` and `::` match all addresses of their IP version, and `None` those of both.
+    /// The host address. `0.0.0.0` and `::` match all addresses of their IP version, and `None`
+    /// those of both.
     pub address: Option<IpAddr>,
     /// The port number.
     pub port: u16,
@@ -51,7 +53,9 @@ impl HostPort {
     /// Whether every packet that matches `other` also matches this port.
     pub fn covers(&self, other: &Self) -> bool {
         (self.port, self.protocol) == (other.port, other.protocol)
-            && other.address.map_or(self.address.is_none(), |address| self.is_at(address))
+            && other
+                .address
+                .map_or(self.address.is_none(), |address| self.is_at(address))
     }
 
     pub(super) fn is_at(&self, address: IpAddr) -> bool {
@@ -59,7 +63,8 @@ impl HostPort {
     }
 
     pub(super) fn has_version_of(&self, address: IpAddr) -> bool {
-        self.address.is_none_or(|own| own.is_ipv4() == address.is_ipv4())
+        self.address
+            .is_none_or(|own| own.is_ipv4() == address.is_ipv4())
     }
 
     pub(super) fn single_address(&self) -> Option<IpAddr> {
@@ -70,7 +75,8 @@ impl HostPort {
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.protocol.name(), self.port)?;
-        self.single_address().map_or(Ok(()), |address| write!(f, " at {address}"))
+        self.single_address()
+            .map_or(Ok(()), |address| write!(f, " at {address}"))
     }
 }
 
@@ -87,7 +93,9 @@ impl FromStr for PublishedPort {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (ports, name) = text.rsplit_once('/').ok_or("missing protocol suffix, such as /tcp")?;
+        let (ports, name) = text
+            .rsplit_once('/')
+            .ok_or("missing protocol suffix, such as /tcp")?;
         let mut known = Protocol::ALL.into_iter();
         let protocol = known.find(|protocol| protocol.name().eq_ignore_ascii_case(name));
         let protocol = protocol.ok_or("the protocol must be tcp, udp or sctp")?;
@@ -99,7 +107,14 @@ impl FromStr for PublishedPort {
             return Err("Linux cannot forward ::1 to a container; use 127.0.0.1");
         }
         let address = address.map(|address| address.to_canonical());
-        Ok(Self { host: HostPort { protocol, address, port }, container })
+        Ok(Self {
+            host: HostPort {
+                protocol,
+                address,
+                port,
+            },
+            container,
+        })
     }
 }
 
@@ -124,15 +139,25 @@ mod tests {
             (":::80:1/tcp", "0.0.0.0:80:1/tcp", false),
             ("192.0.2.1:80:1/tcp", "192.0.2.2:80:1/tcp", false),
         ] {
-            assert_eq!(host(one).overlaps(&host(other)), overlap, "{one} and {other}");
+            assert_eq!(
+                host(one).overlaps(&host(other)),
+                overlap,
+                "{one} and {other}"
+            );
         }
     }
 
     #[test]
     fn impossible_ports_are_refused() {
-        for text in
-            ["", "80/tcp", "0:80/tcp", "80:65536/tcp", "80:80/icmp", "host:80:80/tcp", "::1:80:80/tcp"]
-        {
+        for text in [
+            "",
+            "80/tcp",
+            "0:80/tcp",
+            "80:65536/tcp",
+            "80:80/icmp",
+            "host:80:80/tcp",
+            "::1:80:80/tcp",
+        ] {
             assert!(text.parse::<PublishedPort>().is_err(), "{text}");
         }
     }

@@ -1,9 +1,10 @@
 //! Determines which conntrack entries must be deleted after a change.
 //!
-//! A conntrack entry keeps its NAT translation for as long as the client keeps sending, even if the rules have changed.
-//! Three kinds of entries are harmful:
+//! A conntrack entry keeps its NAT translation for as long as the client keeps sending, even if the
+//! rules have changed. Three kinds of entries are harmful:
 //!
-//! 1. Those of a container that has exited. The next container with its address would receive their packets.
+//! 1. Those of a container that has exited. The next container with its address would receive their
+//!    packets.
 //! 2. Those created before a port was published. They would never reach the container.
 //! 3. Those that another program DNATed away from a router port while our table was missing.
 
@@ -25,8 +26,9 @@ pub(crate) struct Stale {
 }
 
 impl Stale {
-    /// Returns the predicate for a change from `before` to `after`, or `None` if no conntrack entry can be stale.
-    /// `rewritten` means that the NAT table was extended, so existing conntrack entries may predate its rules.
+    /// Returns the predicate for a change from `before` to `after`, or `None` if no conntrack entry
+    /// can be stale. `rewritten` means that the NAT table was extended, so existing conntrack
+    /// entries may predate its rules.
     pub(crate) fn between(before: &Nat, after: &Nat, rewritten: bool) -> Option<Self> {
         let mut stale = Self::default();
         for (name, container) in &before.containers {
@@ -35,18 +37,27 @@ impl Stale {
             stale.ended.extend(container.addresses.iter().filter(gone));
         }
         if rewritten {
-            // TCP entries need no deletion when a port is published: a refused client retries with a new connection,
-            // and established connections to the host itself may continue.
-            let opened = after.translations().filter(|one| one.protocol != Protocol::Tcp as u8);
-            stale.opened = opened.map(|one| (one.protocol, one.port, one.address)).collect();
+            // TCP entries need no deletion when a port is published: a refused client retries with
+            // a new connection, and established connections to the host itself may continue.
+            let opened = after
+                .translations()
+                .filter(|one| one.protocol != Protocol::Tcp as u8);
+            stale.opened = opened
+                .map(|one| (one.protocol, one.port, one.address))
+                .collect();
             stale.reserved = after.reserved.clone();
         }
         (stale != Self::default()).then_some(stale)
     }
 
-    /// Treats the conntrack entries of all containers in `nat` as stale, as if the containers had exited.
+    /// Treats the conntrack entries of all containers in `nat` as stale, as if the containers had
+    /// exited.
     pub(crate) fn add_all_containers(&mut self, nat: &Nat) {
-        self.ended.extend(nat.containers.values().flat_map(|container| &container.addresses));
+        self.ended.extend(
+            nat.containers
+                .values()
+                .flat_map(|container| &container.addresses),
+        );
     }
 
     /// Whether [`Self::contains`] needs the host's IP addresses.
@@ -69,7 +80,11 @@ impl Stale {
         }
         let Reserved { mesh, local } = &self.reserved;
         let has_port = |own: &HostPort| (own.protocol as u8, own.port) == (flow.protocol, port);
-        let to_router = to_host && mesh.iter().chain(local).any(|own| has_port(own) && own.is_at(address));
+        let to_router = to_host
+            && mesh
+                .iter()
+                .chain(local)
+                .any(|own| has_port(own) && own.is_at(address));
         let to_peer = host.contains(&flow.client.ip()) && mesh.iter().any(has_port);
         to_router || to_peer
     }

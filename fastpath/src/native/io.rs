@@ -26,25 +26,31 @@ pub struct NativePath {
 
 impl NativePath {
     pub(crate) fn open(bridge: BridgeName, kernel: Kernel, session: &Session) -> Self {
-        Self { rules: session.connect(native::table_id(&bridge)), written: None, kernel, bridge }
+        Self {
+            rules: session.connect(native::table_id(&bridge)),
+            written: None,
+            kernel,
+            bridge,
+        }
     }
 
     pub(crate) fn table_id(&self) -> &TableId {
         self.rules.table_id()
     }
 
-    /// Brings the rules to the desired state, and returns the NIC that they use. The sleeve port and the VXLAN device
-    /// must exist, so call [`crate::Fastpath::converge`] first.
+    /// Brings the rules to the desired state, and returns the NIC that they use. The sleeve port
+    /// and the VXLAN device must exist, so call [`crate::Fastpath::converge`] first.
     ///
     /// # Errors
-    /// Fails if the NIC does not exist, is not Ethernet or has no IPv4 address. The rules are then removed, and VXLAN
-    /// carries all traffic. Also fails if the kernel rejects the rules.
+    /// Fails if the NIC does not exist, is not Ethernet or has no IPv4 address. The rules are then
+    /// removed, and VXLAN carries all traffic. Also fails if the kernel rejects the rules.
     pub async fn converge(&mut self, desired: &NativeRouting) -> Result<Nic, Error> {
         self.written = None;
         let (index, nic) = match self.nic(&desired.interface).await {
             Ok(found) => found,
             Err(error) => {
-                // Remove the old rules, which would keep forwarding to an unusable NIC. Traffic falls back to VXLAN.
+                // Remove the old rules, which would keep forwarding to an unusable NIC. Traffic
+                // falls back to VXLAN.
                 self.remove()?;
                 return Err(error);
             }
@@ -52,13 +58,15 @@ impl NativePath {
         let redirects = self.redirects(index, &nic)?;
         let table = desired.table(&self.bridge, redirects);
         let summary = desired.to_string();
-        self.rules.converge(|found| Table::plan(Some((&table, summary.as_str())), found, native::WHAT))?;
+        self.rules
+            .converge(|found| Table::plan(Some((&table, summary.as_str())), found, native::WHAT))?;
         self.written = Some(redirects);
         Ok(nic)
     }
 
-    /// Writes the difference between two states, which need to have only the peers that have changed since the rules
-    /// were last written. Returns the NIC, or `None` if it takes [`Self::converge`] to reach the desired state.
+    /// Writes the difference between two states, which need to have only the peers that have
+    /// changed since the rules were last written. Returns the NIC, or `None` if it takes
+    /// [`Self::converge`] to reach the desired state.
     pub async fn update(&mut self, before: &NativeRouting, after: &NativeRouting) -> Option<Nic> {
         let written = self.written.take()?;
         let (index, nic) = self.nic(&after.interface).await.ok()?;
@@ -79,8 +87,8 @@ impl NativePath {
         self.rules.forget();
     }
 
-    /// Returns the changes that [`Self::converge`] would make, without applying them. If `desired` is `None`, plans the
-    /// removal of the rules.
+    /// Returns the changes that [`Self::converge`] would make, without applying them. If `desired`
+    /// is `None`, plans the removal of the rules.
     ///
     /// # Errors
     /// Fails under the same conditions as [`Self::converge`].
@@ -93,11 +101,16 @@ impl NativePath {
         let wanted = match desired {
             Some(desired) => {
                 let (index, nic) = self.nic(&desired.interface).await?;
-                Some((desired.table(&self.bridge, self.redirects(index, &nic)?), desired.to_string()))
+                Some((
+                    desired.table(&self.bridge, self.redirects(index, &nic)?),
+                    desired.to_string(),
+                ))
             }
             None => None,
         };
-        let wanted = wanted.as_ref().map(|(table, summary)| (table, summary.as_str()));
+        let wanted = wanted
+            .as_ref()
+            .map(|(table, summary)| (table, summary.as_str()));
         Ok(Table::plan(wanted, found.as_ref(), native::WHAT))
     }
 
@@ -121,19 +134,37 @@ impl NativePath {
         let capture = self.bridge.capture();
         let found = sys::index(self.kernel.socket()?, &capture);
         let capture = found.map_err(|error| Error::kernel(capture, "look up", &error))?;
-        Ok(Redirects { nic: (index, nic.mac), capture })
+        Ok(Redirects {
+            nic: (index, nic.mac),
+            capture,
+        })
     }
 
     /// Reads the index, the MAC address and the subnets of an interface.
     async fn nic(&self, name: &str) -> Result<(u32, Nic), Error> {
         let refused = |cause: &str| Error::refused(format!("interface {name}"), cause);
-        let link = self.kernel.link(name).await?.ok_or_else(|| refused("it does not exist"))?;
+        let link = self
+            .kernel
+            .link(name)
+            .await?
+            .ok_or_else(|| refused("it does not exist"))?;
         let mac = mac_of(&link).filter(|_| link.header.link_layer_type == LinkLayerType::Ether);
         let mac = mac.ok_or_else(|| refused("it is not an Ethernet interface"))?;
         let index = link.header.index;
-        let dump = || self.kernel.handle.address().get().set_link_index_filter(index).execute();
+        let dump = || {
+            self.kernel
+                .handle
+                .address()
+                .get()
+                .set_link_index_filter(index)
+                .execute()
+        };
         let addresses = all("addresses", "list", dump).await?;
-        let subnets: BTreeSet<Ipv4Net> = addresses.iter().filter_map(address_of).filter_map(subnet).collect();
+        let subnets: BTreeSet<Ipv4Net> = addresses
+            .iter()
+            .filter_map(address_of)
+            .filter_map(subnet)
+            .collect();
         if subnets.is_empty() {
             return Err(refused("it has no IPv4 address"));
         }

@@ -1,4 +1,5 @@
-//! Policies take a container's address on another bridge for the container, so only that bridge may deliver it.
+//! Policies take a container's address on another bridge for the container, so only that bridge may
+//! deliver it.
 //!
 //! ```text
 //! chain forward { ip saddr @aliases-4 iifname . ip saddr != @alias-bridges-4 counter drop }
@@ -26,10 +27,18 @@ pub(super) fn add_to(table: &mut Table, members: &BTreeMap<String, Member>) -> V
             let aliases = add_addresses(&mut table.sets, "aliases", ip, addresses());
             let bridges = ip.name("alias-bridges");
             let pairs = ports().map(|port| (port.bridge.clone(), &port.addresses));
-            table.sets.insert(bridges.clone(), with_addresses(ip, pairs));
-            let is_forged =
-                [ip.source().within(&aliases), concat([IIFNAME, ip.source()], Expression::NotIn(bridges))];
-            rules.push(ip.restrict(Blame::Destination.drop(DropReason::InboundSpoofed, is_forged.concat())));
+            table
+                .sets
+                .insert(bridges.clone(), with_addresses(ip, pairs));
+            let is_forged = [
+                ip.source().within(&aliases),
+                concat([IIFNAME, ip.source()], Expression::NotIn(bridges)),
+            ];
+            rules.push(
+                ip.restrict(
+                    Blame::Destination.drop(DropReason::InboundSpoofed, is_forged.concat()),
+                ),
+            );
         }
     }
     rules

@@ -12,8 +12,9 @@
 //! }
 //! ```
 //!
-//! A denied connection stays in the set while its client keeps retrying, so it is reported only once. A flood of denied
-//! packets does not wake the router: each costs one lookup, and the per-client rate limit keeps the set from filling.
+//! A denied connection stays in the set while its client keeps retrying, so it is reported only
+//! once. A flood of denied packets does not wake the router: each costs one lookup, and the
+//! per-client rate limit keeps the set from filling.
 
 use weft_nftables::builder::{IpVersion, rule};
 use weft_nftables::field::{Field, META_L4PROTO, concat};
@@ -23,16 +24,28 @@ use weft_policy::Direction;
 use super::{End, PacketKind, add_chain};
 use crate::drops;
 
-/// How long a connection stays in the set, in seconds. It exceeds the longest interval between two TCP SYN retries.
+/// How long a connection stays in the set, in seconds. It exceeds the longest interval between two
+/// TCP SYN retries.
 const TIMEOUT: u64 = 70;
 /// The capacity of each set.
 const SIZE: u32 = 4096;
 /// The per-client rate limit for recording denied packets.
-const LIMIT: Limit = Limit { packets: 10, seconds: 1, burst: 20 };
+const LIMIT: Limit = Limit {
+    packets: 10,
+    seconds: 1,
+    burst: 20,
+};
 
 /// Returns the name and the key type of the set of denied connections of one family.
 fn set(ip: IpVersion) -> (&'static str, Key) {
-    (if ip == IpVersion::V4 { "denied-4" } else { "denied-6" }, Key::Connection(ip))
+    (
+        if ip == IpVersion::V4 {
+            "denied-4"
+        } else {
+            "denied-6"
+        },
+        Key::Connection(ip),
+    )
 }
 
 /// Returns the names and key types of the IPv4 and IPv6 sets of denied connections.
@@ -49,14 +62,23 @@ pub(super) fn chain(direction: Direction, kind: PacketKind) -> String {
 pub(super) fn add_to(table: &mut Table, direction: Direction, kind: PacketKind) {
     let (denied, key) = set(kind.ip);
     let rate_set = kind.ip.name("deny-rate");
-    table.sets.insert(denied.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
-    table.sets.insert(rate_set.clone(), Set::dynamic(kind.ip.key(), TIMEOUT, SIZE));
-    let too_many = vec![kind.address(End::Client), Expression::OverRate(rate_set, LIMIT), Expression::Drop];
+    table
+        .sets
+        .insert(denied.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
+    table
+        .sets
+        .insert(rate_set.clone(), Set::dynamic(kind.ip.key(), TIMEOUT, SIZE));
+    let too_many = vec![
+        kind.address(End::Client),
+        Expression::OverRate(rate_set, LIMIT),
+        Expression::Drop,
+    ];
     let remember = concat(connection(kind), Expression::UpdateSet(denied.to_owned()));
     let rules = vec![
         drops::count_by_address(kind.ip, kind.address(End::own(direction))),
         kind.ip.restrict(rule("rate limit for recording", too_many)),
-        kind.ip.restrict(rule("record the denied connection", remember)),
+        kind.ip
+            .restrict(rule("record the denied connection", remember)),
         rule("denied", vec![Expression::Drop]),
     ];
     add_chain(table, &chain(direction, kind), rules);
@@ -65,5 +87,11 @@ pub(super) fn add_to(table: &mut Table, direction: Direction, kind: PacketKind) 
 /// Returns the fields of a packet's 5-tuple.
 fn connection(kind: PacketKind) -> [Field; 5] {
     let [client_port, server_port] = End::ALL.map(|end| end.port(kind.sender));
-    [META_L4PROTO, client_port, server_port, kind.address(End::Client), kind.address(End::Server)]
+    [
+        META_L4PROTO,
+        client_port,
+        server_port,
+        kind.address(End::Client),
+        kind.address(End::Server),
+    ]
 }

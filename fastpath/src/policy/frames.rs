@@ -1,11 +1,13 @@
-//! The `bridge` table, which drops the frames of isolated containers that the `inet` table cannot evaluate.
+//! The `bridge` table, which drops the frames of isolated containers that the `inet` table cannot
+//! evaluate.
 //!
-//! The `inet` table sees only untagged IP. A VLAN-tagged frame bypasses it, and Linux accepts frames with VLAN ID 0.
-//! So an isolated container may send and receive only untagged IP and ARP.
+//! The `inet` table sees only untagged IP. A VLAN-tagged frame bypasses it, and Linux accepts
+//! frames with VLAN ID 0. So an isolated container may send and receive only untagged IP and ARP.
 //!
-//! A broadcast or multicast packet reaches every container without carrying the container's address, so the `inet`
-//! table cannot evaluate it, and a reply would count as a new connection from the container. An isolated container
-//! therefore receives only IP packets that are addressed to it:
+//! A broadcast or multicast packet reaches every container without carrying the container's
+//! address, so the `inet` table cannot evaluate it, and a reply would count as a new connection
+//! from the container. An isolated container therefore receives only IP packets that are addressed
+//! to it:
 //!
 //! ```text
 //! set ports { type ifname }                       the host veths of containers with isolated ingress
@@ -32,8 +34,9 @@
 //!
 //! ARP must always pass, so it may not be longer than its padding requires.
 //!
-//! Other programs' bridges have no anti-spoofing, so a container there could evade its policies with another source
-//! address. The chain `prerouting` limits such ports (`@others`) to their known addresses (`@sources-4`, `@sources-6`).
+//! Other programs' bridges have no anti-spoofing, so a container there could evade its policies
+//! with another source address. The chain `prerouting` limits such ports (`@others`) to their known
+//! addresses (`@sources-4`, `@sources-6`).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -58,26 +61,52 @@ const OTHERS: &str = "others";
 
 /// Builds the `bridge` table for the isolated containers.
 pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
-    let receivers = || isolated.iter().filter(|one| one.is_enforced(Direction::Ingress));
-    let senders = isolated.iter().filter(|one| one.is_enforced(Direction::Egress));
+    let receivers = || {
+        isolated
+            .iter()
+            .filter(|one| one.is_enforced(Direction::Ingress))
+    };
+    let senders = isolated
+        .iter()
+        .filter(|one| one.is_enforced(Direction::Egress));
     let others = || isolated.iter().flat_map(|one| &one.member.other_ports);
     let mut table = Table::default();
-    table.sets.insert(PORTS.to_owned(), interfaces(receivers().flat_map(Isolated::ports)));
-    table.sets.insert(SENDERS.to_owned(), interfaces(senders.flat_map(Isolated::ports)));
-    table.sets.insert(OTHERS.to_owned(), interfaces(others().map(|port| port.host_veth.clone())));
+    table.sets.insert(
+        PORTS.to_owned(),
+        interfaces(receivers().flat_map(Isolated::ports)),
+    );
+    table.sets.insert(
+        SENDERS.to_owned(),
+        interfaces(senders.flat_map(Isolated::ports)),
+    );
+    table.sets.insert(
+        OTHERS.to_owned(),
+        interfaces(others().map(|port| port.host_veth.clone())),
+    );
     for ip in IpVersion::ALL {
         let own = receivers().flat_map(|one| one.ports().map(|port| (port, &one.member.addresses)));
         table.sets.insert(ip.name("own"), with_addresses(ip, own));
-        // Allow all of a container's addresses on its secondary ports: replies to VIP clients follow the default route,
-        // but carry the container's Weft address as their source.
+        // Allow all of a container's addresses on its secondary ports: replies to VIP clients
+        // follow the default route, but carry the container's Weft address as their source.
         let sources = isolated.iter().flat_map(|one| {
-            one.member.other_ports.iter().map(|port| (port.host_veth.clone(), &one.member.addresses))
+            one.member
+                .other_ports
+                .iter()
+                .map(|port| (port.host_veth.clone(), &one.member.addresses))
         });
-        table.sets.insert(ip.name("sources"), with_addresses(ip, sources));
+        table
+            .sets
+            .insert(ip.name("sources"), with_addresses(ip, sources));
     }
-    table.chains.insert("forward".to_owned(), pipeline::POLICY_FRAMES.with(forward(bridge)));
+    table.chains.insert(
+        "forward".to_owned(),
+        pipeline::POLICY_FRAMES.with(forward(bridge)),
+    );
     if others().next().is_some() {
-        table.chains.insert("prerouting".to_owned(), pipeline::POLICY_FRAMES_IN.with(prerouting()));
+        table.chains.insert(
+            "prerouting".to_owned(),
+            pipeline::POLICY_FRAMES_IN.with(prerouting()),
+        );
     }
     with_counters(table)
 }
@@ -92,34 +121,76 @@ pub(super) fn with_addresses<'a>(
     ports: impl Iterator<Item = (String, &'a BTreeSet<IpAddr>)>,
 ) -> Set {
     let pairs = ports.flat_map(|(port, addresses)| {
-        let addresses = addresses.iter().filter(move |address| IpVersion::of(**address) == ip);
+        let addresses = addresses
+            .iter()
+            .filter(move |address| IpVersion::of(**address) == ip);
         addresses.map(move |address| Element::InterfaceAddress(port.clone(), *address))
     });
-    Set::new(if ip == IpVersion::V4 { Key::InterfaceIpv4 } else { Key::InterfaceIpv6 }, pairs.collect())
+    Set::new(
+        if ip == IpVersion::V4 {
+            Key::InterfaceIpv4
+        } else {
+            Key::InterfaceIpv6
+        },
+        pairs.collect(),
+    )
 }
 
 fn forward(bridge: &BridgeName) -> Vec<Rule> {
     let from_sender = || IIFNAME.within(SENDERS);
-    let not_plain = || [IPV4, IPV6, ARP].map(|kind| ETHER_TYPE.is_not(kind)).concat();
-    // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the length.
-    let long_arp = || [ETHER_TYPE.is(ARP), vec![ARP_EXCESS, Expression::AtLeast(vec![0])]].concat();
+    let not_plain = || {
+        [IPV4, IPV6, ARP]
+            .map(|kind| ETHER_TYPE.is_not(kind))
+            .concat()
+    };
+    // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the
+    // length.
+    let long_arp = || {
+        [
+            ETHER_TYPE.is(ARP),
+            vec![ARP_EXCESS, Expression::AtLeast(vec![0])],
+        ]
+        .concat()
+    };
     vec![
-        accept("uplink", [vec![OIFNAME, is(&bridge.uplinks())], ETHER_TYPE.is(IPV4)].concat()),
         accept(
-            "to its address",
-            [ETHER_TYPE.is(IPV4), concat([OIFNAME, IP_DADDR], within("own-4"))].concat(),
+            "uplink",
+            [vec![OIFNAME, is(&bridge.uplinks())], ETHER_TYPE.is(IPV4)].concat(),
         ),
         accept(
             "to its address",
-            [ETHER_TYPE.is(IPV6), concat([OIFNAME, IP6_DADDR], within("own-6"))].concat(),
+            [
+                ETHER_TYPE.is(IPV4),
+                concat([OIFNAME, IP_DADDR], within("own-4")),
+            ]
+            .concat(),
+        ),
+        accept(
+            "to its address",
+            [
+                ETHER_TYPE.is(IPV6),
+                concat([OIFNAME, IP6_DADDR], within("own-6")),
+            ]
+            .concat(),
         ),
         neighbour_discovery(),
         Blame::InputPort.drop(
             DropReason::PolicyLinkLocal,
-            [ETHER_TYPE.is(IPV6), icmp::is_to_link_local_group(), from_sender()].concat(),
+            [
+                ETHER_TYPE.is(IPV6),
+                icmp::is_to_link_local_group(),
+                from_sender(),
+            ]
+            .concat(),
         ),
-        Blame::InputPort.drop(DropReason::PolicyNotIp, [not_plain(), from_sender()].concat()),
-        Blame::InputPort.drop(DropReason::PolicyLongArp, [long_arp(), from_sender()].concat()),
+        Blame::InputPort.drop(
+            DropReason::PolicyNotIp,
+            [not_plain(), from_sender()].concat(),
+        ),
+        Blame::InputPort.drop(
+            DropReason::PolicyLongArp,
+            [long_arp(), from_sender()].concat(),
+        ),
         accept("not isolated", OIFNAME.not_within(PORTS)),
         Blame::OutputPort.drop(DropReason::PolicyLongArp, long_arp()),
         Blame::OutputPort.drop(
@@ -137,11 +208,19 @@ fn prerouting() -> Vec<Rule> {
         accept("another port", IIFNAME.not_within(OTHERS)),
         accept(
             "from its address",
-            [ETHER_TYPE.is(IPV4), concat([IIFNAME, IP_SADDR], within("sources-4"))].concat(),
+            [
+                ETHER_TYPE.is(IPV4),
+                concat([IIFNAME, IP_SADDR], within("sources-4")),
+            ]
+            .concat(),
         ),
         accept(
             "from its address",
-            [ETHER_TYPE.is(IPV6), concat([IIFNAME, IP6_SADDR], within("sources-6"))].concat(),
+            [
+                ETHER_TYPE.is(IPV6),
+                concat([IIFNAME, IP6_SADDR], within("sources-6")),
+            ]
+            .concat(),
         ),
         accept("neighbour discovery", ETHER_TYPE.is(ARP)),
         neighbour_discovery(),
@@ -150,5 +229,8 @@ fn prerouting() -> Vec<Rule> {
 }
 
 fn neighbour_discovery() -> Rule {
-    accept("neighbour discovery", [ETHER_TYPE.is(IPV6), icmp::is_neighbour_discovery()].concat())
+    accept(
+        "neighbour discovery",
+        [ETHER_TYPE.is(IPV6), icmp::is_neighbour_discovery()].concat(),
+    )
 }

@@ -1,8 +1,9 @@
 //! The `inet` table that closes Docker's gateway bridge to every address without a permit.
 //!
-//! Docker adds a container's port to that bridge without telling its network driver, so the router finds the port only
-//! afterwards. Rules of the `bridge` family cannot name a port's bridge on most kernels, and so could not tell that port
-//! from one of another Docker network. This table names the bridge, and is in place before the port exists.
+//! Docker adds a container's port to that bridge without telling its network driver, so the router
+//! finds the port only afterwards. Rules of the `bridge` family cannot name a port's bridge on most
+//! kernels, and so could not tell that port from one of another Docker network. This table names
+//! the bridge, and is in place before the port exists.
 //!
 //! ```text
 //! table inet weftpermit-<bridge> {
@@ -31,27 +32,43 @@ const WHAT: &str = "permits on Docker's gateway bridge";
 const PERMITS: &str = "permits";
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: table_name("permit", bridge), what: WHAT }
+    TableId {
+        family: Family::Inet,
+        name: table_name("permit", bridge),
+        what: WHAT,
+    }
 }
 
-/// Returns the changes that reconcile the table. `wanted` has the addresses of each container by its host veth, and
-/// `isolated` the host veths of the containers that need rules.
+/// Returns the changes that reconcile the table. `wanted` has the addresses of each container by
+/// its host veth, and `isolated` the host veths of the containers that need rules.
 pub(super) fn plan(
     wanted: Option<&BTreeMap<String, BTreeSet<IpAddr>>>,
     isolated: &BTreeSet<String>,
     grant: Grant,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
-    let Some(wanted) = wanted else { return Table::plan(None, found, WHAT) };
+    let Some(wanted) = wanted else {
+        return Table::plan(None, found, WHAT);
+    };
     // Without the table every address is open, so creating it opens none.
     let is_open = |address: IpAddr| {
         let has_it = |set: &Set| set.elements.contains(&Element::Address(address));
-        found.is_none_or(|table| table.sets.get(&IpVersion::of(address).name(PERMITS)).is_some_and(has_it))
+        found.is_none_or(|table| {
+            table
+                .sets
+                .get(&IpVersion::of(address).name(PERMITS))
+                .is_some_and(has_it)
+        })
     };
     let mut addresses = BTreeSet::new();
     for (port, own) in wanted {
-        let may_add = grant == Grant::All || grant == Grant::Unrestricted && !isolated.contains(port);
-        addresses.extend(own.iter().copied().filter(|address| may_add || is_open(*address)));
+        let may_add =
+            grant == Grant::All || grant == Grant::Unrestricted && !isolated.contains(port);
+        addresses.extend(
+            own.iter()
+                .copied()
+                .filter(|address| may_add || is_open(*address)),
+        );
     }
     let summary = format!("{} containers", wanted.len());
     Table::plan_parts(Some((&table(&addresses), &summary)), found, WHAT)
@@ -60,34 +77,61 @@ pub(super) fn plan(
 /// Whether these changes to the table give a permit to one of the `addresses`.
 pub(crate) fn opens(changes: &[TableChange], addresses: &BTreeSet<IpAddr>) -> bool {
     changes.iter().any(|change| {
-        let TableChange::Add { elements, .. } = change else { return false };
-        addresses.iter().any(|address| elements.contains(&Element::Address(*address)))
+        let TableChange::Add { elements, .. } = change else {
+            return false;
+        };
+        addresses
+            .iter()
+            .any(|address| elements.contains(&Element::Address(*address)))
     })
 }
 
 fn table(addresses: &BTreeSet<IpAddr>) -> Table {
     let mut table = Table::default();
     for ip in IpVersion::ALL {
-        let own = addresses.iter().copied().filter(|address| IpVersion::of(*address) == ip);
-        table.sets.insert(ip.name(PERMITS), Set::new(ip.key(), own.map(Element::Address).collect()));
+        let own = addresses
+            .iter()
+            .copied()
+            .filter(|address| IpVersion::of(*address) == ip);
+        table.sets.insert(
+            ip.name(PERMITS),
+            Set::new(ip.key(), own.map(Element::Address).collect()),
+        );
     }
     let rules = |interface, blame: Blame, address: fn(IpVersion) -> Expression| {
         let name = [GATEWAY_BRIDGE.as_bytes(), &[0]].concat();
         let mut rules = vec![
-            accept("another interface", vec![Expression::Meta(interface), Expression::IsNot(name)]),
-            IpVersion::V6.restrict(accept("neighbour discovery", icmp::is_neighbour_discovery())),
+            accept(
+                "another interface",
+                vec![Expression::Meta(interface), Expression::IsNot(name)],
+            ),
+            IpVersion::V6.restrict(accept(
+                "neighbour discovery",
+                icmp::is_neighbour_discovery(),
+            )),
         ];
         rules.extend(IpVersion::ALL.map(|ip| {
-            ip.restrict(
-                blame.drop(DropReason::PolicyPending, vec![address(ip), Expression::NotIn(ip.name(PERMITS))]),
-            )
+            ip.restrict(blame.drop(
+                DropReason::PolicyPending,
+                vec![address(ip), Expression::NotIn(ip.name(PERMITS))],
+            ))
         }));
         rules
     };
     let from = rules(Meta::InterfaceIn, Blame::Source, IpVersion::source);
-    let to = rules(Meta::InterfaceOut, Blame::Destination, IpVersion::destination);
-    table.chains.insert("prerouting".to_owned(), pipeline::GATEWAY_PERMITS_IN.with(from));
-    table.chains.insert("postrouting".to_owned(), pipeline::GATEWAY_PERMITS_OUT.with(to));
+    let to = rules(
+        Meta::InterfaceOut,
+        Blame::Destination,
+        IpVersion::destination,
+    );
+    table.chains.insert(
+        "prerouting".to_owned(),
+        pipeline::GATEWAY_PERMITS_IN.with(from),
+    );
+    table.chains.insert(
+        "postrouting".to_owned(),
+        pipeline::GATEWAY_PERMITS_OUT.with(to),
+    );
     with_counters(table)
 }
 
@@ -103,11 +147,23 @@ mod tests {
         let mut write = |containers: &[u8], grant| {
             let own = |last: &u8| (last.to_string(), [IpAddr::from([172, 18, 0, *last])].into());
             let wanted = containers.iter().map(own).collect();
-            let changes = plan(Some(&wanted), &["5".to_owned()].into(), grant, kernel.table.as_ref());
+            let changes = plan(
+                Some(&wanted),
+                &["5".to_owned()].into(),
+                grant,
+                kernel.table.as_ref(),
+            );
             changes.iter().for_each(|change| kernel.after(change));
-            kernel.table.as_ref().unwrap().sets["permits-4"].elements.iter().count()
+            kernel.table.as_ref().unwrap().sets["permits-4"]
+                .elements
+                .iter()
+                .count()
         };
-        assert_eq!(write(&[2, 3], Grant::Nothing), 2, "the first policy interrupts no container");
+        assert_eq!(
+            write(&[2, 3], Grant::Nothing),
+            2,
+            "the first policy interrupts no container"
+        );
         assert_eq!(write(&[2, 4, 5], Grant::Nothing), 1);
         assert_eq!(write(&[2, 4, 5], Grant::Unrestricted), 2);
         assert_eq!(write(&[2, 4, 5], Grant::All), 3);

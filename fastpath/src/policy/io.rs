@@ -1,7 +1,8 @@
 //! Discovers the secondary interfaces of our containers.
 //!
-//! The kernel assigns an ID (nsid) to the namespace of each veth peer, and can dump addresses by nsid. So discovery
-//! needs neither `setns` nor a namespace descriptor, which would keep the namespace alive.
+//! The kernel assigns an ID (nsid) to the namespace of each veth peer, and can dump addresses by
+//! nsid. So discovery needs neither `setns` nor a namespace descriptor, which would keep the
+//! namespace alive.
 
 mod gateway;
 
@@ -24,8 +25,8 @@ use gateway::GatewayPorts;
 
 /// The index of `lo` in every namespace.
 const LOOPBACK: u32 = 1;
-/// Limits both the addresses recorded per interface and the number of non-veth interfaces reported, because a
-/// container can create any number of either.
+/// Limits both the addresses recorded per interface and the number of non-veth interfaces reported,
+/// because a container can create any number of either.
 const LIMIT: usize = 8;
 
 /// The interface on which kube-proxy keeps the address of every service, in IPVS mode.
@@ -38,11 +39,12 @@ type Addresses = BTreeMap<u32, Vec<IpNet>>;
 pub struct InterfaceDiscovery {
     bridge: BridgeName,
     pub(crate) kernel: Kernel,
-    /// The namespace IDs (nsids) of attached containers. An ID is removed once no veth links that namespace to the
-    /// host.
+    /// The namespace IDs (nsids) of attached containers. An ID is removed once no veth links that
+    /// namespace to the host.
     namespaces: BTreeSet<i32>,
     gateway: GatewayPorts,
-    /// Whether to scan again soon. The host gets no notification when an address is added inside a container.
+    /// Whether to scan again soon. The host gets no notification when an address is added inside a
+    /// container.
     pub is_due: bool,
 }
 
@@ -57,13 +59,15 @@ impl InterfaceDiscovery {
         })
     }
 
-    /// Records the namespace ID of a newly attached container, so that it is still scanned if it deletes its Weft veth.
+    /// Records the namespace ID of a newly attached container, so that it is still scanned if it
+    /// deletes its Weft veth.
     pub(crate) fn note(&mut self, namespace: Option<i32>) {
         self.namespaces.extend(namespace);
     }
 
-    /// Returns the secondary interfaces of all containers. If `inside` is false, only the host-side interfaces and
-    /// the ports on Docker's gateway bridge are returned, which takes one netlink request unless such a port is new.
+    /// Returns the secondary interfaces of all containers. If `inside` is false, only the host-side
+    /// interfaces and the ports on Docker's gateway bridge are returned, which takes one netlink
+    /// request unless such a port is new.
     ///
     /// # Errors
     /// Fails if the interfaces or addresses of the host cannot be dumped.
@@ -71,7 +75,9 @@ impl InterfaceDiscovery {
         let host = observe::interfaces(&self.kernel).await?;
         let mut ends = BTreeMap::<i32, Vec<&String>>::new();
         for (name, seen) in &host.seen {
-            seen.namespace.into_iter().for_each(|namespace| ends.entry(namespace).or_default().push(name));
+            seen.namespace
+                .into_iter()
+                .for_each(|namespace| ends.entry(namespace).or_default().push(name));
         }
         ends.retain(|namespace, ends| {
             self.namespaces.contains(namespace) || ends.iter().any(|end| self.is_ours(&host, end))
@@ -79,17 +85,35 @@ impl InterfaceDiscovery {
         self.namespaces = ends.keys().copied().collect();
 
         let mut found = SecondaryInterfaces::default();
-        found
-            .ingress
-            .extend(ends.values().flatten().copied().filter(|end| !self.is_ours(&host, end)).cloned());
-        // Only containers are on Docker's gateway bridge, so all of it is blocked from the mesh ports.
-        found.ingress.extend(host.seen.contains_key(GATEWAY_BRIDGE).then(|| GATEWAY_BRIDGE.to_owned()));
-        let ours = ends.iter().filter(|(_, ends)| ends.iter().any(|end| self.is_ours(&host, end)));
+        found.ingress.extend(
+            ends.values()
+                .flatten()
+                .copied()
+                .filter(|end| !self.is_ours(&host, end))
+                .cloned(),
+        );
+        // Only containers are on Docker's gateway bridge, so all of it is blocked from the mesh
+        // ports.
+        found.ingress.extend(
+            host.seen
+                .contains_key(GATEWAY_BRIDGE)
+                .then(|| GATEWAY_BRIDGE.to_owned()),
+        );
+        let ours = ends
+            .iter()
+            .filter(|(_, ends)| ends.iter().any(|end| self.is_ours(&host, end)));
         let ours: BTreeSet<i32> = ours.map(|(namespace, _)| *namespace).collect();
         self.is_due |= self.gateway.update(&self.kernel, &host, &ours).await?;
         found.gateway_bridge = self.gateway.bridge();
-        let networks = if inside { Some(addresses(&self.kernel, None).await?) } else { None };
-        found.host_addresses = networks.iter().flat_map(|networks| own_addresses(&host, networks)).collect();
+        let networks = if inside {
+            Some(addresses(&self.kernel, None).await?)
+        } else {
+            None
+        };
+        found.host_addresses = networks
+            .iter()
+            .flat_map(|networks| own_addresses(&host, networks))
+            .collect();
         for (namespace, ends) in ends {
             let pinned = ends.iter().filter_map(|end| self.gateway.port(&host, end));
             let mut others: Vec<_> = pinned.map(SecondaryInterface::Bridged).collect();
@@ -97,20 +121,28 @@ impl InterfaceDiscovery {
                 others.extend(match addresses(&self.kernel, Some(namespace)).await {
                     Ok(addresses) => self.others(&host, networks, &ends, addresses),
                     Err(error) => {
-                        vec![SecondaryInterface::Unenforced(format!("any other interface ({error})"))]
+                        vec![SecondaryInterface::Unenforced(format!(
+                            "any other interface ({error})"
+                        ))]
                     }
                 });
             }
             let (ours, foreign): (Vec<&String>, Vec<_>) =
                 ends.into_iter().partition(|end| self.is_ours(&host, end));
-            let bridges: BTreeSet<_> =
-                foreign.iter().filter_map(|end| host.actual.links[*end].bridge.clone()).collect();
+            let bridges: BTreeSet<_> = foreign
+                .iter()
+                .filter_map(|end| host.actual.links[*end].bridge.clone())
+                .collect();
             for end in &ours {
-                found.bridges.extend((!bridges.is_empty()).then(|| ((*end).clone(), bridges.clone())));
+                found
+                    .bridges
+                    .extend((!bridges.is_empty()).then(|| ((*end).clone(), bridges.clone())));
                 let siblings = ours.iter().filter(|other| *other != end);
                 let siblings = siblings.map(|other| SecondaryInterface::Weft((*other).clone()));
                 let all: Vec<SecondaryInterface> = others.iter().cloned().chain(siblings).collect();
-                found.containers.extend((!all.is_empty()).then(|| ((*end).clone(), all)));
+                found
+                    .containers
+                    .extend((!all.is_empty()).then(|| ((*end).clone(), all)));
             }
         }
         Ok(found)
@@ -120,8 +152,8 @@ impl InterfaceDiscovery {
         matches!(&host.actual.links[end].owner, Owner::Ours(mark) if mark.bridge == self.bridge && matches!(mark.role, Role::Container(_)))
     }
 
-    /// Returns the secondary interfaces of one container, except its port on the gateway bridge, given
-    /// its host veths (`ends`) and its addresses (`inside`).
+    /// Returns the secondary interfaces of one container, except its port on the gateway bridge,
+    /// given its host veths (`ends`) and its addresses (`inside`).
     fn others(
         &self,
         host: &Observed,
@@ -131,19 +163,28 @@ impl InterfaceDiscovery {
     ) -> Vec<SecondaryInterface> {
         let mut others = Vec::new();
         for end in ends {
-            let addresses = host.seen[*end].below.and_then(|index| inside.remove(&index)).unwrap_or_default();
+            let addresses = host.seen[*end]
+                .below
+                .and_then(|index| inside.remove(&index))
+                .unwrap_or_default();
             if !self.is_ours(host, end) {
                 match bridge_port(host, networks, end, &addresses) {
                     Ok(port) if port.bridge == GATEWAY_BRIDGE => {}
                     Ok(port) => others.push(SecondaryInterface::Bridged(port)),
                     Err(reason) => {
-                        others.push(SecondaryInterface::Unenforced(format!("its link to {end} ({reason})")));
+                        others.push(SecondaryInterface::Unenforced(format!(
+                            "its link to {end} ({reason})"
+                        )));
                     }
                 }
             }
         }
         inside.remove(&LOOPBACK);
-        for address in inside.values().filter_map(|addresses| addresses.first()).take(LIMIT) {
+        for address in inside
+            .values()
+            .filter_map(|addresses| addresses.first())
+            .take(LIMIT)
+        {
             others.push(SecondaryInterface::Unenforced(format!(
                 "its interface with {} (not on a bridge of this host)",
                 address.addr()
@@ -156,14 +197,19 @@ impl InterfaceDiscovery {
 /// Dumps the addresses in the namespace with this nsid, or those of the host without its VIPs.
 async fn addresses(kernel: &Kernel, namespace: Option<i32>) -> Result<Addresses, Error> {
     let mut request = AddressMessage::default();
-    request.attributes.extend(namespace.map(AddressAttribute::TargetNetNsId));
+    request
+        .attributes
+        .extend(namespace.map(AddressAttribute::TargetNetNsId));
     let dump = || kernel.send(RouteNetlinkMessage::GetAddress(request.clone()), NLM_F_DUMP);
     let mut found = Addresses::new();
     for answer in retry_while_busy("addresses", "list", dump).await? {
         if let RouteNetlinkMessage::NewAddress(message) = answer
             && (namespace.is_some() || vip_mark(&message).is_none())
         {
-            found.entry(message.header.index).or_default().extend(observe::address_of(&message));
+            found
+                .entry(message.header.index)
+                .or_default()
+                .extend(observe::address_of(&message));
         }
     }
     Ok(found)
@@ -176,14 +222,20 @@ fn bridge_port(
     end: &str,
     addresses: &[IpNet],
 ) -> Result<BridgePort, String> {
-    let bridge = host.actual.links[end].bridge.clone().ok_or("not on a bridge")?;
+    let bridge = host.actual.links[end]
+        .bridge
+        .clone()
+        .ok_or("not on a bridge")?;
     let networks = subnets(host, networks, &bridge);
     if networks.is_empty() {
         return Err(format!("this host has no address on {bridge}"));
     }
     for network in &networks {
-        let setting =
-            if network.addr().is_ipv4() { "bridge-nf-call-iptables" } else { "bridge-nf-call-ip6tables" };
+        let setting = if network.addr().is_ipv4() {
+            "bridge-nf-call-iptables"
+        } else {
+            "bridge-nf-call-ip6tables"
+        };
         if !std::fs::read(format!("/proc/sys/net/bridge/{setting}"))
             .is_ok_and(|value| value.starts_with(b"1"))
         {
@@ -201,18 +253,36 @@ fn bridge_port(
 /// Returns the addresses at which others reach the host itself.
 fn own_addresses(host: &Observed, networks: &Addresses) -> impl Iterator<Item = IpNet> {
     let interfaces = host.seen.keys().filter(|name| *name != IPVS_INTERFACE);
-    interfaces.flat_map(|name| subnets(host, networks, name)).filter(|net| !net.addr().is_loopback())
+    interfaces
+        .flat_map(|name| subnets(host, networks, name))
+        .filter(|net| !net.addr().is_loopback())
 }
 
 /// Returns the host's addresses on a bridge, except the link-local one.
 fn subnets(host: &Observed, networks: &Addresses, bridge: &str) -> Vec<IpNet> {
-    let all = host.seen.get(bridge).and_then(|seen| networks.get(&seen.index)).into_iter().flatten();
-    all.copied().filter(|net| !matches!(net, IpNet::V6(six) if six.addr().is_unicast_link_local())).collect()
+    let all = host
+        .seen
+        .get(bridge)
+        .and_then(|seen| networks.get(&seen.index))
+        .into_iter()
+        .flatten();
+    all.copied()
+        .filter(|net| !matches!(net, IpNet::V6(six) if six.addr().is_unicast_link_local()))
+        .collect()
 }
 
-/// Returns a container's addresses within the `subnets` of a bridge. If others counted, a container could claim any
-/// address and have its own policies applied to that address.
+/// Returns a container's addresses within the `subnets` of a bridge. If others counted, a container
+/// could claim any address and have its own policies applied to that address.
 fn within(subnets: &[IpNet], addresses: &[IpNet]) -> BTreeSet<IpAddr> {
-    let fits = |address: &IpAddr| subnets.iter().any(|net| net.contains(address) && net.addr() != *address);
-    addresses.iter().map(IpNet::addr).filter(fits).take(LIMIT).collect()
+    let fits = |address: &IpAddr| {
+        subnets
+            .iter()
+            .any(|net| net.contains(address) && net.addr() != *address)
+    };
+    addresses
+        .iter()
+        .map(IpNet::addr)
+        .filter(fits)
+        .take(LIMIT)
+        .collect()
 }

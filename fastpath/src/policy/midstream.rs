@@ -1,4 +1,5 @@
-//! Policy enforcement for connections that conntrack picks up mid-stream, whose initiator is unknown.
+//! Policy enforcement for connections that conntrack picks up mid-stream, whose initiator is
+//! unknown.
 //!
 //! ```text
 //! chain evaluate {
@@ -8,11 +9,12 @@
 //! }
 //! ```
 //!
-//! If conntrack has not seen the start of a connection, it assumes that the next packet comes from the client. Port
-//! numbers prove nothing, because a client chooses its own. The connection is therefore labelled, and passes only if
-//! the policies allow it in both directions. UDP has no handshake, so a new flow is labelled if its ports look like
-//! those of a reply, and only in the first seconds after the table was created (`@young`). The label only ever adds
-//! checks, so a sender gains nothing by choosing its flags or ports.
+//! If conntrack has not seen the start of a connection, it assumes that the next packet comes from
+//! the client. Port numbers prove nothing, because a client chooses its own. The connection is
+//! therefore labelled, and passes only if the policies allow it in both directions. UDP has no
+//! handshake, so a new flow is labelled if its ports look like those of a reply, and only in the
+//! first seconds after the table was created (`@young`). The label only ever adds checks, so a
+//! sender gains nothing by choosing its flags or ports.
 
 use weft_nftables::builder::{goto, is_protocol, rule};
 use weft_nftables::field::{META_L4PROTO, TCP_FLAGS};
@@ -28,14 +30,19 @@ const SYN: u8 = 2;
 const ACK: u8 = 16;
 /// The first ephemeral port (the default of `net.ipv4.ip_local_port_range`).
 const CLIENT_PORTS: u16 = 32_768;
-/// For this many seconds after the table is created, a new UDP flow may be one that began before conntrack was enabled.
+/// For this many seconds after the table is created, a new UDP flow may be one that began before
+/// conntrack was enabled.
 const YOUNG: u64 = 10;
 const MIDSTREAM: &str = "midstream";
 
-/// Returns the rules of the chain `evaluate` that label mid-stream pickups and send them to the chain `midstream`.
+/// Returns the rules of the chain `evaluate` that label mid-stream pickups and send them to the
+/// chain `midstream`.
 pub(super) fn dispatch_rules() -> Vec<Rule> {
     let mut rules = label_rules();
-    rules.push(rule("initiator unknown", [is_labelled(), vec![goto(MIDSTREAM)]].concat()));
+    rules.push(rule(
+        "initiator unknown",
+        [is_labelled(), vec![goto(MIDSTREAM)]].concat(),
+    ));
     rules
 }
 
@@ -47,12 +54,22 @@ pub(super) fn is_labelled() -> Vec<Expression> {
 /// Returns the rules that label mid-stream pickups.
 pub(super) fn label_rules() -> Vec<Rule> {
     let label = || pipeline::MIDSTREAM.set();
-    let no_beginning = vec![TCP_FLAGS, Expression::Masked(vec![SYN | ACK]), Expression::IsNot(vec![SYN])];
+    let no_beginning = vec![
+        TCP_FLAGS,
+        Expression::Masked(vec![SYN | ACK]),
+        Expression::IsNot(vec![SYN]),
+    ];
     let young = META_L4PROTO.within("young");
     vec![
         rule(
             "TCP picked up mid-stream",
-            [is_state(state::NEW), is_protocol(TCP), no_beginning, label()].concat(),
+            [
+                is_state(state::NEW),
+                is_protocol(TCP),
+                no_beginning,
+                label(),
+            ]
+            .concat(),
         ),
         rule(
             "UDP picked up mid-stream",
@@ -61,12 +78,19 @@ pub(super) fn label_rules() -> Vec<Rule> {
     ]
 }
 
-/// Adds the chain that evaluates connections picked up mid-stream, with each end as the client, and its set.
+/// Adds the chain that evaluates connections picked up mid-stream, with each end as the client, and
+/// its set.
 pub(super) fn add_to(table: &mut Table) {
-    let both_ways =
-        End::ALL.map(|sender| Direction::ALL.map(|direction| look_up(direction, sender)).concat());
+    let both_ways = End::ALL.map(|sender| {
+        Direction::ALL
+            .map(|direction| look_up(direction, sender))
+            .concat()
+    });
     add_chain(table, MIDSTREAM, both_ways.concat());
-    let young = Set { elements: [Element::Protocol(UDP)].into(), ..Set::dynamic(Key::Protocol, YOUNG, 1) };
+    let young = Set {
+        elements: [Element::Protocol(UDP)].into(),
+        ..Set::dynamic(Key::Protocol, YOUNG, 1)
+    };
     table.sets.insert("young".to_owned(), young);
 }
 
@@ -74,5 +98,10 @@ pub(super) fn add_to(table: &mut Table) {
 fn looks_like_a_reply() -> Vec<Expression> {
     let [below, first] = [CLIENT_PORTS - 1, CLIENT_PORTS].map(|port| port.to_be_bytes().to_vec());
     let [source, destination] = End::ALL.map(|end| end.port(End::Client));
-    vec![source, Expression::AtMost(below), destination, Expression::AtLeast(first)]
+    vec![
+        source,
+        Expression::AtMost(below),
+        destination,
+        Expression::AtLeast(first),
+    ]
 }

@@ -1,8 +1,9 @@
 //! The `bridge` table that closes every container port without a permit.
 //!
-//! The other policy tables list the containers that policies restrict, so they cannot tell an unrestricted container
-//! from one that the router knows nothing about. This table lists the containers whose policies are in place, including
-//! the unrestricted ones. It exists once a cluster has had a policy, and while a container waits for its policies.
+//! The other policy tables list the containers that policies restrict, so they cannot tell an
+//! unrestricted container from one that the router knows nothing about. This table lists the
+//! containers whose policies are in place, including the unrestricted ones. It exists once a
+//! cluster has had a policy, and while a container waits for its policies.
 //!
 //! ```text
 //! table bridge weftpermit-<bridge> {
@@ -26,12 +27,13 @@
 //! }
 //! ```
 //!
-//! **Permits are revoked first and granted last** (see [`Grant`]), so a port is never open while its rules are missing,
-//! whichever step fails.
+//! **Permits are revoked first and granted last** (see [`Grant`]), so a port is never open while
+//! its rules are missing, whichever step fails.
 //!
-//! **ARP.** Docker starts a container a moment before it reveals the container's names. The container's first packets
-//! wait in its own kernel for an ARP reply, which would be requested again only after a second. The router therefore
-//! answers the requests in `asked` when it opens the port, and no packet is lost.
+//! **ARP.** Docker starts a container a moment before it reveals the container's names. The
+//! container's first packets wait in its own kernel for an ARP reply, which would be requested
+//! again only after a second. The router therefore answers the requests in `asked` when it opens
+//! the port, and no packet is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -59,22 +61,24 @@ pub(crate) const ASKED: (&str, Key) = ("asked", Key::InterfaceIpv4);
 const ASKED_TIMEOUT: u64 = 30;
 const ASKED_SIZE: u32 = 1024;
 
-/// The container ports that may send and receive frames. All other container ports of the bridge are closed.
+/// The container ports that may send and receive frames. All other container ports of the bridge
+/// are closed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Permits {
     /// The host veths of the containers whose policies are known.
     pub ports: BTreeSet<String>,
     /// The ports that containers without a permit have on other programs' bridges.
     pub closed_elsewhere: BTreeSet<String>,
-    /// The addresses that may use Docker's gateway bridge, by the host veth of their container. `None` leaves that
-    /// bridge open.
+    /// The addresses that may use Docker's gateway bridge, by the host veth of their container.
+    /// `None` leaves that bridge open.
     pub gateway: Option<BTreeMap<String, BTreeSet<IpAddr>>>,
-    /// A number that identifies the policies. A router that finds it at startup knows that the cluster has had a
-    /// policy, even if its state is lost.
+    /// A number that identifies the policies. A router that finds it at startup knows that the
+    /// cluster has had a policy, even if its state is lost.
     pub stamp: Option<u32>,
 }
 
-/// Which of the desired permits to add to the kernel. Permits that are no longer desired are always removed.
+/// Which of the desired permits to add to the kernel. Permits that are no longer desired are always
+/// removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Grant {
     /// None, because the rules are about to be written.
@@ -94,27 +98,47 @@ impl Permits {
 
     fn table(&self, bridge: &BridgeName) -> Table {
         let interfaces = |names: &BTreeSet<String>| {
-            Set::new(Key::Interface, names.iter().cloned().map(Element::Interface).collect())
+            Set::new(
+                Key::Interface,
+                names.iter().cloned().map(Element::Interface).collect(),
+            )
         };
         let sets = [
             (PERMITS, interfaces(&self.ports)),
             (CLOSED, interfaces(&self.closed_elsewhere)),
-            (STAMP.0, Set::new(STAMP.1, self.stamp.into_iter().map(Element::Mark).collect())),
+            (
+                STAMP.0,
+                Set::new(STAMP.1, self.stamp.into_iter().map(Element::Mark).collect()),
+            ),
             (ASKED.0, Set::dynamic(ASKED.1, ASKED_TIMEOUT, ASKED_SIZE)),
         ];
-        let mut table =
-            Table { sets: sets.map(|(name, set)| (name.to_owned(), set)).into(), ..Table::default() };
+        let mut table = Table {
+            sets: sets.map(|(name, set)| (name.to_owned(), set)).into(),
+            ..Table::default()
+        };
         let from = self
             .is_closed(bridge, Meta::InterfaceIn, Meta::GroupIn)
             .map(|closed| rule("closed port", [closed, vec![goto(FROM_CLOSED)]].concat()));
         let to = self
             .is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut)
             .map(|closed| Blame::OutputPort.drop(DropReason::PolicyPending, closed));
-        table.chains.insert("prerouting".to_owned(), pipeline::PERMITS_IN.with(from.collect()));
-        table.chains.insert("postrouting".to_owned(), pipeline::PERMITS_OUT.with(to.collect()));
-        let remember = concat([IIFNAME, ARP_DADDR_IP], Expression::UpdateSet(ASKED.0.to_owned()));
+        table.chains.insert(
+            "prerouting".to_owned(),
+            pipeline::PERMITS_IN.with(from.collect()),
+        );
+        table.chains.insert(
+            "postrouting".to_owned(),
+            pipeline::PERMITS_OUT.with(to.collect()),
+        );
+        let remember = concat(
+            [IIFNAME, ARP_DADDR_IP],
+            Expression::UpdateSet(ASKED.0.to_owned()),
+        );
         let rules = vec![
-            rule("record the ARP request", [ETHER_TYPE.is(ARP), remember].concat()),
+            rule(
+                "record the ARP request",
+                [ETHER_TYPE.is(ARP), remember].concat(),
+            ),
             Blame::InputPort.drop(DropReason::PolicyPending, Vec::new()),
         ];
         add_chain(&mut table, FROM_CLOSED, rules);
@@ -137,19 +161,40 @@ impl Permits {
             is(&GROUP.to_ne_bytes()),
         ];
         // Every frame would pay for a lookup in the empty set.
-        let other = (!self.closed_elsewhere.is_empty()).then(|| vec![Expression::Meta(name), within(CLOSED)]);
+        let other = (!self.closed_elsewhere.is_empty())
+            .then(|| vec![Expression::Meta(name), within(CLOSED)]);
         [ours].into_iter().chain(other)
     }
 
     /// Returns these permits without those that the kernel lacks and that `may_add` rejects.
     fn limited(&self, found: Option<&Table>, may_add: impl Fn(&str) -> bool) -> Self {
         // Without the table every port is open, so creating it opens none.
-        let Some(found) = found else { return Self { stamp: None, ..self.clone() } };
-        let elements = |set: &str| found.sets.get(set).into_iter().flat_map(|set| set.elements.iter());
-        let has = |set: &str, element| found.sets.get(set).is_some_and(|set| set.elements.contains(&element));
+        let Some(found) = found else {
+            return Self {
+                stamp: None,
+                ..self.clone()
+            };
+        };
+        let elements = |set: &str| {
+            found
+                .sets
+                .get(set)
+                .into_iter()
+                .flat_map(|set| set.elements.iter())
+        };
+        let has = |set: &str, element| {
+            found
+                .sets
+                .get(set)
+                .is_some_and(|set| set.elements.contains(&element))
+        };
         let mut limited = self.clone();
-        limited.ports.retain(|port| may_add(port) || has(PERMITS, Element::Interface(port.clone())));
-        limited.stamp = self.stamp.filter(|stamp| has(STAMP.0, Element::Mark(*stamp)));
+        limited
+            .ports
+            .retain(|port| may_add(port) || has(PERMITS, Element::Interface(port.clone())));
+        limited.stamp = self
+            .stamp
+            .filter(|stamp| has(STAMP.0, Element::Mark(*stamp)));
         for element in elements(CLOSED) {
             if let Element::Interface(port) = element {
                 limited.closed_elsewhere.insert(port);
@@ -169,10 +214,15 @@ pub(crate) fn opens(changes: &[TableChange], port: &str) -> bool {
 }
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Bridge, name: table_name("permit", bridge), what: WHAT }
+    TableId {
+        family: Family::Bridge,
+        name: table_name("permit", bridge),
+        what: WHAT,
+    }
 }
 
-/// Returns the changes that reconcile the table. `isolated` are the host veths of the containers that need rules.
+/// Returns the changes that reconcile the table. `isolated` are the host veths of the containers
+/// that need rules.
 pub(super) fn plan(
     wanted: Option<&Permits>,
     isolated: &BTreeSet<String>,
@@ -180,10 +230,14 @@ pub(super) fn plan(
     bridge: &BridgeName,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
-    let Some(wanted) = wanted else { return Table::plan(None, found, WHAT) };
+    let Some(wanted) = wanted else {
+        return Table::plan(None, found, WHAT);
+    };
     let table = match grant {
         Grant::Nothing => wanted.limited(found, |_| false).table(bridge),
-        Grant::Unrestricted => wanted.limited(found, |port| !isolated.contains(port)).table(bridge),
+        Grant::Unrestricted => wanted
+            .limited(found, |port| !isolated.contains(port))
+            .table(bridge),
         Grant::All => wanted.table(bridge),
     };
     let summary = format!("{} containers", wanted.ports.len());
@@ -204,13 +258,30 @@ mod tests {
     fn a_port_opens_only_after_its_rules_are_in_effect() {
         let (bridge, mut kernel) = (BridgeName::default(), TableState::default());
         let mut write = |ports: &[&str], grant| {
-            let wanted = Permits { ports: names(ports), stamp: Some(7), ..Permits::default() };
-            let changes = plan(Some(&wanted), &names(&["isolated"]), grant, &bridge, kernel.table.as_ref());
+            let wanted = Permits {
+                ports: names(ports),
+                stamp: Some(7),
+                ..Permits::default()
+            };
+            let changes = plan(
+                Some(&wanted),
+                &names(&["isolated"]),
+                grant,
+                &bridge,
+                kernel.table.as_ref(),
+            );
             changes.iter().for_each(|change| kernel.after(change));
             let sets = &kernel.table.as_ref().unwrap().sets;
-            (sets[PERMITS].elements.iter().count(), sets[STAMP.0].elements.iter().count())
+            (
+                sets[PERMITS].elements.iter().count(),
+                sets[STAMP.0].elements.iter().count(),
+            )
         };
-        assert_eq!(write(&["stays", "goes"], Grant::Nothing), (2, 0), "the first policy interrupts no port");
+        assert_eq!(
+            write(&["stays", "goes"], Grant::Nothing),
+            (2, 0),
+            "the first policy interrupts no port"
+        );
         let next = ["stays", "free", "isolated"];
         assert_eq!(write(&next, Grant::Nothing), (1, 0));
         assert_eq!(write(&next, Grant::Unrestricted), (2, 0));

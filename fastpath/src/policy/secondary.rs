@@ -1,8 +1,8 @@
 //! The secondary interfaces of our containers, such as the one on Docker's `docker_gwbridge`.
 //!
-//! Policies must also be enforced on secondary interfaces (see `policy`), and their traffic must not reach the mesh
-//! ports. Two tables drop that traffic, one for bridge ports and one for routed interfaces. The tables exist
-//! only while they are needed.
+//! Policies must also be enforced on secondary interfaces (see `policy`), and their traffic must
+//! not reach the mesh ports. Two tables drop that traffic, one for bridge ports and one for routed
+//! interfaces. The tables exist only while they are needed.
 //!
 //! ```text
 //! table bridge|inet weftother-<bridge> {
@@ -10,7 +10,8 @@
 //! }
 //! ```
 //!
-//! The rules match individual ports and not their bridge, because real peers may be behind its other ports.
+//! The rules match individual ports and not their bridge, because real peers may be behind its
+//! other ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,14 +40,16 @@ pub(crate) const INTERFACES: &str = "interfaces";
 pub struct SecondaryInterfaces {
     /// The secondary interfaces of each container that has any, by the host veth of its Weft link.
     pub containers: BTreeMap<String, Vec<SecondaryInterface>>,
-    /// The other programs' bridges of each container that is on any, by the same key. Every scan finds them.
+    /// The other programs' bridges of each container that is on any, by the same key. Every scan
+    /// finds them.
     pub bridges: BTreeMap<String, BTreeSet<String>>,
-    /// The host interfaces on which packets from secondary interfaces arrive. An interface stays listed even if its
-    /// container has deleted its Weft link.
+    /// The host interfaces on which packets from secondary interfaces arrive. An interface stays
+    /// listed even if its container has deleted its Weft link.
     pub ingress: BTreeSet<String>,
     /// Docker's gateway bridge.
     pub gateway_bridge: GatewayBridge,
-    /// The host's addresses, except VIPs and those of loopback, IPv6 link-local and Kubernetes services.
+    /// The host's addresses, except VIPs and those of loopback, IPv6 link-local and Kubernetes
+    /// services.
     pub host_addresses: BTreeSet<IpNet>,
 }
 
@@ -55,17 +58,22 @@ pub struct SecondaryInterfaces {
 pub struct GatewayBridge {
     /// The host's addresses on it, with their prefix lengths.
     pub subnets: Vec<IpNet>,
-    /// Whether it has ports that are not those of our containers, as with Swarm. It then needs no permits.
+    /// Whether it has ports that are not those of our containers, as with Swarm. It then needs no
+    /// permits.
     pub is_shared: bool,
 }
 
 impl SecondaryInterfaces {
-    /// Returns the port on Docker's gateway bridge of the container with this host veth, and its MAC address there.
+    /// Returns the port on Docker's gateway bridge of the container with this host veth, and its
+    /// MAC address there.
     pub fn gateway_port(&self, host_veth: &str) -> Option<(&BridgePort, MacAddr)> {
-        self.containers.get(host_veth)?.iter().find_map(|interface| match interface {
-            SecondaryInterface::Bridged(port) => Some((port, port.pinned_mac?)),
-            SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
-        })
+        self.containers
+            .get(host_veth)?
+            .iter()
+            .find_map(|interface| match interface {
+                SecondaryInterface::Bridged(port) => Some((port, port.pinned_mac?)),
+                SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
+            })
     }
 
     /// Returns the addresses of all containers on other programs' bridges.
@@ -83,11 +91,14 @@ impl SecondaryInterfaces {
 /// An interface that a container has besides one of its Weft links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SecondaryInterface {
-    /// An interface on a bridge of this host that passes packets to netfilter, so policies can be enforced.
+    /// An interface on a bridge of this host that passes packets to netfilter, so policies can be
+    /// enforced.
     Bridged(BridgePort),
-    /// A further link to the Weft bridge, by its host veth. It has its own names and labels, and so its own policies.
+    /// A further link to the Weft bridge, by its host veth. It has its own names and labels, and so
+    /// its own policies.
     Weft(String),
-    /// An interface on which policies cannot be enforced. The text names the interface and the reason.
+    /// An interface on which policies cannot be enforced. The text names the interface and the
+    /// reason.
     Unenforced(String),
 }
 
@@ -100,31 +111,54 @@ pub struct BridgePort {
     pub host_veth: String,
     /// The container's addresses within the networks of that bridge.
     pub addresses: BTreeSet<IpAddr>,
-    /// On Docker's gateway bridge, the MAC address with which the port came up. `addresses` are then fixed too.
+    /// On Docker's gateway bridge, the MAC address with which the port came up. `addresses` are
+    /// then fixed too.
     pub pinned_mac: Option<MacAddr>,
 }
 
 pub(crate) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
-    TableId { family, name: table_name("other", bridge), what: WHAT }
+    TableId {
+        family,
+        name: table_name("other", bridge),
+        what: WHAT,
+    }
 }
 
 /// Builds the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh ports.
 pub(crate) fn table(family: Family, filter: &Filter, ingress: &BTreeSet<String>) -> Table {
-    let is_ipv4 = if family == Family::Bridge { META_PROTOCOL.is(IPV4) } else { IpVersion::V4.only() };
+    let is_ipv4 = if family == Family::Bridge {
+        META_PROTOCOL.is(IPV4)
+    } else {
+        IpVersion::V4.only()
+    };
     let from_container = IIFNAME.within(INTERFACES);
     let to_loopback = inside(IP_DADDR, LOOPBACK);
-    let mut rules = vec![
-        Blame::InputPort.drop(DropReason::LoopbackAddress, [is_ipv4, to_loopback, from_container].concat()),
-    ];
-    for (protocol, ports) in [(Protocol::Tcp, &filter.mesh_tcp), (Protocol::Udp, &filter.mesh_udp)] {
+    let mut rules = vec![Blame::InputPort.drop(
+        DropReason::LoopbackAddress,
+        [is_ipv4, to_loopback, from_container].concat(),
+    )];
+    for (protocol, ports) in [
+        (Protocol::Tcp, &filter.mesh_tcp),
+        (Protocol::Udp, &filter.mesh_udp),
+    ] {
         for port in ports {
-            let conditions = [TH_DPORT.is(*port), is_protocol(protocol.number()), IIFNAME.within(INTERFACES)];
+            let conditions = [
+                TH_DPORT.is(*port),
+                is_protocol(protocol.number()),
+                IIFNAME.within(INTERFACES),
+            ];
             rules.push(Blame::InputPort.drop(DropReason::MeshPort, conditions.concat()));
         }
     }
-    let interfaces = Set::new(Key::Interface, ingress.iter().cloned().map(Element::Interface).collect());
-    let base =
-        if family == Family::Bridge { pipeline::SECONDARY_FRAMES } else { pipeline::SECONDARY_PACKETS };
+    let interfaces = Set::new(
+        Key::Interface,
+        ingress.iter().cloned().map(Element::Interface).collect(),
+    );
+    let base = if family == Family::Bridge {
+        pipeline::SECONDARY_FRAMES
+    } else {
+        pipeline::SECONDARY_PACKETS
+    };
     with_counters(Table {
         flags: 0,
         chains: [("prerouting".to_owned(), base.with(rules))].into(),

@@ -1,4 +1,5 @@
-//! Tests the nftables changes when containers and policies change. `weft-tests` checks what the rules allow.
+//! Tests the nftables changes when containers and policies change. `weft-tests` checks what the
+//! rules allow.
 
 use serde_json::{Value, json};
 use weft_nftables::TableState;
@@ -38,7 +39,11 @@ fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
         let addresses = [[10, 0, 0, *at].into()].into();
         (
             format!("wv{at}"),
-            Member { other_ports: Vec::new(), addresses, endpoints: vec![u32::from(*at) - 1] },
+            Member {
+                other_ports: Vec::new(),
+                addresses,
+                endpoints: vec![u32::from(*at) - 1],
+            },
         )
     };
     let members = here.iter().map(member).collect();
@@ -52,19 +57,24 @@ fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
     )
 }
 
-/// Applies the plan to a model of the kernel, and returns it as text, without the version bump that every change has.
+/// Applies the plan to a model of the kernel, and returns it as text, without the version bump that
+/// every change has.
 fn step(found: &mut [TableState; 2], wanted: &Enforcement) -> Vec<String> {
     let changes = found.iter().all(|state| state.table.is_some()) && !wanted.is_empty();
     let mut lines = Vec::new();
-    for (plan, state) in [Enforcement::plan_packets, Enforcement::plan_frames].into_iter().zip(found) {
+    for (plan, state) in [Enforcement::plan_packets, Enforcement::plan_frames]
+        .into_iter()
+        .zip(found)
+    {
         for change in plan(wanted, state.table.as_ref()) {
             lines.push(change.to_string());
             state.after(&change);
         }
         assert_eq!(plan(wanted, state.table.as_ref()), []);
     }
-    let is_version =
-        |line: &mut String| line.contains(" current: ") || line == "network policies: rewrite 1 chains";
+    let is_version = |line: &mut String| {
+        line.contains(" current: ") || line == "network policies: rewrite 1 chains"
+    };
     let version: Vec<String> = lines.extract_if(.., is_version).collect();
     assert_eq!(version.len(), if changes { 3 } else { 0 }, "{version:?}");
     lines
@@ -87,26 +97,61 @@ fn where_no_container_is_selected_there_is_nothing() {
 
 #[test]
 fn a_new_container_is_a_few_elements_and_a_policy_is_a_few_chains() {
-    let (odd, even) = (("odd", isolate("odd", "even")), ("even", isolate("even", "odd")));
+    let (odd, even) = (
+        ("odd", isolate("odd", "even")),
+        ("even", isolate("even", "odd")),
+    );
     let mut found = <[TableState; 2]>::default();
-    let first = step(&mut found, &enforcement(&objects(3, std::slice::from_ref(&odd)), &[1]));
-    assert_eq!(first[0], "create the network policies: 1 policies isolate 1 containers here");
+    let first = step(
+        &mut found,
+        &enforcement(&objects(3, std::slice::from_ref(&odd)), &[1]),
+    );
+    assert_eq!(
+        first[0],
+        "create the network policies: 1 policies isolate 1 containers here"
+    );
     assert_eq!(first.len(), 2);
     // A remote container joins the group that may connect.
-    let elsewhere = step(&mut found, &enforcement(&objects(4, std::slice::from_ref(&odd)), &[1]));
-    assert!(elsewhere.len() == 1 && elsewhere[0].ends_with(": 10.0.0.4"), "{elsewhere:?}");
+    let elsewhere = step(
+        &mut found,
+        &enforcement(&objects(4, std::slice::from_ref(&odd)), &[1]),
+    );
+    assert!(
+        elsewhere.len() == 1 && elsewhere[0].ends_with(": 10.0.0.4"),
+        "{elsewhere:?}"
+    );
     // Another local container reuses the same chains.
-    let here = step(&mut found, &enforcement(&objects(4, std::slice::from_ref(&odd)), &[1, 3]));
-    assert!(here.len() == 5 && here.iter().all(|line| line.contains("add to")), "{here:?}");
+    let here = step(
+        &mut found,
+        &enforcement(&objects(4, std::slice::from_ref(&odd)), &[1, 3]),
+    );
+    assert!(
+        here.len() == 5 && here.iter().all(|line| line.contains("add to")),
+        "{here:?}"
+    );
     // Another policy adds chains. The existing chains keep their counters.
-    let more = step(&mut found, &enforcement(&objects(4, &[odd.clone(), even]), &[1, 2, 3]));
+    let more = step(
+        &mut found,
+        &enforcement(&objects(4, &[odd.clone(), even]), &[1, 2, 3]),
+    );
     assert_eq!(more[0], "network policies: add 4 chains and 1 sets");
-    assert!(!more.iter().any(|line| line.contains("remove") || line.contains("replace")), "{more:?}");
+    assert!(
+        !more
+            .iter()
+            .any(|line| line.contains("remove") || line.contains("replace")),
+        "{more:?}"
+    );
     let less = step(&mut found, &enforcement(&objects(4, &[odd]), &[1, 3]));
-    assert!(less.contains(&"network policies: remove 4 chains and 1 sets".to_owned()), "{less:?}");
+    assert!(
+        less.contains(&"network policies: remove 4 chains and 1 sets".to_owned()),
+        "{less:?}"
+    );
     assert_eq!(
         step(&mut found, &Enforcement::default()),
-        ["delete the network policies", "delete the network policies for broadcasts"]
+        [
+            "delete the network policies",
+            "delete the network policies for broadcasts"
+        ]
     );
 }
 
@@ -123,15 +168,27 @@ fn policies_that_come_back_do_not_trust_what_they_have_allowed_before() {
     );
     step(&mut found, &Enforcement::default());
     step(&mut found, &enforcement(&objects, &[1]));
-    assert_ne!(found[0].table.as_ref().unwrap().sets["current"], first.sets["current"]);
+    assert_ne!(
+        found[0].table.as_ref().unwrap().sets["current"],
+        first.sets["current"]
+    );
 }
 
 #[test]
 fn rules_are_not_copied_for_each_container_with_other_policies() {
-    let rules: Vec<Value> = (1..=200).map(|port| json!({"ports": [{"port": port}]})).collect();
+    let rules: Vec<Value> = (1..=200)
+        .map(|port| json!({"ports": [{"port": port}]}))
+        .collect();
     let own = (1..=50).map(|at| ("own", isolate(&format!("c{at}"), "none")));
-    let mut objects = objects(50, &own.chain([("all", json!({"ingress": rules}))]).collect::<Vec<_>>());
-    objects.pods.iter_mut().for_each(|pod| pod.labels = labels([("name", pod.name.clone())]));
+    let mut objects = objects(
+        50,
+        &own.chain([("all", json!({"ingress": rules}))])
+            .collect::<Vec<_>>(),
+    );
+    objects
+        .pods
+        .iter_mut()
+        .for_each(|pod| pod.labels = labels([("name", pod.name.clone())]));
     let enforcement = enforcement(&objects, &(1..=50).collect::<Vec<_>>());
     let table = enforcement.packets_to_write().unwrap();
     let rules = table.chains.values().flat_map(|chain| &chain.rules);
@@ -144,28 +201,53 @@ fn rules_are_not_copied_for_each_container_with_other_policies() {
 
 #[test]
 fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
-    let rules: Vec<Value> = (1..=20).map(|port| json!({"ports": [{"port": port}]})).collect();
-    let policies =
-        objects(3, &[("all", json!({"ingress": rules})), ("own", isolate("even", "none"))]).resolve();
+    let rules: Vec<Value> = (1..=20)
+        .map(|port| json!({"ports": [{"port": port}]}))
+        .collect();
+    let policies = objects(
+        3,
+        &[
+            ("all", json!({"ingress": rules})),
+            ("own", isolate("even", "none")),
+        ],
+    )
+    .resolve();
     let member = |at: u8| Member {
         addresses: [[10, 0, 0, at].into()].into(),
         other_ports: Vec::new(),
         endpoints: vec![u32::from(at) - 1],
     };
     let here = [1, 2].map(|at| (format!("wv{at}"), member(at))).into();
-    let enforcement =
-        Enforcement::new(&BridgeName::default(), &[], &policies, &here, &[member(3)], &Marks::new(1));
+    let enforcement = Enforcement::new(
+        &BridgeName::default(),
+        &[],
+        &policies,
+        &here,
+        &[member(3)],
+        &Marks::new(1),
+    );
     let table = enforcement.packets_to_write().unwrap();
     let chain_of = |at: u8| {
-        let name = table.sets["ingress-4-to"].elements.iter().find_map(|element| {
-            let Element::Chain(address, name) = element else { return None };
-            (address == IpAddr::from([10, 0, 0, at])).then_some(name)
-        });
+        let name = table.sets["ingress-4-to"]
+            .elements
+            .iter()
+            .find_map(|element| {
+                let Element::Chain(address, name) = element else {
+                    return None;
+                };
+                (address == IpAddr::from([10, 0, 0, at])).then_some(name)
+            });
         &table.chains[&name.unwrap()]
     };
     assert_eq!(chain_of(1), chain_of(2));
     // A shared chain drops only packets to the containers that it was built for.
     let last = chain_of(3).rules.last().unwrap();
     assert_eq!(&*last.comment, "policy-isolated all");
-    assert!(!last.expressions.iter().any(|one| matches!(one, Expression::In(_))), "{last:?}");
+    assert!(
+        !last
+            .expressions
+            .iter()
+            .any(|one| matches!(one, Expression::In(_))),
+        "{last:?}"
+    );
 }

@@ -1,7 +1,8 @@
 //! Keeps a host from becoming a router because Weft needs IP forwarding.
 //!
-//! Weft never sets `net.ipv4.ip_forward`, which thus still says whether this host is meant to route. While it is 0,
-//! Weft enables forwarding on single interfaces, after it has restricted them:
+//! Weft never sets `net.ipv4.ip_forward`, which thus still says whether this host is meant to
+//! route. While it is 0, Weft enables forwarding on single interfaces, after it has restricted
+//! them:
 //!
 //! ```text
 //! table inet weftforwarding-<bridge> {                           (the rules for IPv6 are left out)
@@ -34,7 +35,8 @@ use crate::pipeline::{self, is_mark};
 
 const WHAT: &str = "forwarding filter";
 /// The IP protocols and ICMP types of redirects (RFC 792, RFC 4861).
-const REDIRECTS: [(IpVersion, u8, u8); 2] = [(IpVersion::V4, ICMP, 5), (IpVersion::V6, ICMPV6, 137)];
+const REDIRECTS: [(IpVersion, u8, u8); 2] =
+    [(IpVersion::V4, ICMP, 5), (IpVersion::V6, ICMPV6, 137)];
 
 /// The forwarding of one IP version on one interface.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,22 +46,34 @@ pub(crate) struct Forwarding {
 }
 
 impl Forwarding {
-    /// Returns the sysctl. Unlike `forwarding`, that for IPv6 keeps the routes from router advertisements.
+    /// Returns the sysctl. Unlike `forwarding`, that for IPv6 keeps the routes from router
+    /// advertisements.
     pub(crate) fn path(&self) -> String {
-        let (version, name) = if self.is_ipv6 { (6, "force_forwarding") } else { (4, "forwarding") };
+        let (version, name) = if self.is_ipv6 {
+            (6, "force_forwarding")
+        } else {
+            (4, "forwarding")
+        };
         format!("net/ipv{version}/conf/{}/{name}", self.interface)
     }
 }
 
 impl HostRouting {
     pub(super) fn opened(&self, version: IpVersion) -> impl Iterator<Item = &str> {
-        let opened = self.opened.iter().filter(move |nic| nic.is_ipv6 == (version == IpVersion::V6));
+        let opened = self
+            .opened
+            .iter()
+            .filter(move |nic| nic.is_ipv6 == (version == IpVersion::V6));
         opened.map(|nic| nic.interface.as_str())
     }
 }
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: table_name("forwarding", bridge), what: WHAT }
+    TableId {
+        family: Family::Inet,
+        name: table_name("forwarding", bridge),
+        what: WHAT,
+    }
 }
 
 /// Returns the changes that bring the table in the kernel (`found`) to the desired state.
@@ -72,10 +86,19 @@ pub(crate) fn plan(
 ) -> Vec<TableChange> {
     let wanted = (!host.opened.is_empty()).then(|| table(subnets, has_kube_proxy, host, bridge));
     let summary = format!("{} interfaces", host.opened.len());
-    Table::plan(wanted.as_ref().map(|table| (table, summary.as_str())), found, WHAT)
+    Table::plan(
+        wanted.as_ref().map(|table| (table, summary.as_str())),
+        found,
+        WHAT,
+    )
 }
 
-fn table(subnets: &SubnetRoutes, has_kube_proxy: bool, host: &HostRouting, bridge: &BridgeName) -> Table {
+fn table(
+    subnets: &SubnetRoutes,
+    has_kube_proxy: bool,
+    host: &HostRouting,
+    bridge: &BridgeName,
+) -> Table {
     let mut table = Table::default();
     let mut output = Vec::new();
     let mut forward = vec![
@@ -90,18 +113,28 @@ fn table(subnets: &SubnetRoutes, has_kube_proxy: bool, host: &HostRouting, bridg
         forward.push(accept("Kubernetes service", is_dnat()));
     }
     if !subnets.own.is_empty() {
-        forward.push(accept("between subnets of this host", is_mark(mark(bridge, HERE))));
+        forward.push(accept(
+            "between subnets of this host",
+            is_mark(mark(bridge, HERE)),
+        ));
         forward.push(accept("reply", is_reply()));
     }
     for (version, protocol, redirect) in REDIRECTS {
         let set = version.name("opened");
         forward.push(version.restrict(drop(DropReason::NotARouter, IIFNAME.within(&set))));
-        // The kernel sends a redirect before the packet is filtered, and the sender would then bypass this host.
-        output
-            .push(suppress("ICMP redirect", [is_message(protocol, redirect), OIFNAME.within(&set)].concat()));
+        // The kernel sends a redirect before the packet is filtered, and the sender would then
+        // bypass this host.
+        output.push(suppress(
+            "ICMP redirect",
+            [is_message(protocol, redirect), OIFNAME.within(&set)].concat(),
+        ));
         table.sets.insert(set, interfaces(host.opened(version)));
     }
-    table.chains.insert("forward".to_owned(), pipeline::NOT_A_ROUTER.with(forward));
-    table.chains.insert("output".to_owned(), pipeline::NIC_REDIRECTS.with(output));
+    table
+        .chains
+        .insert("forward".to_owned(), pipeline::NOT_A_ROUTER.with(forward));
+    table
+        .chains
+        .insert("output".to_owned(), pipeline::NIC_REDIRECTS.with(output));
     table
 }

@@ -36,13 +36,20 @@ pub struct RouteKeeper {
     /// Whether the kernel is known to have no route to an announcer.
     is_clean: bool,
     guard: Guard,
-    /// The interfaces and the subnets at the last dump of the routes; `None` if the next call must dump them.
+    /// The interfaces and the subnets at the last dump of the routes; `None` if the next call must
+    /// dump them.
     dumped_for: Option<(BTreeMap<String, Interface>, BTreeSet<IpNet>)>,
 }
 
 impl RouteKeeper {
     pub(crate) fn new(bridge: BridgeName, kernel: Kernel) -> Self {
-        Self { guard: Guard::new(&bridge), bridge, kernel, is_clean: false, dumped_for: None }
+        Self {
+            guard: Guard::new(&bridge),
+            bridge,
+            kernel,
+            is_clean: false,
+            dumped_for: None,
+        }
     }
 
     /// Notes that a route or a routing rule has changed.
@@ -50,7 +57,8 @@ impl RouteKeeper {
         self.dumped_for = None;
     }
 
-    /// Brings `host` up to date. A host may have a million routes, so they are dumped only after a change.
+    /// Brings `host` up to date. A host may have a million routes, so they are dumped only after a
+    /// change.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out. `host` then keeps its routes.
@@ -60,9 +68,12 @@ impl RouteKeeper {
         host: &mut Arc<HostRouting>,
     ) -> Result<(), Error> {
         Arc::make_mut(host).has_subnets = subnets.prefixes().next().is_some();
-        // The kernel sends no notification for routes that go with their interface, or that lose the carrier.
+        // The kernel sends no notification for routes that go with their interface, or that lose
+        // the carrier.
         let interfaces = observe::interfaces(&self.kernel).await?;
-        let bridges = interfaces.iter().filter_map(|(name, nic)| Some((name.clone(), nic.bridge_mac?)));
+        let bridges = interfaces
+            .iter()
+            .filter_map(|(name, nic)| Some((name.clone(), nic.bridge_mac?)));
         Arc::make_mut(host).bridges = bridges.collect();
         let inputs = Some((interfaces, subnets.prefixes().collect()));
         if self.dumped_for != inputs {
@@ -79,7 +90,8 @@ impl RouteKeeper {
         Ok(())
     }
 
-    /// Writes the routes and rules for every sender, where they differ from what [`Self::observe`] has found.
+    /// Writes the routes and rules for every sender, where they differ from what [`Self::observe`]
+    /// has found.
     ///
     /// # Errors
     /// Returns the first change that the kernel rejected.
@@ -89,7 +101,10 @@ impl RouteKeeper {
         ports: &Reserved,
         host: &HostRouting,
     ) -> Result<(), Error> {
-        let result = self.guard.converge(&self.kernel, &self.bridge, subnets, ports, host).await;
+        let result = self
+            .guard
+            .converge(&self.kernel, &self.bridge, subnets, ports, host)
+            .await;
         result.inspect_err(|_| self.routes_changed())
     }
 
@@ -97,17 +112,27 @@ impl RouteKeeper {
     ///
     /// # Errors
     /// Fails if a netlink request times out.
-    pub async fn diverted(&self, subnets: &SubnetRoutes, host: &HostRouting) -> Result<Vec<Problem>, Error> {
+    pub async fn diverted(
+        &self,
+        subnets: &SubnetRoutes,
+        host: &HostRouting,
+    ) -> Result<Vec<Problem>, Error> {
         let targets = subnets.targets(host);
-        let is_remote =
-            |address: &IpAddr| longest_match(&targets, (*address).into()).is_some_and(Target::is_remote);
+        let is_remote = |address: &IpAddr| {
+            longest_match(&targets, (*address).into()).is_some_and(Target::is_remote)
+        };
         let mut problems = Vec::new();
         for subnet in subnets.routes.keys() {
             // One end of the subnet may be on a link of this host.
             let mut ends = subnet.hosts().take(1).chain(subnet.hosts().next_back());
-            let Some(address) = ends.find(is_remote) else { continue };
+            let Some(address) = ends.find(is_remote) else {
+                continue;
+            };
             let device = device_towards(&self.kernel, address).await?;
-            if device.as_deref().is_none_or(|device| device != self.bridge.as_str() && device != "lo") {
+            if device
+                .as_deref()
+                .is_none_or(|device| device != self.bridge.as_str() && device != "lo")
+            {
                 problems.push(diverted(*subnet, device.as_deref()));
             }
             if problems.len() == REPORT_LIMIT {
@@ -132,10 +157,17 @@ impl RouteKeeper {
         for (mac, number) in subnets.numbered() {
             let addresses = subnets.announcers.get(&mac).into_iter().flatten();
             wanted.extend(
-                addresses.map(|address| (mark(&self.bridge, number), *address, VipOwner::At(*address))),
+                addresses
+                    .map(|address| (mark(&self.bridge, number), *address, VipOwner::At(*address))),
             );
         }
-        routes::converge(&self.kernel, &self.bridge, route_marks_of(&self.bridge), &wanted).await?;
+        routes::converge(
+            &self.kernel,
+            &self.bridge,
+            route_marks_of(&self.bridge),
+            &wanted,
+        )
+        .await?;
         self.is_clean = wanted.is_empty();
         Ok(())
     }
@@ -161,7 +193,10 @@ fn diverted(subnet: IpNet, device: Option<&str>) -> Problem {
     Problem::error(
         Code::RouteDiverted,
         subnet,
-        format!("another program's routing rule sends packets for {subnet} {route}, not into the overlay"),
+        format!(
+            "another program's routing rule sends packets for {subnet} {route}, not into the \
+             overlay"
+        ),
         Remedy::new("put a routing rule before that of the VPN, now and whenever the VPN starts")
             .with(Command::local(add.split(' '))),
     )

@@ -1,4 +1,5 @@
-//! What the host routes by itself. The reconciler reads this from the kernel before it writes any rule.
+//! What the host routes by itself. The reconciler reads this from the kernel before it writes any
+//! rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,8 @@ use crate::MacAddr;
 pub struct HostRouting {
     /// Whether there are routed subnets.
     pub(crate) has_subnets: bool,
-    /// The routes of other programs that overlap a routed subnet, with one element for each next hop.
+    /// The routes of other programs that overlap a routed subnet, with one element for each next
+    /// hop.
     pub(crate) routes: BTreeSet<Route>,
     /// The MAC address of each bridge of another program on which the host has an address.
     pub(crate) bridges: BTreeMap<String, MacAddr>,
@@ -53,32 +55,60 @@ impl HostRouting {
     /// Returns how the host reaches each subnet that it announces.
     pub fn reach(&self, subnets: &SubnetRoutes) -> BTreeMap<IpNet, Reach> {
         let reach = |(subnet, own): (&IpNet, &OwnSubnet)| {
-            let working = self.routes_into(*subnet, *own).into_iter().filter(|route| route.has_carrier);
-            let all =
-                working.map(|route| if route.is_default() { Reach::DefaultRoute } else { Reach::Route });
+            let working = self
+                .routes_into(*subnet, *own)
+                .into_iter()
+                .filter(|route| route.has_carrier);
+            let all = working.map(|route| {
+                if route.is_default() {
+                    Reach::DefaultRoute
+                } else {
+                    Reach::Route
+                }
+            });
             (*subnet, all.min().unwrap_or(Reach::CutOff))
         };
         subnets.own.iter().map(reach).collect()
     }
 
     pub(super) fn on_link(&self) -> impl Iterator<Item = IpNet> {
-        let routes = self.routes.iter().filter(|route| route.is_on_link && route.has_carrier);
-        routes.filter(|route| !route.is_default()).map(|route| route.destination)
+        let routes = self
+            .routes
+            .iter()
+            .filter(|route| route.is_on_link && route.has_carrier);
+        routes
+            .filter(|route| !route.is_default())
+            .map(|route| route.destination)
     }
 
     pub(super) fn interfaces_into(&self, subnet: IpNet, own: OwnSubnet) -> BTreeSet<&str> {
-        self.routes_into(subnet, own).into_iter().map(|route| route.interface.as_str()).collect()
+        self.routes_into(subnet, own)
+            .into_iter()
+            .map(|route| route.interface.as_str())
+            .collect()
     }
 
-    /// Returns the routes within a subnet, and the longest around it. The default route counts only if there has never
-    /// been another, because it usually leads to the internet.
+    /// Returns the routes within a subnet, and the longest around it. The default route counts only
+    /// if there has never been another, because it usually leads to the internet.
     fn routes_into(&self, subnet: IpNet, own: OwnSubnet) -> Vec<&Route> {
-        let around = || self.routes.iter().filter(|route| route.destination.contains(&subnet));
-        let longest = around().filter(|route| !route.is_default()).map(|route| route.destination).max();
-        let leads_there =
-            |route: &&Route| subnet.contains(&route.destination) || Some(route.destination) == longest;
+        let around = || {
+            self.routes
+                .iter()
+                .filter(|route| route.destination.contains(&subnet))
+        };
+        let longest = around()
+            .filter(|route| !route.is_default())
+            .map(|route| route.destination)
+            .max();
+        let leads_there = |route: &&Route| {
+            subnet.contains(&route.destination) || Some(route.destination) == longest
+        };
         let routes: Vec<_> = self.routes.iter().filter(leads_there).collect();
-        if routes.is_empty() && !own.had_route { around().collect() } else { routes }
+        if routes.is_empty() && !own.had_route {
+            around().collect()
+        } else {
+            routes
+        }
     }
 }
 
@@ -92,15 +122,22 @@ mod tests {
     }
 
     fn host() -> HostRouting {
-        let routes =
-            [("0.0.0.0/0", "wan"), ("10.0.0.0/8", "vpn"), ("10.1.1.0/24", "lan"), ("172.20.1.0/24", "dead")];
+        let routes = [
+            ("0.0.0.0/0", "wan"),
+            ("10.0.0.0/8", "vpn"),
+            ("10.1.1.0/24", "lan"),
+            ("172.20.1.0/24", "dead"),
+        ];
         let routes = routes.map(|(destination, interface)| Route {
             destination: net(destination),
             interface: interface.to_owned(),
             is_on_link: interface != "vpn",
             has_carrier: interface != "dead",
         });
-        HostRouting { routes: routes.into(), ..HostRouting::default() }
+        HostRouting {
+            routes: routes.into(),
+            ..HostRouting::default()
+        }
     }
 
     #[test]
@@ -112,19 +149,37 @@ mod tests {
             ("192.0.2.0/24", false, &["wan"], Reach::DefaultRoute),
             ("192.0.2.0/24", true, &[], Reach::CutOff),
         ] {
-            let own = OwnSubnet { is_approved: true, is_admitted: true, had_route };
-            let subnets = SubnetRoutes { own: [(net(subnet), own)].into(), ..SubnetRoutes::default() };
-            assert_eq!(Vec::from_iter(host().interfaces_into(net(subnet), own)), interfaces, "{subnet}");
+            let own = OwnSubnet {
+                is_approved: true,
+                is_admitted: true,
+                had_route,
+            };
+            let subnets = SubnetRoutes {
+                own: [(net(subnet), own)].into(),
+                ..SubnetRoutes::default()
+            };
+            assert_eq!(
+                Vec::from_iter(host().interfaces_into(net(subnet), own)),
+                interfaces,
+                "{subnet}"
+            );
             assert_eq!(host().reach(&subnets)[&net(subnet)], reach, "{subnet}");
         }
     }
 
     #[test]
     fn a_working_link_beats_a_wider_and_a_narrower_announcement() {
-        let routes =
-            ["10.1.0.0/16", "10.1.1.7/32", "172.20.1.0/24"].map(|subnet| (net(subnet), NextHop::Nowhere));
-        let mut targets = SubnetRoutes { routes: routes.into(), ..SubnetRoutes::default() }.targets(&host());
+        let routes = ["10.1.0.0/16", "10.1.1.7/32", "172.20.1.0/24"]
+            .map(|subnet| (net(subnet), NextHop::Nowhere));
+        let mut targets = SubnetRoutes {
+            routes: routes.into(),
+            ..SubnetRoutes::default()
+        }
+        .targets(&host());
         targets.retain(|_, target| target.is_on_link);
-        assert_eq!(Vec::from_iter(targets.into_keys()), ["10.1.1.0/24", "10.1.1.7/32"].map(net));
+        assert_eq!(
+            Vec::from_iter(targets.into_keys()),
+            ["10.1.1.0/24", "10.1.1.7/32"].map(net)
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! The frames that routers use to find the owner of a VIP: ARP (RFC 826, RFC 5227) and neighbour discovery (RFC 4861).
+//! The frames that routers use to find the owner of a VIP: ARP (RFC 826, RFC 5227) and neighbour
+//! discovery (RFC 4861).
 //!
-//! The frames are ordinary requests, so any kernel replies for its own addresses, even if no router runs there. The
-//! owner of a VIP also sends requests for it, to detect conflicts. The owner's requests carry its election *term* in
-//! six bytes that other hosts ignore: the target hardware address in ARP, or a nonce option (RFC 7527).
+//! The frames are ordinary requests, so any kernel replies for its own addresses, even if no router
+//! runs there. The owner of a VIP also sends requests for it, to detect conflicts. The owner's
+//! requests carry its election *term* in six bytes that other hosts ignore: the target hardware
+//! address in ARP, or a nonce option (RFC 7527).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -21,7 +23,8 @@ pub(crate) const SOLICITATION: u8 = 135;
 pub(crate) const ADVERTISEMENT: u8 = 136;
 /// The Override flag of a neighbour advertisement.
 const OVERRIDE: u8 = 0x20;
-/// The type and length of the options for the source link-layer address, the target link-layer address, and a nonce.
+/// The type and length of the options for the source link-layer address, the target link-layer
+/// address, and a nonce.
 const SENDER_OPTION: [u8; 2] = [1, 1];
 const TARGET_OPTION: [u8; 2] = [2, 1];
 const NONCE_OPTION: [u8; 2] = [14, 1];
@@ -31,9 +34,11 @@ const TERM_MARK: [u8; 2] = [0x02, b'w'];
 /// A message that a router sends about a VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Message {
-    /// An ARP request or neighbour solicitation: unicast to the given MAC address, or broadcast/multicast if `None`.
+    /// An ARP request or neighbour solicitation: unicast to the given MAC address, or
+    /// broadcast/multicast if `None`.
     Request(Option<MacAddr>),
-    /// An ARP request or neighbour solicitation that also claims ownership of the VIP in the given election term.
+    /// An ARP request or neighbour solicitation that also claims ownership of the VIP in the given
+    /// election term.
     Claim(u32),
     /// Gratuitous ARP, or an unsolicited neighbour advertisement.
     Announcement,
@@ -46,17 +51,21 @@ pub struct AddressClaim {
     pub address: IpAddr,
     /// The MAC address of the machine that uses the address.
     pub mac: MacAddr,
-    /// The election term if a Weft router sent the claim, or `None` for an ordinary ARP or NDP packet.
+    /// The election term if a Weft router sent the claim, or `None` for an ordinary ARP or NDP
+    /// packet.
     pub term: Option<u32>,
 }
 
 impl Message {
-    /// Builds the Ethernet frame for the VIP `address`. `mac` and `own` are the MAC and IP address of the sending NIC.
+    /// Builds the Ethernet frame for the VIP `address`. `mac` and `own` are the MAC and IP address
+    /// of the sending NIC.
     pub fn frame(self, address: IpAddr, mac: MacAddr, own: Option<IpAddr>) -> Vec<u8> {
         match (address, own) {
             (IpAddr::V4(address), Some(IpAddr::V4(own))) => self.arp(address, mac, own),
             (IpAddr::V4(address), _) => self.arp(address, mac, Ipv4Addr::UNSPECIFIED),
-            (IpAddr::V6(address), Some(IpAddr::V6(own))) => self.neighbour_discovery(address, mac, own),
+            (IpAddr::V6(address), Some(IpAddr::V6(own))) => {
+                self.neighbour_discovery(address, mac, own)
+            }
             (IpAddr::V6(address), _) => self.neighbour_discovery(address, mac, mac.link_local()),
         }
     }
@@ -68,18 +77,31 @@ impl Message {
             Self::Announcement => ([0xff; 6], address, vec![0; 6]),
         };
         let ethernet = [&to[..], &mac.octets(), &ARP.to_be_bytes()].concat();
-        [&ethernet[..], &ARP_FORM, &ARP_REQUEST, &mac.octets(), &sender.octets(), &unknown, &address.octets()]
-            .concat()
+        [
+            &ethernet[..],
+            &ARP_FORM,
+            &ARP_REQUEST,
+            &mac.octets(),
+            &sender.octets(),
+            &unknown,
+            &address.octets(),
+        ]
+        .concat()
     }
 
     fn neighbour_discovery(self, address: Ipv6Addr, mac: MacAddr, own: Ipv6Addr) -> Vec<u8> {
         let group = |bits: u128| {
             let [.., a, b, c, d] = bits.to_be_bytes();
-            ([0x33, 0x33, a, b, c, d], Ipv6Addr::from_bits(0xff02 << 112 | bits))
+            (
+                [0x33, 0x33, a, b, c, d],
+                Ipv6Addr::from_bits(0xff02 << 112 | bits),
+            )
         };
         let (to, destination) = match self {
             Self::Request(Some(to)) => (to.octets(), address),
-            Self::Request(None) | Self::Claim(_) => group(0x1_ff00_0000 | address.to_bits() & 0xff_ffff),
+            Self::Request(None) | Self::Claim(_) => {
+                group(0x1_ff00_0000 | address.to_bits() & 0xff_ffff)
+            }
             Self::Announcement => group(1),
         };
         let (kind, flags, option) = if self == Self::Announcement {
@@ -87,8 +109,13 @@ impl Message {
         } else {
             (SOLICITATION, 0, SENDER_OPTION)
         };
-        let mut message =
-            [&[kind, 0, 0, 0, flags, 0, 0, 0][..], &address.octets(), &option, &mac.octets()].concat();
+        let mut message = [
+            &[kind, 0, 0, 0, flags, 0, 0, 0][..],
+            &address.octets(),
+            &option,
+            &mac.octets(),
+        ]
+        .concat();
         if let Self::Claim(term) = self {
             message.extend([&NONCE_OPTION[..], &marked(term)].concat());
         }
@@ -109,15 +136,22 @@ impl Message {
 }
 
 impl AddressClaim {
-    /// Parses an Ethernet frame. Returns `None` unless it is an ARP or NDP packet that claims an address.
+    /// Parses an Ethernet frame. Returns `None` unless it is an ARP or NDP packet that claims an
+    /// address.
     pub fn read(frame: &[u8]) -> Option<Self> {
         let mac = MacAddr::from_slice(frame.get(6..12)?)?;
         let (kind, packet) = frame.get(12..)?.split_first_chunk()?;
         match u16::from_be_bytes(*kind) {
             ARP if packet.starts_with(&ARP_FORM) => {
                 let term = term(packet.get(18..24)?);
-                let address: [u8; 4] = *packet.get(if term.is_some() { 24 } else { 14 }..)?.first_chunk()?;
-                Some(Self { address: address.into(), mac, term })
+                let address: [u8; 4] = *packet
+                    .get(if term.is_some() { 24 } else { 14 }..)?
+                    .first_chunk()?;
+                Some(Self {
+                    address: address.into(),
+                    mac,
+                    term,
+                })
             }
             IPV6 if packet.get(6..8)? == [ICMPV6, 255] => {
                 let address: [u8; 16] = *packet.get(48..)?.first_chunk()?;
@@ -126,7 +160,11 @@ impl AddressClaim {
                     SOLICITATION => Some(term(packet.get(72..80)?.strip_prefix(&NONCE_OPTION)?)?),
                     _ => return None,
                 };
-                Some(Self { address: address.into(), mac, term })
+                Some(Self {
+                    address: address.into(),
+                    mac,
+                    term,
+                })
             }
             _ => None,
         }
@@ -138,7 +176,9 @@ fn marked(term: u32) -> Vec<u8> {
 }
 
 fn term(bytes: &[u8]) -> Option<u32> {
-    Some(u32::from_be_bytes(bytes.strip_prefix(&TERM_MARK)?.try_into().ok()?))
+    Some(u32::from_be_bytes(
+        bytes.strip_prefix(&TERM_MARK)?.try_into().ok()?,
+    ))
 }
 
 #[cfg(test)]
@@ -154,11 +194,29 @@ mod tests {
         for (address, own) in [("192.0.2.50", "192.0.2.1"), ("2001:db8::50", "2001:db8::1")] {
             let (address, own) = (address.parse().unwrap(), own.parse().ok());
             let read = |message: Message| {
-                AddressClaim::read(&message.frame(address, MAC, own)).filter(|claim| claim.address == address)
+                AddressClaim::read(&message.frame(address, MAC, own))
+                    .filter(|claim| claim.address == address)
             };
-            assert_eq!(read(Message::Claim(7)), Some(AddressClaim { address, mac: MAC, term: Some(7) }));
-            assert_eq!(read(Message::Announcement), Some(AddressClaim { address, mac: MAC, term: None }));
-            assert_eq!([None, Some(MAC)].map(|to| read(Message::Request(to))), [None, None]);
+            assert_eq!(
+                read(Message::Claim(7)),
+                Some(AddressClaim {
+                    address,
+                    mac: MAC,
+                    term: Some(7)
+                })
+            );
+            assert_eq!(
+                read(Message::Announcement),
+                Some(AddressClaim {
+                    address,
+                    mac: MAC,
+                    term: None
+                })
+            );
+            assert_eq!(
+                [None, Some(MAC)].map(|to| read(Message::Request(to))),
+                [None, None]
+            );
         }
     }
 

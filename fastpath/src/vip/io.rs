@@ -1,4 +1,5 @@
-//! Reads the host's NICs, and reconciles the VIP addresses on them and the routes to the VIPs' owners.
+//! Reads the host's NICs, and reconciles the VIP addresses on them and the routes to the VIPs'
+//! owners.
 
 pub(crate) mod routes;
 mod sockets;
@@ -26,11 +27,13 @@ use crate::pipeline::{MARKS_OF_EGRESS, marks_of};
 
 pub use sockets::{Listener, VipSockets};
 
-/// The valid lifetime of a VIP address in seconds: short if the VIP depends on the router, and long otherwise.
+/// The valid lifetime of a VIP address in seconds: short if the VIP depends on the router, and long
+/// otherwise.
 const SHORT_LIFE: u32 = 3;
 const LONG_LIFE: u32 = 300;
 
-/// Manages the VIP addresses and routes of one bridge. The nftables rules are written by the firewall.
+/// Manages the VIP addresses and routes of one bridge. The nftables rules are written by the
+/// firewall.
 pub struct VipKeeper {
     bridge: BridgeName,
     pub(crate) kernel: Kernel,
@@ -40,7 +43,11 @@ pub struct VipKeeper {
 
 impl VipKeeper {
     pub(crate) fn new(bridge: BridgeName, kernel: Kernel) -> Self {
-        Self { bridge, kernel, is_clean: false }
+        Self {
+            bridge,
+            kernel,
+            is_clean: false,
+        }
     }
 
     /// Reads the host's NICs.
@@ -48,13 +55,19 @@ impl VipKeeper {
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn nics(&self) -> Result<Nics, Error> {
-        let links = all("interfaces", "list", || self.kernel.handle.link().get().execute()).await?;
-        let addresses = all("addresses", "list", || self.kernel.handle.address().get().execute()).await?;
+        let links = all("interfaces", "list", || {
+            self.kernel.handle.link().get().execute()
+        })
+        .await?;
+        let addresses = all("addresses", "list", || {
+            self.kernel.handle.address().get().execute()
+        })
+        .await?;
         let mut nics = BTreeMap::new();
         for link in &links {
             let flags = link.header.flags;
-            let is_ethernet =
-                link.header.link_layer_type == LinkLayerType::Ether && !flags.contains(LinkFlags::Noarp);
+            let is_ethernet = link.header.link_layer_type == LinkLayerType::Ether
+                && !flags.contains(LinkFlags::Noarp);
             if is_ethernet
                 && !link.attributes.contains(&LinkAttribute::Group(GROUP))
                 && let Some(name) = name_of(link)
@@ -68,8 +81,12 @@ impl VipKeeper {
                 nics.insert(nic.index, (name, nic));
             }
         }
-        for message in addresses.iter().filter(|message| message.header.scope == AddressScope::Universe) {
-            let Some(((_, nic), address)) = nics.get_mut(&message.header.index).zip(address_of(message))
+        for message in addresses
+            .iter()
+            .filter(|message| message.header.scope == AddressScope::Universe)
+        {
+            let Some(((_, nic), address)) =
+                nics.get_mut(&message.header.index).zip(address_of(message))
             else {
                 continue;
             };
@@ -90,7 +107,8 @@ impl VipKeeper {
         })
     }
 
-    /// Reconciles the VIP addresses and routes. If `vips.is_watched`, returns the state of the NICs before the changes.
+    /// Reconciles the VIP addresses and routes. If `vips.is_watched`, returns the state of the NICs
+    /// before the changes.
     ///
     /// # Errors
     /// Returns the first change that the kernel rejected. The other changes were still attempted.
@@ -102,46 +120,64 @@ impl VipKeeper {
         let nics = self.nics().await?;
         let mut results = vec![self.renew(vips, |_| true).await];
         for (name, nic) in &nics.all {
-            for address in nic
-                .vips
-                .iter()
-                .filter(|address| vips.owned.get(address).is_none_or(|owned| owned.nic != nic.index))
-            {
+            for address in nic.vips.iter().filter(|address| {
+                vips.owned
+                    .get(address)
+                    .is_none_or(|owned| owned.nic != nic.index)
+            }) {
                 results.push(
                     apply::apply(
                         &self.kernel,
-                        &Change::RemoveAddress { link: name.clone(), address: (*address).into() },
+                        &Change::RemoveAddress {
+                            link: name.clone(),
+                            address: (*address).into(),
+                        },
                     )
                     .await,
                 );
             }
         }
         let marked = super::egress::marked(vips, &self.bridge).into_iter();
-        let owners = Vec::from_iter(marked.map(|(mark, (address, egress))| (mark, address, egress.owner)));
-        results.push(routes::converge(&self.kernel, &self.bridge, marks_of(&self.bridge), &owners).await);
+        let owners =
+            Vec::from_iter(marked.map(|(mark, (address, egress))| (mark, address, egress.owner)));
+        results.push(
+            routes::converge(&self.kernel, &self.bridge, marks_of(&self.bridge), &owners).await,
+        );
         results.into_iter().collect::<Result<(), _>>()?;
         self.is_clean = !vips.is_watched;
         Ok(vips.is_watched.then_some(nics))
     }
 
-    /// Adds or renews the VIPs selected by `chosen`. A VIP with `needs_router` must be renewed every second.
+    /// Adds or renews the VIPs selected by `chosen`. A VIP with `needs_router` must be renewed
+    /// every second.
     ///
     /// # Errors
     /// Fails if the kernel rejects an address.
-    pub async fn renew(&self, vips: &DesiredVips, chosen: fn(&OwnedVip) -> bool) -> Result<(), Error> {
+    pub async fn renew(
+        &self,
+        vips: &DesiredVips,
+        chosen: fn(&OwnedVip) -> bool,
+    ) -> Result<(), Error> {
         for (address, owned) in vips.owned.iter().filter(|(_, owned)| chosen(owned)) {
             let message = RouteNetlinkMessage::NewAddress(self.vip_message(*address, *owned));
-            let request = self.kernel.send(message, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK);
+            let request = self
+                .kernel
+                .send(message, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK);
             ask(&format!("address {address}"), "add", request).await?;
         }
         Ok(())
     }
 
-    /// Builds the netlink message that adds a VIP. The address is deprecated (preferred lifetime 0), so the host does
-    /// not use it as a source address. Its metric does not affect routing, and only identifies it as Weft's.
+    /// Builds the netlink message that adds a VIP. The address is deprecated (preferred lifetime
+    /// 0), so the host does not use it as a source address. Its metric does not affect routing, and
+    /// only identifies it as Weft's.
     fn vip_message(&self, address: IpAddr, owned: OwnedVip) -> AddressMessage {
         let mut life = CacheInfo::default();
-        life.ifa_valid = if owned.needs_router { SHORT_LIFE } else { LONG_LIFE };
+        life.ifa_valid = if owned.needs_router {
+            SHORT_LIFE
+        } else {
+            LONG_LIFE
+        };
         let mut message = apply::plain_address(owned.nic, IpNet::from(address));
         message.attributes.extend([
             AddressAttribute::CacheInfo(life),
@@ -155,7 +191,9 @@ impl VipKeeper {
 /// Returns the metric that identifies an address as a Weft VIP, or `None` for any other address.
 pub(crate) fn vip_mark(message: &AddressMessage) -> Option<u32> {
     message.attributes.iter().find_map(|attribute| {
-        let AddressAttribute::RoutePriority(mark) = attribute else { return None };
+        let AddressAttribute::RoutePriority(mark) = attribute else {
+            return None;
+        };
         (mark & 0xff00_ffff == MARKS_OF_EGRESS).then_some(*mark)
     })
 }

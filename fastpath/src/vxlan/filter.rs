@@ -1,20 +1,26 @@
-//! The source filter, which restricts who may send VXLAN to this host and keeps containers away from the mesh ports.
+//! The source filter, which restricts who may send VXLAN to this host and keeps containers away
+//! from the mesh ports.
 //!
-//! VXLAN has no authentication: the kernel decapsulates any UDP packet on its port. So the filter accepts VXLAN only
-//! from the addresses of peers that offer fastpath, and only from privileged source ports. It also drops:
+//! VXLAN has no authentication: the kernel decapsulates any UDP packet on its port. So the filter
+//! accepts VXLAN only from the addresses of peers that offer fastpath, and only from privileged
+//! source ports. It also drops:
 //!
-//! - container traffic to a mesh port of this or any other host, which masquerade would give a peer's address;
-//! - VXLAN that this host would forward for other senders behind it, such as a masqueraded Docker container;
+//! - container traffic to a mesh port of this or any other host, which masquerade would give a
+//!   peer's address;
+//! - VXLAN that this host would forward for other senders behind it, such as a masqueraded Docker
+//!   container;
 //! - container traffic from or to the host's loopback addresses;
 //! - packets that other machines route to containers through this host (see `filter/inbound.rs`);
 //! - packets that use this host as another's exit, or that reach it while it is not exposed (see
 //!   `filter/outbound.rs`).
 //!
-//! The filter is one nftables table, shown in `filter/rules.rs`. A packet that it drops is dropped even if iptables,
-//! Docker or kube-proxy would accept it. A packet that it accepts must still pass the rules of those programs.
+//! The filter is one nftables table, shown in `filter/rules.rs`. A packet that it drops is dropped
+//! even if iptables, Docker or kube-proxy would accept it. A packet that it accepts must still pass
+//! the rules of those programs.
 //!
-//! [`plan_table`] computes the changes from the existing table to the desired [`Filter`]. Frequent changes only update
-//! set elements. Any other change replaces the table in one transaction, so the host is never without a filter.
+//! [`plan_table`] computes the changes from the existing table to the desired [`Filter`]. Frequent
+//! changes only update set elements. Any other change replaces the table in one transaction, so the
+//! host is never without a filter.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -43,14 +49,17 @@ const WHAT: &str = "source filter";
 pub struct Filter {
     /// The TCP mesh ports, which containers may not reach on any host.
     pub mesh_tcp: BTreeSet<u16>,
-    /// The UDP mesh ports, which containers may not reach on any host. `vxlan_port` is always included.
+    /// The UDP mesh ports, which containers may not reach on any host. `vxlan_port` is always
+    /// included.
     pub mesh_udp: BTreeSet<u16>,
-    /// The UDP port of our VXLAN devices. `None` if VXLAN is disabled, which leaves the port free for other programs.
+    /// The UDP port of our VXLAN devices. `None` if VXLAN is disabled, which leaves the port free
+    /// for other programs.
     pub vxlan_port: Option<u16>,
-    /// The source addresses from which VXLAN is accepted. A peer is listed if both it and this host allow fastpath.
+    /// The source addresses from which VXLAN is accepted. A peer is listed if both it and this host
+    /// allow fastpath.
     pub sources: BTreeSet<IpAddr>,
-    /// The only local address on which VXLAN is accepted. With `None` or an unspecified address, VXLAN is accepted on
-    /// all local addresses.
+    /// The only local address on which VXLAN is accepted. With `None` or an unspecified address,
+    /// VXLAN is accepted on all local addresses.
     pub destination: Option<IpAddr>,
     /// What this host may forward into the bridge.
     pub inbound: Inbound,
@@ -80,20 +89,33 @@ impl Filter {
 
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(port) = self.vxlan_port else { return f.write_str("no VXLAN") };
+        let Some(port) = self.vxlan_port else {
+            return f.write_str("no VXLAN");
+        };
         write!(f, "VXLAN on port {port} from {} peers", self.sources.len())
     }
 }
 
 /// Identifies the source filter table of a bridge.
 pub fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Inet, name: table_name("", bridge), what: WHAT }
+    TableId {
+        family: Family::Inet,
+        name: table_name("", bridge),
+        what: WHAT,
+    }
 }
 
-/// Plans the changes to the source filter's nftables table. If `desired` is `None`, plans the table's removal.
+/// Plans the changes to the source filter's nftables table. If `desired` is `None`, plans the
+/// table's removal.
 pub fn plan_table(desired: Option<&Filter>, found: Option<&Table>) -> Vec<TableChange> {
     let wanted = desired.map(|filter| (filter.table(), filter.to_string()));
-    Table::plan(wanted.as_ref().map(|(table, summary)| (table, summary.as_str())), found, WHAT)
+    Table::plan(
+        wanted
+            .as_ref()
+            .map(|(table, summary)| (table, summary.as_str())),
+        found,
+        WHAT,
+    )
 }
 
 #[cfg(test)]

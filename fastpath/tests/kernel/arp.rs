@@ -31,8 +31,12 @@ fn request(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
 }
 
 fn local(addresses: &[[u8; 4]]) -> HostRules {
-    let local_addresses: BTreeSet<Ipv4Addr> = addresses.iter().copied().map(Ipv4Addr::from).collect();
-    HostRules { local_addresses, ..HostRules::default() }
+    let local_addresses: BTreeSet<Ipv4Addr> =
+        addresses.iter().copied().map(Ipv4Addr::from).collect();
+    HostRules {
+        local_addresses,
+        ..HostRules::default()
+    }
 }
 
 #[test]
@@ -42,28 +46,55 @@ fn a_request_for_a_container_of_this_host_stays_and_all_others_travel() {
     let (host, neighbour) = (&mesh.hosts[0], Namespace::new());
     attach(host, &neighbour, &link("c9", 9)).unwrap();
     let arrives = |from: (&Namespace, &str), frame: &[u8]| {
-        let interfaces = [(&neighbour, "eth0"), (&containers[1], "eth0"), (host, "weft-io")];
-        let mut taps = interfaces.map(|(namespace, interface)| Tap::open(namespace, interface, SHORT));
+        let interfaces = [
+            (&neighbour, "eth0"),
+            (&containers[1], "eth0"),
+            (host, "weft-io"),
+        ];
+        let mut taps =
+            interfaces.map(|(namespace, interface)| Tap::open(namespace, interface, SHORT));
         Tap::open(from.0, from.1, SHORT).send(frame).unwrap();
         taps.each_mut()
             .map(|tap| std::iter::from_fn(|| tap.next().map(|seen| seen == frame)).any(|same| same))
     };
     let container = (&containers[0], "eth0");
     let (everywhere, stays) = ([true; 3], [true, false, false]);
-    assert_eq!(arrives(container, &request(HERE, NEIGHBOUR)), everywhere, "without rules");
+    assert_eq!(
+        arrives(container, &request(HERE, NEIGHBOUR)),
+        everywhere,
+        "without rules"
+    );
 
     let policy = local(&[HERE, NEIGHBOUR]);
-    assert_eq!(converge(host, &policy), ["create the port rules: 0 ports with a spoof check"]);
-    assert_eq!(converge(host, &policy), Vec::<String>::new(), "what is read back is what was written");
+    assert_eq!(
+        converge(host, &policy),
+        ["create the port rules: 0 ports with a spoof check"]
+    );
+    assert_eq!(
+        converge(host, &policy),
+        Vec::<String>::new(),
+        "what is read back is what was written"
+    );
     assert_eq!(arrives(container, &request(HERE, NEIGHBOUR)), stays);
-    assert_eq!(arrives((host, "weft"), &request(UNKNOWN, NEIGHBOUR)), stays, "the host itself asks");
-    assert_eq!(dropped_at_ports(host), [].into(), "a suppressed copy is no loss");
+    assert_eq!(
+        arrives((host, "weft"), &request(UNKNOWN, NEIGHBOUR)),
+        stays,
+        "the host itself asks"
+    );
+    assert_eq!(
+        dropped_at_ports(host),
+        [].into(),
+        "a suppressed copy is no loss"
+    );
 
     let mut reply = request(HERE, NEIGHBOUR);
     reply[21] = 2;
     for (what, frame) in [
         ("an announcement", request(HERE, HERE)),
-        ("an announcement of an address that moves between containers", request(NEIGHBOUR, NEIGHBOUR)),
+        (
+            "an announcement of an address that moves between containers",
+            request(NEIGHBOUR, NEIGHBOUR),
+        ),
         ("an ARP probe", request(FREE, NEIGHBOUR)),
         ("a request for an unknown address", request(HERE, UNKNOWN)),
         ("a broadcast reply", reply),
@@ -79,6 +110,9 @@ fn a_request_for_a_container_of_this_host_stays_and_all_others_travel() {
     );
 
     // Removing the neighbour removes one set element.
-    assert_eq!(converge(host, &local(&[HERE])), ["port rules: remove from local: 10.32.0.9"]);
+    assert_eq!(
+        converge(host, &local(&[HERE])),
+        ["port rules: remove from local: 10.32.0.9"]
+    );
     assert_eq!(arrives(container, &request(HERE, NEIGHBOUR)), everywhere);
 }

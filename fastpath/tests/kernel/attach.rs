@@ -20,15 +20,16 @@ use weft_fastpath::{Converged, Plan};
 use crate::mesh::stranger;
 use crate::packet::{Tap, arp};
 use crate::world::{
-    Namespace, POLLS, assert_in_time, attach, default_via, desired_state, desired_with, detach, fastpath,
-    host, host_veth, link, port,
+    Namespace, POLLS, assert_in_time, attach, default_via, desired_state, desired_with, detach,
+    fastpath, host, host_veth, link, port,
 };
 
 const SHORT: Duration = Duration::from_millis(300);
 
 fn udp(container: &Namespace, address: &str) -> UdpSocket {
     container.run(|| {
-        let socket = UdpSocket::bind((address, 7000)).unwrap_or_else(|error| panic!("{address}: {error}"));
+        let socket =
+            UdpSocket::bind((address, 7000)).unwrap_or_else(|error| panic!("{address}: {error}"));
         socket.set_read_timeout(Some(SHORT)).expect("a timeout");
         socket
     })
@@ -51,12 +52,17 @@ fn two_containers_of_one_bridge_talk_and_one_in_conflict_does_not() {
     assert!(reaches(&a, &b, "10.32.0.2"));
     assert!(reaches(&b, &a, "10.32.0.1"));
 
-    host.block_on(|| async { fastpath().set_port_up("c2", "eth0", false).await }).unwrap();
+    host.block_on(|| async { fastpath().set_port_up("c2", "eth0", false).await })
+        .unwrap();
     assert!(!reaches(&a, &b, "10.32.0.2"));
     let mut desired = desired_with(&["c1", "c2"]);
     desired.ports.get_mut(&port("c2")).unwrap().up = false;
     host.block_on(|| async {
-        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default(), "conflict is what is wanted");
+        assert_eq!(
+            fastpath().plan(&desired).await.unwrap(),
+            Plan::default(),
+            "conflict is what is wanted"
+        );
         fastpath().set_port_up("c2", "eth0", true).await.unwrap();
     });
     // The port enters the forwarding state asynchronously after it is set up.
@@ -85,12 +91,18 @@ fn the_container_gets_its_routes_and_ignores_router_advertisements() {
             ("eth0 0000200A", "0000F0FF"),
             ("eth0 FFFFFFFF", "FFFFFFFF"),
         ];
-        assert_eq!(found, expect.map(|(to, mask)| (to.to_owned(), mask.to_owned())));
-        let setting = |name: &str| std::fs::read_to_string(format!("/proc/sys/net/{name}")).unwrap();
+        assert_eq!(
+            found,
+            expect.map(|(to, mask)| (to.to_owned(), mask.to_owned()))
+        );
+        let setting =
+            |name: &str| std::fs::read_to_string(format!("/proc/sys/net/{name}")).unwrap();
         assert_eq!(setting("ipv6/conf/eth0/accept_ra").trim(), "0");
         let six = std::fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap();
         assert!(
-            six.lines().filter(|line| line.ends_with("eth0")).all(|line| line.starts_with("fe80")),
+            six.lines()
+                .filter(|line| line.ends_with("eth0"))
+                .all(|line| line.starts_with("fe80")),
             "{six}"
         );
         UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("lo is up");
@@ -126,10 +138,15 @@ fn a_default_route_of_another_interface_stays() {
     attach(&host, &container, &second).unwrap();
     container.run(|| {
         let routes = std::fs::read_to_string("/proc/thread-self/net/route").unwrap();
-        let defaults: Vec<&str> =
-            routes.lines().filter(|line| line.split_whitespace().nth(1) == Some("00000000")).collect();
+        let defaults: Vec<&str> = routes
+            .lines()
+            .filter(|line| line.split_whitespace().nth(1) == Some("00000000"))
+            .collect();
         assert_eq!(defaults.len(), 1, "{routes}");
-        assert!(defaults[0].starts_with("eth0\t00000000\tFE00200A"), "{routes}");
+        assert!(
+            defaults[0].starts_with("eth0\t00000000\tFE00200A"),
+            "{routes}"
+        );
     });
 }
 
@@ -157,7 +174,11 @@ fn a_restarted_router_finds_its_links_and_touches_nothing() {
         let ports: Vec<_> = attached.iter().map(|link| link.port.clone()).collect();
         assert_eq!(ports, [port("c1"), port("c2")]);
         assert_eq!(attached.first().unwrap().ifindex, ifindex);
-        assert!(attached.iter().all(|link| link.joined && link.up && link.carrier));
+        assert!(
+            attached
+                .iter()
+                .all(|link| link.joined && link.up && link.carrier)
+        );
     });
 
     drop(two);
@@ -166,7 +187,13 @@ fn a_restarted_router_finds_its_links_and_touches_nothing() {
         let report = fastpath().converge(&desired).await.unwrap();
         assert_eq!(report.changes, Plan::default());
         let attached = fastpath().attached_links().await.unwrap();
-        assert_eq!(attached.into_iter().map(|link| link.port).collect::<Vec<_>>(), [port("c1")]);
+        assert_eq!(
+            attached
+                .into_iter()
+                .map(|link| link.port)
+                .collect::<Vec<_>>(),
+            [port("c1")]
+        );
     });
 }
 
@@ -181,9 +208,15 @@ fn detach_removes_both_ends_and_is_idempotent() {
         detach(&mut fastpath, "c1").await;
         detach(&mut fastpath, "never").await;
         assert!(fastpath.attached_links().await.unwrap().is_empty());
-        assert_eq!(fastpath.plan(&desired_state()).await.unwrap(), Plan::default());
+        assert_eq!(
+            fastpath.plan(&desired_state()).await.unwrap(),
+            Plan::default()
+        );
         let error = fastpath.set_port_up("c1", "eth0", true).await.unwrap_err();
-        assert_eq!(error.to_string(), "container link eth0 of c1: it does not exist");
+        assert_eq!(
+            error.to_string(),
+            "container link eth0 of c1: it does not exist"
+        );
     });
     assert!(!container.has("eth0"));
 }
@@ -197,15 +230,32 @@ fn many_links_go_at_once_and_no_others_with_them() {
     }
     host.block_on(|| async {
         let stranger = stranger();
-        stranger.link().add(LinkVeth::new("stranger", "other").build()).execute().await.unwrap();
+        stranger
+            .link()
+            .add(LinkVeth::new("stranger", "other").build())
+            .execute()
+            .await
+            .unwrap();
         let mut fastpath = fastpath();
         let ports = BTreeSet::from(["never", "c1", "c2"].map(port));
         assert_eq!(fastpath.detach_all(&ports).await, BTreeMap::new());
         let attached = fastpath.attached_links().await.unwrap();
-        assert_eq!(attached.iter().map(|link| link.port.clone()).collect::<Vec<_>>(), [port("c3")]);
-        assert_eq!(fastpath.detach_all(&ports).await, BTreeMap::new(), "they are gone already");
+        assert_eq!(
+            attached
+                .iter()
+                .map(|link| link.port.clone())
+                .collect::<Vec<_>>(),
+            [port("c3")]
+        );
+        assert_eq!(
+            fastpath.detach_all(&ports).await,
+            BTreeMap::new(),
+            "they are gone already"
+        );
     });
-    let gone = containers.each_ref().map(|container| !container.has("eth0"));
+    let gone = containers
+        .each_ref()
+        .map(|container| !container.has("eth0"));
     assert_eq!(gone, [true, true, false]);
     assert!(host.has("stranger") && !host.has(&host_veth("c1")));
 }
@@ -221,7 +271,12 @@ fn a_foreign_link_in_the_removal_group_is_not_deleted() {
     host.block_on(|| async {
         let taken = LinkVeth::new("stranger", "other").link_group(group).build();
         stranger().link().add(taken).execute().await.unwrap();
-        assert_eq!(fastpath().detach_all(&BTreeSet::from(["c1", "c2"].map(port))).await, BTreeMap::new());
+        assert_eq!(
+            fastpath()
+                .detach_all(&BTreeSet::from(["c1", "c2"].map(port)))
+                .await,
+            BTreeMap::new()
+        );
     });
     assert!(host.has("stranger"));
     assert!(!one.has("eth0") && !two.has("eth0"));
@@ -233,14 +288,29 @@ fn a_container_link_has_one_queue() {
     let container = Namespace::new();
     let made = attach(&host, &container, &link("c1", 1)).unwrap();
     host.block_on(|| async {
-        let ends = stranger().link().get().match_index(made).execute().try_next().await.unwrap();
+        let ends = stranger()
+            .link()
+            .get()
+            .match_index(made)
+            .execute()
+            .try_next()
+            .await
+            .unwrap();
         let queues = |link: LinkMessage| {
             let mut kinds = link.attributes.into_iter();
-            kinds.find_map(
-                |kind| if let LinkAttribute::NumTxQueues(number) = kind { Some(number) } else { None },
-            )
+            kinds.find_map(|kind| {
+                if let LinkAttribute::NumTxQueues(number) = kind {
+                    Some(number)
+                } else {
+                    None
+                }
+            })
         };
-        assert_eq!(ends.and_then(queues), Some(1), "each further one costs a grace period twice");
+        assert_eq!(
+            ends.and_then(queues),
+            Some(1),
+            "each further one costs a grace period twice"
+        );
     });
 }
 
@@ -260,11 +330,19 @@ fn a_container_announces_itself_at_once_and_again_after_a_second() {
         count
     };
     host.block_on(|| async {
-        weft_fastpath::attach(&mut fastpath(), &link("c1", 1), container.descriptor(), netlink)
-            .await
-            .unwrap();
+        weft_fastpath::attach(
+            &mut fastpath(),
+            &link("c1", 1),
+            container.descriptor(),
+            netlink,
+        )
+        .await
+        .unwrap();
         // The task that repeats it shares this thread, and runs only while the test awaits.
-        assert!((0..POLLS).any(|_| heard(&mut tap) >= 1), "not announced at attach");
+        assert!(
+            (0..POLLS).any(|_| heard(&mut tap) >= 1),
+            "not announced at attach"
+        );
         let begin = tokio::time::Instant::now();
         for _ in 0..POLLS {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -282,8 +360,13 @@ fn the_port_is_a_hairpin_and_not_isolated() {
     let container = Namespace::new();
     attach(&host, &container, &link("c1", 1)).unwrap();
     host.block_on(|| async {
-        let flags = fastpath().observe().await.unwrap().links[&host_veth("c1")].flags.clone();
-        assert_eq!((flags[&Flag::Hairpin], flags[&Flag::Isolated]), (true, false));
+        let flags = fastpath().observe().await.unwrap().links[&host_veth("c1")]
+            .flags
+            .clone();
+        assert_eq!(
+            (flags[&Flag::Hairpin], flags[&Flag::Isolated]),
+            (true, false)
+        );
     });
 }
 
@@ -294,7 +377,14 @@ fn an_attachment_does_not_keep_its_container_alive() {
     let netlink = container.netlink();
     host.block_on(|| async {
         let mut fastpath = fastpath();
-        weft_fastpath::attach(&mut fastpath, &link("c1", 1), container.descriptor(), netlink).await.unwrap();
+        weft_fastpath::attach(
+            &mut fastpath,
+            &link("c1", 1),
+            container.descriptor(),
+            netlink,
+        )
+        .await
+        .unwrap();
         drop(container);
         for _ in 0..POLLS {
             if fastpath.attached_links().await.unwrap().is_empty() {
@@ -337,27 +427,59 @@ fn read_only_sysctls_are_reported_and_the_rest_converges() {
     let netlink = container.netlink();
     host.run(|| {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
-        let bind = |flags| mount(Some("/proc/sys"), "/proc/sys", None::<&str>, flags, None::<&str>).unwrap();
-        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+        let bind = |flags| {
+            mount(
+                Some("/proc/sys"),
+                "/proc/sys",
+                None::<&str>,
+                flags,
+                None::<&str>,
+            )
+            .unwrap()
+        };
+        mount(
+            None::<&str>,
+            "/",
+            None::<&str>,
+            MsFlags::MS_REC | MsFlags::MS_PRIVATE,
+            None::<&str>,
+        )
+        .unwrap();
         // A user namespace may neither uncover what is mounted below, nor lift a restriction.
         let restrictions = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         bind(MsFlags::MS_BIND | MsFlags::MS_REC);
         bind(MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | restrictions);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let report = fastpath().converge(&desired_state()).await.unwrap();
             let unmet: Vec<String> = report.unmet.iter().map(ToString::to_string).collect();
             assert_eq!(
                 unmet,
                 ["weft", "weft-io"].map(|link| {
-                    format!("cannot set IPv6 router advertisements of {link}: the file system is read-only")
+                    format!(
+                        "cannot set IPv6 router advertisements of {link}: the file system \
+                         is read-only"
+                    )
                 })
             );
-            weft_fastpath::attach(&mut fastpath(), &link("c1", 1), container.descriptor(), netlink)
-                .await
-                .unwrap();
+            weft_fastpath::attach(
+                &mut fastpath(),
+                &link("c1", 1),
+                container.descriptor(),
+                netlink,
+            )
+            .await
+            .unwrap();
             assert_eq!(
-                fastpath().plan(&desired_state()).await.unwrap().lines().len(),
+                fastpath()
+                    .plan(&desired_state())
+                    .await
+                    .unwrap()
+                    .lines()
+                    .len(),
                 2,
                 "it is still wanted"
             );

@@ -44,7 +44,8 @@ fn carry(from: &mut Tap, to: &Tap, stop: &AtomicBool) -> Seen {
     seen
 }
 
-/// Sends `size` bytes from c1 to c2 across two hosts. Returns whether they arrived, and what was on the wire.
+/// Sends `size` bytes from c1 to c2 across two hosts. Returns whether they arrived, and what was on
+/// the wire.
 fn transfer(offloads: bool, size: usize) -> (bool, Seen) {
     let mut desired = desired_state();
     desired.sleeve = Some(Sleeve { offloads });
@@ -52,8 +53,12 @@ fn transfer(offloads: bool, size: usize) -> (bool, Seen) {
     let containers = [Namespace::new(), Namespace::new()];
     attach(&hosts[0], &containers[0], &link("c1", 1)).unwrap();
     attach(&hosts[1], &containers[1], &link("c2", 2)).unwrap();
-    let mut taps = hosts.each_ref().map(|host| Tap::open(host, "weft-io", TICK));
-    let back = hosts.each_ref().map(|host| Tap::open(host, "weft-io", TICK));
+    let mut taps = hosts
+        .each_ref()
+        .map(|host| Tap::open(host, "weft-io", TICK));
+    let back = hosts
+        .each_ref()
+        .map(|host| Tap::open(host, "weft-io", TICK));
     let listener = containers[1].run(|| TcpListener::bind("10.32.0.2:80").unwrap());
     let stop = AtomicBool::new(false);
 
@@ -63,11 +68,14 @@ fn transfer(offloads: bool, size: usize) -> (bool, Seen) {
         let here_task = scope.spawn(|| carry(there, &back[0], &stop));
         let arrived = containers[0].run(|| {
             let address = "10.32.0.2:80".parse().unwrap();
-            let Ok(mut stream) = TcpStream::connect_timeout(&address, Duration::from_secs(3)) else {
+            let Ok(mut stream) = TcpStream::connect_timeout(&address, Duration::from_secs(3))
+            else {
                 return false;
             };
             let (mut receiver, _) = listener.accept().unwrap();
-            receiver.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            receiver
+                .set_read_timeout(Some(Duration::from_secs(10)))
+                .unwrap();
             let reader = thread::spawn(move || {
                 let mut bytes = Vec::new();
                 receiver.read_to_end(&mut bytes).map(|_| bytes.len())
@@ -109,10 +117,27 @@ fn what_the_router_injects_reaches_containers_but_no_other_isolated_port() {
         tokio::spawn(connection);
         let bridge = nix::net::if_::if_nametoindex("weft").unwrap();
         let links = handle.link();
-        links.add(LinkVeth::new("vx", "vx-far").controller(bridge).up().build()).execute().await.unwrap();
+        links
+            .add(
+                LinkVeth::new("vx", "vx-far")
+                    .controller(bridge)
+                    .up()
+                    .build(),
+            )
+            .execute()
+            .await
+            .unwrap();
         let index = nix::net::if_::if_nametoindex("vx").unwrap();
-        links.set_port(LinkBridgePort::new(index).isolated(true).build()).execute().await.unwrap();
-        links.change(rtnetlink::LinkUnspec::new_with_name("vx-far").up().build()).execute().await.unwrap();
+        links
+            .set_port(LinkBridgePort::new(index).isolated(true).build())
+            .execute()
+            .await
+            .unwrap();
+        links
+            .change(rtnetlink::LinkUnspec::new_with_name("vx-far").up().build())
+            .execute()
+            .await
+            .unwrap();
     });
     let sender = Tap::open(&host, "weft-io", TICK);
     let mut inside = Tap::open(&container, "eth0", Duration::from_secs(2));
@@ -123,24 +148,33 @@ fn what_the_router_injects_reaches_containers_but_no_other_isolated_port() {
     let came = std::iter::from_fn(|| inside.next().map(is_probe)).any(|probe| probe);
     assert!(came, "the container did not get it");
     while let Some(frame) = isolated.next() {
-        assert!(!is_probe(frame), "bridged from one isolated port to another");
+        assert!(
+            !is_probe(frame),
+            "bridged from one isolated port to another"
+        );
     }
 }
 
 #[test]
 fn the_host_answers_for_its_address_once_and_with_the_bridges_mac() {
     let mut desired = desired_state();
-    desired.addresses.insert("10.32.0.100/12".parse::<IpNet>().unwrap());
+    desired
+        .addresses
+        .insert("10.32.0.100/12".parse::<IpNet>().unwrap());
     let host = host(&desired);
     let container = Namespace::new();
     attach(&host, &container, &link("c1", 1)).unwrap();
     let mut inside = Tap::open(&container, "eth0", Duration::from_millis(500));
     let asker = link("c1", 1).mac.octets();
-    inside.send(&arp_request(asker, [10, 32, 0, 1], [10, 32, 0, 100])).unwrap();
+    inside
+        .send(&arp_request(asker, [10, 32, 0, 1], [10, 32, 0, 100]))
+        .unwrap();
     let mut answers = Vec::new();
     while let Some(frame) = inside.next() {
         answers.extend(arp(frame).filter(|arp| arp.reply).map(|arp| arp.sender_mac));
     }
     assert_eq!(answers, [desired.mac.octets()]);
-    host.block_on(|| async { assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default()) });
+    host.block_on(|| async {
+        assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default())
+    });
 }

@@ -165,8 +165,10 @@ fn nft_lists_the_table_as_documented() {
         converge(Some(&filter));
         // The kernel lists set elements in no particular order.
         let sorted = |text: &str| {
-            let mut words: Vec<String> =
-                text.split_whitespace().map(|word| word.trim_matches(',').to_owned()).collect();
+            let mut words: Vec<String> = text
+                .split_whitespace()
+                .map(|word| word.trim_matches(',').to_owned())
+                .collect();
             words.sort();
             words
         };
@@ -179,7 +181,10 @@ fn nft_lists_the_table_as_documented() {
 fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
     for destination in [None, Some(ip("192.0.2.1")), Some(ip("2001:db8::1"))] {
         alone(|| {
-            let filter = Filter { destination, ..filter() };
+            let filter = Filter {
+                destination,
+                ..filter()
+            };
             let mut fastpath = fastpath();
             assert_eq!(read_filter(&fastpath), FilterState::default());
             let create = plan_table(Some(&filter), None);
@@ -188,11 +193,19 @@ fn what_was_written_is_found_as_it_was_wanted_and_a_restart_changes_nothing() {
             assert_eq!(read_filter(&fastpath).table, Some(filter.table()));
 
             let before = nft("-a list ruleset");
-            assert_eq!(converge(Some(&filter)), [], "another process finds it right");
+            assert_eq!(
+                converge(Some(&filter)),
+                [],
+                "another process finds it right"
+            );
             assert_eq!(nft("-a list ruleset"), before);
             assert_eq!(write_filter(&mut fastpath, None).len(), 1);
             assert_eq!(nft("list ruleset"), "");
-            assert_eq!(write_filter(&mut fastpath, None), [], "there is none any more");
+            assert_eq!(
+                write_filter(&mut fastpath, None),
+                [],
+                "there is none any more"
+            );
         });
     }
 }
@@ -210,11 +223,18 @@ fn elements_come_and_go_and_the_rules_stay() {
         let changes = write_filter(&mut fastpath, Some(&filter));
         assert_eq!(changes.len(), 5, "{changes:?}");
         assert_eq!(rules(), before);
-        assert_eq!(read_filter(&fastpath).table, Some(filter.table()), "as it was foreseen");
+        assert_eq!(
+            read_filter(&fastpath).table,
+            Some(filter.table()),
+            "as it was foreseen"
+        );
 
         filter.vxlan_port = Some(4789);
         let changes = write_filter(&mut fastpath, Some(&filter));
-        assert!(matches!(changes[..], [TableChange::Replace { .. }]), "{changes:?}");
+        assert!(
+            matches!(changes[..], [TableChange::Replace { .. }]),
+            "{changes:?}"
+        );
         assert_eq!(converge(Some(&filter)), []);
     });
 }
@@ -226,13 +246,25 @@ fn external_changes_are_reverted_and_foreign_tables_are_left_alone() {
         write_filter(&mut fastpath, Some(&filter()));
         let handle = |rule: &str| {
             let shown = nft("-a list table inet weft-weft");
-            let line = shown.lines().find(|line| line.contains(rule)).expect("a rule");
+            let line = shown
+                .lines()
+                .find(|line| line.contains(rule))
+                .expect("a rule");
             line.rsplit(' ').next().unwrap().to_owned()
         };
         for (command, expected) in [
-            ("flush ruleset", "create the source filter: VXLAN on port 6784 from 2 peers"),
-            ("delete table inet weft-weft", "create the source filter: VXLAN on port 6784 from 2 peers"),
-            ("flush table inet weft-weft", "replace the source filter: chain container differs"),
+            (
+                "flush ruleset",
+                "create the source filter: VXLAN on port 6784 from 2 peers",
+            ),
+            (
+                "delete table inet weft-weft",
+                "create the source filter: VXLAN on port 6784 from 2 peers",
+            ),
+            (
+                "flush table inet weft-weft",
+                "replace the source filter: chain container differs",
+            ),
             (
                 "add element inet weft-weft sources4 { 198.51.100.9 }",
                 "source filter: remove from sources4: 198.51.100.9",
@@ -241,30 +273,53 @@ fn external_changes_are_reverted_and_foreign_tables_are_left_alone() {
                 "delete element inet weft-weft sources6 { 2001:db8::2 }",
                 "source filter: add to sources6: 2001:db8::2",
             ),
-            ("flush set inet weft-weft mesh_tcp", "source filter: add to mesh_tcp: 6783"),
-            ("insert rule inet weft-weft input accept", "replace the source filter: chain input differs"),
+            (
+                "flush set inet weft-weft mesh_tcp",
+                "source filter: add to mesh_tcp: 6783",
+            ),
+            (
+                "insert rule inet weft-weft input accept",
+                "replace the source filter: chain input differs",
+            ),
             (
                 "add chain inet weft-weft input { policy drop ; }",
                 "replace the source filter: chain input differs",
             ),
-            ("add chain inet weft-weft mine", "replace the source filter: chain mine is unexpected"),
+            (
+                "add chain inet weft-weft mine",
+                "replace the source filter: chain mine is unexpected",
+            ),
             (
                 "add set inet weft-weft mine { type mark ; }",
                 "replace the source filter: set mine is unexpected",
             ),
-            ("add table inet weft-weft { flags dormant ; }", "replace the source filter: it is dormant"),
+            (
+                "add table inet weft-weft { flags dormant ; }",
+                "replace the source filter: it is dormant",
+            ),
         ] {
             nft("add table inet theirs");
-            nft("add chain inet theirs input { type filter hook input priority 0 ; policy drop ; }");
+            nft(
+                "add chain inet theirs input { type filter hook input priority 0 ; policy drop ; }",
+            );
             nft(command);
             let theirs = nft("list tables").contains("theirs");
-            let lines: Vec<String> =
-                write_filter(&mut fastpath, Some(&filter())).iter().map(ToString::to_string).collect();
+            let lines: Vec<String> = write_filter(&mut fastpath, Some(&filter()))
+                .iter()
+                .map(ToString::to_string)
+                .collect();
             assert_eq!(lines, [expected], "{command}");
-            assert_eq!(read_filter(&fastpath).table, Some(filter().table()), "{command}");
+            assert_eq!(
+                read_filter(&fastpath).table,
+                Some(filter().table()),
+                "{command}"
+            );
             assert_eq!(nft("list tables").contains("theirs"), theirs, "{command}");
         }
-        nft(&format!("delete rule inet weft-weft input handle {}", handle("not-from-peer")));
+        nft(&format!(
+            "delete rule inet weft-weft input handle {}",
+            handle("not-from-peer")
+        ));
         assert_eq!(write_filter(&mut fastpath, Some(&filter())).len(), 1);
         assert_eq!(converge(Some(&filter())), []);
     });
@@ -293,23 +348,41 @@ fn a_failed_transaction_changes_nothing_and_names_the_failed_change() {
             set: set.to_owned(),
             elements: [weft_nftables::Element::Address(ip("192.0.2.9"))].into(),
         };
-        let mut table = Connection::open(weft_fastpath::vxlan::filter::table_id(&BridgeName::default()));
-        let error =
-            weft_fastpath::Error::from(table.apply(&[element("sources4"), element("nothing")]).unwrap_err());
+        let mut table = Connection::open(weft_fastpath::vxlan::filter::table_id(
+            &BridgeName::default(),
+        ));
+        let error = weft_fastpath::Error::from(
+            table
+                .apply(&[element("sources4"), element("nothing")])
+                .unwrap_err(),
+        );
         assert_eq!(error.errno(), Some(libc::ENOENT));
-        assert!(error.to_string().contains("source filter weft-weft (elements of set nothing)"), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains("source filter weft-weft (elements of set nothing)"),
+            "{error}"
+        );
         assert_eq!(nft("-a list ruleset"), before);
     });
 }
 
 /// The filter of the tests with this many sources.
 fn many(count: u32) -> Filter {
-    let sources = (0..count).map(|at| IpAddr::V4(Ipv4Addr::from(0x0a00_0001 + at))).collect();
-    Filter { sources, ..filter() }
+    let sources = (0..count)
+        .map(|at| IpAddr::V4(Ipv4Addr::from(0x0a00_0001 + at)))
+        .collect();
+    Filter {
+        sources,
+        ..filter()
+    }
 }
 
 /// Returns the fastest of several runs, to exclude contention for the CPU.
-#[expect(clippy::disallowed_methods, reason = "how long it takes is what is tested")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "how long it takes is what is tested"
+)]
 fn best(mut before: impl FnMut(), mut work: impl FnMut()) -> Duration {
     let once = |_| {
         before();
@@ -325,13 +398,21 @@ fn a_thousand_sources_take_milliseconds() {
     alone(|| {
         let (all, one_more) = (many(1000), many(1001));
         let fastpath = std::cell::RefCell::new(fastpath());
-        let desired_state = |filter: Option<&Filter>| write_filter(&mut fastpath.borrow_mut(), filter);
-        let first = best(|| drop(desired_state(None)), || assert_eq!(desired_state(Some(&all)).len(), 1));
-        let element =
-            best(|| drop(desired_state(Some(&all))), || assert_eq!(desired_state(Some(&one_more)).len(), 1));
+        let desired_state =
+            |filter: Option<&Filter>| write_filter(&mut fastpath.borrow_mut(), filter);
+        let first = best(
+            || drop(desired_state(None)),
+            || assert_eq!(desired_state(Some(&all)).len(), 1),
+        );
+        let element = best(
+            || drop(desired_state(Some(&all))),
+            || assert_eq!(desired_state(Some(&one_more)).len(), 1),
+        );
         let nothing = best(|| (), || assert_eq!(desired_state(Some(&one_more)), []));
         let adopted = best(|| (), || assert_eq!(converge(Some(&one_more)), []));
-        println!("1,000: {first:?}, one more: {element:?}, none: {nothing:?}, adopted: {adopted:?}");
+        println!(
+            "1,000: {first:?}, one more: {element:?}, none: {nothing:?}, adopted: {adopted:?}"
+        );
         for took in [first, element, nothing, adopted] {
             assert_in_time(took, Duration::from_millis(200));
         }
@@ -352,12 +433,21 @@ fn the_monitor_reports_external_changes_and_nothing_else() {
     Namespace::new().block_on(|| async {
         converge(Some(&filter()));
         let mut monitor = Monitor::of_firewall().unwrap();
-        assert!(timeout(QUIET, monitor.changed()).await.is_err(), "nothing happens");
+        assert!(
+            timeout(QUIET, monitor.changed()).await.is_err(),
+            "nothing happens"
+        );
         nft("delete element inet weft-weft sources4 { 192.0.2.2 }");
-        timeout(SOON, monitor.changed()).await.expect("a notification").unwrap();
+        timeout(SOON, monitor.changed())
+            .await
+            .expect("a notification")
+            .unwrap();
         assert_eq!(converge(Some(&filter())).len(), 1);
         nft("flush ruleset");
-        timeout(SOON, monitor.changed()).await.expect("a notification").unwrap();
+        timeout(SOON, monitor.changed())
+            .await
+            .expect("a notification")
+            .unwrap();
         assert_eq!(converge(Some(&filter())).len(), 1);
     });
 }
@@ -368,18 +458,26 @@ fn the_monitor_reports_a_flush_without_waiting_for_more_changes() {
         converge(Some(&filter()));
         let mut monitor = Monitor::of_firewall().unwrap();
         nft("flush ruleset");
-        // The notification is already queued, and a result that is ready beats the timeout, however busy the machine is.
-        timeout(Duration::from_millis(50), monitor.changed()).await.expect("no delay").unwrap();
+        // The notification is already queued, and a result that is ready beats the timeout, however
+        // busy the machine is.
+        timeout(Duration::from_millis(50), monitor.changed())
+            .await
+            .expect("no delay")
+            .unwrap();
     });
 }
 
 #[test]
 fn a_table_is_read_again_only_if_another_process_may_have_changed_it() {
     Namespace::new().run(|| {
-        let mut ours =
-            Connection::open(TableId { family: Family::Inet, name: "ours".to_owned(), what: "filter" });
+        let mut ours = Connection::open(TableId {
+            family: Family::Inet,
+            name: "ours".to_owned(),
+            what: "filter",
+        });
         let mut is_unchanged_after = |commands: &[&str]| {
-            ours.converge(|found| plan_table(Some(&filter()), found)).unwrap();
+            ours.converge(|found| plan_table(Some(&filter()), found))
+                .unwrap();
             for command in commands {
                 nft(command);
             }
@@ -401,7 +499,9 @@ fn a_table_is_read_again_only_if_another_process_may_have_changed_it() {
         let ports = Vec::from_iter((1..=4000).map(|port| port.to_string())).join(", ");
         let fill = format!("add element ip noise s {{ {ports} }}");
         nft("add set ip noise s { type inet_service ; }");
-        assert!(!is_unchanged_after(&[&fill, "flush set ip noise s"].repeat(12)));
+        assert!(!is_unchanged_after(
+            &[&fill, "flush set ip noise s"].repeat(12)
+        ));
         assert!(is_unchanged_after(&[noise]));
     });
 }
@@ -430,13 +530,22 @@ fn while_others_change_their_tables_ours_is_read_whole() {
 #[test]
 fn tearing_down_removes_the_filter_last_and_says_so() {
     Namespace::new().block_on(|| async {
-        fastpath().converge(&crate::world::desired_state()).await.unwrap();
+        fastpath()
+            .converge(&crate::world::desired_state())
+            .await
+            .unwrap();
         converge(Some(&filter()));
         assert_eq!(plan_removal(&fastpath()), ["delete the source filter"]);
         let done = fastpath().teardown().await;
         assert_eq!(done.errors, []);
-        assert_eq!(done.removed.last().map(String::as_str), Some("nftables table inet weft-weft"));
+        assert_eq!(
+            done.removed.last().map(String::as_str),
+            Some("nftables table inet weft-weft")
+        );
         assert!(plan_removal(&fastpath()).is_empty());
-        assert_eq!(fastpath().teardown().await, weft_fastpath::Teardown::default());
+        assert_eq!(
+            fastpath().teardown().await,
+            weft_fastpath::Teardown::default()
+        );
     });
 }

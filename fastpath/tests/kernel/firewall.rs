@@ -22,7 +22,8 @@ pub(crate) struct FilterState {
 pub(crate) struct Dropped {
     /// VXLAN that did not come from a peer's VXLAN device, or was sent to the wrong local address.
     pub(crate) vxlan: Count,
-    /// Packets from containers or other senders behind this host to a mesh port or a loopback address.
+    /// Packets from containers or other senders behind this host to a mesh port or a loopback
+    /// address.
     pub(crate) mesh: Count,
 }
 
@@ -30,29 +31,48 @@ impl From<TableState> for FilterState {
     fn from(state: TableState) -> Self {
         let mut dropped = Dropped::default();
         for ((_, why), count) in state.counts.iter().filter(|((_, why), _)| why != "total") {
-            let sum = if why == "not-from-peer" { &mut dropped.vxlan } else { &mut dropped.mesh };
+            let sum = if why == "not-from-peer" {
+                &mut dropped.vxlan
+            } else {
+                &mut dropped.mesh
+            };
             *sum = sum.plus(*count);
         }
-        Self { table: state.table, dropped }
+        Self {
+            table: state.table,
+            dropped,
+        }
     }
 }
 
 /// Writes or removes the source filter; returns what was changed.
 pub(crate) fn write_filter(fastpath: &mut Fastpath, filter: Option<&Filter>) -> Vec<TableChange> {
-    write(fastpath, filter, &HostRules::default(), |component| component == Component::SourceFilter)
+    write(fastpath, filter, &HostRules::default(), |component| {
+        component == Component::SourceFilter
+    })
 }
 
 /// Reads the source filter.
 pub(crate) fn read_filter(fastpath: &Fastpath) -> FilterState {
-    fastpath.firewall.observe(&filter::table_id(fastpath.bridge())).unwrap().into()
+    fastpath
+        .firewall
+        .observe(&filter::table_id(fastpath.bridge()))
+        .unwrap()
+        .into()
 }
 
 /// Writes everything except the source filter, and returns the changes as text.
 pub(crate) async fn write_policy(fastpath: &mut Fastpath, policy: &HostRules) -> Vec<String> {
-    let tables = write(fastpath, None, policy, |component| component != Component::SourceFilter);
+    let tables = write(fastpath, None, policy, |component| {
+        component != Component::SourceFilter
+    });
     let forward = fastpath.firewall.forward.converge(policy).await;
     assert_eq!(forward.unmet, []);
-    tables.iter().map(ToString::to_string).chain(forward.changes.iter().map(ToString::to_string)).collect()
+    tables
+        .iter()
+        .map(ToString::to_string)
+        .chain(forward.changes.iter().map(ToString::to_string))
+        .collect()
 }
 
 fn write(
@@ -61,26 +81,41 @@ fn write(
     policy: &HostRules,
     chosen: fn(Component) -> bool,
 ) -> Vec<TableChange> {
-    tables(&fastpath.bridge().clone(), filter, policy, &Enforcement::default(), None)
-        .iter()
-        .filter(|table| chosen(table.component))
-        .flat_map(|table| fastpath.firewall.converge(table).unwrap())
-        .collect()
+    tables(
+        &fastpath.bridge().clone(),
+        filter,
+        policy,
+        &Enforcement::default(),
+        None,
+    )
+    .iter()
+    .filter(|table| chosen(table.component))
+    .flat_map(|table| fastpath.firewall.converge(table).unwrap())
+    .collect()
 }
 
 /// Plans the removal of all tables.
 pub(crate) fn plan_removal(fastpath: &Fastpath) -> Vec<String> {
-    tables(fastpath.bridge(), None, &HostRules::default(), &Enforcement::default(), None)
-        .iter()
-        .flat_map(|table| fastpath.firewall.plan(table).unwrap())
-        .map(|change| change.to_string())
-        .collect()
+    tables(
+        fastpath.bridge(),
+        None,
+        &HostRules::default(),
+        &Enforcement::default(),
+        None,
+    )
+    .iter()
+    .flat_map(|table| fastpath.firewall.plan(table).unwrap())
+    .map(|change| change.to_string())
+    .collect()
 }
 
 /// Returns how many frames our rules have dropped, by reason.
 pub(crate) fn dropped_at_ports(host: &Namespace) -> BTreeMap<String, u64> {
     let totals = host.block_on(|| async { fastpath().firewall.newly_dropped().totals });
-    totals.into_iter().map(|(reason, frames)| (reason.to_string(), frames)).collect()
+    totals
+        .into_iter()
+        .map(|(reason, frames)| (reason.to_string(), frames))
+        .collect()
 }
 
 /// Makes the namespace of the calling thread forward IPv4.

@@ -18,9 +18,13 @@ const SOON: Duration = Duration::from_secs(20);
 const NEVER: Duration = Duration::from_millis(200);
 const BOTH: [&str; 2] = ["iptables-nft", "iptables-legacy"];
 
-/// Returns rules with masquerade and FORWARD accepts, so that containers can reach external networks.
+/// Returns rules with masquerade and FORWARD accepts, so that containers can reach external
+/// networks.
 fn desired_state() -> HostRules {
-    HostRules { forward: true, ..policy() }
+    HostRules {
+        forward: true,
+        ..policy()
+    }
 }
 
 /// Returns a host whose bridged frames traverse FORWARD, as with Docker and Kubernetes.
@@ -51,27 +55,44 @@ fn ours() -> Vec<String> {
 
 fn has_ours(host: &Namespace, program: &str) -> bool {
     let rules = rules(host, program);
-    ours().iter().all(|rule| rules.iter().filter(|found| *found == rule).count() == 1)
+    ours()
+        .iter()
+        .all(|rule| rules.iter().filter(|found| *found == rule).count() == 1)
 }
 
 /// Whether containers can exchange packets with each other, and with the external host.
 fn works(world: &World, wait: Duration) -> (bool, bool) {
     let bridged = asks(&world.one, &world.two, "10.32.0.2", wait);
     let routed = asks(&world.one, &world.world, "192.0.2.2", wait);
-    (bridged.is_some_and(|(_, answered)| answered), routed.is_some_and(|(_, answered)| answered))
+    (
+        bridged.is_some_and(|(_, answered)| answered),
+        routed.is_some_and(|(_, answered)| answered),
+    )
 }
 
 #[test]
 fn containers_pass_a_dropping_chain_only_with_our_rules() {
     for program in BOTH {
         let world = world();
-        assert_eq!(works(&world, SOON), (true, true), "{program}: nothing is in the way yet");
+        assert_eq!(
+            works(&world, SOON),
+            (true, true),
+            "{program}: nothing is in the way yet"
+        );
         world.host.run(|| run(program, "-P FORWARD DROP"));
         assert_eq!(works(&world, NEVER), (false, false), "{program}");
 
-        assert_eq!(converge(&world.host, &desired_state()).len(), 2, "{program}");
+        assert_eq!(
+            converge(&world.host, &desired_state()).len(),
+            2,
+            "{program}"
+        );
         assert_eq!(works(&world, SOON), (true, true), "{program}");
-        assert!(has_ours(&world.host, program), "{:?}", rules(&world.host, program));
+        assert!(
+            has_ours(&world.host, program),
+            "{:?}",
+            rules(&world.host, program)
+        );
         assert_eq!(
             converge(&world.host, &desired_state()),
             Vec::<String>::new(),
@@ -79,10 +100,20 @@ fn containers_pass_a_dropping_chain_only_with_our_rules() {
         );
 
         // The rules do not let external hosts connect to a container.
-        world.world.run(|| run("ip", "route add 10.32.0.0/12 via 192.0.2.1"));
-        assert_eq!(asks(&world.world, &world.two, "10.32.0.2", NEVER), None, "{program}");
+        world
+            .world
+            .run(|| run("ip", "route add 10.32.0.0/12 via 192.0.2.1"));
+        assert_eq!(
+            asks(&world.world, &world.two, "10.32.0.2", NEVER),
+            None,
+            "{program}"
+        );
 
-        assert_eq!(converge(&world.host, &policy()).len(), 2, "{program}: no longer wanted");
+        assert_eq!(
+            converge(&world.host, &policy()).len(),
+            2,
+            "{program}: no longer wanted"
+        );
         assert_eq!(rules(&world.host, program), ["-P FORWARD DROP"]);
         assert_eq!(works(&world, NEVER), (false, false), "{program}");
     }
@@ -92,7 +123,12 @@ fn containers_pass_a_dropping_chain_only_with_our_rules() {
 fn our_rules_precede_a_final_drop_and_foreign_rules_are_unchanged() {
     for program in BOTH {
         let world = world();
-        world.host.run(|| run(program, "-A FORWARD -s 198.51.100.7 -m comment --comment theirs -j ACCEPT"));
+        world.host.run(|| {
+            run(
+                program,
+                "-A FORWARD -s 198.51.100.7 -m comment --comment theirs -j ACCEPT",
+            )
+        });
         world.host.run(|| run(program, "-A FORWARD -j DROP"));
         let theirs = rules(&world.host, program);
         assert_eq!(theirs[0], "-P FORWARD ACCEPT", "{program}");
@@ -107,14 +143,31 @@ fn our_rules_precede_a_final_drop_and_foreign_rules_are_unchanged() {
             "-I FORWARD -i weft -p udp -m comment --comment weft/weft -j DROP",
         ] {
             world.host.run(|| run(program, command));
-            assert_eq!(converge(&world.host, &desired_state()).len(), 1, "{program} {command}");
-            assert!(has_ours(&world.host, program), "{:?}", rules(&world.host, program));
-            assert_eq!(rules(&world.host, program).len(), theirs.len() + 2, "{program} {command}");
+            assert_eq!(
+                converge(&world.host, &desired_state()).len(),
+                1,
+                "{program} {command}"
+            );
+            assert!(
+                has_ours(&world.host, program),
+                "{:?}",
+                rules(&world.host, program)
+            );
+            assert_eq!(
+                rules(&world.host, program).len(),
+                theirs.len() + 2,
+                "{program} {command}"
+            );
             assert_eq!(works(&world, SOON), (true, true), "{program} {command}");
         }
-        let done = world.host.block_on(|| async { fastpath().teardown().await });
+        let done = world
+            .host
+            .block_on(|| async { fastpath().teardown().await });
         assert_eq!(done.errors, [], "{program}");
-        let removed = done.removed.iter().filter(|line| line.starts_with("rule in the FORWARD chain of"));
+        let removed = done
+            .removed
+            .iter()
+            .filter(|line| line.starts_with("rule in the FORWARD chain of"));
         assert_eq!(removed.count(), 2, "{:?}", done.removed);
         assert_eq!(rules(&world.host, program), theirs);
     }
@@ -128,32 +181,66 @@ fn foreign_reject_rules_stay_effective_when_added_later() {
         converge(&world.host, &desired_state());
         assert_eq!(works(&world, SOON), (true, true), "{program}");
         // Like kube-proxy, which refuses connections to a service without endpoints.
-        world.host.run(|| run(program, "-A FORWARD -d 192.0.2.2 -p udp -j REJECT"));
-        assert_eq!(converge(&world.host, &desired_state()).len(), 4, "{program}: both are moved");
+        world
+            .host
+            .run(|| run(program, "-A FORWARD -d 192.0.2.2 -p udp -j REJECT"));
+        assert_eq!(
+            converge(&world.host, &desired_state()).len(),
+            4,
+            "{program}: both are moved"
+        );
         assert_eq!(works(&world, NEVER), (true, false), "{program}");
-        assert_eq!(converge(&world.host, &desired_state()), Vec::<String>::new(), "{program}");
+        assert_eq!(
+            converge(&world.host, &desired_state()),
+            Vec::<String>::new(),
+            "{program}"
+        );
     }
 }
 
 #[test]
 fn a_chain_that_drops_nothing_is_left_alone_and_none_is_made() {
     let world = world();
-    assert_eq!(converge(&world.host, &desired_state()), Vec::<String>::new());
+    assert_eq!(
+        converge(&world.host, &desired_state()),
+        Vec::<String>::new()
+    );
     let tables = world.host.run(|| run("nft", "list tables"));
-    assert_eq!(tables.trim(), "table ip weft-weft\ntable inet weftinvalid-weft");
+    assert_eq!(
+        tables.trim(),
+        "table ip weft-weft\ntable inet weftinvalid-weft"
+    );
     let in_use = || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap();
-    assert_eq!(world.host.run(in_use), "", "looking does not bring the older tables to life");
+    assert_eq!(
+        world.host.run(in_use),
+        "",
+        "looking does not bring the older tables to life"
+    );
 
     for program in BOTH {
         world.host.run(|| run(program, "-P FORWARD ACCEPT"));
     }
-    let state = world.host.block_on(|| async { fastpath().firewall.forward.chains().await }).unwrap();
-    assert_eq!(state.keys().copied().collect::<Vec<_>>(), [ForwardBackend::Nftables, ForwardBackend::Legacy]);
-    assert_eq!(converge(&world.host, &desired_state()), Vec::<String>::new(), "open chains without rules");
+    let state = world
+        .host
+        .block_on(|| async { fastpath().firewall.forward.chains().await })
+        .unwrap();
+    assert_eq!(
+        state.keys().copied().collect::<Vec<_>>(),
+        [ForwardBackend::Nftables, ForwardBackend::Legacy]
+    );
+    assert_eq!(
+        converge(&world.host, &desired_state()),
+        Vec::<String>::new(),
+        "open chains without rules"
+    );
     world.host.run(|| run("iptables-nft", "-P FORWARD DROP"));
     assert_eq!(converge(&world.host, &desired_state()).len(), 2);
     world.host.run(|| run("iptables-nft", "-P FORWARD ACCEPT"));
-    assert_eq!(converge(&world.host, &desired_state()).len(), 2, "not needed any more");
+    assert_eq!(
+        converge(&world.host, &desired_state()).len(),
+        2,
+        "not needed any more"
+    );
     assert_eq!(rules(&world.host, "iptables-nft"), ["-P FORWARD ACCEPT"]);
 }
 
@@ -163,15 +250,32 @@ fn the_chains_of_ipv6_get_the_same_rules_when_containers_have_such_addresses() {
         let host = Namespace::new();
         host.run(|| run(program, "-P FORWARD DROP"));
         assert_eq!(
-            converge(&host, &HostRules { forward: true, ..HostRules::default() }),
+            converge(
+                &host,
+                &HostRules {
+                    forward: true,
+                    ..HostRules::default()
+                }
+            ),
             Vec::<String>::new()
         );
-        let desired_state = HostRules { forward6: true, ..HostRules::default() };
+        let desired_state = HostRules {
+            forward6: true,
+            ..HostRules::default()
+        };
         assert_eq!(converge(&host, &desired_state).len(), 2, "{program}");
         assert!(has_ours(&host, program), "{:?}", rules(&host, program));
-        assert_eq!(converge(&host, &desired_state), Vec::<String>::new(), "{program}");
+        assert_eq!(
+            converge(&host, &desired_state),
+            Vec::<String>::new(),
+            "{program}"
+        );
         let done = host.block_on(|| async { fastpath().teardown().await });
-        assert_eq!((done.removed.len(), done.errors), (2, Vec::new()), "{program}");
+        assert_eq!(
+            (done.removed.len(), done.errors),
+            (2, Vec::new()),
+            "{program}"
+        );
         assert_eq!(rules(&host, program), ["-P FORWARD DROP"]);
     }
 }
@@ -182,10 +286,22 @@ fn two_bridges_of_one_host_have_rules_of_their_own() {
     world.host.run(|| run("iptables-nft", "-P FORWARD DROP"));
     converge(&world.host, &desired_state());
     let other: BridgeName = "other".parse().unwrap();
-    let forward = HostRules { forward: true, ..HostRules::default() };
+    let forward = HostRules {
+        forward: true,
+        ..HostRules::default()
+    };
     world.host.block_on(|| async {
         let mut second = Fastpath::new(other).unwrap();
-        assert_eq!(second.firewall.forward.converge(&forward).await.changes.len(), 2);
+        assert_eq!(
+            second
+                .firewall
+                .forward
+                .converge(&forward)
+                .await
+                .changes
+                .len(),
+            2
+        );
         assert_eq!(second.teardown().await.removed.len(), 2);
     });
     assert!(has_ours(&world.host, "iptables-nft"));

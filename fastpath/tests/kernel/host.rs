@@ -1,4 +1,5 @@
-//! Tests what is read from the host: netlink notifications, routes, the underlay MTU and kernel support.
+//! Tests what is read from the host: netlink notifications, routes, the underlay MTU and kernel
+//! support.
 //!
 //! ```text
 //! host: u0 (MTU 1400, 192.0.2.1/24, default via 192.0.2.254) <-> u1, and `weft`
@@ -11,7 +12,9 @@ use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::time::timeout;
 use weft_fastpath::Monitor;
 
-use crate::world::{Namespace, attach, desired_state, desired_with, fastpath, host, host_veth, link};
+use crate::world::{
+    Namespace, attach, desired_state, desired_with, fastpath, host, host_veth, link,
+};
 
 const SOON: Duration = Duration::from_secs(20);
 const QUIET: Duration = Duration::from_millis(500);
@@ -23,12 +26,29 @@ fn stranger() -> rtnetlink::Handle {
 }
 
 async fn underlay(handle: &rtnetlink::Handle) {
-    handle.link().add(LinkVeth::new("u0", "u1").mtu(1400).up().build()).execute().await.unwrap();
-    handle.link().change(LinkUnspec::new_with_name("u1").up().build()).execute().await.unwrap();
+    handle
+        .link()
+        .add(LinkVeth::new("u0", "u1").mtu(1400).up().build())
+        .execute()
+        .await
+        .unwrap();
+    handle
+        .link()
+        .change(LinkUnspec::new_with_name("u1").up().build())
+        .execute()
+        .await
+        .unwrap();
     let index = nix::net::if_::if_nametoindex("u0").unwrap();
     let address = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
-    handle.address().add(index, address, 24).execute().await.unwrap();
-    let default = RouteMessageBuilder::<Ipv4Addr>::new().gateway(Ipv4Addr::new(192, 0, 2, 254)).build();
+    handle
+        .address()
+        .add(index, address, 24)
+        .execute()
+        .await
+        .unwrap();
+    let default = RouteMessageBuilder::<Ipv4Addr>::new()
+        .gateway(Ipv4Addr::new(192, 0, 2, 254))
+        .build();
     handle.route().add(default).execute().await.unwrap();
     let private = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(Ipv4Addr::new(10, 40, 0, 0), 16)
@@ -37,12 +57,13 @@ async fn underlay(handle: &rtnetlink::Handle) {
     handle.route().add(private).execute().await.unwrap();
 }
 
-/// Waits until the notifications from the setup have ended. The last one arrives after two seconds, when the bridge's
-/// IPv6 address is no longer tentative.
+/// Waits until the notifications from the setup have ended. The last one arrives after two seconds,
+/// when the bridge's IPv6 address is no longer tentative.
 async fn settle(monitor: &mut Monitor) {
     let tentative = || {
         let six = std::fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
-        six.lines().any(|line| line.split_whitespace().nth(4) != Some("80"))
+        six.lines()
+            .any(|line| line.split_whitespace().nth(4) != Some("80"))
     };
     for _ in 0..100 {
         let quiet = timeout(QUIET, monitor.changed()).await.is_err();
@@ -65,14 +86,38 @@ fn a_burst_of_changes_is_reported_once() {
             let pair = LinkVeth::new(&format!("a{at}"), &format!("b{at}")).build();
             links.add(pair).execute().await.unwrap();
         }
-        timeout(SOON, monitor.changed()).await.expect("a notification").unwrap();
-        assert!(timeout(QUIET, monitor.changed()).await.is_err(), "reported once");
+        timeout(SOON, monitor.changed())
+            .await
+            .expect("a notification")
+            .unwrap();
+        assert!(
+            timeout(QUIET, monitor.changed()).await.is_err(),
+            "reported once"
+        );
 
-        links.del(nix::net::if_::if_nametoindex("weft").unwrap()).execute().await.unwrap();
+        links
+            .del(nix::net::if_::if_nametoindex("weft").unwrap())
+            .execute()
+            .await
+            .unwrap();
         // Cancelling while notifications are coalesced does not lose them.
-        assert!(timeout(Duration::from_millis(20), monitor.changed()).await.is_err());
-        timeout(SOON, monitor.changed()).await.expect("the notification is not lost").unwrap();
-        assert!(!fastpath().plan(&desired_state()).await.unwrap().lines().is_empty());
+        assert!(
+            timeout(Duration::from_millis(20), monitor.changed())
+                .await
+                .is_err()
+        );
+        timeout(SOON, monitor.changed())
+            .await
+            .expect("the notification is not lost")
+            .unwrap();
+        assert!(
+            !fastpath()
+                .plan(&desired_state())
+                .await
+                .unwrap()
+                .lines()
+                .is_empty()
+        );
     });
 }
 
@@ -87,9 +132,15 @@ fn a_socket_overrun_is_reported_as_a_change() {
             let mtu = LinkUnspec::new_with_name("weft").mtu(1400 + at % 2);
             links.change(mtu.build()).execute().await.unwrap();
         }
-        let notifications = timeout(SOON, monitor.changed()).await.expect("a notification").unwrap();
+        let notifications = timeout(SOON, monitor.changed())
+            .await
+            .expect("a notification")
+            .unwrap();
         assert!(notifications.contains(&weft_fastpath::KernelNotification::Lost));
-        assert!(timeout(QUIET, monitor.changed()).await.is_err(), "all of it at once");
+        assert!(
+            timeout(QUIET, monitor.changed()).await.is_err(),
+            "all of it at once"
+        );
     });
 }
 
@@ -105,8 +156,15 @@ fn overlapping_routes_are_listed_without_default_and_without_ours() {
             desired.bridge.clone(),
             ["10.32.0.0/12".parse().unwrap()].into(),
         );
-        let found = fastpath().prerequisites.overlapping_routes(&needs).await.unwrap();
-        let found: Vec<_> = found.iter().map(|problem| (problem.code, problem.subject.as_str())).collect();
+        let found = fastpath()
+            .prerequisites
+            .overlapping_routes(&needs)
+            .await
+            .unwrap();
+        let found: Vec<_> = found
+            .iter()
+            .map(|problem| (problem.code, problem.subject.as_str()))
+            .collect();
         assert_eq!(found, [(weft_problem::Code::RouteOverlap, "10.40.0.0/16")]);
     });
 }
@@ -116,17 +174,41 @@ fn the_container_mtu_is_the_smallest_path_mtu_minus_the_overhead() {
     let host = Namespace::new();
     host.block_on(|| async {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        assert_eq!(fastpath().inspector().container_mtu(&[]).await.unwrap(), 1450, "nothing is known");
-        assert_eq!(fastpath().inspector().container_mtu(&[ip("192.0.2.9")]).await.unwrap(), 1450, "no route");
+        assert_eq!(
+            fastpath().inspector().container_mtu(&[]).await.unwrap(),
+            1450,
+            "nothing is known"
+        );
+        assert_eq!(
+            fastpath()
+                .inspector()
+                .container_mtu(&[ip("192.0.2.9")])
+                .await
+                .unwrap(),
+            1450,
+            "no route"
+        );
 
         underlay(&stranger()).await;
-        assert_eq!(fastpath().inspector().container_mtu(&[]).await.unwrap(), 1350, "the default route's");
         assert_eq!(
-            fastpath().inspector().container_mtu(&[ip("192.0.2.9"), ip("2001:db8::1")]).await.unwrap(),
+            fastpath().inspector().container_mtu(&[]).await.unwrap(),
+            1350,
+            "the default route's"
+        );
+        assert_eq!(
+            fastpath()
+                .inspector()
+                .container_mtu(&[ip("192.0.2.9"), ip("2001:db8::1")])
+                .await
+                .unwrap(),
             1350
         );
         assert_eq!(
-            fastpath().inspector().container_mtu(&[ip("192.0.2.1")]).await.unwrap(),
+            fastpath()
+                .inspector()
+                .container_mtu(&[ip("192.0.2.1")])
+                .await
+                .unwrap(),
             1350,
             "an address of this host"
         );
@@ -136,10 +218,18 @@ fn the_container_mtu_is_the_smallest_path_mtu_minus_the_overhead() {
             .output_interface(nix::net::if_::if_nametoindex("u0").unwrap());
         let mut narrow = narrow.build();
         let limit = netlink_packet_route::route::RouteMetric::Mtu(1300);
-        narrow.attributes.push(netlink_packet_route::route::RouteAttribute::Metrics(vec![limit]));
+        narrow
+            .attributes
+            .push(netlink_packet_route::route::RouteAttribute::Metrics(vec![
+                limit,
+            ]));
         stranger().route().add(narrow).execute().await.unwrap();
         assert_eq!(
-            fastpath().inspector().container_mtu(&[ip("192.0.2.9"), ip("192.0.2.7")]).await.unwrap(),
+            fastpath()
+                .inspector()
+                .container_mtu(&[ip("192.0.2.9"), ip("192.0.2.7")])
+                .await
+                .unwrap(),
             1250
         );
     });
@@ -154,10 +244,23 @@ fn the_inspector_reports_kernel_support_and_leftovers() {
     attach(&host, &two, &link("c2", 2)).unwrap();
     let before = host.interfaces();
     host.block_on(|| async {
-        let support = fastpath().inspector().support(Some(&desired)).await.unwrap();
+        let support = fastpath()
+            .inspector()
+            .support(Some(&desired))
+            .await
+            .unwrap();
         assert!(support.bridge && support.veth, "{support:?}");
         assert_eq!(support.leftovers, [host_veth("c2")]);
-        assert_eq!(fastpath().inspector().support(None).await.unwrap().leftovers.len(), 5);
+        assert_eq!(
+            fastpath()
+                .inspector()
+                .support(None)
+                .await
+                .unwrap()
+                .leftovers
+                .len(),
+            5
+        );
     });
     assert_eq!(host.interfaces(), before, "asking makes nothing");
 }

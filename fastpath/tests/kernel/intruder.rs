@@ -45,7 +45,9 @@ struct World {
 impl World {
     fn new(filter: &Filter) -> Self {
         let mut desired = desired_with(&["c1", "c2"]);
-        desired.addresses.insert(format!("{BRIDGE}/12").parse().unwrap());
+        desired
+            .addresses
+            .insert(format!("{BRIDGE}/12").parse().unwrap());
         let host = crate::world::host(&desired);
         let world = Self {
             host,
@@ -64,8 +66,14 @@ impl World {
         world.host.run(|| {
             std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
             run("nft", "add table ip nat");
-            run("nft", "add chain ip nat out { type nat hook postrouting priority 100 ; }");
-            run("nft", "add rule ip nat out ip saddr 10.32.0.0/12 oifname != weft masquerade");
+            run(
+                "nft",
+                "add chain ip nat out { type nat hook postrouting priority 100 ; }",
+            );
+            run(
+                "nft",
+                "add rule ip nat out ip saddr 10.32.0.0/12 oifname != weft masquerade",
+            );
         });
         world.set(filter);
         world
@@ -73,9 +81,16 @@ impl World {
 
     /// Connects the host to another namespace with a veth pair.
     fn join(&self, other: &Namespace, here: &str, there: &str, four: &str, six: &str) {
-        let namespace = format!("/proc/{}/fd/{}", std::process::id(), other.descriptor().as_raw_fd());
+        let namespace = format!(
+            "/proc/{}/fd/{}",
+            std::process::id(),
+            other.descriptor().as_raw_fd()
+        );
         self.host.run(|| {
-            run("ip", &format!("link add {here} type veth peer name {there} netns {namespace}"));
+            run(
+                "ip",
+                &format!("link add {here} type veth peer name {there} netns {namespace}"),
+            );
             ends(here, &format!("{four}.1/24"), &format!("{six}:1/64"));
         });
         other.run(|| {
@@ -92,14 +107,16 @@ impl World {
         });
     }
 
-    /// Passes bridged frames to netfilter, as Docker and Kubernetes do. Returns false if the kernel lacks
-    /// `br_netfilter`.
+    /// Passes bridged frames to netfilter, as Docker and Kubernetes do. Returns false if the kernel
+    /// lacks `br_netfilter`.
     fn bridged_frames_pass_iptables(&self) -> bool {
-        self.host.run(|| std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "1").is_ok())
+        self.host
+            .run(|| std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "1").is_ok())
     }
 
     fn dropped(&self) -> Dropped {
-        self.host.block_on(|| async { read_filter(&fastpath()).dropped })
+        self.host
+            .block_on(|| async { read_filter(&fastpath()).dropped })
     }
 }
 
@@ -119,7 +136,8 @@ fn wanted() -> Filter {
     filter
 }
 
-/// Opens a socket, retrying while a child process that another test is spawning still holds the port.
+/// Opens a socket, retrying while a child process that another test is spawning still holds the
+/// port.
 #[expect(clippy::disallowed_methods, reason = "another process is waited for")]
 fn opened<S>(open: impl Fn() -> std::io::Result<S>) -> S {
     for _ in 0..200 {
@@ -137,18 +155,31 @@ fn opened<S>(open: impl Fn() -> std::io::Result<S>) -> S {
 const PRIVILEGED: u16 = 700;
 const ORDINARY: u16 = 0;
 
-/// Whether a datagram reaches a listener at this address and port. For the VXLAN port it is sent from a privileged
-/// port, as a VXLAN device would.
+/// Whether a datagram reaches a listener at this address and port. For the VXLAN port it is sent
+/// from a privileged port, as a VXLAN device would.
 fn arrives(from: &Namespace, to: (&Namespace, &str), port: u16) -> bool {
-    arrives_from(from, if port == 6784 { PRIVILEGED } else { ORDINARY }, to, port)
+    arrives_from(
+        from,
+        if port == 6784 { PRIVILEGED } else { ORDINARY },
+        to,
+        port,
+    )
 }
 
 fn arrives_from(from: &Namespace, source: u16, to: (&Namespace, &str), port: u16) -> bool {
     let target = SocketAddr::new(ip(to.1), port);
-    let any: IpAddr = if target.is_ipv4() { ip("0.0.0.0") } else { ip("::") };
+    let any: IpAddr = if target.is_ipv4() {
+        ip("0.0.0.0")
+    } else {
+        ip("::")
+    };
     let receiver = to.0.run(|| opened(|| UdpSocket::bind((any, port))));
     let words = format!("to {target}");
-    from.run(|| opened(|| UdpSocket::bind((any, source))).send_to(words.as_bytes(), target).unwrap());
+    from.run(|| {
+        opened(|| UdpSocket::bind((any, source)))
+            .send_to(words.as_bytes(), target)
+            .unwrap()
+    });
     receiver.set_read_timeout(Some(NEVER)).unwrap();
     let mut buffer = [0; 100];
     match receiver.recv_from(&mut buffer) {
@@ -165,15 +196,22 @@ fn arrives_from(from: &Namespace, source: u16, to: (&Namespace, &str), port: u16
 fn connects(from: &Namespace, to: (&Namespace, &str), port: u16, wait: Duration) -> bool {
     let target = SocketAddr::new(ip(to.1), port);
     let _listener = to.0.run(|| opened(|| TcpListener::bind(("0.0.0.0", port))));
-    from.run(|| TcpStream::connect_timeout(&target, wait)).is_ok()
+    from.run(|| TcpStream::connect_timeout(&target, wait))
+        .is_ok()
 }
 
 #[test]
 fn vxlan_is_accepted_only_from_peers() {
     let world = World::new(&wanted());
     for (to_peer, to_stranger) in HOST.into_iter().zip(HOST_TO_STRANGER) {
-        assert!(arrives(&world.peer, (&world.host, to_peer), 6784), "{to_peer}");
-        assert!(!arrives(&world.stranger, (&world.host, to_stranger), 6784), "{to_stranger}");
+        assert!(
+            arrives(&world.peer, (&world.host, to_peer), 6784),
+            "{to_peer}"
+        );
+        assert!(
+            !arrives(&world.stranger, (&world.host, to_stranger), 6784),
+            "{to_stranger}"
+        );
         assert!(
             arrives(&world.stranger, (&world.host, to_stranger), 6783),
             "only VXLAN is asked for its source"
@@ -183,15 +221,24 @@ fn vxlan_is_accepted_only_from_peers() {
     assert_eq!((dropped.vxlan.packets, dropped.mesh.packets), (2, 0));
     for port in [ORDINARY, 511, 1024] {
         let host = (&world.host, HOST[0]);
-        assert!(!arrives_from(&world.peer, port, host, 6784), "an ordinary process of a peer, port {port}");
+        assert!(
+            !arrives_from(&world.peer, port, host, 6784),
+            "an ordinary process of a peer, port {port}"
+        );
     }
 
     let mut closed = wanted();
     closed.sources.clear();
     world.host.block_on(|| async { converge(Some(&closed)) });
-    assert!(!arrives(&world.peer, (&world.host, HOST[0]), 6784), "a peer that left fastpath");
+    assert!(
+        !arrives(&world.peer, (&world.host, HOST[0]), 6784),
+        "a peer that left fastpath"
+    );
     world.host.block_on(|| async { converge(Some(&wanted())) });
-    assert!(arrives(&world.peer, (&world.host, HOST[0]), 6784), "and came back");
+    assert!(
+        arrives(&world.peer, (&world.host, HOST[0]), 6784),
+        "and came back"
+    );
 }
 
 #[test]
@@ -200,12 +247,21 @@ fn vxlan_is_accepted_only_on_the_configured_destination() {
     filter.destination = Some(ip(HOST[0]));
     let world = World::new(&filter);
     assert!(arrives(&world.peer, (&world.host, HOST[0]), 6784));
-    assert!(!arrives(&world.peer, (&world.host, HOST[1]), 6784), "the other family");
-    assert!(!arrives(&world.peer, (&world.host, HOST_TO_STRANGER[0]), 6784), "another address of the host");
+    assert!(
+        !arrives(&world.peer, (&world.host, HOST[1]), 6784),
+        "the other family"
+    );
+    assert!(
+        !arrives(&world.peer, (&world.host, HOST_TO_STRANGER[0]), 6784),
+        "another address of the host"
+    );
     filter.destination = Some(ip(HOST[1]));
     world.set(&filter);
     assert!(arrives(&world.peer, (&world.host, HOST[1]), 6784));
-    assert!(!arrives(&world.peer, (&world.host, HOST[0]), 6784), "the other family");
+    assert!(
+        !arrives(&world.peer, (&world.host, HOST[0]), 6784),
+        "the other family"
+    );
     assert_eq!(world.dropped().vxlan.packets, 1);
 }
 
@@ -217,8 +273,14 @@ fn fragments_do_not_get_past() {
         (&world.peer, HOST[0], true),
         (&world.one, BRIDGE, false),
     ] {
-        let receiver = world.host.run(|| opened(|| UdpSocket::bind("0.0.0.0:6784")));
-        from.run(|| opened(|| UdpSocket::bind("0.0.0.0:700")).send_to(&[7; 4000], (ip(to), 6784)).unwrap());
+        let receiver = world
+            .host
+            .run(|| opened(|| UdpSocket::bind("0.0.0.0:6784")));
+        from.run(|| {
+            opened(|| UdpSocket::bind("0.0.0.0:700"))
+                .send_to(&[7; 4000], (ip(to), 6784))
+                .unwrap()
+        });
         receiver.set_read_timeout(Some(NEVER)).unwrap();
         assert_eq!(receiver.recv(&mut [0; 5000]).is_ok(), passes, "{to}");
     }
@@ -228,7 +290,11 @@ fn fragments_do_not_get_past() {
 fn a_container_reaches_every_port_except_the_mesh_ports() {
     let world = World::new(&wanted());
     let mut refused = 0;
-    let hosts = [(&world.host, BRIDGE), (&world.host, HOST[0]), (&world.peer, PEER[0])];
+    let hosts = [
+        (&world.host, BRIDGE),
+        (&world.host, HOST[0]),
+        (&world.peer, PEER[0]),
+    ];
     for (at, host) in hosts.into_iter().chain(hosts).enumerate() {
         if at == hosts.len() && !world.bridged_frames_pass_iptables() {
             break;
@@ -237,13 +303,24 @@ fn a_container_reaches_every_port_except_the_mesh_ports() {
             assert!(!arrives(&world.one, host, port), "{} {port}", host.1);
             refused += 1;
         }
-        assert!(arrives(&world.one, host, 6786), "{} through routing and masquerade", host.1);
+        assert!(
+            arrives(&world.one, host, 6786),
+            "{} through routing and masquerade",
+            host.1
+        );
         assert!(!connects(&world.one, host, 6783, NEVER), "{}", host.1);
         assert!(connects(&world.one, host, 80, SOON), "{}", host.1);
     }
-    world.host.run(|| run("ip", "address add fd00::254/64 dev weft nodad"));
-    world.one.run(|| run("ip", "address add fd00::1/64 dev eth0 nodad"));
-    assert!(!arrives(&world.one, (&world.host, "fd00::254"), 6784), "IPv6");
+    world
+        .host
+        .run(|| run("ip", "address add fd00::254/64 dev weft nodad"));
+    world
+        .one
+        .run(|| run("ip", "address add fd00::1/64 dev eth0 nodad"));
+    assert!(
+        !arrives(&world.one, (&world.host, "fd00::254"), 6784),
+        "IPv6"
+    );
     // In about one run of ten, the first packet to a new address arrives after the timeout.
     let tries = (0..10).any(|_| arrives(&world.one, (&world.host, "fd00::254"), 6786));
     assert!(tries, "IPv6");
@@ -251,7 +328,9 @@ fn a_container_reaches_every_port_except_the_mesh_ports() {
     assert_eq!(dropped.vxlan.packets, 0, "it came from containers");
     assert!(dropped.mesh.packets >= refused + 3, "{dropped:?}");
     // The control: without the filter, all of this gets through.
-    world.host.block_on(|| async { write_filter(&mut fastpath(), None) });
+    world
+        .host
+        .block_on(|| async { write_filter(&mut fastpath(), None) });
     for host in [(&world.host, BRIDGE), (&world.peer, PEER[0])] {
         assert!(arrives(&world.one, host, 6784), "{}", host.1);
         assert!(connects(&world.one, host, 6783, SOON), "{}", host.1);
@@ -262,28 +341,50 @@ fn a_container_reaches_every_port_except_the_mesh_ports() {
 fn dnat_does_not_let_a_container_reach_a_mesh_port() {
     let world = World::new(&wanted());
     world.host.run(|| {
-        run("nft", "add chain ip nat in { type nat hook prerouting priority -100 ; }");
-        run("nft", "add rule ip nat in udp dport 5000 dnat to 192.0.2.2:6784");
+        run(
+            "nft",
+            "add chain ip nat in { type nat hook prerouting priority -100 ; }",
+        );
+        run(
+            "nft",
+            "add rule ip nat in udp dport 5000 dnat to 192.0.2.2:6784",
+        );
         run("nft", "add rule ip nat in udp dport 5001 redirect to :6784");
         run("nft", "add rule ip nat in udp dport 6783 redirect to :7000");
     });
     let through = |socket: (&Namespace, u16), port: u16| {
-        let receiver = socket.0.run(|| opened(|| UdpSocket::bind(("0.0.0.0", socket.1))));
-        world.one.run(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"x", (ip(BRIDGE), port)).unwrap());
+        let receiver = socket
+            .0
+            .run(|| opened(|| UdpSocket::bind(("0.0.0.0", socket.1))));
+        world.one.run(|| {
+            UdpSocket::bind("0.0.0.0:0")
+                .unwrap()
+                .send_to(b"x", (ip(BRIDGE), port))
+                .unwrap()
+        });
         receiver.set_read_timeout(Some(NEVER)).unwrap();
         receiver.recv(&mut [0; 10]).is_ok()
     };
     assert!(!through((&world.peer, 6784), 5000));
     assert!(!through((&world.host, 6784), 5001));
-    assert!(through((&world.host, 7000), 6783), "where it ends is what counts");
+    assert!(
+        through((&world.host, 7000), 6783),
+        "where it ends is what counts"
+    );
 }
 
 #[test]
 fn between_containers_all_ports_are_their_own_even_through_br_netfilter() {
     let world = World::new(&wanted());
     let filtered = world.bridged_frames_pass_iptables();
-    assert!(arrives(&world.one, (&world.two, "10.32.0.2"), 6784), "br_netfilter: {filtered}");
-    assert!(connects(&world.one, (&world.two, "10.32.0.2"), 6783, SOON), "br_netfilter: {filtered}");
+    assert!(
+        arrives(&world.one, (&world.two, "10.32.0.2"), 6784),
+        "br_netfilter: {filtered}"
+    );
+    assert!(
+        connects(&world.one, (&world.two, "10.32.0.2"), 6783, SOON),
+        "br_netfilter: {filtered}"
+    );
     assert_eq!(world.dropped(), Dropped::default());
 }
 
@@ -292,21 +393,37 @@ fn a_drop_in_any_table_overrides_an_accept_in_another() {
     let world = World::new(&wanted());
     world.host.run(|| {
         run("nft", "add table ip filter");
-        run("nft", "add chain ip filter INPUT { type filter hook input priority -400 ; policy accept ; }");
+        run(
+            "nft",
+            "add chain ip filter INPUT { type filter hook input priority -400 ; policy accept ; }",
+        );
         run("nft", "add rule ip filter INPUT udp dport 6784 accept");
     });
-    assert!(!arrives(&world.stranger, (&world.host, HOST_TO_STRANGER[0]), 6784), "their accept is not final");
+    assert!(
+        !arrives(&world.stranger, (&world.host, HOST_TO_STRANGER[0]), 6784),
+        "their accept is not final"
+    );
     assert!(arrives(&world.peer, (&world.host, HOST[0]), 6784));
     world.host.run(|| {
-        run("nft", "add chain ip filter late { type filter hook input priority 0 ; policy drop ; }");
+        run(
+            "nft",
+            "add chain ip filter late { type filter hook input priority 0 ; policy drop ; }",
+        );
     });
-    assert!(!arrives(&world.peer, (&world.host, HOST[0]), 6784), "neither is ours");
+    assert!(
+        !arrives(&world.peer, (&world.host, HOST[0]), 6784),
+        "neither is ours"
+    );
 }
 
 /// Builds a VXLAN packet with VNI 1 that carries an ARP request from an unused MAC address.
 fn vxlan_packet(mac: [u8; 6]) -> Vec<u8> {
     let mut packet = vec![0x08, 0, 0, 0, 0, 0, 1, 0];
-    packet.extend(crate::packet::arp_request(mac, [10, 32, 0, 66], [10, 32, 0, 1]));
+    packet.extend(crate::packet::arp_request(
+        mac,
+        [10, 32, 0, 66],
+        [10, 32, 0, 1],
+    ));
     packet
 }
 
@@ -319,11 +436,19 @@ fn a_vxlan_device_learns_and_takes_nothing_from_a_stranger_or_a_container() {
     });
     let send = |from: &Namespace, to: &str, last: u8| {
         let packet = vxlan_packet([2, 0, 0, 0, 0, last]);
-        from.run(|| opened(|| UdpSocket::bind("0.0.0.0:700")).send_to(&packet, (ip(to), 6784)).unwrap());
+        from.run(|| {
+            opened(|| UdpSocket::bind("0.0.0.0:700"))
+                .send_to(&packet, (ip(to), 6784))
+                .unwrap()
+        });
     };
     let learned = || -> BTreeSet<String> {
         let shown = world.host.run(|| run("bridge", "fdb show dev vx"));
-        shown.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
+        shown
+            .lines()
+            .filter_map(|line| line.split(' ').next())
+            .map(str::to_owned)
+            .collect()
     };
     let before = learned();
     send(&world.stranger, HOST_TO_STRANGER[0], 1);
@@ -342,29 +467,57 @@ fn a_vxlan_device_learns_and_takes_nothing_from_a_stranger_or_a_container() {
         assert_eq!(learned(), expected, "the peer's and no other");
     });
     assert_eq!(learned(), expected);
-    assert_eq!((world.dropped().vxlan.packets, world.dropped().mesh.packets), (1, 2));
+    assert_eq!(
+        (world.dropped().vxlan.packets, world.dropped().mesh.packets),
+        (1, 2)
+    );
 }
 
-/// The stranger is behind the host like a Docker container, so its packets to the peer are masqueraded.
+/// The stranger is behind the host like a Docker container, so its packets to the peer are
+/// masqueraded.
 #[test]
 fn a_sender_behind_a_host_cannot_masquerade_vxlan() {
     let world = World::new(&wanted());
-    world.host.run(|| run("nft", "add rule ip nat out ip saddr 198.51.100.0/24 masquerade"));
+    world.host.run(|| {
+        run(
+            "nft",
+            "add rule ip nat out ip saddr 198.51.100.0/24 masquerade",
+        )
+    });
     let peer = (&world.peer, PEER[0]);
     assert!(!arrives_from(&world.stranger, PRIVILEGED, peer, 6784));
     assert_eq!(world.dropped().mesh.packets, 1);
-    assert!(arrives_from(&world.stranger, PRIVILEGED, peer, 6786), "other ports are not ours");
-    assert!(arrives_from(&world.stranger, 53, peer, 6784), "a DNS reply to a client with that port");
+    assert!(
+        arrives_from(&world.stranger, PRIVILEGED, peer, 6786),
+        "other ports are not ours"
+    );
+    assert!(
+        arrives_from(&world.stranger, 53, peer, 6784),
+        "a DNS reply to a client with that port"
+    );
     let mut filter = wanted();
     filter.sources.insert(ip("198.51.100.2"));
     world.set(&filter);
-    assert!(arrives_from(&world.stranger, PRIVILEGED, peer, 6784), "a peer behind a peer");
+    assert!(
+        arrives_from(&world.stranger, PRIVILEGED, peer, 6784),
+        "a peer behind a peer"
+    );
 }
 
-/// Sends the VXLAN header from one port to another, with this TTL. Returns the TTL with which it arrives, if it does.
-fn ttl_on_arrival(from: (&Namespace, u16), to: (&Namespace, &str), port: u16, ttl: u8) -> Option<u8> {
+/// Sends the VXLAN header from one port to another, with this TTL. Returns the TTL with which it
+/// arrives, if it does.
+fn ttl_on_arrival(
+    from: (&Namespace, u16),
+    to: (&Namespace, &str),
+    port: u16,
+    ttl: u8,
+) -> Option<u8> {
     let target = SocketAddr::new(ip(to.1), port);
-    let any = if target.is_ipv4() { ip("0.0.0.0") } else { ip("::") };
+    let any = if target.is_ipv4() {
+        ip("0.0.0.0")
+    } else {
+        ip("::")
+    };
     let receiver = to.0.run(|| opened(|| UdpSocket::bind((any, port))));
     let sender = from.0.run(|| opened(|| UdpSocket::bind((any, from.1))));
     if target.is_ipv4() {
@@ -375,9 +528,21 @@ fn ttl_on_arrival(from: (&Namespace, u16), to: (&Namespace, &str), port: u16, tt
         setsockopt(&receiver, sockopt::Ipv6RecvHopLimit, &true).unwrap();
     }
     sender.send_to(&[8, 0, 0, 0, 0, 0, 1, 0], target).unwrap();
-    receiver.set_read_timeout(Some(if port == 6784 && ttl < 32 { NEVER } else { SOON })).unwrap();
+    receiver
+        .set_read_timeout(Some(if port == 6784 && ttl < 32 {
+            NEVER
+        } else {
+            SOON
+        }))
+        .unwrap();
     let mut control = nix::cmsg_space!(libc::c_int);
-    let message = recvmsg::<()>(receiver.as_raw_fd(), &mut [], Some(&mut control), MsgFlags::empty()).ok()?;
+    let message = recvmsg::<()>(
+        receiver.as_raw_fd(),
+        &mut [],
+        Some(&mut control),
+        MsgFlags::empty(),
+    )
+    .ok()?;
     match message.cmsgs().unwrap().next() {
         Some(ControlMessageOwned::Ipv4Ttl(ttl) | ControlMessageOwned::Ipv6HopLimit(ttl)) => {
             ttl.try_into().ok()
@@ -391,17 +556,46 @@ fn ttl_on_arrival(from: (&Namespace, u16), to: (&Namespace, &str), port: u16, tt
 fn what_resembles_vxlan_is_forwarded_with_a_ttl_at_which_no_peer_accepts_vxlan() {
     let world = World::new(&wanted());
     let peer = (&world.peer, PEER[0]);
-    world.host.run(|| run("nft", "add rule ip nat out ip saddr 198.51.100.0/24 masquerade"));
+    world.host.run(|| {
+        run(
+            "nft",
+            "add rule ip nat out ip saddr 198.51.100.0/24 masquerade",
+        )
+    });
     for from in [&world.one, &world.stranger] {
         assert_eq!(ttl_on_arrival((from, PRIVILEGED), peer, 9, 255), Some(31));
-        assert_eq!(ttl_on_arrival((from, ORDINARY), peer, 4789, 64), Some(31), "another overlay");
-        assert_eq!(ttl_on_arrival((from, ORDINARY), peer, 4789, 9), Some(8), "a TTL never grows");
+        assert_eq!(
+            ttl_on_arrival((from, ORDINARY), peer, 4789, 64),
+            Some(31),
+            "another overlay"
+        );
+        assert_eq!(
+            ttl_on_arrival((from, ORDINARY), peer, 4789, 9),
+            Some(8),
+            "a TTL never grows"
+        );
     }
-    world.host.run(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap());
-    world.stranger.run(|| run("ip", &format!("-6 route add default via {}", HOST_TO_STRANGER[1])));
-    assert_eq!(ttl_on_arrival((&world.stranger, ORDINARY), (&world.peer, PEER[1]), 9, 64), Some(31));
+    world
+        .host
+        .run(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap());
+    world.stranger.run(|| {
+        run(
+            "ip",
+            &format!("-6 route add default via {}", HOST_TO_STRANGER[1]),
+        )
+    });
+    assert_eq!(
+        ttl_on_arrival((&world.stranger, ORDINARY), (&world.peer, PEER[1]), 9, 64),
+        Some(31)
+    );
     for host in HOST {
-        assert_eq!(ttl_on_arrival((&world.peer, PRIVILEGED), (&world.host, host), 6784, 32), Some(32));
-        assert_eq!(ttl_on_arrival((&world.peer, PRIVILEGED), (&world.host, host), 6784, 31), None);
+        assert_eq!(
+            ttl_on_arrival((&world.peer, PRIVILEGED), (&world.host, host), 6784, 32),
+            Some(32)
+        );
+        assert_eq!(
+            ttl_on_arrival((&world.peer, PRIVILEGED), (&world.host, host), 6784, 31),
+            None
+        );
     }
 }

@@ -2,7 +2,10 @@
 //!
 //! `tests/needs.txt` lists the privileges that they need.
 
-#![expect(clippy::unwrap_used, reason = "functions that the tests share are not `#[test]` functions")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "functions that the tests share are not `#[test]` functions"
+)]
 
 mod anti_spoofing;
 mod arp;

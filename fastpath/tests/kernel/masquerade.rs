@@ -1,4 +1,5 @@
-//! Tests that containers reach external networks with the host's address, and each other with their own.
+//! Tests that containers reach external networks with the host's address, and each other with their
+//! own.
 //!
 //! ```text
 //!  c1 10.32.0.1 -- weft 10.32.0.254 (host) u0 192.0.2.1/24 ------ p0 192.0.2.2/24 (world, no route back)
@@ -30,7 +31,9 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new() -> Self {
         let mut desired = desired_with(&["c1", "c2"]);
-        desired.addresses.insert(format!("{GATEWAY}/12").parse().unwrap());
+        desired
+            .addresses
+            .insert(format!("{GATEWAY}/12").parse().unwrap());
         let (host, world) = (host(&desired), Namespace::new());
         let (one, two) = (Namespace::new(), Namespace::new());
         for (id, last, container) in [("c1", 1, &one), ("c2", 2, &two)] {
@@ -38,9 +41,16 @@ impl World {
             link.default_routes = default_via(GATEWAY);
             attach(&host, container, &link).unwrap();
         }
-        let namespace = format!("/proc/{}/fd/{}", std::process::id(), world.descriptor().as_raw_fd());
+        let namespace = format!(
+            "/proc/{}/fd/{}",
+            std::process::id(),
+            world.descriptor().as_raw_fd()
+        );
         host.run(|| {
-            run("ip", &format!("link add u0 type veth peer name p0 netns {namespace}"));
+            run(
+                "ip",
+                &format!("link add u0 type veth peer name p0 netns {namespace}"),
+            );
             run("ip", "link set u0 up");
             run("ip", "address add 192.0.2.1/24 dev u0");
         });
@@ -48,12 +58,20 @@ impl World {
             run("ip", "link set p0 up");
             run("ip", "address add 192.0.2.2/24 dev p0");
         });
-        Self { host, world, one, two }
+        Self {
+            host,
+            world,
+            one,
+            two,
+        }
     }
 }
 
 pub(crate) fn policy() -> HostRules {
-    HostRules { masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())), ..HostRules::default() }
+    HostRules {
+        masquerade: Some(Masquerade::new("10.32.0.0/12".parse().unwrap())),
+        ..HostRules::default()
+    }
 }
 
 /// Converges like a freshly started router, and expects no failures.
@@ -61,7 +79,8 @@ pub(crate) fn converge(host: &Namespace, policy: &HostRules) -> Vec<String> {
     host.block_on(|| async { write_policy(&mut fastpath(), policy).await })
 }
 
-/// Sends a datagram. Returns its source as the receiver sees it and whether the reply arrives, or `None` if it is lost.
+/// Sends a datagram. Returns its source as the receiver sees it and whether the reply arrives, or
+/// `None` if it is lost.
 pub(crate) fn asks(
     from: &Namespace,
     to: &Namespace,
@@ -76,7 +95,9 @@ pub(crate) fn asks(
     sender.send_to(b"who am I?", (ip(address), port)).unwrap();
     let asker = match receiver.recv_from(&mut [0; 100]) {
         Ok((_, asker)) => asker,
-        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => return None,
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+            return None;
+        }
         Err(error) => panic!("{error}"),
     };
     let answered = receiver.send_to(b"you", asker).is_ok() && sender.recv(&mut [0; 100]).is_ok();
@@ -93,8 +114,16 @@ const DELETED: [&str; 2] = ["delete the masquerade", "delete the invalid packet 
 fn external_traffic_is_masqueraded_and_replies_return() {
     let world = World::new();
     assert_eq!(converge(&world.host, &policy()), CREATED);
-    assert_eq!(converge(&world.host, &policy()), Vec::<String>::new(), "a restart finds it right");
-    assert_eq!(asks(&world.one, &world.world, "192.0.2.2", NEVER), None, "the host does not forward yet");
+    assert_eq!(
+        converge(&world.host, &policy()),
+        Vec::<String>::new(),
+        "a restart finds it right"
+    );
+    assert_eq!(
+        asks(&world.one, &world.world, "192.0.2.2", NEVER),
+        None,
+        "the host does not forward yet"
+    );
     world.host.run(crate::firewall::switch_forwarding_on);
 
     let (asker, answered) = asks(&world.one, &world.world, "192.0.2.2", SOON).expect("it arrives");
@@ -118,18 +147,35 @@ fn what_the_host_sends_to_a_service_has_its_address_on_the_bridge_and_others_kee
         std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1").unwrap();
         run("ip", "route add default via 192.0.2.2");
         for hook in ["OUTPUT", "PREROUTING"] {
-            run("iptables", &format!("-t nat -A {hook} -d 10.96.0.10 -j DNAT --to-destination 10.32.0.2"));
+            run(
+                "iptables",
+                &format!("-t nat -A {hook} -d 10.96.0.10 -j DNAT --to-destination 10.32.0.2"),
+            );
         }
     });
-    world.world.run(|| run("ip", "route add 10.96.0.10 via 192.0.2.1"));
+    world
+        .world
+        .run(|| run("ip", "route add 10.96.0.10 via 192.0.2.1"));
     let asker = |from| asks(from, &world.two, "10.96.0.10", SOON).expect("it arrives");
-    assert_eq!(asker(&world.host).0.ip(), ip("192.0.2.1"), "the address of another interface");
+    assert_eq!(
+        asker(&world.host).0.ip(),
+        ip("192.0.2.1"),
+        "the address of another interface"
+    );
     converge(&world.host, &policy());
     let (host, answered) = asker(&world.host);
     assert_eq!((host.ip(), answered), (ip(GATEWAY), true));
-    assert_eq!(asker(&world.world).0.ip(), ip(GATEWAY), "as if the container were on another host");
+    assert_eq!(
+        asker(&world.world).0.ip(),
+        ip(GATEWAY),
+        "as if the container were on another host"
+    );
     let mut here = policy();
-    here.masquerade.as_mut().unwrap().here.insert(ip("10.32.0.2"));
+    here.masquerade
+        .as_mut()
+        .unwrap()
+        .here
+        .insert(ip("10.32.0.2"));
     converge(&world.host, &here);
     let (outside, answered) = asker(&world.world);
     assert_eq!((outside.ip(), answered), (ip("192.0.2.2"), true));
@@ -141,7 +187,8 @@ fn within_the_range_and_to_other_networks_on_the_bridge_addresses_are_kept() {
     converge(&world.host, &policy());
     world.host.run(|| {
         crate::firewall::switch_forwarding_on();
-        // A part of the range behind another interface, and a network outside of the range on the bridge.
+        // A part of the range behind another interface, and a network outside of the range on the
+        // bridge.
         run("ip", "route add 10.40.0.0/16 via 192.0.2.2");
         run("ip", "address add 172.30.0.1/24 dev weft");
     });
@@ -149,8 +196,12 @@ fn within_the_range_and_to_other_networks_on_the_bridge_addresses_are_kept() {
         run("ip", "address add 10.40.0.9/32 dev p0");
         run("ip", "route add 10.32.0.0/16 via 192.0.2.1");
     });
-    world.one.run(|| run("ip", &format!("route add 10.40.0.9 via {GATEWAY}")));
-    world.two.run(|| run("ip", "address add 172.30.0.2/24 dev eth0"));
+    world
+        .one
+        .run(|| run("ip", &format!("route add 10.40.0.9 via {GATEWAY}")));
+    world
+        .two
+        .run(|| run("ip", "address add 172.30.0.2/24 dev eth0"));
     let (asker, _) = asks(&world.one, &world.world, "10.40.0.9", SOON).expect("it arrives");
     assert_eq!(asker.ip(), ip("10.32.0.1"));
     let (asker, _) = asks(&world.one, &world.two, "172.30.0.2", SOON).expect("it arrives");
@@ -164,16 +215,19 @@ fn nft_lists_the_masquerade_and_external_changes_are_reverted() {
     let shown = host.run(|| run("nft", "list table ip weft-weft"));
     for line in [
         "type nat hook postrouting priority srcnat; policy accept;",
-        "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 ip daddr != 224.0.0.0/4 oifname != \"weft\" \
-         masquerade fully-random comment \"containers to external networks\"",
-        "ip saddr != 10.32.0.0/12 ip daddr 10.32.0.0/12 oifname \"weft\" fib saddr type local masquerade \
-         fully-random comment \"this host to containers\"",
+        "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12 ip daddr != 224.0.0.0/4 oifname != \
+         \"weft\" masquerade fully-random comment \"containers to external networks\"",
+        "ip saddr != 10.32.0.0/12 ip daddr 10.32.0.0/12 oifname \"weft\" fib saddr type local \
+         masquerade fully-random comment \"this host to containers\"",
     ] {
         assert!(shown.contains(line), "{shown}");
     }
     for (command, expected) in [
         ("flush ruleset", &CREATED[..]),
-        ("flush table ip weft-weft", &["replace the masquerade: chain postrouting differs"]),
+        (
+            "flush table ip weft-weft",
+            &["replace the masquerade: chain postrouting differs"],
+        ),
         (
             "insert rule ip weft-weft postrouting masquerade",
             &["replace the masquerade: chain postrouting differs"],
@@ -186,8 +240,16 @@ fn nft_lists_the_masquerade_and_external_changes_are_reverted() {
         let mut fastpath = fastpath();
         assert_eq!(plan_removal(&fastpath), DELETED);
         let done = fastpath.teardown().await;
-        assert!(done.removed.contains(&"nftables table ip weft-weft".to_owned()), "{done:?}");
-        assert!(write_policy(&mut fastpath, &HostRules::default()).await.is_empty());
+        assert!(
+            done.removed
+                .contains(&"nftables table ip weft-weft".to_owned()),
+            "{done:?}"
+        );
+        assert!(
+            write_policy(&mut fastpath, &HostRules::default())
+                .await
+                .is_empty()
+        );
     });
     assert_eq!(host.run(|| run("nft", "list ruleset")), "");
 }

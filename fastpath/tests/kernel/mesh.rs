@@ -1,4 +1,5 @@
-//! Several hosts on one underlay, each on fastpath with all others, and one container address announced for each.
+//! Several hosts on one underlay, each on fastpath with all others, and one container address
+//! announced for each.
 //!
 //! ```text
 //! host 1: u0 192.0.2.1, 2001:db8::1 --+
@@ -76,12 +77,19 @@ pub(crate) fn remote(underlay: Underlay, number: usize) -> (RemoteId, Remote) {
 }
 
 /// Returns the desired state of host `me` with all of `others` on fastpath.
-pub(crate) fn wants(me: usize, underlay: Underlay, others: impl IntoIterator<Item = usize>) -> Desired {
+pub(crate) fn wants(
+    me: usize,
+    underlay: Underlay,
+    others: impl IntoIterator<Item = usize>,
+) -> Desired {
     let mut desired = desired_state();
     desired.mac = MacAddr::from_peer(name(me));
     desired.vxlan = Some(Vxlan::new(PORT, VNI, device(me)));
-    desired.remotes =
-        others.into_iter().filter(|other| *other != me).map(|it| remote(underlay, it)).collect();
+    desired.remotes = others
+        .into_iter()
+        .filter(|other| *other != me)
+        .map(|it| remote(underlay, it))
+        .collect();
     desired
 }
 
@@ -91,7 +99,11 @@ pub(crate) fn mesh(count: usize, underlay: Underlay) -> Mesh {
     let hosts: Vec<Namespace> = (0..count).map(|_| Namespace::new()).collect();
     wire.block_on(|| async {
         let links = stranger().link();
-        links.add(LinkBridge::new("wire").up().build()).execute().await.unwrap();
+        links
+            .add(LinkBridge::new("wire").up().build())
+            .execute()
+            .await
+            .unwrap();
         let bridge = nix::net::if_::if_nametoindex("wire").unwrap();
         for (at, host) in hosts.iter().enumerate() {
             let far = LinkUnspec::new_with_name("u0")
@@ -111,18 +123,35 @@ pub(crate) fn mesh(count: usize, underlay: Underlay) -> Mesh {
     for (at, host) in hosts.iter().enumerate() {
         host.block_on(|| async {
             let index = nix::net::if_::if_nametoindex("u0").unwrap();
-            stranger().link().change(LinkUnspec::new_with_name("u0").up().build()).execute().await.unwrap();
+            stranger()
+                .link()
+                .change(LinkUnspec::new_with_name("u0").up().build())
+                .execute()
+                .await
+                .unwrap();
             for (underlay, prefix) in [(Underlay::V4, 24), (Underlay::V6, 64)] {
-                let mut add = stranger().address().add(index, address(underlay, at + 1), prefix);
-                add.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+                let mut add = stranger()
+                    .address()
+                    .add(index, address(underlay, at + 1), prefix);
+                add.message_mut()
+                    .attributes
+                    .push(AddressAttribute::Flags(AddressFlags::Nodad));
                 add.execute().await.unwrap();
             }
-            let report = fastpath().converge(&wants(at + 1, underlay, 1..=count)).await.unwrap();
+            let report = fastpath()
+                .converge(&wants(at + 1, underlay, 1..=count))
+                .await
+                .unwrap();
             assert!(
-                report.no_vxlan.is_empty() && report.unmet.is_empty() && report.entries_error.is_none(),
+                report.no_vxlan.is_empty()
+                    && report.unmet.is_empty()
+                    && report.entries_error.is_none(),
                 "{report:?}"
             );
         });
     }
-    Mesh { hosts, _underlay: wire }
+    Mesh {
+        hosts,
+        _underlay: wire,
+    }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{
-    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, bind, recvfrom, send, setsockopt,
-    socket, sockopt,
+    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockProtocol, SockType, bind, recvfrom, send,
+    setsockopt, socket, sockopt,
 };
 use nix::sys::time::TimeVal;
 
@@ -27,28 +27,40 @@ impl Tap {
     pub(crate) fn open(namespace: &Namespace, interface: &str, wait: Duration) -> Self {
         namespace.run(|| {
             let all = SockProtocol::EthAll;
-            let socket =
-                socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all).expect("packet");
+            let socket = socket(
+                AddressFamily::Packet,
+                SockType::Raw,
+                SockFlag::SOCK_CLOEXEC,
+                all,
+            )
+            .expect("packet");
             let address: LinkAddr = getifaddrs()
                 .expect("interfaces")
                 .filter(|found| found.interface_name == interface)
                 .find_map(|found| found.address?.as_link_addr().copied())
                 .unwrap_or_else(|| panic!("{interface} does not exist"));
             bind(socket.as_raw_fd(), &address).expect("bind");
-            let wait = TimeVal::new(wait.as_secs().try_into().expect("short"), wait.subsec_micros().into());
+            let wait = TimeVal::new(
+                wait.as_secs().try_into().expect("short"),
+                wait.subsec_micros().into(),
+            );
             setsockopt(&socket, sockopt::ReceiveTimeout, &wait).expect("timeout");
-            Self { socket, buffer: vec![0; 1 << 17] }
+            Self {
+                socket,
+                buffer: vec![0; 1 << 17],
+            }
         })
     }
 
     /// Returns the next inbound frame, or `None` on timeout.
     pub(crate) fn next(&mut self) -> Option<&[u8]> {
         loop {
-            let (length, from) = match recvfrom::<LinkAddr>(self.socket.as_raw_fd(), &mut self.buffer) {
-                Ok(read) => read,
-                Err(Errno::EAGAIN | Errno::EINTR) => return None,
-                Err(errno) => panic!("packet socket: {errno}"),
-            };
+            let (length, from) =
+                match recvfrom::<LinkAddr>(self.socket.as_raw_fd(), &mut self.buffer) {
+                    Ok(read) => read,
+                    Err(Errno::EAGAIN | Errno::EINTR) => return None,
+                    Err(errno) => panic!("packet socket: {errno}"),
+                };
             if from.is_none_or(|from| from.pkttype() != OUTGOING) {
                 return Some(&self.buffer[..length]);
             }
@@ -69,7 +81,9 @@ pub(crate) struct Arp {
 }
 
 pub(crate) fn arp(frame: &[u8]) -> Option<Arp> {
-    let body = frame.strip_prefix(frame.get(..12)?)?.strip_prefix(&[0x08, 0x06, 0, 1, 8, 0, 6, 4, 0])?;
+    let body = frame
+        .strip_prefix(frame.get(..12)?)?
+        .strip_prefix(&[0x08, 0x06, 0, 1, 8, 0, 6, 4, 0])?;
     Some(Arp {
         reply: *body.first()? == 2,
         sender_mac: body.get(1..7)?.try_into().ok()?,
@@ -101,7 +115,10 @@ pub(crate) fn tcp_checksum_is_right(frame: &[u8]) -> Option<bool> {
     let segment = packet.get(header..total)?;
     let length = u32::try_from(segment.len()).ok()?;
     let words = |bytes: &[u8]| -> u32 {
-        bytes.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0))).sum()
+        bytes
+            .chunks(2)
+            .map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)))
+            .sum()
     };
     let mut sum = words(packet.get(12..20)?) + 6 + length + words(segment);
     while sum > 0xffff {

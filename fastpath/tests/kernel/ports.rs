@@ -1,4 +1,5 @@
-//! Tests the limits for local ports, and that containers cannot use the MAC addresses of VXLAN devices.
+//! Tests the limits for local ports, and that containers cannot use the MAC addresses of VXLAN
+//! devices.
 //!
 //! ```text
 //! c0 eth0 -- weft (host 1) == VXLAN == weft (host 2) -- eth0 c1
@@ -7,7 +8,9 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weft_fastpath::{HostRules, LocalPorts, MacAddr, PortLimits, ProbeDatapath, ProbeEvent, Underlay};
+use weft_fastpath::{
+    HostRules, LocalPorts, MacAddr, PortLimits, ProbeDatapath, ProbeEvent, Underlay,
+};
 
 use crate::firewall::dropped_at_ports;
 use crate::masquerade::converge;
@@ -25,12 +28,19 @@ fn limited(arp: u32, macs: u32) -> (Mesh, Vec<Namespace>) {
     let containers = containers(&mesh);
     let policy = HostRules {
         local_ports: Some(LocalPorts {
-            limits: PortLimits { arp, macs, ..PortLimits::default() },
+            limits: PortLimits {
+                arp,
+                macs,
+                ..PortLimits::default()
+            },
             ..LocalPorts::default()
         }),
         ..HostRules::default()
     };
-    assert_eq!(converge(&mesh.hosts[0], &policy), ["create the port rules: 0 ports with a spoof check"]);
+    assert_eq!(
+        converge(&mesh.hosts[0], &policy),
+        ["create the port rules: 0 ports with a spoof check"]
+    );
     assert_eq!(converge(&mesh.hosts[0], &policy), Vec::<String>::new());
     (mesh, containers)
 }
@@ -47,9 +57,13 @@ fn arrive(containers: &[Namespace], frames: impl Iterator<Item = Vec<u8>>) -> us
     for frame in &sent {
         sender.send(frame).unwrap();
     }
-    std::iter::from_fn(|| inside.next().map(|frame| sent.iter().any(|sent| sent == frame)))
-        .filter(|ours| *ours)
-        .count()
+    std::iter::from_fn(|| {
+        inside
+            .next()
+            .map(|frame| sent.iter().any(|sent| sent == frame))
+    })
+    .filter(|ours| *ours)
+    .count()
 }
 
 #[test]
@@ -58,7 +72,10 @@ fn an_arp_storm_is_rate_limited_and_unicast_is_not() {
     let own = MacAddr::from_ip([10, 32, 0, 1].into()).octets();
     let broadcast = arp_request(own, [10, 32, 0, 1], [10, 32, 0, 200]);
     let arrived = arrive(&containers, std::iter::repeat_n(broadcast.clone(), 1000));
-    assert!((90..=150).contains(&arrived), "{arrived} of 1,000 broadcasts");
+    assert!(
+        (90..=150).contains(&arrived),
+        "{arrived} of 1,000 broadcasts"
+    );
     assert!(dropped(&mesh, "arp-limit") >= 850);
     let mut unicast = broadcast;
     unicast[..6].copy_from_slice(&MacAddr::from_ip([10, 32, 0, 2].into()).octets());
@@ -70,14 +87,25 @@ fn the_number_of_source_macs_of_a_port_is_limited() {
     let (mesh, containers) = limited(10_000, 20);
     let frame = |last: usize| {
         let [high, low] = u16::try_from(last).unwrap().to_be_bytes();
-        arp_request([2, 0, 0, 0, high, low], [10, 32, high, low], [10, 32, 0, 200])
+        arp_request(
+            [2, 0, 0, 0, high, low],
+            [10, 32, high, low],
+            [10, 32, 0, 200],
+        )
     };
     let arrived = arrive(&containers, (0..1000).map(frame));
-    assert!((18..=21).contains(&arrived), "frames from {arrived} addresses");
+    assert!(
+        (18..=21).contains(&arrived),
+        "frames from {arrived} addresses"
+    );
     assert!(dropped(&mesh, "mac-limit") >= 970);
     let learned = mesh.hosts[0].block_on(|| async { fastpath().entries.learned().await.unwrap() });
     assert!(learned.len() <= 22, "{learned:?}");
-    assert_eq!(arrive(&containers, std::iter::repeat_n(frame(0), 100)), 100, "a known address goes on");
+    assert_eq!(
+        arrive(&containers, std::iter::repeat_n(frame(0), 100)),
+        100,
+        "a known address goes on"
+    );
 }
 
 #[test]
@@ -91,11 +119,22 @@ fn no_container_sends_from_or_to_the_address_of_a_vxlan_device() {
         forged[..6].copy_from_slice(&device(1).octets());
         forged[21] = 2;
         attacker.send(&forged).unwrap();
-        timeout(SHORT, prober.recv()).await.expect_err("a forged answer");
+        timeout(SHORT, prober.recv())
+            .await
+            .expect_err("a forged answer");
         // Spoof the peer's VXLAN device, which would divert probes to this container.
-        attacker.send(&arp_request(device(2).octets(), [10, 32, 0, 1], [10, 32, 0, 9])).unwrap();
+        attacker
+            .send(&arp_request(
+                device(2).octets(),
+                [10, 32, 0, 1],
+                [10, 32, 0, 9],
+            ))
+            .unwrap();
         prober.send(device(2), 1450, ProbeDatapath::Vxlan);
-        assert_eq!(timeout(SOON, prober.recv()).await.expect("an answer"), ProbeEvent::Reply(device(2)));
+        assert_eq!(
+            timeout(SOON, prober.recv()).await.expect("an answer"),
+            ProbeEvent::Reply(device(2))
+        );
     });
     assert_eq!(dropped(&mesh, "to-vxlan-mac"), 1);
     assert_eq!(dropped(&mesh, "from-vxlan-mac"), 1);

@@ -13,13 +13,20 @@ use crate::world::{
 };
 
 /// Attaches with these descriptors, and expects an error that leaves the kernel unchanged.
-fn fails(host: &Namespace, container: &Namespace, link: &ContainerLink, fds: (OwnedFd, OwnedFd)) -> Error {
+fn fails(
+    host: &Namespace,
+    container: &Namespace,
+    link: &ContainerLink,
+    fds: (OwnedFd, OwnedFd),
+) -> Error {
     let before = (host.interfaces(), container.interfaces());
     let (namespace, netlink) = fds;
     let error = host.block_on(|| async {
         let seen = fastpath().observe().await.unwrap();
         let namespace = std::os::fd::AsFd::as_fd(&namespace);
-        let error = weft_fastpath::attach(&mut fastpath(), link, namespace, netlink).await.unwrap_err();
+        let error = weft_fastpath::attach(&mut fastpath(), link, namespace, netlink)
+            .await
+            .unwrap_err();
         assert_eq!(fastpath().observe().await.unwrap(), seen);
         error
     });
@@ -33,7 +40,10 @@ fn group() -> netlink_packet_route::link::LinkAttribute {
 }
 
 fn descriptors(namespace: &Namespace) -> (OwnedFd, OwnedFd) {
-    (namespace.descriptor().try_clone_to_owned().unwrap(), namespace.netlink())
+    (
+        namespace.descriptor().try_clone_to_owned().unwrap(),
+        namespace.netlink(),
+    )
 }
 
 #[test]
@@ -44,10 +54,19 @@ fn each_invalid_descriptor_has_its_own_error() {
     let file: OwnedFd = std::fs::File::open("/dev/null").unwrap().into();
     let udp: OwnedFd = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().into();
     for (fds, words) in [
-        ((again(&file), again(&netlink)), "was not opened in the namespace that came with it"),
-        ((again(&namespace), again(&file)), "is not a route netlink socket"),
+        (
+            (again(&file), again(&netlink)),
+            "was not opened in the namespace that came with it",
+        ),
+        (
+            (again(&namespace), again(&file)),
+            "is not a route netlink socket",
+        ),
         ((again(&namespace), udp), "is not a route netlink socket"),
-        ((again(&namespace), other.netlink()), "was not opened in the namespace that came with it"),
+        (
+            (again(&namespace), other.netlink()),
+            "was not opened in the namespace that came with it",
+        ),
         (descriptors(&host), "is the host's own network namespace"),
     ] {
         let error = fails(&host, &container, &link("c1", 1), fds).to_string();
@@ -60,8 +79,14 @@ fn a_name_conflict_in_the_container_is_reported_and_left_alone() {
     let host = host(&desired_state());
     let container = Namespace::new();
     attach(&host, &container, &link("first", 1)).unwrap();
-    let error = fails(&host, &container, &link("second", 2), descriptors(&container));
-    let text = "interface `eth0`: the container already has an interface with that name; choose another name with --ifname";
+    let error = fails(
+        &host,
+        &container,
+        &link("second", 2),
+        descriptors(&container),
+    );
+    let text = "interface `eth0`: the container already has an interface with that name; choose \
+                another name with --ifname";
     assert_eq!(error.to_string(), text);
 }
 
@@ -72,12 +97,20 @@ fn a_foreign_interface_with_the_name_of_the_host_veth_is_reported_and_left() {
     host.block_on(|| async {
         let (connection, handle, _) = rtnetlink::new_connection().unwrap();
         tokio::spawn(connection);
-        handle.link().add(rtnetlink::LinkVeth::new(&host_veth("c1"), "x").build()).execute().await.unwrap();
+        handle
+            .link()
+            .add(rtnetlink::LinkVeth::new(&host_veth("c1"), "x").build())
+            .execute()
+            .await
+            .unwrap();
     });
     let error = fails(&host, &container, &link("c1", 1), descriptors(&container));
     assert!(matches!(error, Error::Conflict { .. }), "{error}");
     host.block_on(|| async { detach(&mut fastpath(), "c1").await });
-    assert!(host.has(&host_veth("c1")), "detaching ours does not take theirs");
+    assert!(
+        host.has(&host_veth("c1")),
+        "detaching ours does not take theirs"
+    );
 }
 
 #[test]
@@ -90,7 +123,10 @@ fn a_link_without_an_alias_can_be_detached() {
         handle.link().add(born.build()).execute().await.unwrap();
         detach(&mut fastpath(), "c2").await;
     });
-    assert!(host.has(&host_veth("c1")), "detaching another does not take it");
+    assert!(
+        host.has(&host_veth("c1")),
+        "detaching another does not take it"
+    );
     host.block_on(|| async { detach(&mut fastpath(), "c1").await });
     assert!(!host.has(&host_veth("c1")));
     attach(&host, &container, &link("c1", 1)).unwrap();
@@ -105,7 +141,8 @@ fn an_unreachable_gateway_rolls_back_the_whole_attach() {
     let error = fails(&host, &container, &link, descriptors(&container));
     assert_eq!(
         error.to_string(),
-        "cannot add default route in the container: the gateway cannot be reached through this interface"
+        "cannot add default route in the container: the gateway cannot be reached through this \
+         interface"
     );
 }
 
@@ -138,11 +175,41 @@ fn invalid_arguments_are_rejected_with_a_reason() {
     let container = Namespace::new();
     let good = link("c1", 1);
     for (bad, words) in [
-        (ContainerLink { ifname: "much-too-long-name".into(), ..good.clone() }, "at most 15 bytes"),
-        (ContainerLink { id: String::new(), ..good.clone() }, "1 to 200 printable bytes"),
-        (ContainerLink { mtu: 100, ..good.clone() }, "MTU 100 is not between 576 and 65535"),
-        (ContainerLink { mac: "ff:ff:ff:ff:ff:ff".parse().unwrap(), ..good.clone() }, "multicast MAC"),
-        (ContainerLink { addresses: vec!["224.0.0.1/4".parse().unwrap()], ..good }, "not a unicast address"),
+        (
+            ContainerLink {
+                ifname: "much-too-long-name".into(),
+                ..good.clone()
+            },
+            "at most 15 bytes",
+        ),
+        (
+            ContainerLink {
+                id: String::new(),
+                ..good.clone()
+            },
+            "1 to 200 printable bytes",
+        ),
+        (
+            ContainerLink {
+                mtu: 100,
+                ..good.clone()
+            },
+            "MTU 100 is not between 576 and 65535",
+        ),
+        (
+            ContainerLink {
+                mac: "ff:ff:ff:ff:ff:ff".parse().unwrap(),
+                ..good.clone()
+            },
+            "multicast MAC",
+        ),
+        (
+            ContainerLink {
+                addresses: vec!["224.0.0.1/4".parse().unwrap()],
+                ..good
+            },
+            "not a unicast address",
+        ),
     ] {
         let error = fails(&host, &container, &bad, descriptors(&container)).to_string();
         assert!(error.contains(words), "{error}");
@@ -162,14 +229,22 @@ fn an_attach_cancelled_at_any_point_is_rolled_back() {
         let done = host.block_on(|| async {
             let mut fastpath = fastpath();
             let done = {
-                let mut attaching =
-                    pin!(weft_fastpath::attach(&mut fastpath, &link, container.descriptor(), netlink));
+                let mut attaching = pin!(weft_fastpath::attach(
+                    &mut fastpath,
+                    &link,
+                    container.descriptor(),
+                    netlink
+                ));
                 let mut left = polls;
                 std::future::poll_fn(move |context| match attaching.as_mut().poll(context) {
                     Poll::Ready(result) => Poll::Ready(Some(result)),
                     Poll::Pending => {
                         left -= 1;
-                        if left == 0 { Poll::Ready(None) } else { Poll::Pending }
+                        if left == 0 {
+                            Poll::Ready(None)
+                        } else {
+                            Poll::Pending
+                        }
                     }
                 })
                 .await
@@ -192,7 +267,10 @@ fn an_attach_cancelled_at_any_point_is_rolled_back() {
                 break;
             }
             None => {
-                assert!(!container.has("eth0") && !host.has(&host_veth("c1")), "left after {polls} polls");
+                assert!(
+                    !container.has("eth0") && !host.has(&host_veth("c1")),
+                    "left after {polls} polls"
+                );
             }
         }
     }

@@ -10,13 +10,14 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use weft_fastpath::{
-    BridgeName, ContainerLink, ContainerPort, ContainerRoute, Desired, Error, Fastpath, MacAddr, PortId,
-    Sleeve,
+    BridgeName, ContainerLink, ContainerPort, ContainerRoute, Desired, Error, Fastpath, MacAddr,
+    PortId, Sleeve,
 };
 
 /// The MTU of everything in these tests.
 pub(crate) const MTU: u32 = 1450;
-/// How often a test looks for something that must happen. Only a busy machine needs more than a few.
+/// How often a test looks for something that must happen. Only a busy machine needs more than a
+/// few.
 pub(crate) const POLLS: usize = 1500;
 
 /// A private network namespace, which is destroyed on drop.
@@ -28,11 +29,18 @@ impl Namespace {
     pub(crate) fn new() -> Self {
         let make = || {
             if let Err(errno) = unshare(CloneFlags::CLONE_NEWNET) {
-                panic!("cannot make a network namespace ({errno}): run as root, or under `unshare -Urnm`");
+                panic!(
+                    "cannot make a network namespace ({errno}): run as root, or under `unshare \
+                     -Urnm`"
+                );
             }
-            File::open("/proc/thread-self/ns/net").expect("a thread has a network namespace").into()
+            File::open("/proc/thread-self/ns/net")
+                .expect("a thread has a network namespace")
+                .into()
         };
-        Self { descriptor: joined(thread::scope(|scope| scope.spawn(make).join())) }
+        Self {
+            descriptor: joined(thread::scope(|scope| scope.spawn(make).join())),
+        }
     }
 
     pub(crate) fn descriptor(&self) -> BorrowedFd<'_> {
@@ -49,10 +57,15 @@ impl Namespace {
     }
 
     /// Runs on a thread in this namespace, on a runtime of its own.
-    pub(crate) fn block_on<T: Send, F: Future<Output = T>>(&self, work: impl FnOnce() -> F + Send) -> T {
+    pub(crate) fn block_on<T: Send, F: Future<Output = T>>(
+        &self,
+        work: impl FnOnce() -> F + Send,
+    ) -> T {
         self.run(|| {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("a runtime");
             runtime.block_on(async { work().await })
         })
     }
@@ -61,7 +74,13 @@ impl Namespace {
     pub(crate) fn netlink(&self) -> OwnedFd {
         self.run(|| {
             let protocol = SockProtocol::NetlinkRoute;
-            socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol).expect("netlink")
+            socket(
+                AddressFamily::Netlink,
+                SockType::Raw,
+                SockFlag::SOCK_CLOEXEC,
+                protocol,
+            )
+            .expect("netlink")
         })
     }
 
@@ -71,18 +90,24 @@ impl Namespace {
     }
 
     pub(crate) fn index(&self, name: &str) -> u32 {
-        self.run(|| nix::net::if_::if_nametoindex(name).unwrap_or_else(|errno| panic!("{name}: {errno}")))
+        self.run(|| {
+            nix::net::if_::if_nametoindex(name).unwrap_or_else(|errno| panic!("{name}: {errno}"))
+        })
     }
 
     /// Returns the names of its interfaces.
     pub(crate) fn interfaces(&self) -> Vec<String> {
         self.run(|| {
             let text = std::fs::read_to_string("/proc/thread-self/net/dev").expect("proc");
-            text.lines().skip(2).filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())).collect()
+            text.lines()
+                .skip(2)
+                .filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned()))
+                .collect()
         })
     }
 
-    /// Waits until the interface is gone. The kernel deletes the devices of a destroyed namespace asynchronously.
+    /// Waits until the interface is gone. The kernel deletes the devices of a destroyed namespace
+    /// asynchronously.
     pub(crate) fn wait_without(&self, name: &str) {
         self.block_on(|| async {
             for _ in 0..POLLS {
@@ -96,8 +121,12 @@ impl Namespace {
     }
 }
 
-/// Prints a measured time. Only a timed run (`WEFT_TIMED=1`, see `docs/testing.md`) enforces its limit.
-#[expect(clippy::print_stdout, reason = "measurements are read with --nocapture")]
+/// Prints a measured time. Only a timed run (`WEFT_TIMED=1`, see `docs/testing.md`) enforces its
+/// limit.
+#[expect(
+    clippy::print_stdout,
+    reason = "measurements are read with --nocapture"
+)]
 pub(crate) fn assert_in_time(took: Duration, limit: Duration) {
     println!("it took {took:?}; the limit is {limit:?}");
     let is_timed = std::env::var_os("WEFT_TIMED").is_some_and(|value| !value.is_empty());
@@ -110,7 +139,11 @@ fn joined<T>(result: thread::Result<T>) -> T {
 
 /// Returns the desired state of a host with a bridge and a sleeve pair without offloads.
 pub(crate) fn desired_state() -> Desired {
-    let mut desired = Desired::new(BridgeName::default(), MacAddr::from_peer(0x1122_3344_5566_7788), MTU);
+    let mut desired = Desired::new(
+        BridgeName::default(),
+        MacAddr::from_peer(0x1122_3344_5566_7788),
+        MTU,
+    );
     desired.sleeve = Some(Sleeve { offloads: false });
     desired
 }
@@ -119,7 +152,14 @@ pub(crate) fn desired_state() -> Desired {
 pub(crate) fn desired_with(ids: &[&str]) -> Desired {
     let mut desired = desired_state();
     for id in ids {
-        desired.ports.insert(port(id), ContainerPort { mtu: MTU, up: true, hairpin: true });
+        desired.ports.insert(
+            port(id),
+            ContainerPort {
+                mtu: MTU,
+                up: true,
+                hairpin: true,
+            },
+        );
     }
     desired
 }
@@ -155,18 +195,26 @@ pub(crate) fn link(id: &str, last: u8) -> ContainerLink {
 
 /// A default route through this IPv4 gateway.
 pub(crate) fn default_via(gateway: &str) -> Vec<ContainerRoute> {
-    vec![(ipnet::IpNet::default(), Some(gateway.parse().expect("an address")))]
+    vec![(
+        ipnet::IpNet::default(),
+        Some(gateway.parse().expect("an address")),
+    )]
 }
 
 /// Returns a host that has converged to `desired`.
 pub(crate) fn host(desired: &Desired) -> Namespace {
     let host = Namespace::new();
-    host.block_on(|| async { fastpath().converge(desired).await.map(drop) }).expect("converges");
+    host.block_on(|| async { fastpath().converge(desired).await.map(drop) })
+        .expect("converges");
     host
 }
 
 /// Attaches a container like a freshly started router. Returns the ifindex of the host veth.
-pub(crate) fn attach(host: &Namespace, container: &Namespace, link: &ContainerLink) -> Result<u32, Error> {
+pub(crate) fn attach(
+    host: &Namespace,
+    container: &Namespace,
+    link: &ContainerLink,
+) -> Result<u32, Error> {
     let netlink = container.netlink();
     host.block_on(|| async {
         weft_fastpath::attach(&mut fastpath(), link, container.descriptor(), netlink).await

@@ -1,7 +1,7 @@
 //! The rule that ranks the paths between two hosts.
 //!
-//! Before a dial, the cost is an estimate from the peer's record. In the handshake, each side states
-//! the cost of its own end, and the higher one counts, so both rank their sessions alike.
+//! Before a dial, the cost is an estimate from the peer's record. In the handshake, each side
+//! states the cost of its own end, and the higher one counts, so both rank their sessions alike.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -76,23 +76,38 @@ impl LocalNics {
     pub(crate) fn cost_of(&self, connected: &Connected) -> Cost {
         let remote = connected.remote.ip().to_canonical();
         // An outbound QUIC connection does not know its local address.
-        let local = connected.local.map(|local| local.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
+        let local = connected
+            .local
+            .map(|local| local.ip().to_canonical())
+            .filter(|ip| !ip.is_unspecified());
         let nic = link_of(&self.all, local.unwrap_or(remote));
-        let kind = kind(nic, remote, nic.is_some_and(|nic| nic.address.contains(&remote)));
+        let kind = kind(
+            nic,
+            remote,
+            nic.is_some_and(|nic| nic.address.contains(&remote)),
+        );
         Cost::of(kind, nic.is_some_and(|nic| nic.is_trusted)).to(remote)
     }
 
     /// Returns the addresses of a peer with their estimated costs.
-    pub(crate) fn rank(&self, peer: &MeshAddresses, is_other_site: bool) -> Vec<(SocketAddr, Cost)> {
+    pub(crate) fn rank(
+        &self,
+        peer: &MeshAddresses,
+        is_other_site: bool,
+    ) -> Vec<(SocketAddr, Cost)> {
         let all = peer.all().into_iter();
-        all.map(|address| (address, self.estimate(address.ip(), peer, is_other_site))).collect()
+        all.map(|address| (address, self.estimate(address.ip(), peer, is_other_site)))
+            .collect()
     }
 
     fn estimate(&self, address: IpAddr, peer: &MeshAddresses, is_other_site: bool) -> Cost {
         let theirs = link_of(&peer.nics, address);
         let ours = link_of(&self.all, address);
         let is_own = ours.is_some_and(|nic| nic.address.addr() == address);
-        let has_version = self.all.iter().any(|nic| nic.address.addr().is_ipv4() == address.is_ipv4());
+        let has_version = self
+            .all
+            .iter()
+            .any(|nic| nic.address.addr().is_ipv4() == address.is_ipv4());
         if is_own || !has_version || self.is_bound && ours.is_none() {
             return Cost::LAST_RESORT;
         }
@@ -109,7 +124,12 @@ impl LocalNics {
 
     /// Whether the host has IPv4, but no address at which the internet reaches it.
     pub(crate) fn is_behind_nat(&self) -> bool {
-        let mut addresses = self.all.iter().map(|nic| nic.address.addr()).filter(IpAddr::is_ipv4).peekable();
+        let mut addresses = self
+            .all
+            .iter()
+            .map(|nic| nic.address.addr())
+            .filter(IpAddr::is_ipv4)
+            .peekable();
         !self.is_bound && addresses.peek().is_some() && addresses.all(is_private)
     }
 }
@@ -132,11 +152,23 @@ mod tests {
 
     #[test]
     fn a_router_that_is_bound_to_a_tunnel_leaves_an_address_beyond_it() {
-        let nic =
-            |address: &str| Nic { address: address.parse().unwrap(), is_tunnel: true, is_trusted: false };
-        let local = LocalNics { all: vec![nic("10.9.0.2/24")], is_bound: true };
-        let peer = MeshAddresses { nics: vec![nic("10.9.0.1/24")], ..MeshAddresses::default() };
-        let by_lan = Connected::tcp("192.168.0.1:6783".parse().unwrap(), "10.9.0.2:40000".parse().ok());
+        let nic = |address: &str| Nic {
+            address: address.parse().unwrap(),
+            is_tunnel: true,
+            is_trusted: false,
+        };
+        let local = LocalNics {
+            all: vec![nic("10.9.0.2/24")],
+            is_bound: true,
+        };
+        let peer = MeshAddresses {
+            nics: vec![nic("10.9.0.1/24")],
+            ..MeshAddresses::default()
+        };
+        let by_lan = Connected::tcp(
+            "192.168.0.1:6783".parse().unwrap(),
+            "10.9.0.2:40000".parse().ok(),
+        );
         assert!(local.rank(&peer, false)[0].1 < local.cost_of(&by_lan));
     }
 }

@@ -18,7 +18,9 @@ pub(crate) struct Observations {
 
 impl Observations {
     pub(crate) fn restore(addresses: &[IpAddr]) -> Self {
-        Self { votes: addresses.iter().map(|address| (*address, None)).collect() }
+        Self {
+            votes: addresses.iter().map(|address| (*address, None)).collect(),
+        }
     }
 
     pub(crate) fn vote(&mut self, peer: PeerName, address: IpAddr) {
@@ -35,8 +37,13 @@ impl Observations {
 
     /// Whether two peers agree with the latest vote.
     pub(crate) fn is_confirmed(&self) -> bool {
-        let mut cast = self.votes.iter().filter(|(_, voter)| voter.is_some()).map(|(address, _)| address);
-        cast.next().is_some_and(|latest| cast.any(|other| other == latest))
+        let mut cast = self
+            .votes
+            .iter()
+            .filter(|(_, voter)| voter.is_some())
+            .map(|(address, _)| address);
+        cast.next()
+            .is_some_and(|latest| cast.any(|other| other == latest))
     }
 
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {

@@ -1,11 +1,14 @@
-//! Checkpoints: an admin signs copies of the entries that it holds, and voids the rest in the same step.
+//! Checkpoints: an admin signs copies of the entries that it holds, and voids the rest in the same
+//! step.
 //!
-//! - An *adoption* carries the entries over to a new key, and retires the old one. The first adoption wins, because a
-//!   host that gets the key later may hold what a thief has signed with the old one since.
-//! - A *renewal* also voids every write before it, which frees the room of tombstones. The latest renewal wins.
+//! - An *adoption* carries the entries over to a new key, and retires the old one. The first
+//!   adoption wins, because a host that gets the key later may hold what a thief has signed with
+//!   the old one since.
+//! - A *renewal* also voids every write before it, which frees the room of tombstones. The latest
+//!   renewal wins.
 //!
-//! A copy counts only together with its checkpoint. A checkpoint takes effect only with all entries that it lists, or a
-//! member could make policies lapse by passing on nothing else.
+//! A copy counts only together with its checkpoint. A checkpoint takes effect only with all entries
+//! that it lists, or a member could make policies lapse by passing on nothing else.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +39,8 @@ struct Body {
     id: CheckpointId,
     /// Writes with a lower version are void. It is 0 for an adoption.
     floor: u64,
-    /// Whether the author has had both keys of the rotation. That outranks the time, whose clock may be wrong.
+    /// Whether the author has had both keys of the rotation. That outranks the time, whose clock
+    /// may be wrong.
     had_overlap: bool,
     /// The version of each entry, by the hash of its key.
     versions: BTreeMap<u128, u64>,
@@ -58,7 +62,10 @@ fn key_hash(entry: &ClusterEntry) -> u128 {
 impl ClusterEntries {
     /// The checkpoint in force.
     fn trusted_checkpoint(&self) -> Option<&Body> {
-        self.checkpoint.as_ref().map(|checkpoint| &checkpoint.body).filter(|body| self.trusts(&body.ca))
+        self.checkpoint
+            .as_ref()
+            .map(|checkpoint| &checkpoint.body)
+            .filter(|body| self.trusts(&body.ca))
     }
 
     pub(super) fn checkpoint_id(&self) -> Option<CheckpointId> {
@@ -80,24 +87,38 @@ impl ClusterEntries {
 
     /// Orders the checkpoints; `None` for one that this router does not trust.
     fn rank(&self, body: &Body) -> Option<impl Ord + use<>> {
-        let key = self.authorities().iter().position(|authority| authority.key == body.ca)?;
+        let key = self
+            .authorities()
+            .iter()
+            .position(|authority| authority.key == body.ca)?;
         Some((Reverse(key), body.floor, body.had_overlap, Reverse(body.id)))
     }
 
-    /// Takes the checkpoint of a batch, with its entries, if it outranks ours. Returns false if it is invalid.
+    /// Takes the checkpoint of a batch, with its entries, if it outranks ours. Returns false if it
+    /// is invalid.
     pub(super) fn merge_checkpoint(&mut self, batch: &EntryBatch) -> bool {
-        let Some(checkpoint @ Checkpoint { body, signature }) = &batch.checkpoint else { return true };
+        let Some(checkpoint @ Checkpoint { body, signature }) = &batch.checkpoint else {
+            return true;
+        };
         if self.rank(body) <= self.trusted_checkpoint().and_then(|ours| self.rank(ours)) {
             return true;
         }
-        if !self.is_for_us(body.cluster) || !signature.verifies(self.scheme, &body.ca, &body.signed_bytes()) {
+        if !self.is_for_us(body.cluster)
+            || !signature.verifies(self.scheme, &body.ca, &body.signed_bytes())
+        {
             return false;
         }
         let mut renewed = self.clone();
         renewed.begin(checkpoint.clone());
         renewed.merge_all(&batch.entries);
-        let held: BTreeMap<_, _> = renewed.in_force().map(|entry| (key_hash(entry), entry.version)).collect();
-        let is_whole = body.versions.iter().all(|(key, version)| held.get(key) >= Some(version));
+        let held: BTreeMap<_, _> = renewed
+            .in_force()
+            .map(|entry| (key_hash(entry), entry.version))
+            .collect();
+        let is_whole = body
+            .versions
+            .iter()
+            .all(|(key, version)| held.get(key) >= Some(version));
         if is_whole {
             *self = renewed;
         }
@@ -122,10 +143,16 @@ impl ClusterEntries {
 
     /// Carries all entries over to the key `signer`. `time` is the Unix time.
     pub(crate) fn adopt(&mut self, signer: &Identity, author: &Author, time: Duration) {
-        self.write_checkpoint(self.in_force().cloned().collect(), 0, signer, (time, author.name));
+        self.write_checkpoint(
+            self.in_force().cloned().collect(),
+            0,
+            signer,
+            (time, author.name),
+        );
     }
 
-    /// Keeps the values for which `keeps` holds, and one tombstone of each kind, which shows that it has existed.
+    /// Keeps the values for which `keeps` holds, and one tombstone of each kind, which shows that
+    /// it has existed.
     pub(crate) fn renew(
         &mut self,
         keeps: impl Fn(&ClusterEntry) -> bool,
@@ -133,11 +160,16 @@ impl ClusterEntries {
         author: &Author,
         time: Duration,
     ) {
-        let (mut kept, rest): (Vec<_>, Vec<_>) =
-            self.in_force().cloned().partition(|entry| !entry.is_tombstone() && keeps(entry));
+        let (mut kept, rest): (Vec<_>, Vec<_>) = self
+            .in_force()
+            .cloned()
+            .partition(|entry| !entry.is_tombstone() && keeps(entry));
         let mut kinds: BTreeSet<_> = kept.iter().map(ClusterEntry::kind).collect();
         let last_of_kind = rest.into_iter().filter(|entry| kinds.insert(entry.kind()));
-        kept.extend(last_of_kind.map(|entry| ClusterEntry { value: None, ..entry }));
+        kept.extend(last_of_kind.map(|entry| ClusterEntry {
+            value: None,
+            ..entry
+        }));
         self.write_checkpoint(kept, self.next_version(), signer, (time, author.name));
     }
 
@@ -148,7 +180,10 @@ impl ClusterEntries {
         signer: &Identity,
         id: CheckpointId,
     ) {
-        for entry in entries.iter_mut().filter(|entry| entry.version >= FORGED / 2) {
+        for entry in entries
+            .iter_mut()
+            .filter(|entry| entry.version >= FORGED / 2)
+        {
             entry.version = 0;
         }
         let body = Body {
@@ -157,13 +192,23 @@ impl ClusterEntries {
             id,
             floor,
             had_overlap: self.had_overlap(),
-            versions: entries.iter().map(|entry| (key_hash(entry), entry.version)).collect(),
+            versions: entries
+                .iter()
+                .map(|entry| (key_hash(entry), entry.version))
+                .collect(),
         };
-        self.begin(Checkpoint { signature: Signature::new(signer, &body.signed_bytes()), body });
+        self.begin(Checkpoint {
+            signature: Signature::new(signer, &body.signed_bytes()),
+            body,
+        });
         for entry in entries {
             if !self.in_force.contains_key(&entry.key) {
                 let history = entry.author().map(History::new).unwrap_or_default();
-                let copy = ClusterEntry { copied_for: Some(id), history, ..entry };
+                let copy = ClusterEntry {
+                    copied_for: Some(id),
+                    history,
+                    ..entry
+                };
                 self.keep(copy.signed(std::slice::from_ref(signer), self.cluster));
             }
         }

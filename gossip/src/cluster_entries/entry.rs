@@ -13,7 +13,8 @@ use crate::record::Signature;
 use crate::record_entries::{self, EntryKey, RawEntry, RecordEntry};
 use crate::schema::Read;
 
-/// Upper bound on the encoded size of an entry without its ID, value, signatures and history, in bytes.
+/// Upper bound on the encoded size of an entry without its ID, value, signatures and history, in
+/// bytes.
 const OVERHEAD: usize = 72;
 /// Maximum size of an encoded ID, in bytes.
 pub(super) const ID_LIMIT: usize = 512;
@@ -26,7 +27,8 @@ pub struct ClusterEntry {
     pub(super) value: Option<Blob>,
     /// The checkpoint for which an admin has signed this copy; `None` for the write itself.
     pub(super) copied_for: Option<CheckpointId>,
-    /// The only cluster in which the entry counts; `None` if it was written before the cluster was founded.
+    /// The only cluster in which the entry counts; `None` if it was written before the cluster was
+    /// founded.
     pub(super) cluster: Option<ClusterId>,
     /// One for each key of a rotation.
     pub(super) signatures: Vec<(PublicKey, Signature)>,
@@ -34,7 +36,8 @@ pub struct ClusterEntry {
 }
 
 impl ClusterEntry {
-    /// Creates an entry, or a tombstone for `None`. The router to which it is submitted numbers and signs it.
+    /// Creates an entry, or a tombstone for `None`. The router to which it is submitted numbers and
+    /// signs it.
     pub fn new<F: RecordEntry>(id: &F::Id, value: Option<&F>) -> Self {
         Self::unsigned(EntryKey::new::<F>(id), value.map(record_entries::encode))
     }
@@ -54,14 +57,23 @@ impl ClusterEntry {
     pub(super) fn signed(mut self, signers: &[Identity], cluster: Option<ClusterId>) -> Self {
         self.cluster = cluster;
         let bytes = self.signed_bytes(signers.iter().map(Identity::signing_key));
-        self.signatures =
-            signers.iter().map(|signer| (*signer.signing_key(), Signature::new(signer, &bytes))).collect();
+        self.signatures = signers
+            .iter()
+            .map(|signer| (*signer.signing_key(), Signature::new(signer, &bytes)))
+            .collect();
         self
     }
 
     /// Each signature covers the list of signers, so that a member cannot remove one.
     fn signed_bytes<'a>(&self, signers: impl Iterator<Item = &'a PublicKey>) -> Vec<u8> {
-        let Self { key, version, value, copied_for, cluster, .. } = self;
+        let Self {
+            key,
+            version,
+            value,
+            copied_for,
+            cluster,
+            ..
+        } = self;
         let signers = Vec::from_iter(signers);
         codec::encode(&(
             "weft cluster entry",
@@ -75,18 +87,21 @@ impl ClusterEntry {
         ))
     }
 
-    /// Decodes the entry as `(ID, value)`; the value of a tombstone is absent. Returns `None` if the entry is not of
-    /// kind `F`, or its ID is unreadable.
+    /// Decodes the entry as `(ID, value)`; the value of a tombstone is absent. Returns `None` if
+    /// the entry is not of kind `F`, or its ID is unreadable.
     pub fn read<F: RecordEntry>(&self) -> Option<(F::Id, Read<F>)> {
         Some((self.id::<F>()?, record_entries::read(self.value.as_ref())))
     }
 
     /// Returns the entry without decoding it; `None` for a tombstone.
     pub fn raw(&self) -> Option<RawEntry<'_>> {
-        self.value.as_ref().map(|value| RawEntry::new(&self.key, value))
+        self.value
+            .as_ref()
+            .map(|value| RawEntry::new(&self.key, value))
     }
 
-    /// Decodes only the ID. Returns `None` if the entry is not of kind `F`, or the ID is unreadable.
+    /// Decodes only the ID. Returns `None` if the entry is not of kind `F`, or the ID is
+    /// unreadable.
     pub fn id<F: RecordEntry>(&self) -> Option<F::Id> {
         self.key.id::<F>()
     }
@@ -96,7 +111,8 @@ impl ClusterEntry {
         self.history.author.as_ref()
     }
 
-    /// Returns the authors of the concurrent writes with other values that have lost against this one.
+    /// Returns the authors of the concurrent writes with other values that have lost against this
+    /// one.
     pub fn discarded(&self) -> impl Iterator<Item = &Author> {
         self.history.discarded()
     }
@@ -128,7 +144,8 @@ impl ClusterEntry {
         self.value.is_none()
     }
 
-    /// Encodes the key and the value, which are equal on all routers whether or not they can read them.
+    /// Encodes the key and the value, which are equal on all routers whether or not they can read
+    /// them.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(&(&self.key, &self.value))
     }
@@ -149,7 +166,10 @@ impl ClusterEntry {
         self.key.id.0.len() <= ID_LIMIT
             && self.history.is_well_formed()
             && self.signatures.len() <= 2
-            && self.signatures.iter().all(|(key, signature)| signature.verifies(scheme, key, &bytes))
+            && self
+                .signatures
+                .iter()
+                .all(|(key, signature)| signature.verifies(scheme, key, &bytes))
     }
 
     pub(super) fn size(&self) -> usize {

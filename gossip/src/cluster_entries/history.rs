@@ -1,8 +1,10 @@
-//! Who wrote a cluster entry, and which writes it has replaced. That tells a conflict from an ordinary overwrite.
+//! Who wrote a cluster entry, and which writes it has replaced. That tells a conflict from an
+//! ordinary overwrite.
 //!
-//! A write is identified by its version and the boot ID of its router. Each entry has a version vector of the writes to
-//! its key that its router had seen. A write that loses, and is not in the winner's vector, was concurrent. The winner
-//! then lists it as *discarded* until the next write of that key. A concurrent write of the same value loses nothing.
+//! A write is identified by its version and the boot ID of its router. Each entry has a version
+//! vector of the writes to its key that its router had seen. A write that loses, and is not in the
+//! winner's vector, was concurrent. The winner then lists it as *discarded* until the next write of
+//! that key. A concurrent write of the same value loses nothing.
 //!
 //! Any router merges histories, so an entry's signature covers only its author.
 
@@ -14,7 +16,8 @@ use super::FORGED;
 use crate::peer::{BootId, PeerName};
 use crate::record::{NAME_LIMIT, Record};
 
-/// The maximum length of a version vector. Writes that are older than all in a full vector count as seen.
+/// The maximum length of a version vector. Writes that are older than all in a full vector count as
+/// seen.
 const SEEN_LIMIT: usize = 32;
 /// The maximum number of discarded writes that an entry lists.
 const DISCARDED_LIMIT: usize = 8;
@@ -34,7 +37,11 @@ pub struct Author {
 
 impl Author {
     pub(crate) fn of(record: &Record) -> Self {
-        Self { name: record.name, nickname: record.nickname.clone(), boot: record.boot }
+        Self {
+            name: record.name,
+            nickname: record.nickname.clone(),
+            boot: record.boot,
+        }
     }
 
     fn size(&self) -> usize {
@@ -55,20 +62,34 @@ pub(super) struct History {
 impl History {
     /// Returns the history of a write that replaces nothing.
     pub(super) fn new(author: &Author) -> Self {
-        Self { author: Some(author.clone()), ..Self::default() }
+        Self {
+            author: Some(author.clone()),
+            ..Self::default()
+        }
     }
 
-    /// Notes that this write knowingly replaces an entry with that history and version. That ends its conflicts.
+    /// Notes that this write knowingly replaces an entry with that history and version. That ends
+    /// its conflicts.
     pub(super) fn replace(&mut self, old: &Self, version: u64) {
-        old.seen.iter().for_each(|(boot, version)| self.see(*boot, *version));
-        old.writes(version).for_each(|(version, author)| self.see(author.boot, version));
+        old.seen
+            .iter()
+            .for_each(|(boot, version)| self.see(*boot, *version));
+        old.writes(version)
+            .for_each(|(version, author)| self.see(author.boot, version));
         self.trim();
     }
 
     /// Merges the history of a write that has the same value, and lost or is this very write.
     pub(super) fn join(&mut self, other: &Self, version: u64) {
-        other.seen.iter().for_each(|(boot, version)| self.see(*boot, *version));
-        if let Some(author) = other.author.as_ref().filter(|author| Some(*author) != self.author.as_ref()) {
+        other
+            .seen
+            .iter()
+            .for_each(|(boot, version)| self.see(*boot, *version));
+        if let Some(author) = other
+            .author
+            .as_ref()
+            .filter(|author| Some(*author) != self.author.as_ref())
+        {
             self.see(author.boot, version);
         }
         self.discarded.extend(other.discarded.iter().cloned());
@@ -77,14 +98,24 @@ impl History {
 
     /// Notes that this write has won against one with another value.
     pub(super) fn defeat(&mut self, loser: &Self, version: u64) {
-        self.discarded.extend(loser.writes(version).map(|(version, author)| (version, author.clone())));
+        self.discarded.extend(
+            loser
+                .writes(version)
+                .map(|(version, author)| (version, author.clone())),
+        );
         self.trim();
     }
 
     /// Returns the entry's own write, which has this version, and those that it has discarded.
     fn writes(&self, version: u64) -> impl Iterator<Item = (u64, &Author)> {
-        let discarded = self.discarded.iter().map(|(version, author)| (*version, author));
-        self.author.iter().map(move |author| (version, author)).chain(discarded)
+        let discarded = self
+            .discarded
+            .iter()
+            .map(|(version, author)| (*version, author));
+        self.author
+            .iter()
+            .map(move |author| (version, author))
+            .chain(discarded)
     }
 
     fn see(&mut self, boot: BootId, version: u64) {
@@ -96,11 +127,18 @@ impl History {
 
     /// Keeps the latest writes within the limits, and lists no write as discarded that was seen.
     fn trim(&mut self) {
-        let mut latest: Vec<_> = self.seen.iter().map(|(boot, version)| (*version, *boot)).collect();
+        let mut latest: Vec<_> = self
+            .seen
+            .iter()
+            .map(|(boot, version)| (*version, *boot))
+            .collect();
         latest.sort_unstable_by(|one, other| other.cmp(one));
         latest.truncate(SEEN_LIMIT);
         let floor = latest.get(SEEN_LIMIT - 1).map(|(version, _)| version);
-        self.seen = latest.iter().map(|(version, boot)| (*boot, *version)).collect();
+        self.seen = latest
+            .iter()
+            .map(|(version, boot)| (*boot, *version))
+            .collect();
         self.discarded.retain(|(version, author)| {
             *version < FORGED && Some(version) > self.seen.get(&author.boot).or(floor)
         });
@@ -116,12 +154,17 @@ impl History {
     pub(super) fn is_well_formed(&self) -> bool {
         self.seen.len() <= SEEN_LIMIT
             && self.discarded.len() <= DISCARDED_LIMIT
-            && self.writes(0).all(|(_, author)| author.nickname.len() <= NAME_LIMIT)
+            && self
+                .writes(0)
+                .all(|(_, author)| author.nickname.len() <= NAME_LIMIT)
     }
 
     /// Upper bound on the encoded size of the authors and the vector, in bytes.
     pub(super) fn size(&self) -> usize {
-        let discarded: usize = self.discarded().map(|author| NUMBER_SIZE + author.size()).sum();
+        let discarded: usize = self
+            .discarded()
+            .map(|author| NUMBER_SIZE + author.size())
+            .sum();
         self.author.as_ref().map_or(0, Author::size) + self.seen.len() * 2 * NUMBER_SIZE + discarded
     }
 }

@@ -1,4 +1,5 @@
-//! The changes that are submitted to this router. Unlike gossip, a change that would have no effect is an error.
+//! The changes that are submitted to this router. Unlike gossip, a change that would have no effect
+//! is an error.
 
 use super::entry::ID_LIMIT;
 use super::history::{Author, History};
@@ -26,10 +27,18 @@ pub enum EntryError {
 }
 
 impl ClusterEntries {
-    /// The version for the next change. Forged versions are ignored, so that one entry cannot block all others.
+    /// The version for the next change. Forged versions are ignored, so that one entry cannot block
+    /// all others.
     pub(super) fn next_version(&self) -> u64 {
-        let counted = self.in_force().map(|entry| entry.version).filter(|version| *version < FORGED);
-        counted.max().unwrap_or(0).max(self.floor()).saturating_add(1)
+        let counted = self
+            .in_force()
+            .map(|entry| entry.version)
+            .filter(|version| *version < FORGED);
+        counted
+            .max()
+            .unwrap_or(0)
+            .max(self.floor())
+            .saturating_add(1)
     }
 
     /// Signs and stores entries, all or none. Returns them as they were stored.
@@ -44,8 +53,10 @@ impl ClusterEntries {
         }
         let before = (entries.len() > 1).then(|| self.clone());
         let next = self.next_version();
-        let stored: Result<_, _> =
-            entries.into_iter().map(|entry| self.set(entry, next, signers, author)).collect();
+        let stored: Result<_, _> = entries
+            .into_iter()
+            .map(|entry| self.set(entry, next, signers, author))
+            .collect();
         if let Some(before) = before.filter(|_| stored.is_err()) {
             *self = before;
         }
@@ -65,11 +76,20 @@ impl ClusterEntries {
         if let Some(held) = self.in_force.get(&entry.key) {
             history.replace(&held.history, held.version);
             if self.is_trusted(held) {
-                version = next.max(held.version.checked_add(1).ok_or(EntryError::VersionsExhausted)?);
+                version = next.max(
+                    held.version
+                        .checked_add(1)
+                        .ok_or(EntryError::VersionsExhausted)?,
+                );
             }
         }
-        let entry =
-            ClusterEntry { version, history, copied_for: None, ..entry }.signed(signers, self.cluster);
+        let entry = ClusterEntry {
+            version,
+            history,
+            copied_for: None,
+            ..entry
+        }
+        .signed(signers, self.cluster);
         self.merge(&entry)?;
         Ok(entry)
     }

@@ -1,7 +1,8 @@
-//! The accept limiter: caps concurrent inbound handshakes, and rate-limits new connections and refusal reports.
+//! The accept limiter: caps concurrent inbound handshakes, and rate-limits new connections and
+//! refusal reports.
 //!
-//! A handshake costs CPU time before the remote side is authenticated. So each source address has a token bucket. A
-//! connection takes one token, and returns it if it becomes a session.
+//! A handshake costs CPU time before the remote side is authenticated. So each source address has a
+//! token bucket. A connection takes one token, and returns it if it becomes a session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use crate::event::ConnectionId;
 
-/// Maximum number of concurrent inbound handshakes, in total and per source address. A handshake uses about 1 KB.
+/// Maximum number of concurrent inbound handshakes, in total and per source address. A handshake
+/// uses about 1 KB.
 const LIMIT: usize = 256;
 const SOURCE_LIMIT: usize = 32;
 /// Burst size of a source's token bucket, in connections.
@@ -47,8 +49,9 @@ impl AcceptLimiter {
         admitted
     }
 
-    /// Registers an inbound handshake. If the total limit is exceeded, returns a connection to evict: the oldest one
-    /// from the source with the most handshakes, so that a single address cannot lock out the others.
+    /// Registers an inbound handshake. If the total limit is exceeded, returns a connection to
+    /// evict: the oldest one from the source with the most handshakes, so that a single address
+    /// cannot lock out the others.
     pub(super) fn enter(
         &mut self,
         address: IpAddr,
@@ -57,13 +60,24 @@ impl AcceptLimiter {
     ) -> Option<ConnectionId> {
         self.source(address, now).connections.insert(connection);
         self.open += 1;
-        let fullest = || self.sources.values().max_by_key(|source| source.connections.len());
-        (self.open > LIMIT).then(fullest).flatten()?.connections.first().copied()
+        let fullest = || {
+            self.sources
+                .values()
+                .max_by_key(|source| source.connections.len())
+        };
+        (self.open > LIMIT)
+            .then(fullest)
+            .flatten()?
+            .connections
+            .first()
+            .copied()
     }
 
     /// Unregisters a connection whose handshake has finished or failed.
     pub(super) fn leave(&mut self, address: IpAddr, connection: ConnectionId, succeeded: bool) {
-        let Some(source) = self.sources.get_mut(&key(address)) else { return };
+        let Some(source) = self.sources.get_mut(&key(address)) else {
+            return;
+        };
         if source.connections.remove(&connection) {
             self.open -= 1;
             source.tokens += f64::from(u8::from(succeeded));
@@ -73,7 +87,9 @@ impl AcceptLimiter {
     /// Returns whether a refusal of this address should be reported now.
     pub(super) fn should_report(&mut self, address: IpAddr, now: Instant) -> bool {
         let source = self.source(address, now);
-        let recent = source.reported.is_some_and(|then| now < then + REPORT_INTERVAL);
+        let recent = source
+            .reported
+            .is_some_and(|then| now < then + REPORT_INTERVAL);
         if !recent {
             source.reported = Some(now);
         }
@@ -83,9 +99,15 @@ impl AcceptLimiter {
     fn source(&mut self, address: IpAddr, now: Instant) -> &mut Source {
         let key = key(address);
         if self.sources.len() >= TRACKED_SOURCES && !self.sources.contains_key(&key) {
-            self.sources.retain(|_, source| !source.connections.is_empty());
+            self.sources
+                .retain(|_, source| !source.connections.is_empty());
         }
-        let fresh = || Source { connections: BTreeSet::new(), tokens: BURST, updated: now, reported: None };
+        let fresh = || Source {
+            connections: BTreeSet::new(),
+            tokens: BURST,
+            updated: now,
+            reported: None,
+        };
         let source = self.sources.entry(key).or_insert_with(fresh);
         let time = now.saturating_duration_since(source.updated).as_secs_f64();
         source.tokens = (source.tokens + time * RATE).min(BURST);
@@ -94,7 +116,8 @@ impl AcceptLimiter {
     }
 }
 
-/// The rate-limiting key of a source: its IPv4 address, or its IPv6 /64, since one host can use a whole /64.
+/// The rate-limiting key of a source: its IPv4 address, or its IPv6 /64, since one host can use a
+/// whole /64.
 pub(crate) fn key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(v4) => IpAddr::V4(v4),
@@ -122,8 +145,11 @@ mod tests {
     #[test]
     fn a_source_is_rate_limited_until_its_bucket_refills() {
         let (mut limiter, now) = (AcceptLimiter::default(), origin());
-        let admitted =
-            |limiter: &mut AcceptLimiter, now| (0..1_000).filter(|_| limiter.allows(address(1), now)).count();
+        let admitted = |limiter: &mut AcceptLimiter, now| {
+            (0..1_000)
+                .filter(|_| limiter.allows(address(1), now))
+                .count()
+        };
         assert_eq!(admitted(&mut limiter, now), 128);
         assert_eq!(admitted(&mut limiter, now + Duration::from_secs(1)), 64);
         assert!(limiter.allows(address(2), now));

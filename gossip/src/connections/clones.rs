@@ -1,7 +1,7 @@
 //! Remembers the cloned machines that this router has refused.
 //!
-//! A refused clone keeps dialling, because it cannot tell whether it is the copy. Without this memory, it would take
-//! over the identity as soon as the original restarts.
+//! A refused clone keeps dialling, because it cannot tell whether it is the copy. Without this
+//! memory, it would take over the identity as soon as the original restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -35,15 +35,22 @@ impl Clones {
     }
 
     pub(super) fn contains(&mut self, name: PeerName, boot: BootId, now: Instant) -> bool {
-        self.0.retain(|_, refused| refused.until.is_none_or(|until| now < until));
-        self.0.get(&name).is_some_and(|refused| refused.boots.contains(&boot))
+        self.0
+            .retain(|_, refused| refused.until.is_none_or(|until| now < until));
+        self.0
+            .get(&name)
+            .is_some_and(|refused| refused.boots.contains(&boot))
     }
 
     pub(super) fn session_opened(&mut self, name: PeerName) {
-        self.0.entry(name).and_modify(|refused| refused.until = None);
+        self.0
+            .entry(name)
+            .and_modify(|refused| refused.until = None);
     }
 
     pub(super) fn last_session_ended(&mut self, name: PeerName, now: Instant) {
-        self.0.entry(name).and_modify(|refused| refused.until = Some(now + RESTART_GRACE));
+        self.0
+            .entry(name)
+            .and_modify(|refused| refused.until = Some(now + RESTART_GRACE));
     }
 }

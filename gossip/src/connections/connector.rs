@@ -1,4 +1,5 @@
-//! Session establishment: dials or accepts a connection and runs the mutually authenticating handshake.
+//! Session establishment: dials or accepts a connection and runs the mutually authenticating
+//! handshake.
 //!
 //! ```text
 //!  dial ──► handshake ──► introduced ──► accepted: handed to `Connections`
@@ -47,7 +48,8 @@ pub(super) struct PendingConnection {
     /// The dial that opened this connection; `None` for an inbound connection.
     dial: Option<Dial>,
     since: Instant,
-    /// The peer's introduction, kept while this connection waits for the check for a cloned identity.
+    /// The peer's introduction, kept while this connection waits for the check for a cloned
+    /// identity.
     held: Option<Introduction>,
 }
 
@@ -109,8 +111,8 @@ impl Connector {
         self.config.psk = psk;
     }
 
-    /// Registers the addresses in a peer's record for dialling. If the peer has `restarted`, its backoff is reset.
-    /// Returns false if the record has no address or discovery is off.
+    /// Registers the addresses in a peer's record for dialling. If the peer has `restarted`, its
+    /// backoff is reset. Returns false if the record has no address or discovery is off.
     pub(crate) fn discover(&mut self, record: &Record, restarted: bool, now: Instant) -> bool {
         if !self.discovery {
             return false;
@@ -124,7 +126,8 @@ impl Connector {
         let targets: Vec<_> = ranked
             .map(|(address, cost)| (Target::of_router(address, record.location(), site), cost))
             .collect();
-        self.dialer.learn(record.name, &targets, restarted, &mut self.entropy, now);
+        self.dialer
+            .learn(record.name, &targets, restarted, &mut self.entropy, now);
         !targets.is_empty()
     }
 
@@ -143,17 +146,43 @@ impl Connector {
     ) -> PendingConnection {
         let key = dial.as_ref().map(|dial| &dial.key);
         let path = PathView {
-            local: connected.local.map(|local| local.ip().to_canonical()).filter(|ip| !ip.is_unspecified()),
+            local: connected
+                .local
+                .map(|local| local.ip().to_canonical())
+                .filter(|ip| !ip.is_unspecified()),
             observed: Some(connected.remote.ip().to_canonical()),
-            cost: if self.ranks_paths() { self.nics.cost_of(&connected) } else { Cost::UNRANKED },
-            replaces_broken: key.and_then(|key| self.dialer.session_cost(key)) == Some(Cost::BROKEN),
+            cost: if self.ranks_paths() {
+                self.nics.cost_of(&connected)
+            } else {
+                Cost::UNRANKED
+            },
+            replaces_broken: key.and_then(|key| self.dialer.session_cost(key))
+                == Some(Cost::BROKEN),
         };
         let mut config = self.config.clone();
         config.introduction.path = path;
-        config.psk = config.psk.rotated(key.map_or(0, |key| self.dialer.secret_offset(key)));
-        let role = if dial.is_some() { Role::Initiator } else { Role::Responder };
-        let session = Session::new(role, Arc::new(config), connected.binding, self.entropy.bytes());
-        PendingConnection { connected, session, path, dial, since: now, held: None }
+        config.psk = config
+            .psk
+            .rotated(key.map_or(0, |key| self.dialer.secret_offset(key)));
+        let role = if dial.is_some() {
+            Role::Initiator
+        } else {
+            Role::Responder
+        };
+        let session = Session::new(
+            role,
+            Arc::new(config),
+            connected.binding,
+            self.entropy.bytes(),
+        );
+        PendingConnection {
+            connected,
+            session,
+            path,
+            dial,
+            since: now,
+            held: None,
+        }
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = ConnectionId> {
@@ -173,12 +202,21 @@ impl Connector {
         while let Some((key, target)) = self.dialer.start_next(self.next_id, now) {
             let id = self.begin(now + DIAL_TIMEOUT);
             self.dials.insert(id, Dial { key, since: now });
-            out.output(Output::Dial { connection: id, target });
+            out.output(Output::Dial {
+                connection: id,
+                target,
+            });
         }
     }
 
     /// Starts the handshake on a successfully dialled connection.
-    pub(super) fn dialed(&mut self, id: ConnectionId, connected: Connected, out: &mut Reports, now: Instant) {
+    pub(super) fn dialed(
+        &mut self,
+        id: ConnectionId,
+        connected: Connected,
+        out: &mut Reports,
+        now: Instant,
+    ) {
         let Some(dial) = self.dials.remove(&id) else {
             return out.output(Output::Close { connection: id }); // The dial was cancelled.
         };
@@ -212,8 +250,16 @@ impl Connector {
     }
 
     /// Handles handshake bytes. The handshake ends with the peer's introduction or refusal.
-    pub(super) fn receive(&mut self, id: ConnectionId, bytes: &[u8], out: &mut Reports, now: Instant) {
-        let Some(pending) = self.handshakes.get_mut(&id) else { return };
+    pub(super) fn receive(
+        &mut self,
+        id: ConnectionId,
+        bytes: &[u8],
+        out: &mut Reports,
+        now: Instant,
+    ) {
+        let Some(pending) = self.handshakes.get_mut(&id) else {
+            return;
+        };
         let result = pending.session.handle_bytes(bytes);
         out.flush(id, &mut pending.session);
         match pending.session.poll_received() {
@@ -236,18 +282,35 @@ impl Connector {
 
     /// Whether this router has dialled a connection that is still in its handshake.
     pub(super) fn is_outbound(&self, id: ConnectionId) -> bool {
-        self.handshakes.get(&id).is_some_and(|pending| pending.dial.is_some())
+        self.handshakes
+            .get(&id)
+            .is_some_and(|pending| pending.dial.is_some())
     }
 
     /// Reports the duration of an outbound handshake to the dial window.
     fn handshake_ended(&mut self, id: ConnectionId, now: Instant) {
-        if let Some(PendingConnection { dial: Some(dial), since, .. }) = self.handshakes.get(&id) {
-            self.dialer.window.handshake_took(now - *since, *since - dial.since, now);
+        if let Some(PendingConnection {
+            dial: Some(dial),
+            since,
+            ..
+        }) = self.handshakes.get(&id)
+        {
+            self.dialer
+                .window
+                .handshake_took(now - *since, *since - dial.since, now);
         }
     }
 
-    fn handshake_failed(&mut self, id: ConnectionId, error: &SessionError, out: &mut Reports, now: Instant) {
-        let Some(pending) = self.handshakes.get(&id) else { return };
+    fn handshake_failed(
+        &mut self,
+        id: ConnectionId,
+        error: &SessionError,
+        out: &mut Reports,
+        now: Instant,
+    ) {
+        let Some(pending) = self.handshakes.get(&id) else {
+            return;
+        };
         let secret = *error == SessionError::Secret;
         out.counters.secret_mismatches += u64::from(secret);
         out.counters.handshakes_failed += u64::from(!secret);
@@ -260,8 +323,8 @@ impl Connector {
         self.end(id, &error.clone().into(), out, now);
     }
 
-    /// Keeps a connection pending while an older session with the same identity is pinged. If the connection is still
-    /// pending at `until`, it is refused as a clone.
+    /// Keeps a connection pending while an older session with the same identity is pinged. If the
+    /// connection is still pending at `until`, it is refused as a clone.
     pub(super) fn hold(&mut self, id: ConnectionId, who: Introduction, until: Instant) {
         if let Some(pending) = self.handshakes.get_mut(&id) {
             pending.held = Some(who);
@@ -269,13 +332,18 @@ impl Connector {
         }
     }
 
-    /// The pending connections from this peer name that are waiting for the check for a cloned identity.
+    /// The pending connections from this peer name that are waiting for the check for a cloned
+    /// identity.
     pub(super) fn held(&self, name: PeerName) -> Vec<(ConnectionId, Introduction)> {
-        let held = self.handshakes.iter().filter_map(|(id, pending)| Some((*id, pending.held.clone()?)));
+        let held = self
+            .handshakes
+            .iter()
+            .filter_map(|(id, pending)| Some((*id, pending.held.clone()?)));
         held.filter(|(_, who)| who.name() == name).collect()
     }
 
-    /// Removes an accepted connection from the pending handshakes and returns it, with its dial key if it is outbound.
+    /// Removes an accepted connection from the pending handshakes and returns it, with its dial key
+    /// if it is outbound.
     pub(super) fn promote(
         &mut self,
         id: ConnectionId,
@@ -287,7 +355,9 @@ impl Connector {
         self.deadlines.set(id, None);
         match &key {
             Some(key @ Key::Peer(wanted, _)) if *wanted != peer => self.dialer.address_moved(key),
-            Some(key) => self.dialer.succeeded(key, peer, pending.path.cost_with(who.path)),
+            Some(key) => self
+                .dialer
+                .succeeded(key, peer, pending.path.cost_with(who.path)),
             None => self.limiter.leave(ip, id, true),
         }
         self.refusals.remove(ip);
@@ -300,16 +370,32 @@ impl Connector {
     }
 
     /// Sends the reason for a refusal, and closes the connection.
-    pub(super) fn refuse(&mut self, id: ConnectionId, refusal: &Refusal, out: &mut Reports, now: Instant) {
-        let Some(pending) = self.handshakes.get_mut(&id) else { return };
+    pub(super) fn refuse(
+        &mut self,
+        id: ConnectionId,
+        refusal: &Refusal,
+        out: &mut Reports,
+        now: Instant,
+    ) {
+        let Some(pending) = self.handshakes.get_mut(&id) else {
+            return;
+        };
         pending.session.refuse(refusal.clone());
         out.flush(id, &mut pending.session);
         self.end_refused(id, refusal, out, now);
     }
 
     /// Closes a connection after either side has refused the other.
-    fn end_refused(&mut self, id: ConnectionId, refusal: &Refusal, out: &mut Reports, now: Instant) {
-        let Some(pending) = self.handshakes.get_mut(&id) else { return };
+    fn end_refused(
+        &mut self,
+        id: ConnectionId,
+        refusal: &Refusal,
+        out: &mut Reports,
+        now: Instant,
+    ) {
+        let Some(pending) = self.handshakes.get_mut(&id) else {
+            return;
+        };
         let remote = pending.connected.remote;
         if let Some(dial) = pending.dial.take_if(|_| *refusal == Refusal::Ourselves) {
             out.counters.ourselves += 1;
@@ -323,7 +409,8 @@ impl Connector {
         self.end(id, &refusal.error(), out, now);
     }
 
-    /// Counts and reports a refused session. Both routers report it, because an administrator may read either log.
+    /// Counts and reports a refused session. Both routers report it, because an administrator may
+    /// read either log.
     pub(super) fn note_refusal(
         &mut self,
         remote: SocketAddr,
@@ -346,13 +433,20 @@ impl Connector {
     }
 
     /// Reports a refusal, unless the same source was reported recently.
-    fn report(&mut self, remote: SocketAddr, reason: ConnectionError, out: &mut Reports, now: Instant) {
+    fn report(
+        &mut self,
+        remote: SocketAddr,
+        reason: ConnectionError,
+        out: &mut Reports,
+        now: Instant,
+    ) {
         if self.limiter.should_report(remote.ip(), now) {
             out.output(Output::Refused { remote, reason });
         }
     }
 
-    /// Aborts a dial or a handshake. If its target has been failing for a while, emits `Output::TargetUnreachable`.
+    /// Aborts a dial or a handshake. If its target has been failing for a while, emits
+    /// `Output::TargetUnreachable`.
     pub(super) fn end(
         &mut self,
         id: ConnectionId,
@@ -371,16 +465,28 @@ impl Connector {
             self.limiter.leave(source, id, false);
         }
         if let Some(Dial { key, .. }) = dial
-            && self.dialer.failed(&key, reason.clone(), &mut self.entropy, now)
+            && self
+                .dialer
+                .failed(&key, reason.clone(), &mut self.entropy, now)
             && let Key::Target(target) = key
             && source.is_none_or(|source| self.limiter.should_report(source, now))
         {
-            out.output(Output::TargetUnreachable { target, reason: reason.clone() });
+            out.output(Output::TargetUnreachable {
+                target,
+                reason: reason.clone(),
+            });
         }
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        [self.deadlines.next(), self.dialer.due(), self.refusals.due()].into_iter().flatten().min()
+        [
+            self.deadlines.next(),
+            self.dialer.due(),
+            self.refusals.due(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Aborts the dials and handshakes that have timed out.

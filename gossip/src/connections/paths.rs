@@ -17,7 +17,8 @@ use crate::target::Target;
 /// altogether loses its session sooner, and is then not avoided.
 const FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether frames pass on the path of a session. A firewall may open its TCP port, but not the UDP port.
+/// Whether frames pass on the path of a session. A firewall may open its TCP port, but not the UDP
+/// port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Frames {
     Pass,
@@ -28,38 +29,68 @@ pub(super) enum Frames {
 
 impl Frames {
     pub(super) fn deadline(self) -> Option<Instant> {
-        if let Self::Lost(deadline) = self { Some(deadline) } else { None }
+        if let Self::Lost(deadline) = self {
+            Some(deadline)
+        } else {
+            None
+        }
     }
 }
 
 impl Link {
     fn rank(&self) -> Cost {
-        if self.frames == Frames::Broken { Cost::BROKEN } else { self.cost }
+        if self.frames == Frames::Broken {
+            Cost::BROKEN
+        } else {
+            self.cost
+        }
     }
 }
 
 impl Connections {
     /// Handles a session that has just opened.
-    pub(super) fn compare_with_active(&mut self, new: SessionHandle, replaces_broken: bool, now: Instant) {
-        let Some((active, link)) = self.link(new.peer).zip(self.links.get(&new.connection)) else { return };
+    pub(super) fn compare_with_active(
+        &mut self,
+        new: SessionHandle,
+        replaces_broken: bool,
+        now: Instant,
+    ) {
+        let Some((active, link)) = self.link(new.peer).zip(self.links.get(&new.connection)) else {
+            return;
+        };
         let connection = active.handle.connection;
-        let ends = |link: &Link| (link.connected.remote.ip(), link.connected.local.map(|local| local.ip()));
+        let ends = |link: &Link| {
+            (
+                link.connected.remote.ip(),
+                link.connected.local.map(|local| local.ip()),
+            )
+        };
         if connection == new.connection {
             self.follow_active(new.peer, now);
         } else if replaces_broken && ends(active) != ends(link) {
             self.give_up_path(connection, now);
         } else if active.rank() < link.rank() && !active.liveness.is_suspect() {
             // The peer may have dialled a worse path because it has lost this one.
-            self.ask(connection, |liveness| liveness.verify(Duration::from_secs(1), now));
+            self.ask(connection, |liveness| {
+                liveness.verify(Duration::from_secs(1), now)
+            });
         }
     }
 
     /// Makes the best session the active one, once it is known to work.
     pub(super) fn choose_session(&mut self, name: PeerName, now: Instant) {
-        let Some(peer) = self.peers.get_mut(&name).filter(|peer| peer.connections.len() > 1) else { return };
+        let Some(peer) = self
+            .peers
+            .get_mut(&name)
+            .filter(|peer| peer.connections.len() > 1)
+        else {
+            return;
+        };
         let mut ranked = peer.connections.clone();
         ranked.sort_by_key(|id| (Reverse(self.links[id].rank()), *id));
-        let Some((best, others)) = ranked.split_last() else { return };
+        let Some((best, others)) = ranked.split_last() else {
+            return;
+        };
         let liveness = &self.links[best].liveness;
         if liveness.rtt().is_none() || liveness.is_suspect() {
             return;
@@ -74,7 +105,11 @@ impl Connections {
         }
         if self.me < name {
             for other in others {
-                self.end(*other, &"replaced by another session with the same peer".into(), now);
+                self.end(
+                    *other,
+                    &"replaced by another session with the same peer".into(),
+                    now,
+                );
             }
         }
     }
@@ -83,13 +118,19 @@ impl Connections {
     pub(super) fn follow_active(&mut self, peer: PeerName, now: Instant) {
         let Some(link) = self.link(peer) else { return };
         let address = SocketAddr::new(link.connected.remote.ip().to_canonical(), link.dial_port);
-        let target = if link.handle.is_cross_site { Target::quic(address) } else { Target::tcp(address) };
+        let target = if link.handle.is_cross_site {
+            Target::quic(address)
+        } else {
+            Target::tcp(address)
+        };
         let cost = link.rank();
         let connector = &mut self.connector;
         if connector.discovery && address.port() != 0 {
             connector.dialer.set_last_used(peer, target);
         }
-        connector.dialer.peer_connected(peer, cost, &mut connector.entropy, now);
+        connector
+            .dialer
+            .peer_connected(peer, cost, &mut connector.entropy, now);
     }
 
     /// Notes whether frames pass on the path of the active session.
@@ -100,8 +141,14 @@ impl Connections {
         extra_timeout: Duration,
         now: Instant,
     ) {
-        let Some(SessionHandle { connection, .. }) = self.session(peer) else { return };
-        let Some(link) = self.links.get_mut(&connection).filter(|link| link.cost != Cost::UNRANKED) else {
+        let Some(SessionHandle { connection, .. }) = self.session(peer) else {
+            return;
+        };
+        let Some(link) = self
+            .links
+            .get_mut(&connection)
+            .filter(|link| link.cost != Cost::UNRANKED)
+        else {
             return;
         };
         let before = link.frames;
@@ -117,7 +164,10 @@ impl Connections {
     }
 
     pub(super) fn check_frames(&mut self, connection: ConnectionId, now: Instant) {
-        let deadline = self.links.get(&connection).and_then(|link| link.frames.deadline());
+        let deadline = self
+            .links
+            .get(&connection)
+            .and_then(|link| link.frames.deadline());
         if deadline.is_some_and(|deadline| deadline <= now) {
             self.give_up_path(connection, now);
         }
@@ -125,12 +175,19 @@ impl Connections {
 
     /// Lets a session on any other path replace this one. Until then it goes on carrying gossip.
     fn give_up_path(&mut self, connection: ConnectionId, now: Instant) {
-        let Some(link) = self.links.get_mut(&connection).filter(|link| link.frames != Frames::Broken) else {
+        let Some(link) = self
+            .links
+            .get_mut(&connection)
+            .filter(|link| link.frames != Frames::Broken)
+        else {
             return;
         };
         link.frames = Frames::Broken;
         let peer = link.handle.peer;
-        if self.session(peer).is_some_and(|active| active.connection == connection) {
+        if self
+            .session(peer)
+            .is_some_and(|active| active.connection == connection)
+        {
             self.connector.dialer.avoid_last_used(peer, now);
             self.follow_active(peer, now);
         }

@@ -1,4 +1,5 @@
-//! Remembers the refusals between routers of different clusters or sites, so that both sides can report them.
+//! Remembers the refusals between routers of different clusters or sites, so that both sides can
+//! report them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::error::Refusal;
 
-/// How long a refusal is reported. The refused router dials again within 5 s, and a dial can take as long again.
+/// How long a refusal is reported. The refused router dials again within 5 s, and a dial can take
+/// as long again.
 const MEMORY: Duration = Duration::from_secs(15);
 /// The maximum number of refusals that are remembered.
 const LIMIT: usize = 8;
@@ -18,7 +20,8 @@ pub(crate) struct Refusals(BTreeMap<IpAddr, (Refusal, Instant)>);
 impl Refusals {
     pub(super) fn insert(&mut self, remote: IpAddr, refusal: Refusal, now: Instant) {
         if self.0.len() < LIMIT || self.0.contains_key(&remote.to_canonical()) {
-            self.0.insert(remote.to_canonical(), (refusal, now + MEMORY));
+            self.0
+                .insert(remote.to_canonical(), (refusal, now + MEMORY));
         }
     }
 
@@ -28,7 +31,9 @@ impl Refusals {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (IpAddr, &Refusal)> {
-        self.0.iter().map(|(remote, (refusal, _))| (*remote, refusal))
+        self.0
+            .iter()
+            .map(|(remote, (refusal, _))| (*remote, refusal))
     }
 
     pub(super) fn due(&self) -> Option<Instant> {

@@ -44,7 +44,8 @@ pub struct ConnectionView {
     pub rtt: Option<Duration>,
     /// The latest error.
     pub error: Option<ConnectionError>,
-    /// Whether dials have been failing for more than a second. The delay allows for a router that is still starting.
+    /// Whether dials have been failing for more than a second. The delay allows for a router that
+    /// is still starting.
     pub unreachable: bool,
     /// When the next attempt is due.
     pub retry_at: Option<Instant>,
@@ -56,8 +57,8 @@ pub struct ConnectionView {
     pub target: bool,
 }
 
-/// The dials in progress or scheduled: one for each target that is not vacant, and one for each peer
-/// without a session.
+/// The dials in progress or scheduled: one for each target that is not vacant, and one for each
+/// peer without a session.
 pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionView> {
     let targets = dialer.targets_where(|candidate| !candidate.is_vacant);
     let is_listed = |(key, candidate): &(&Key, &Candidate)| {
@@ -66,20 +67,27 @@ pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionV
     };
     let listed: Vec<_> = dialer.candidates().filter(is_listed).collect();
     let mut views = Vec::new();
-    for group in listed.chunk_by(|(key, one), (_, two)| matches!(key, Key::Peer(..)) && one.peer == two.peer)
+    for group in
+        listed.chunk_by(|(key, one), (_, two)| matches!(key, Key::Peer(..)) && one.peer == two.peer)
     {
         // A refusal says more than silence, and so does an address that has worked.
-        let telling = group.iter().max_by_key(|(key, one)| (one.is_refused(), dialer.is_last_used(key)));
+        let telling = group
+            .iter()
+            .max_by_key(|(key, one)| (one.is_refused(), dialer.is_last_used(key)));
         // A discovered peer whose address is also a target is listed only once, as the target.
-        let telling =
-            telling.filter(|(key, _)| matches!(key, Key::Target(_)) || !targets.contains(key.target()));
+        let telling = telling
+            .filter(|(key, _)| matches!(key, Key::Target(_)) || !targets.contains(key.target()));
         views.extend(telling.map(|(key, candidate)| of_candidate(dialer, key, candidate)));
     }
     views.into_iter()
 }
 
 pub(super) fn of_session(link: &Link) -> ConnectionView {
-    let target = if let Some(Key::Target(target)) = &link.key { Some(target.to_string()) } else { None };
+    let target = if let Some(Key::Target(target)) = &link.key {
+        Some(target.to_string())
+    } else {
+        None
+    };
     ConnectionView {
         connection: Some(link.handle.connection),
         target: target.is_some(),

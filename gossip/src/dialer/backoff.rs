@@ -1,4 +1,5 @@
-//! Exponential backoff between dials: it starts at 1 s and grows by a factor of 1.5 up to a cap, with jitter.
+//! Exponential backoff between dials: it starts at 1 s and grows by a factor of 1.5 up to a cap,
+//! with jitter.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +7,8 @@ use crate::identity::Entropy;
 
 pub(super) const FIRST: Duration = Duration::from_secs(1);
 const GROWTH: f64 = 1.5;
-/// Maximum backoff for a peer that was connected within the last day, or is expected to connect soon.
+/// Maximum backoff for a peer that was connected within the last day, or is expected to connect
+/// soon.
 const RECENT_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum backoff for a peer that has not been connected recently and is not expected soon.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -33,16 +35,27 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the delay after another failure. If the peer was connected recently, an urgent delay does not grow.
-    pub(super) fn next(&mut self, priority: Priority, now: Instant, entropy: &mut Entropy) -> Duration {
-        let recent = self.succeeded.is_some_and(|then| now.saturating_duration_since(then) < DAY);
+    /// Returns the delay after another failure. If the peer was connected recently, an urgent delay
+    /// does not grow.
+    pub(super) fn next(
+        &mut self,
+        priority: Priority,
+        now: Instant,
+        entropy: &mut Entropy,
+    ) -> Duration {
+        let recent = self
+            .succeeded
+            .is_some_and(|then| now.saturating_duration_since(then) < DAY);
         let limit = match (recent, priority) {
             (true, Priority::Urgent) => FIRST,
             (true, _) => RECENT_LIMIT,
             (false, Priority::Speculative) if self.succeeded.is_none() => SPECULATIVE_LIMIT,
             (false, _) => LIMIT,
         };
-        let wait = self.last.map_or(FIRST, |last| last.mul_f64(GROWTH)).min(limit);
+        let wait = self
+            .last
+            .map_or(FIRST, |last| last.mul_f64(GROWTH))
+            .min(limit);
         self.last = Some(wait);
         wait.mul_f64(0.75 + entropy.fraction() / 2.0).min(limit)
     }
@@ -52,7 +65,8 @@ impl Backoff {
         self.last = None;
     }
 
-    /// Caps the backoff at `RECENT_LIMIT` for the next day, because a session exists or is expected soon.
+    /// Caps the backoff at `RECENT_LIMIT` for the next day, because a session exists or is expected
+    /// soon.
     pub(super) fn expect_soon(&mut self, now: Instant) {
         self.succeeded = Some(now);
     }

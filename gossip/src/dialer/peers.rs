@@ -12,7 +12,8 @@ use crate::identity::Entropy;
 use crate::peer::PeerName;
 use crate::target::Target;
 
-/// Jitter for the first dial, so that routers that discover a peer together do not all dial it at once.
+/// Jitter for the first dial, so that routers that discover a peer together do not all dial it at
+/// once.
 pub(super) const SPREAD: Duration = Duration::from_millis(50);
 /// The router with the higher name dials this much later, so that simultaneous dials are rare.
 pub(super) const HIGHER_NAME_DELAY: Duration = Duration::from_millis(400);
@@ -34,13 +35,21 @@ pub(super) struct Peer {
 
 impl Peer {
     fn keys(&self, name: PeerName) -> Vec<Key> {
-        let unlisted = self.last_used.iter().filter(|last| !self.listed.contains(last));
-        self.listed.iter().chain(unlisted).map(|target| Key::Peer(name, target.clone())).collect()
+        let unlisted = self
+            .last_used
+            .iter()
+            .filter(|last| !self.listed.contains(last));
+        self.listed
+            .iter()
+            .chain(unlisted)
+            .map(|target| Key::Peer(name, target.clone()))
+            .collect()
     }
 }
 
 impl Dialer {
-    /// Sets the addresses of a peer. If it has `restarted` or they have changed, they are dialled soon.
+    /// Sets the addresses of a peer. If it has `restarted` or they have changed, they are dialled
+    /// soon.
     pub(crate) fn learn(
         &mut self,
         peer: PeerName,
@@ -69,7 +78,9 @@ impl Dialer {
 
     /// Restores which peer has answered at a target.
     pub(crate) fn set_peer_at(&mut self, target: Target, peer: PeerName) {
-        self.candidates.entry(Key::Target(target)).and_modify(|candidate| candidate.peer = Some(peer));
+        self.candidates
+            .entry(Key::Target(target))
+            .and_modify(|candidate| candidate.peer = Some(peer));
     }
 
     /// Changes the addresses of a peer, and its candidates with them. Returns whether one is new.
@@ -83,22 +94,29 @@ impl Dialer {
         }
         let mut has_new = false;
         for key in after.into_iter().filter(|key| !before.contains(key)) {
-            let new = Candidate { peer: Some(peer), cost: Cost::LAST_RESORT, ..Candidate::default() };
+            let new = Candidate {
+                peer: Some(peer),
+                cost: Cost::LAST_RESORT,
+                ..Candidate::default()
+            };
             self.candidates.insert(key, new);
             has_new = true;
         }
         has_new
     }
 
-    /// Forgets a peer that left the mesh. Its configured targets become vacant, unless another peer has
-    /// answered there since. Returns the dials that the caller must cancel.
+    /// Forgets a peer that left the mesh. Its configured targets become vacant, unless another peer
+    /// has answered there since. Returns the dials that the caller must cancel.
     pub(crate) fn forget_peer(
         &mut self,
         peer: PeerName,
         dial_targets: &[Target],
         now: Instant,
     ) -> Vec<ConnectionId> {
-        let targets = self.candidates.iter_mut().take_while(|(key, _)| matches!(key, Key::Target(_)));
+        let targets = self
+            .candidates
+            .iter_mut()
+            .take_while(|(key, _)| matches!(key, Key::Target(_)));
         for (key, candidate) in targets {
             if candidate.refers_to(key, peer, dial_targets) {
                 candidate.peer = None;
@@ -115,8 +133,8 @@ impl Dialer {
         attempts
     }
 
-    /// Records that another router has answered at an address of a peer, as happens where two clouds
-    /// use the same private range. It is not retried until something changes.
+    /// Records that another router has answered at an address of a peer, as happens where two
+    /// clouds use the same private range. It is not retried until something changes.
     pub(crate) fn address_moved(&mut self, key: &Key) {
         if let Some(candidate) = self.end_attempt(key) {
             candidate.cost = Cost::BROKEN;
@@ -124,11 +142,19 @@ impl Dialer {
     }
 
     /// Records the cost of a peer's active session, inbound or outbound.
-    pub(crate) fn peer_connected(&mut self, peer: PeerName, cost: Cost, entropy: &mut Entropy, now: Instant) {
+    pub(crate) fn peer_connected(
+        &mut self,
+        peer: PeerName,
+        cost: Cost,
+        entropy: &mut Entropy,
+        now: Instant,
+    ) {
         self.peers.entry(peer).or_default().session = Some(cost);
         for key in self.candidates_of(peer) {
             let has_worked = matches!(key, Key::Target(_)) || self.is_last_used(&key);
-            let Some(candidate) = self.candidates.get_mut(&key) else { continue };
+            let Some(candidate) = self.candidates.get_mut(&key) else {
+                continue;
+            };
             candidate.error = None;
             candidate.tried_since = None;
             candidate.reported = None;
@@ -148,47 +174,75 @@ impl Dialer {
         entropy: &mut Entropy,
         now: Instant,
     ) {
-        self.peers.entry(peer).and_modify(|known| known.session = None);
+        self.peers
+            .entry(peer)
+            .and_modify(|known| known.session = None);
         self.dial_in_order(peer, !has_timed_out, now + self.first_delay(peer, entropy));
     }
 
     /// Keeps sessions from moving back to the address that is now in use.
     pub(crate) fn avoid_last_used(&mut self, peer: PeerName, now: Instant) {
-        let Some(target) = self.last_used(peer).cloned() else { return };
-        let Some(candidate) = self.candidates.get_mut(&Key::Peer(peer, target)) else { return };
-        let time = candidate.avoided.map_or(FIRST_AVOIDANCE, |(_, last)| last * AVOIDANCE_GROWTH);
+        let Some(target) = self.last_used(peer).cloned() else {
+            return;
+        };
+        let Some(candidate) = self.candidates.get_mut(&Key::Peer(peer, target)) else {
+            return;
+        };
+        let time = candidate
+            .avoided
+            .map_or(FIRST_AVOIDANCE, |(_, last)| last * AVOIDANCE_GROWTH);
         let time = time.min(LONGEST_AVOIDANCE);
         candidate.avoided = Some((now + time, time));
     }
 
     fn dial_in_order(&mut self, peer: PeerName, prefers_last_used: bool, mut due: Instant) {
         let mut keys = self.candidates_of(peer);
-        keys.sort_by_key(|key| (self.is_last_used(key) != prefers_last_used, self.candidates[key].cost));
+        keys.sort_by_key(|key| {
+            (
+                self.is_last_used(key) != prefers_last_used,
+                self.candidates[key].cost,
+            )
+        });
         for key in keys {
-            self.candidates.entry(key.clone()).and_modify(|candidate| candidate.backoff.reset());
-            let time = self.waiting.get(&key).map_or(due, |planned| planned.min(due));
+            self.candidates
+                .entry(key.clone())
+                .and_modify(|candidate| candidate.backoff.reset());
+            let time = self
+                .waiting
+                .get(&key)
+                .map_or(due, |planned| planned.min(due));
             if self.schedule(&key, time) {
                 due += STAGGER;
             }
         }
     }
 
-    /// Returns when a candidate should be dialled, no sooner than `time`; `None` if that is of no use.
+    /// Returns when a candidate should be dialled, no sooner than `time`; `None` if that is of no
+    /// use.
     pub(super) fn next_dial(&self, key: &Key, time: Instant) -> Option<Instant> {
-        let candidate = self.candidates.get(key).filter(|candidate| candidate.attempt.is_none())?;
-        let Some(session) = self.session_cost(key) else { return Some(time) };
+        let candidate = self
+            .candidates
+            .get(key)
+            .filter(|candidate| candidate.attempt.is_none())?;
+        let Some(session) = self.session_cost(key) else {
+            return Some(time);
+        };
         if matches!(key, Key::Target(_)) || self.is_last_used(key) || session == Cost::UNRANKED {
             return None;
         }
         // A host that reaches all peers without its NAT would never hear of its public address.
-        let is_public = key.target().address().is_some_and(|to| to.is_ipv4() && !is_private(to.ip()));
+        let is_public = key
+            .target()
+            .address()
+            .is_some_and(|to| to.is_ipv4() && !is_private(to.ip()));
         let shows_own_address =
             self.seeks_own_address && is_public && session < Cost::NAT && !candidate.was_dialled;
         let time = candidate.avoided.map_or(time, |(until, _)| until.max(time));
         (candidate.cost < session || shows_own_address).then_some(time)
     }
 
-    /// Lets every address show this router its own again, because the host's addresses have changed.
+    /// Lets every address show this router its own again, because the host's addresses have
+    /// changed.
     pub(crate) fn forget_dials(&mut self) {
         for candidate in self.candidates.values_mut() {
             candidate.was_dialled = false;
@@ -210,18 +264,36 @@ impl Dialer {
 
     /// The discovered addresses of a peer whose last dial has failed.
     pub(crate) fn failed_addresses(&self, peer: PeerName) -> Vec<Target> {
-        let keys = self.peers.get(&peer).into_iter().flat_map(|known| known.keys(peer));
-        keys.filter(|key| self.candidates[key].error.is_some()).map(|key| key.target().clone()).collect()
+        let keys = self
+            .peers
+            .get(&peer)
+            .into_iter()
+            .flat_map(|known| known.keys(peer));
+        keys.filter(|key| self.candidates[key].error.is_some())
+            .map(|key| key.target().clone())
+            .collect()
     }
 
     fn candidates_of(&self, peer: PeerName) -> Vec<Key> {
         let targets = self.targets_where(|candidate| candidate.peer == Some(peer));
-        let discovered = self.peers.get(&peer).into_iter().flat_map(|known| known.keys(peer));
-        targets.into_iter().map(Key::Target).chain(discovered).collect()
+        let discovered = self
+            .peers
+            .get(&peer)
+            .into_iter()
+            .flat_map(|known| known.keys(peer));
+        targets
+            .into_iter()
+            .map(Key::Target)
+            .chain(discovered)
+            .collect()
     }
 
     fn first_delay(&self, peer: PeerName, entropy: &mut Entropy) -> Duration {
         let jitter = SPREAD.mul_f64(entropy.fraction());
-        if self.me < peer { jitter } else { HIGHER_NAME_DELAY + 4 * jitter }
+        if self.me < peer {
+            jitter
+        } else {
+            HIGHER_NAME_DELAY + 4 * jitter
+        }
     }
 }

@@ -40,7 +40,9 @@ fn listed(host: u8) -> (Target, Cost) {
 
 /// Starts the next dial, which must be due.
 fn dial(dialer: &mut Dialer, now: Instant) -> (Key, Target) {
-    dialer.start_next(ConnectionId(1), now).expect("a dial is due")
+    dialer
+        .start_next(ConnectionId(1), now)
+        .expect("a dial is due")
 }
 
 /// Fails each dial immediately and returns the delays between them.
@@ -96,7 +98,11 @@ fn a_target_that_was_connected_today_is_dialled_every_second_and_a_discovered_pe
     dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
     assert_eq!(dialer.due(), None, "no dial while there is a session");
     dialer.peer_lost(higher(), false, &mut entropy(), start + SECOND);
-    assert!(waits(&mut dialer, 16, start + SECOND).iter().all(|wait| *wait <= SECOND));
+    assert!(
+        waits(&mut dialer, 16, start + SECOND)
+            .iter()
+            .all(|wait| *wait <= SECOND)
+    );
 
     dialer.drop_target(&target());
     dialer.set_last_used(higher(), dial_target(2));
@@ -117,13 +123,19 @@ fn a_target_that_cannot_be_reached_is_reported_once_until_the_reason_changes() {
         let (key, _) = dial(dialer, now);
         dialer.failed(&key, error.into(), &mut random, now)
     };
-    assert!(!fail(&mut dialer, "refused"), "routers that are started together miss each other at first");
+    assert!(
+        !fail(&mut dialer, "refused"),
+        "routers that are started together miss each other at first"
+    );
     dialer.add_target(target(), start + SECOND);
     assert!(fail(&mut dialer, "refused") && !fail(&mut dialer, "refused"));
     assert!(fail(&mut dialer, "no answer") && !fail(&mut dialer, "no answer"));
     let mut dialer = Dialer::new(lower());
     dialer.learn(higher(), &[listed(9)], false, &mut entropy(), start);
-    assert!((0..5).all(|_| !fail(&mut dialer, "refused")), "only configured targets are reported");
+    assert!(
+        (0..5).all(|_| !fail(&mut dialer, "refused")),
+        "only configured targets are reported"
+    );
 }
 
 #[test]
@@ -134,7 +146,10 @@ fn adding_a_target_again_dials_it_now() {
     waits(&mut dialer, 12, start);
     let now = start + SECOND;
     dialer.add_target(target(), now);
-    assert_eq!(dialer.start_next(ConnectionId(1), now), Some((Key::Target(target()), target())));
+    assert_eq!(
+        dialer.start_next(ConnectionId(1), now),
+        Some((Key::Target(target()), target()))
+    );
 }
 
 #[test]
@@ -169,7 +184,13 @@ fn the_last_used_address_goes_first_and_a_silent_one_holds_up_no_other() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
     dialer.set_last_used(higher(), dial_target(7));
-    dialer.learn(higher(), &[listed(8), (dial_target(9), Cost(1))], false, &mut entropy(), start);
+    dialer.learn(
+        higher(),
+        &[listed(8), (dial_target(9), Cost(1))],
+        false,
+        &mut entropy(),
+        start,
+    );
     for host in [7, 9, 8] {
         assert_eq!(dial(&mut dialer, start + SECOND).1, dial_target(host));
     }
@@ -202,14 +223,18 @@ fn the_number_of_dials_in_progress_is_limited() {
     assert_eq!(started, Window::default().size());
     assert_eq!(dialer.due(), None);
     dialer.window.widen();
-    assert!(dialer.start_next(ConnectionId(1), start).is_some(), "a failed dial grows the window");
+    assert!(
+        dialer.start_next(ConnectionId(1), start).is_some(),
+        "a failed dial grows the window"
+    );
 }
 
 #[test]
 fn the_targets_of_a_departed_peer_are_vacant_until_a_successor_answers() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
-    // Three candidates for one peer: a DNS name that resolved to its address, that address, and its record.
+    // Three candidates for one peer: a DNS name that resolved to its address, that address, and its
+    // record.
     dialer.add_target(target(), start);
     let (key, _) = dial(&mut dialer, start);
     dialer.answered(&key, address(2));
@@ -218,20 +243,38 @@ fn the_targets_of_a_departed_peer_are_vacant_until_a_successor_answers() {
     dialer.learn(higher(), &[listed(2)], false, &mut entropy(), start);
     dialer.add_target(dial_target(3), start);
     dialer.forget_peer(higher(), &[dial_target(2)], start);
-    assert_eq!(dialer.candidates().count(), 3, "only the candidate from its record is dropped");
+    assert_eq!(
+        dialer.candidates().count(),
+        3,
+        "only the candidate from its record is dropped"
+    );
     assert_eq!(dialer.vacant_targets().len(), 2);
     assert!(dialer.due_of(&key).is_some());
 
-    dialer.succeeded(&Key::Target(dial_target(2)), PeerName::from_u64(77), Cost::NAT);
+    dialer.succeeded(
+        &Key::Target(dial_target(2)),
+        PeerName::from_u64(77),
+        Cost::NAT,
+    );
     assert_eq!(dialer.vacant_targets(), [target()]);
     dialer.forget_peer(higher(), &[dial_target(2)], start);
-    assert_eq!(dialer.vacant_targets(), [target()], "the address belongs to the successor");
+    assert_eq!(
+        dialer.vacant_targets(),
+        [target()],
+        "the address belongs to the successor"
+    );
 }
 
 #[test]
 fn an_address_that_has_moved_to_another_router_is_dropped_and_the_next_is_tried() {
     let (mut dialer, mut now) = (Dialer::new(lower()), origin());
-    dialer.learn(higher(), &[listed(2), listed(3)], false, &mut entropy(), now);
+    dialer.learn(
+        higher(),
+        &[listed(2), listed(3)],
+        false,
+        &mut entropy(),
+        now,
+    );
     for host in [2, 3] {
         now += SECOND;
         assert_eq!(dial(&mut dialer, now).1, dial_target(host));
@@ -245,7 +288,13 @@ fn a_gateway_that_never_answers_is_dialled_hourly_unless_it_is_a_target() {
     let start = origin();
     let gateway: Target = "quic://192.0.2.1".parse().unwrap();
     let mut dialer = Dialer::new(lower());
-    dialer.learn(higher(), &[(gateway.clone(), Cost::NAT)], false, &mut entropy(), start);
+    dialer.learn(
+        higher(),
+        &[(gateway.clone(), Cost::NAT)],
+        false,
+        &mut entropy(),
+        start,
+    );
     assert!((2700..=3600).contains(&waits(&mut dialer, 30, start)[29].as_secs()));
     let mut dialer = Dialer::new(lower());
     dialer.add_target(gateway, start);

@@ -1,18 +1,22 @@
-//! Limits concurrent dials by AIMD, as in TCP: the window grows by one after a fast handshake and halves after a slow
-//! one.
+//! Limits concurrent dials by AIMD, as in TCP: the window grows by one after a fast handshake and
+//! halves after a slow one.
 //!
-//! A handshake costs CPU time on both sides. When many routers start together and all dial each other at once,
-//! handshakes queue up, time out and are retried. Without a limit, that is congestion collapse.
+//! A handshake costs CPU time on both sides. When many routers start together and all dial each
+//! other at once, handshakes queue up, time out and are retried. Without a limit, that is
+//! congestion collapse.
 
 use std::time::{Duration, Instant};
 
 const FIRST: usize = 8;
 const LOWEST: usize = 2;
-/// Maximum number of concurrent dials. It is high because an unanswered dial occupies its slot for seconds.
+/// Maximum number of concurrent dials. It is high because an unanswered dial occupies its slot for
+/// seconds.
 const HIGHEST: usize = 64;
-/// A handshake normally takes three RTTs. It counts as slow if it takes longer than six RTTs plus this allowance.
+/// A handshake normally takes three RTTs. It counts as slow if it takes longer than six RTTs plus
+/// this allowance.
 const ALLOWANCE: Duration = Duration::from_millis(200);
-/// Minimum interval between two halvings of the dial window, so that a burst of slow handshakes counts only once.
+/// Minimum interval between two halvings of the dial window, so that a burst of slow handshakes
+/// counts only once.
 const SAME_CAUSE: Duration = Duration::from_millis(500);
 
 /// The number of dials that may be in progress.
@@ -24,7 +28,10 @@ pub(crate) struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        Self { size: FIRST, halved: None }
+        Self {
+            size: FIRST,
+            halved: None,
+        }
     }
 }
 
@@ -38,7 +45,8 @@ impl Window {
         self.size = (self.size + 1).min(HIGHEST);
     }
 
-    /// Grows or shrinks the dial window based on how long a handshake took. The `connect` time serves as the RTT.
+    /// Grows or shrinks the dial window based on how long a handshake took. The `connect` time
+    /// serves as the RTT.
     pub(crate) fn handshake_took(&mut self, handshake: Duration, connect: Duration, now: Instant) {
         if handshake <= connect * 6 + ALLOWANCE {
             return self.widen();
@@ -63,9 +71,19 @@ mod tests {
         assert_eq!(window.size(), HIGHEST);
         (0..10).for_each(|_| window.handshake_took(Duration::from_secs(1), connect, now));
         assert_eq!(window.size(), HIGHEST / 2);
-        (1..10).for_each(|n| window.handshake_took(Duration::from_secs(1), connect, now + SAME_CAUSE * n));
+        (1..10).for_each(|n| {
+            window.handshake_took(Duration::from_secs(1), connect, now + SAME_CAUSE * n)
+        });
         assert_eq!(window.size(), LOWEST);
-        window.handshake_took(Duration::from_secs(1), Duration::from_millis(300), now + SAME_CAUSE * 20);
-        assert_eq!(window.size(), LOWEST + 1, "a distant peer is not a slow one");
+        window.handshake_took(
+            Duration::from_secs(1),
+            Duration::from_millis(300),
+            now + SAME_CAUSE * 20,
+        );
+        assert_eq!(
+            window.size(),
+            LOWEST + 1,
+            "a distant peer is not a slow one"
+        );
     }
 }

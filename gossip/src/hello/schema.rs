@@ -70,7 +70,9 @@ impl Schema for Refusal {
             })),
             Self::NotAuthorized(name) => Some(wire::Reason::NotAuthorized(name.to_wire())),
             Self::Revoked(name, _) => Some(wire::Reason::Revoked(name.to_wire())),
-            Self::Token(TokenRefusal::Expired { seconds }) => Some(wire::Reason::TokenExpired(*seconds)),
+            Self::Token(TokenRefusal::Expired { seconds }) => {
+                Some(wire::Reason::TokenExpired(*seconds))
+            }
             Self::Token(TokenRefusal::NotYetValid { seconds }) => {
                 Some(wire::Reason::TokenNotYetValid(*seconds))
             }
@@ -78,8 +80,16 @@ impl Schema for Refusal {
             Self::Token(TokenRefusal::Revoked) => Some(wire::Reason::TokenRevoked(())),
             Self::Unknown(_) => None,
         };
-        let proof = if let Self::Revoked(_, proof) = self { proof.clone() } else { Vec::new() };
-        Self::Wire { text: self.to_string(), reason, proof }
+        let proof = if let Self::Revoked(_, proof) = self {
+            proof.clone()
+        } else {
+            Vec::new()
+        };
+        Self::Wire {
+            text: self.to_string(),
+            reason,
+            proof,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -90,9 +100,15 @@ impl Schema for Refusal {
             Some(wire::Reason::OtherCluster(parties)) => {
                 Self::OtherCluster(required(parties.one)?, required(parties.two)?)
             }
-            Some(wire::Reason::NotAuthorized(name)) => Self::NotAuthorized(Schema::from_wire(name)?),
-            Some(wire::Reason::Revoked(name)) => Self::Revoked(Schema::from_wire(name)?, wire.proof),
-            Some(wire::Reason::TokenExpired(seconds)) => Self::Token(TokenRefusal::Expired { seconds }),
+            Some(wire::Reason::NotAuthorized(name)) => {
+                Self::NotAuthorized(Schema::from_wire(name)?)
+            }
+            Some(wire::Reason::Revoked(name)) => {
+                Self::Revoked(Schema::from_wire(name)?, wire.proof)
+            }
+            Some(wire::Reason::TokenExpired(seconds)) => {
+                Self::Token(TokenRefusal::Expired { seconds })
+            }
             Some(wire::Reason::TokenNotYetValid(seconds)) => {
                 Self::Token(TokenRefusal::NotYetValid { seconds })
             }
@@ -108,10 +124,18 @@ impl Schema for Party {
     type Wire = wire::Party;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { nickname: self.nickname.clone(), name: self.name.to_wire(), is_alone: self.is_alone }
+        Self::Wire {
+            nickname: self.nickname.clone(),
+            name: self.name.to_wire(),
+            is_alone: self.is_alone,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { nickname: wire.nickname, name: Schema::from_wire(wire.name)?, is_alone: wire.is_alone })
+        Ok(Self {
+            nickname: wire.nickname,
+            name: Schema::from_wire(wire.name)?,
+            is_alone: wire.is_alone,
+        })
     }
 }

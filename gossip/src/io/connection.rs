@@ -68,8 +68,8 @@ impl WriteHalf {
         }
     }
 
-    /// Ends the stream. For QUIC, waits until all data is acknowledged, because closing earlier would discard it. For
-    /// TCP, the kernel sends any remaining data after the close.
+    /// Ends the stream. For QUIC, waits until all data is acknowledged, because closing earlier
+    /// would discard it. For TCP, the kernel sends any remaining data after the close.
     pub(super) async fn finish(self) {
         if let Self::Quic(mut half) = self {
             let _ = half.finish();
@@ -78,9 +78,12 @@ impl WriteHalf {
     }
 }
 
-/// Formats an error, preferring its underlying cause, because quinn's top-level message is only "connection lost".
+/// Formats an error, preferring its underlying cause, because quinn's top-level message is only
+/// "connection lost".
 pub(super) fn reason(error: &io::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), ToString::to_string)
+    error
+        .source()
+        .map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Describes a read error; `None` if the peer has closed a QUIC connection gracefully.
@@ -94,5 +97,9 @@ pub(super) fn read_failure(error: &io::Error) -> Option<String> {
 /// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to IPv4.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     let ip = address.ip().to_canonical();
-    if ip.is_ipv4() { SocketAddr::new(ip, address.port()) } else { address } // keeps the IPv6 scope ID
+    if ip.is_ipv4() {
+        SocketAddr::new(ip, address.port())
+    } else {
+        address
+    } // keeps the IPv6 scope ID
 }

@@ -1,13 +1,15 @@
-//! QUIC connections between sites. One bidirectional stream carries the session, exactly as TCP does.
+//! QUIC connections between sites. One bidirectional stream carries the session, exactly as TCP
+//! does.
 //!
-//! The endpoint runs on its own thread, so that unauthenticated handshakes cannot stall the control loop. The
-//! transport's tasks only read and write the stream.
+//! The endpoint runs on its own thread, so that unauthenticated handshakes cannot stall the control
+//! loop. The transport's tasks only read and write the stream.
 //!
-//! An unauthenticated client gets few resources: concurrent handshakes are limited, a Retry validates its address
-//! under load, and it gets one stream with a small flow-control window.
+//! An unauthenticated client gets few resources: concurrent handshakes are limited, a Retry
+//! validates its address under load, and it gets one stream with a small flow-control window.
 //!
-//! After a NAT's public address changes, it may keep a stale mapping for our port, and each retry refreshes it. So an
-//! unanswered dial is also tried from a *spare port*, which gets a new mapping and is closed with its connection.
+//! After a NAT's public address changes, it may keep a stale mapping for our port, and each retry
+//! refreshes it. So an unanswered dial is also tried from a *spare port*, which gets a new mapping
+//! and is closed with its connection.
 
 mod echo;
 mod handshakes;
@@ -21,8 +23,8 @@ use std::thread;
 use std::time::Duration;
 
 use quinn::{
-    ClientConfig, Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, ServerConfig, TokioRuntime,
-    TransportConfig, VarInt,
+    ClientConfig, Endpoint, EndpointConfig, Incoming, RecvStream, SendStream, ServerConfig,
+    TokioRuntime, TransportConfig, VarInt,
 };
 use quinn_proto::HashedConnectionIdGenerator;
 use ring::hmac;
@@ -48,7 +50,8 @@ use tls::{Configs, NAME};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Keep-alive interval, which also refreshes NAT mappings.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// The RTT assumed for a new connection. A dial that a restarting gateway has missed is repeated after three times this.
+/// The RTT assumed for a new connection. A dial that a restarting gateway has missed is repeated
+/// after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Flow-control windows in bytes, before and after the mesh has accepted the connection.
 const INITIAL_WINDOW: u32 = 16 << 10;
@@ -56,7 +59,8 @@ const WINDOW: u32 = 1 << 20;
 
 /// Timeout for an inbound handshake, including the opening of the stream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a dial from the router's QUIC port may go unanswered before it is also tried from a new source port.
+/// How long a dial from the router's QUIC port may go unanswered before it is also tried from a new
+/// source port.
 const SPARE_PORT_AFTER: Duration = Duration::from_secs(1);
 /// How long shutdown waits for `CONNECTION_CLOSE` frames to be sent.
 const END_TIMEOUT: Duration = Duration::from_millis(100);
@@ -96,7 +100,12 @@ impl Quic {
             endpoint(port, restartable(identity), Some(server))?
         };
         let accepting = accept(endpoint.clone(), local.port(), reports);
-        let dialer = QuicDialer { endpoint: endpoint.clone(), client, local, open_port };
+        let dialer = QuicDialer {
+            endpoint: endpoint.clone(),
+            client,
+            local,
+            open_port,
+        };
         let (end, ended) = oneshot::channel::<()>();
         let serve = async move {
             let supervised = Supervised::task("the QUIC endpoint", Duration::ZERO);
@@ -109,14 +118,20 @@ impl Quic {
             endpoint.close(VarInt::default(), b"");
             let _ = timeout(END_TIMEOUT, endpoint.wait_idle()).await;
         };
-        let thread =
-            thread::Builder::new().name("weft-quic".to_owned()).spawn(move || runtime.block_on(serve))?;
-        Ok(Self { dialer, runtime: handle, thread: Some((end, thread)) })
+        let thread = thread::Builder::new()
+            .name("weft-quic".to_owned())
+            .spawn(move || runtime.block_on(serve))?;
+        Ok(Self {
+            dialer,
+            runtime: handle,
+            thread: Some((end, thread)),
+        })
     }
 }
 
 impl Drop for Quic {
-    /// Closes the endpoint and waits for its thread, so that peers are notified even if the process exits next.
+    /// Closes the endpoint and waits for its thread, so that peers are notified even if the process
+    /// exits next.
     fn drop(&mut self) {
         if let Some((end, thread)) = self.thread.take() {
             let _ = end.send(());
@@ -125,22 +140,36 @@ impl Drop for Quic {
     }
 }
 
-/// Returns a configuration whose keys survive a restart. A router that was killed then ends its former connections with
-/// stateless resets (RFC 9000, section 10.3), as the kernel does for TCP, and its peers need no timeout.
+/// Returns a configuration whose keys survive a restart. A router that was killed then ends its
+/// former connections with stateless resets (RFC 9000, section 10.3), as the kernel does for TCP,
+/// and its peers need no timeout.
 ///
-/// Only one endpoint may use these keys: another would reveal the reset tokens of live connections (section 21.11).
+/// Only one endpoint may use these keys: another would reveal the reset tokens of live connections
+/// (section 21.11).
 fn restartable(identity: &Identity) -> EndpointConfig {
     let reset_key = hmac::Key::new(hmac::HMAC_SHA256, &identity.subkey(b"weft quic reset key"));
-    let id_key = u64::from_le_bytes(identity.subkey(b"weft quic connection id key").as_chunks().0[0]);
+    let id_key = u64::from_le_bytes(
+        identity
+            .subkey(b"weft quic connection id key")
+            .as_chunks()
+            .0[0],
+    );
     let mut config = EndpointConfig::new(Arc::new(reset_key));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
-    // All peers need their reset at the same moment. A reset is smaller than the packet that causes it.
+    // All peers need their reset at the same moment. A reset is smaller than the packet that causes
+    // it.
     config.min_reset_interval(Duration::ZERO);
     config
 }
 
-fn endpoint(port: Port, mut config: EndpointConfig, server: Option<ServerConfig>) -> io::Result<Endpoint> {
-    config.max_udp_payload_size(LARGEST_DATAGRAM).map_err(io::Error::other)?;
+fn endpoint(
+    port: Port,
+    mut config: EndpointConfig,
+    server: Option<ServerConfig>,
+) -> io::Result<Endpoint> {
+    config
+        .max_udp_payload_size(LARGEST_DATAGRAM)
+        .map_err(io::Error::other)?;
     config.grease_quic_bit(false); // Keep the fixed bit (0x40) set: `is_quic` demultiplexes on it.
     Endpoint::new_with_abstract_socket(config, server, Arc::new(port), Arc::new(TokioRuntime))
 }
@@ -200,26 +229,43 @@ impl QuicDialer {
         sleep(SPARE_PORT_AFTER).await;
         let spare = Port::spare(&self.open_port, address)
             .and_then(|port| endpoint(port, EndpointConfig::default(), None));
-        self.connect_from(&spare.map_err(|error| error.to_string())?, address).await
+        self.connect_from(&spare.map_err(|error| error.to_string())?, address)
+            .await
     }
 
-    async fn connect_from(&self, endpoint: &Endpoint, address: SocketAddr) -> Result<NewConnection, String> {
-        let port = endpoint.local_addr().map_err(|error| error.to_string())?.port();
+    async fn connect_from(
+        &self,
+        endpoint: &Endpoint,
+        address: SocketAddr,
+    ) -> Result<NewConnection, String> {
+        let port = endpoint
+            .local_addr()
+            .map_err(|error| error.to_string())?
+            .port();
         let connecting = endpoint.connect_with(self.client.clone(), address, NAME);
         let connection = connecting.map_err(|error| error.to_string())?.await;
         let connection = QuicConnection::new(connection.map_err(|error| error.to_string())?);
-        let stream = connection.connection.open_bi().await.map_err(|error| error.to_string())?;
+        let stream = connection
+            .connection
+            .open_bi()
+            .await
+            .map_err(|error| error.to_string())?;
         let local = source_towards(address, self.local.ip());
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
     }
 }
 
-/// The source address that the kernel would choose for `remote`. Connecting a UDP socket sends no packet.
+/// The source address that the kernel would choose for `remote`. Connecting a UDP socket sends no
+/// packet.
 fn source_towards(remote: SocketAddr, bound: IpAddr) -> Option<IpAddr> {
     if !bound.is_unspecified() {
         return Some(bound);
     }
-    let any = if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any = if remote.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
     socket.connect(remote).ok()?;
     Some(socket.local_addr().ok()?.ip())
@@ -240,12 +286,17 @@ async fn accept(endpoint: Endpoint, port: u16, reports: Sender<Report>) {
     }
 }
 
-/// Completes an inbound handshake, and reports the connection once the client has opened its stream.
+/// Completes an inbound handshake, and reports the connection once the client has opened its
+/// stream.
 async fn greet(incoming: Incoming, port: u16, permit: Permit, reports: Sender<Report>) {
     let remote = incoming.remote_address();
     let greeting = async {
         let connection = QuicConnection::new(incoming.await.map_err(|error| error.to_string())?);
-        let stream = connection.connection.accept_bi().await.map_err(|error| error.to_string())?;
+        let stream = connection
+            .connection
+            .accept_bi()
+            .await
+            .map_err(|error| error.to_string())?;
         let local = connection.connection.local_ip();
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
     };
@@ -269,10 +320,14 @@ pub(super) struct QuicConnection {
 
 impl QuicConnection {
     fn new(connection: quinn::Connection) -> Self {
-        Self { remote: canonical(connection.remote_address()), connection }
+        Self {
+            remote: canonical(connection.remote_address()),
+            connection,
+        }
     }
 
-    /// Returns the remote address if it has changed since the last call. quinn has no event for this.
+    /// Returns the remote address if it has changed since the last call. quinn has no event for
+    /// this.
     pub(super) fn take_migration(&mut self) -> Option<SocketAddr> {
         let current = canonical(self.connection.remote_address());
         (std::mem::replace(&mut self.remote, current) != current).then_some(current)
@@ -285,12 +340,22 @@ impl QuicConnection {
         local: Option<SocketAddr>,
     ) -> Result<NewConnection, String> {
         let mut binding = [0; 32];
-        let exported = self.connection.export_keying_material(&mut binding, b"EXPORTER-weft-session", b"");
+        let exported =
+            self.connection
+                .export_keying_material(&mut binding, b"EXPORTER-weft-session", b"");
         exported.map_err(|_| "cannot export the TLS channel binding".to_owned())?;
-        let connected =
-            Connected { remote: self.remote, local: local.map(canonical), binding: Some(binding) };
+        let connected = Connected {
+            remote: self.remote,
+            local: local.map(canonical),
+            binding: Some(binding),
+        };
         let (reader, writer) = (Box::new(reader), WriteHalf::Quic(writer));
-        Ok(NewConnection { connected, reader, writer, quic: Some(self) })
+        Ok(NewConnection {
+            connected,
+            reader,
+            writer,
+            quic: Some(self),
+        })
     }
 
     /// Raises the receive window, once the mesh has accepted the connection.

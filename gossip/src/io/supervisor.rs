@@ -1,7 +1,9 @@
-//! Finds the threads of this process that have died or hang. It is in this crate because all that have threads import it.
+//! Finds the threads of this process that have died or hang. It is in this crate because all that
+//! have threads import it.
 //!
-//! A long-lived thread or task holds a [`Supervised`]. If it panics, [`died`] completes. The main loop may also [`ping`]
-//! the threads, and each answers from its own loop. Without pings, an idle thread never wakes up.
+//! A long-lived thread or task holds a [`Supervised`]. If it panics, [`died`] completes. The main
+//! loop may also [`ping`] the threads, and each answers from its own loop. Without pings, an idle
+//! thread never wakes up.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
@@ -16,7 +18,8 @@ static DEAD: LazyLock<watch::Sender<Option<&'static str>>> = LazyLock::new(watch
 struct Thread {
     name: &'static str,
     grace: Duration,
-    /// The number of pings since the last answer. Unlike a clock, it stands still while the process is suspended.
+    /// The number of pings since the last answer. Unlike a clock, it stands still while the process
+    /// is suspended.
     unanswered: AtomicU32,
     wake: Box<dyn Fn() + Send + Sync>,
 }
@@ -28,17 +31,24 @@ pub struct Supervised {
 }
 
 impl Supervised {
-    /// Supervises a task that polls [`Self::answer_pings`], and may be busy for `grace` in between. `name` is the subject
-    /// of a message, such as "the reconciler".
+    /// Supervises a task that polls [`Self::answer_pings`], and may be busy for `grace` in between.
+    /// `name` is the subject of a message, such as "the reconciler".
     pub fn task(name: &'static str, grace: Duration) -> Self {
         let pinged = Arc::new(Notify::new());
         let sender = Arc::clone(&pinged);
-        Self { thread: register(name, grace, move || sender.notify_one()), pinged }
+        Self {
+            thread: register(name, grace, move || sender.notify_one()),
+            pinged,
+        }
     }
 
-    /// Supervises a thread that calls [`Self::answer`] after each call of `wake`, which must not block.
+    /// Supervises a thread that calls [`Self::answer`] after each call of `wake`, which must not
+    /// block.
     pub fn thread(name: &'static str, wake: impl Fn() + Send + Sync + 'static) -> Self {
-        Self { thread: register(name, Duration::ZERO, wake), pinged: Arc::default() }
+        Self {
+            thread: register(name, Duration::ZERO, wake),
+            pinged: Arc::default(),
+        }
     }
 
     /// Supervises a thread that may wait for another program for any time. Only its death is found.
@@ -77,8 +87,17 @@ fn threads() -> MutexGuard<'static, Vec<Weak<Thread>>> {
     THREADS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn register(name: &'static str, grace: Duration, wake: impl Fn() + Send + Sync + 'static) -> Arc<Thread> {
-    let thread = Arc::new(Thread { name, grace, unanswered: AtomicU32::new(0), wake: Box::new(wake) });
+fn register(
+    name: &'static str,
+    grace: Duration,
+    wake: impl Fn() + Send + Sync + 'static,
+) -> Arc<Thread> {
+    let thread = Arc::new(Thread {
+        name,
+        grace,
+        unanswered: AtomicU32::new(0),
+        wake: Box::new(wake),
+    });
     let mut threads = threads();
     threads.retain(|thread| thread.strong_count() > 0);
     threads.push(Arc::downgrade(&thread));
@@ -94,7 +113,8 @@ pub async fn supervise(name: &'static str, work: impl Future<Output = ()>) {
     }
 }
 
-/// Pings every thread, and returns the names of those whose answer is overdue. `interval` is the time between two calls.
+/// Pings every thread, and returns the names of those whose answer is overdue. `interval` is the
+/// time between two calls.
 pub fn ping(interval: Duration) -> Vec<&'static str> {
     let mut overdue = Vec::new();
     for thread in threads().iter().filter_map(Weak::upgrade) {
@@ -110,7 +130,11 @@ pub fn ping(interval: Duration) -> Vec<&'static str> {
 /// Waits until a thread has died, and returns its name. Cancel safe.
 pub async fn died() -> &'static str {
     let mut dead = DEAD.subscribe();
-    let name = dead.wait_for(Option::is_some).await.ok().and_then(|name| *name);
+    let name = dead
+        .wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|name| *name);
     name.expect("a static sender is never dropped")
 }
 
@@ -124,16 +148,24 @@ mod tests {
     fn a_silent_thread_is_overdue_after_its_grace_until_it_answers_or_ends() {
         let supervised = Supervised::task("silent", SECOND);
         let is_overdue = || ping(SECOND).contains(&"silent");
-        assert_eq!([is_overdue(), is_overdue(), is_overdue()], [false, false, true]);
+        assert_eq!(
+            [is_overdue(), is_overdue(), is_overdue()],
+            [false, false, true]
+        );
         supervised.answer();
-        assert_eq!([is_overdue(), is_overdue(), is_overdue()], [false, false, true]);
+        assert_eq!(
+            [is_overdue(), is_overdue(), is_overdue()],
+            [false, false, true]
+        );
         drop(supervised);
         assert!(!is_overdue());
     }
 
     #[tokio::test]
     async fn a_panic_is_a_death_and_a_return_is_not() {
-        tokio::spawn(supervise("panics", async { panic!("on purpose") })).await.unwrap_err();
+        tokio::spawn(supervise("panics", async { panic!("on purpose") }))
+            .await
+            .unwrap_err();
         supervise("returns", async {}).await;
         assert_eq!(tokio::time::timeout(SECOND, died()).await, Ok("panics"));
     }

@@ -17,28 +17,39 @@ use crate::target::Target;
 
 /// Pause after a failed accept, usually caused by file descriptor exhaustion.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The number of file descriptors kept free, so that a connection flood cannot prevent writing the state file.
+/// The number of file descriptors kept free, so that a connection flood cannot prevent writing the
+/// state file.
 const RESERVED_DESCRIPTORS: RawFd = 12;
 
-/// Connects to a target over TCP. The socket is bound to `source`, unless that is the wildcard address.
+/// Connects to a target over TCP. The socket is bound to `source`, unless that is the wildcard
+/// address.
 pub(super) async fn dial(
     target: Target,
     source: IpAddr,
     limit: Duration,
 ) -> Result<NewConnection, ConnectionError> {
-    let attempt =
-        |address| async move { connect(address, source).await.map_err(|error| in_words(&error).into()) };
+    let attempt = |address| async move {
+        connect(address, source)
+            .await
+            .map_err(|error| in_words(&error).into())
+    };
     try_addresses(&target, limit, attempt).await
 }
 
 /// Formats an OS error without its "(os error N)" suffix.
 fn in_words(error: &io::Error) -> String {
     let text = error.to_string();
-    text.split_once(" (os error").map_or(text.as_str(), |(words, _)| words).to_owned()
+    text.split_once(" (os error")
+        .map_or(text.as_str(), |(words, _)| words)
+        .to_owned()
 }
 
 async fn connect(address: SocketAddr, source: IpAddr) -> io::Result<NewConnection> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     if !source.is_unspecified() && source.is_ipv4() == address.is_ipv4() {
         socket.bind(SocketAddr::new(source, 0))?;
     }
@@ -47,13 +58,14 @@ async fn connect(address: SocketAddr, source: IpAddr) -> io::Result<NewConnectio
     Ok(opened(stream, remote))
 }
 
-/// Accepts TCP connections until the transport is dropped. The bounded `reports` channel limits how many connections
-/// can wait for the mesh to accept them.
+/// Accepts TCP connections until the transport is dropped. The bounded `reports` channel limits how
+/// many connections can wait for the mesh to accept them.
 pub(super) async fn accept(listener: TcpListener, reports: Sender<Report>) {
     let limit = descriptor_limit().unwrap_or(RawFd::MAX);
     loop {
         let connection = match listener.accept().await {
-            // The kernel allocates the lowest free descriptor, so a high number means that few are left.
+            // The kernel allocates the lowest free descriptor, so a high number means that few are
+            // left.
             Ok((stream, remote)) if stream.as_raw_fd() >= limit - RESERVED_DESCRIPTORS => {
                 tracing::debug!(%remote, "connection dropped: running out of file descriptors");
                 drop(stream);
@@ -86,5 +98,10 @@ fn opened(stream: TcpStream, remote: SocketAddr) -> NewConnection {
     }
     let connected = Connected::tcp(canonical(remote), stream.local_addr().ok().map(canonical));
     let (reader, writer) = stream.into_split();
-    NewConnection { connected, reader: Box::new(reader), writer: WriteHalf::Tcp(writer), quic: None }
+    NewConnection {
+        connected,
+        reader: Box::new(reader),
+        writer: WriteHalf::Tcp(writer),
+        quic: None,
+    }
 }

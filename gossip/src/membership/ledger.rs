@@ -1,6 +1,7 @@
 //! The decisions that one CA key has signed about tokens and hosts: a grow-only set.
 //!
-//! Order and partitions do not matter, so admins need no quorum. A decision is dropped only when another implies it:
+//! Order and partitions do not matter, so admins need no quorum. A decision is dropped only when
+//! another implies it:
 //!
 //! | decision | is implied by |
 //! |---|---|
@@ -23,15 +24,20 @@ use crate::keyring::PublicKey;
 use crate::peer::PeerName;
 use crate::record::Signature;
 
-/// The size from which admins add no tokens or hosts, in bytes. It holds about 10,000 hosts with a token each.
+/// The size from which admins add no tokens or hosts, in bytes. It holds about 10,000 hosts with a
+/// token each.
 pub(super) const SIZE_LIMIT: usize = 3 << 20;
-/// The size from which nothing is stored, in bytes. The difference is for locking hosts out, and one message holds it all.
+/// The size from which nothing is stored, in bytes. The difference is for locking hosts out, and
+/// one message holds it all.
 const HARD_LIMIT: usize = 7 << 20;
-/// How many of the latest revocations are kept at least. An older host stays out, but a new token would admit its key.
+/// How many of the latest revocations are kept at least. An older host stays out, but a new token
+/// would admit its key.
 const KEPT_REVOCATIONS: u64 = 128;
-/// How many of the latest unused tokens are kept at least, so that a wrong clock spends none that is still in use.
+/// How many of the latest unused tokens are kept at least, so that a wrong clock spends none that
+/// is still in use.
 const KEPT_UNUSED: usize = 256;
-/// The fewest hosts of an open token that lapse together. Each lapse makes every router rebuild its ledger.
+/// The fewest hosts of an open token that lapse together. Each lapse makes every router rebuild its
+/// ledger.
 const LAPSE_BATCH: usize = 128;
 
 /// What an admin has decided. The encoding is frozen.
@@ -40,17 +46,36 @@ pub(crate) enum Decision {
     /// These tokens admit no host, not even those that have joined with them.
     Spent { first: TokenId, last: u32 },
     /// The token admits only these hosts.
-    Closed { token: TokenId, hosts: BTreeSet<PublicKey> },
+    Closed {
+        token: TokenId,
+        hosts: BTreeSet<PublicKey>,
+    },
     /// The host is locked out, whatever else admits it. `number` orders the revocations.
-    Revoked { token: TokenId, host: PublicKey, number: u64 },
+    Revoked {
+        token: TokenId,
+        host: PublicKey,
+        number: u64,
+    },
     /// The host stays after the token has expired. This also closes a token for one host.
-    Authorized { terms: TokenTerms, host: PublicKey, nickname: String },
+    Authorized {
+        terms: TokenTerms,
+        host: PublicKey,
+        nickname: String,
+    },
     /// The token exists.
     Issued(TokenTerms),
     /// The token never admits these hosts again. This replaces their revocations, at 9 bytes each.
-    Excluded { token: TokenId, hosts: BTreeSet<PeerName> },
-    /// These hosts are long gone, and need another token until a lapse with a higher `number` replaces this one.
-    Lapsed { token: TokenId, number: u64, hosts: BTreeSet<PeerName> },
+    Excluded {
+        token: TokenId,
+        hosts: BTreeSet<PeerName>,
+    },
+    /// These hosts are long gone, and need another token until a lapse with a higher `number`
+    /// replaces this one.
+    Lapsed {
+        token: TokenId,
+        number: u64,
+        hosts: BTreeSet<PeerName>,
+    },
 }
 
 /// A decision with the signature of a CA key, which counts in one cluster.
@@ -66,7 +91,11 @@ crate::schema::frozen!(SignedDecision);
 impl Decision {
     pub(crate) fn sign(self, ca: &Identity, cluster: ClusterId) -> SignedDecision {
         let signature = Signature::new(ca, &self.signed_bytes(cluster));
-        SignedDecision { ca: *ca.signing_key(), decision: self, signature }
+        SignedDecision {
+            ca: *ca.signing_key(),
+            decision: self,
+            signature,
+        }
     }
 
     fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
@@ -76,7 +105,8 @@ impl Decision {
 
 impl SignedDecision {
     pub(crate) fn is_genuine(&self, scheme: Scheme, cluster: ClusterId) -> bool {
-        self.signature.verifies(scheme, &self.ca, &self.decision.signed_bytes(cluster))
+        self.signature
+            .verifies(scheme, &self.ca, &self.decision.signed_bytes(cluster))
     }
 
     pub(crate) fn authorizes(&self, router: &PublicKey) -> bool {
@@ -122,7 +152,9 @@ impl TokenState {
     fn admits(&self, host: &PublicKey) -> Result<(), TokenRefusal> {
         // If two admins have authorized different hosts, either may be the thief.
         match self.hosts.iter().find(|(other, _)| *other != host) {
-            Some((_, nickname)) if self.is_used_up() => Err(TokenRefusal::Used { by: nickname.clone() }),
+            Some((_, nickname)) if self.is_used_up() => Err(TokenRefusal::Used {
+                by: nickname.clone(),
+            }),
             _ if self.lists(host) && !self.has_lapsed(host) => Ok(()),
             _ => Err(TokenRefusal::Revoked),
         }
@@ -164,14 +196,17 @@ impl Ledger {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = SignedDecision> {
-        self.decisions.iter().map(|(decision, signature)| SignedDecision {
-            ca: self.ca,
-            decision: decision.clone(),
-            signature: *signature,
-        })
+        self.decisions
+            .iter()
+            .map(|(decision, signature)| SignedDecision {
+                ca: self.ca,
+                decision: decision.clone(),
+                signature: *signature,
+            })
     }
 
-    /// Stores the new decisions of this key, and returns them. Stops at the first that fails `is_genuine`.
+    /// Stores the new decisions of this key, and returns them. Stops at the first that fails
+    /// `is_genuine`.
     pub(super) fn merge(
         &mut self,
         decisions: &[SignedDecision],
@@ -179,7 +214,12 @@ impl Ledger {
     ) -> Vec<SignedDecision> {
         let mut new = Vec::new();
         let mut may_imply_others = false;
-        for signed @ SignedDecision { ca, decision, signature } in decisions {
+        for signed @ SignedDecision {
+            ca,
+            decision,
+            signature,
+        } in decisions
+        {
             if *ca != self.ca || self.decisions.contains_key(decision) || self.implies(decision) {
                 continue;
             }
@@ -195,7 +235,11 @@ impl Ledger {
         }
         if may_imply_others && self.decisions.keys().any(|decision| self.implies(decision)) {
             let all = std::mem::replace(self, Self::new(self.ca));
-            for (decision, signature) in all.decisions.iter().filter(|(decision, _)| !all.implies(decision)) {
+            for (decision, signature) in all
+                .decisions
+                .iter()
+                .filter(|(decision, _)| !all.implies(decision))
+            {
                 self.insert(decision.clone(), *signature);
             }
         }
@@ -205,21 +249,37 @@ impl Ledger {
     fn insert(&mut self, decision: Decision, signature: Signature) {
         match &decision {
             Decision::Spent { first, last } => _ = self.spent.insert((*first, *last)),
-            Decision::Closed { token, hosts } => {
-                self.tokens.entry(*token).or_default().closures.push(hosts.clone())
-            }
+            Decision::Closed { token, hosts } => self
+                .tokens
+                .entry(*token)
+                .or_default()
+                .closures
+                .push(hosts.clone()),
             Decision::Revoked { host, number, .. } => _ = self.revoked.insert(*host, *number),
-            Decision::Authorized { terms, host, nickname } => {
+            Decision::Authorized {
+                terms,
+                host,
+                nickname,
+            } => {
                 let token = self.tokens.entry(terms.id).or_default();
                 token.terms = Some(*terms);
                 token.hosts.insert(*host, nickname.clone());
                 self.hosts.entry(*host).or_default().insert(terms.id);
             }
-            Decision::Issued(terms) => self.tokens.entry(terms.id).or_default().terms = Some(*terms),
-            Decision::Excluded { token, hosts } => {
-                self.tokens.entry(*token).or_default().excluded.extend(hosts)
+            Decision::Issued(terms) => {
+                self.tokens.entry(terms.id).or_default().terms = Some(*terms)
             }
-            Decision::Lapsed { token, number, hosts } => {
+            Decision::Excluded { token, hosts } => self
+                .tokens
+                .entry(*token)
+                .or_default()
+                .excluded
+                .extend(hosts),
+            Decision::Lapsed {
+                token,
+                number,
+                hosts,
+            } => {
                 let token = self.tokens.entry(*token).or_default();
                 token.lapsed.extend(hosts);
                 token.last_lapse = token.last_lapse.max(*number);
@@ -234,20 +294,26 @@ impl Ledger {
     /// Whether another decision implies this one.
     fn implies(&self, decision: &Decision) -> bool {
         match decision {
-            Decision::Spent { first, last } => {
-                self.ranges_from_before(*first).any(|other| other != (*first, *last) && other.1 >= *last)
-            }
+            Decision::Spent { first, last } => self
+                .ranges_from_before(*first)
+                .any(|other| other != (*first, *last) && other.1 >= *last),
             Decision::Closed { token, hosts } => {
-                let is_stricter = |other: &BTreeSet<_>| other.len() < hosts.len() && other.is_subset(hosts);
+                let is_stricter =
+                    |other: &BTreeSet<_>| other.len() < hosts.len() && other.is_subset(hosts);
                 self.is_spent_or(*token, |state| state.closures.iter().any(is_stricter))
             }
-            Decision::Revoked { token, host, .. } => self.is_spent_or(*token, |state| !state.lists(host)),
-            Decision::Authorized { terms, host, .. } => {
-                self.is_spent_or(terms.id, |state| !state.lists(host) || state.has_lapsed(host))
+            Decision::Revoked { token, host, .. } => {
+                self.is_spent_or(*token, |state| !state.lists(host))
             }
+            Decision::Authorized { terms, host, .. } => self.is_spent_or(terms.id, |state| {
+                !state.lists(host) || state.has_lapsed(host)
+            }),
             Decision::Issued(terms) => self.is_spent(terms.id),
             Decision::Excluded { token, hosts } => self.is_spent_or(*token, |state| {
-                state.closures.iter().any(|listed| !listed.iter().any(|key| has_key(hosts, key)))
+                state
+                    .closures
+                    .iter()
+                    .any(|listed| !listed.iter().any(|key| has_key(hosts, key)))
             }),
             Decision::Lapsed { token, number, .. } => {
                 self.is_spent_or(*token, |state| *number < state.last_lapse)
@@ -261,11 +327,15 @@ impl Ledger {
 
     /// Returns the spent ranges of a token's series that begin no later than it, the nearest first.
     fn ranges_from_before(&self, token: TokenId) -> impl Iterator<Item = (TokenId, u32)> {
-        self.spent.range((TokenId { serial: 0, ..token }, 0)..=(token, u32::MAX)).rev().copied()
+        self.spent
+            .range((TokenId { serial: 0, ..token }, 0)..=(token, u32::MAX))
+            .rev()
+            .copied()
     }
 
     fn is_spent(&self, token: TokenId) -> bool {
-        self.ranges_from_before(token).any(|(_, last)| last >= token.serial)
+        self.ranges_from_before(token)
+            .any(|(_, last)| last >= token.serial)
     }
 
     pub(crate) fn token(&self, id: TokenId) -> Option<&TokenState> {
@@ -273,7 +343,9 @@ impl Ledger {
     }
 
     pub(crate) fn tokens(&self) -> impl Iterator<Item = (TokenTerms, &TokenState)> {
-        self.tokens.values().filter_map(|state| Some((state.terms?, state)))
+        self.tokens
+            .values()
+            .filter_map(|state| Some((state.terms?, state)))
     }
 
     /// Returns the tokens with which a host was authorized.
@@ -287,9 +359,17 @@ impl Ledger {
 
     /// Returns the decision that has locked a host out.
     pub(crate) fn revocation(&self, key: &PublicKey) -> Option<SignedDecision> {
-        let is_it = |decision: &Decision| matches!(decision, Decision::Revoked { host, .. } if host == key);
-        let (decision, signature) = self.decisions.iter().find(|(decision, _)| is_it(decision))?;
-        Some(SignedDecision { ca: self.ca, decision: decision.clone(), signature: *signature })
+        let is_it =
+            |decision: &Decision| matches!(decision, Decision::Revoked { host, .. } if host == key);
+        let (decision, signature) = self
+            .decisions
+            .iter()
+            .find(|(decision, _)| is_it(decision))?;
+        Some(SignedDecision {
+            ca: self.ca,
+            decision: decision.clone(),
+            signature: *signature,
+        })
     }
 
     pub(crate) fn revoked(&self) -> impl Iterator<Item = &PublicKey> {
@@ -307,33 +387,58 @@ impl Ledger {
 
     /// Returns a token with which the host was authorized, and that still admits it.
     pub(crate) fn authorizing_token(&self, host: &PublicKey) -> Option<TokenId> {
-        self.tokens_of(host).find(|token| !self.is_revoked(host) && self.admits(*token, host).is_ok())
+        self.tokens_of(host)
+            .find(|token| !self.is_revoked(host) && self.admits(*token, host).is_ok())
     }
 
     /// Returns the decision that a host presents to peers that may lack it.
     pub(crate) fn authorization(&self, host: &PublicKey) -> Option<SignedDecision> {
         let state = self.tokens.get(&self.authorizing_token(host)?)?;
         let nickname = state.hosts.get(host)?.clone();
-        let decision = Decision::Authorized { terms: state.terms?, host: *host, nickname };
-        Some(SignedDecision { ca: self.ca, signature: *self.decisions.get(&decision)?, decision })
+        let decision = Decision::Authorized {
+            terms: state.terms?,
+            host: *host,
+            nickname,
+        };
+        Some(SignedDecision {
+            ca: self.ca,
+            signature: *self.decisions.get(&decision)?,
+            decision,
+        })
     }
 
-    /// Returns the decision that closes a token to all but the hosts that have joined, and `also`; `None` if it is closed.
+    /// Returns the decision that closes a token to all but the hosts that have joined, and `also`;
+    /// `None` if it is closed.
     pub(crate) fn closure(&self, token: TokenId, also: Option<&PublicKey>) -> Option<Decision> {
         let state = self.tokens.get(&token);
-        let hosts = state.iter().flat_map(|state| state.hosts.keys()).chain(also).copied();
-        (!state.is_some_and(TokenState::is_closed))
-            .then(|| Decision::Closed { token, hosts: hosts.collect() })
+        let hosts = state
+            .iter()
+            .flat_map(|state| state.hosts.keys())
+            .chain(also)
+            .copied();
+        (!state.is_some_and(TokenState::is_closed)).then(|| Decision::Closed {
+            token,
+            hosts: hosts.collect(),
+        })
     }
 
-    /// Returns the decisions that lock a host out. Of the `tokens` that it has had, the reusable ones stay
-    /// open, because a fleet depends on them.
+    /// Returns the decisions that lock a host out. Of the `tokens` that it has had, the reusable
+    /// ones stay open, because a fleet depends on them.
     pub(crate) fn lockout(&self, host: &PublicKey, tokens: &[TokenTerms]) -> Vec<Decision> {
         let number = self.last_revocation().saturating_add(1);
         let mut decisions = Vec::new();
-        for &TokenTerms { id: token, is_reusable, .. } in tokens {
+        for &TokenTerms {
+            id: token,
+            is_reusable,
+            ..
+        } in tokens
+        {
             decisions.extend(self.closure(token, Some(host)).filter(|_| !is_reusable));
-            decisions.push(Decision::Revoked { token, host: *host, number });
+            decisions.push(Decision::Revoked {
+                token,
+                host: *host,
+                number,
+            });
         }
         decisions
     }
@@ -342,29 +447,39 @@ impl Ledger {
         self.revoked.values().copied().max().unwrap_or(0)
     }
 
-    /// Returns the decisions that replace old revocations, and the unused tokens that expired before
-    /// `expired_before`. When room is short, the hosts that are gone lose their authorizations too.
+    /// Returns the decisions that replace old revocations, and the unused tokens that expired
+    /// before `expired_before`. When room is short, the hosts that are gone lose their
+    /// authorizations too.
     pub(crate) fn compaction(
         &self,
         expired_before: u64,
         is_gone: impl Fn(&PublicKey) -> bool,
     ) -> Vec<Decision> {
         // Whole steps, because each one rewrites the lists of the reusable tokens.
-        let horizon = (self.last_revocation() / KEPT_REVOCATIONS).saturating_sub(1) * KEPT_REVOCATIONS;
+        let horizon =
+            (self.last_revocation() / KEPT_REVOCATIONS).saturating_sub(1) * KEPT_REVOCATIONS;
         let is_old = |host: &PublicKey| match self.revoked.get(host) {
             Some(number) => *number <= horizon,
             None => self.is_short_of_room() && is_gone(host),
         };
         let has_ended = |state: &TokenState| {
-            state.is_closed() || state.terms.is_some_and(|terms| terms.expires < expired_before)
+            state.is_closed()
+                || state
+                    .terms
+                    .is_some_and(|terms| terms.expires < expired_before)
         };
         let mut decisions = Vec::new();
         let mut spent = self.spent.clone();
         let mut unused = Vec::from_iter(
-            self.tokens().filter(|(_, state)| state.known().next().is_none()).map(|(terms, _)| terms),
+            self.tokens()
+                .filter(|(_, state)| state.known().next().is_none())
+                .map(|(terms, _)| terms),
         );
         unused.sort_unstable_by_key(|terms| std::cmp::Reverse(terms.expires));
-        let outdated = unused.iter().skip(KEPT_UNUSED).filter(|terms| terms.expires < expired_before);
+        let outdated = unused
+            .iter()
+            .skip(KEPT_UNUSED)
+            .filter(|terms| terms.expires < expired_before);
         spent.extend(outdated.map(|terms| (terms.id, terms.id.serial)));
         for (token, state) in &self.tokens {
             if !has_ended(state) {
@@ -374,15 +489,23 @@ impl Ledger {
             if !state.known().any(is_old) && (state.excluded.is_empty() || state.is_closed()) {
                 continue;
             }
-            let hosts: BTreeSet<_> =
-                state.known().filter(|host| state.admits(host).is_ok() && !is_old(host)).copied().collect();
+            let hosts: BTreeSet<_> = state
+                .known()
+                .filter(|host| state.admits(host).is_ok() && !is_old(host))
+                .copied()
+                .collect();
             if hosts.is_empty() {
                 spent.insert((*token, token.serial));
             } else {
-                decisions.push(Decision::Closed { token: *token, hosts });
+                decisions.push(Decision::Closed {
+                    token: *token,
+                    hosts,
+                });
             }
         }
-        let new = join_ranges(spent).into_iter().filter(|range| !self.spent.contains(range));
+        let new = join_ranges(spent)
+            .into_iter()
+            .filter(|range| !self.spent.contains(range));
         decisions.extend(new.map(|(first, last)| Decision::Spent { first, last }));
         decisions
     }
@@ -397,12 +520,19 @@ impl Ledger {
         let mut excluded = BTreeSet::new();
         let mut lapsed = BTreeSet::new();
         for host in state.hosts.keys().filter(|host| is_old(host)) {
-            let names = if self.is_revoked(host) { &mut excluded } else { &mut lapsed };
+            let names = if self.is_revoked(host) {
+                &mut excluded
+            } else {
+                &mut lapsed
+            };
             names.insert(PeerName::of_key(host));
         }
         let mut decisions = Vec::new();
         if !excluded.is_empty() {
-            decisions.push(Decision::Excluded { token, hosts: excluded });
+            decisions.push(Decision::Excluded {
+                token,
+                hosts: excluded,
+            });
         }
         if lapsed.len() >= LAPSE_BATCH {
             decisions.push(Decision::Lapsed {
@@ -425,7 +555,9 @@ fn join_ranges(ranges: BTreeSet<(TokenId, u32)>) -> Vec<(TokenId, u32)> {
     let mut joined: Vec<(TokenId, u32)> = Vec::new();
     for (first, last) in ranges {
         match joined.last_mut() {
-            Some((start, end)) if start.series == first.series && first.serial <= end.saturating_add(1) => {
+            Some((start, end))
+                if start.series == first.series && first.serial <= end.saturating_add(1) =>
+            {
                 *end = last.max(*end);
             }
             _ => joined.push((first, last)),

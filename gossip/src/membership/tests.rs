@@ -15,7 +15,10 @@ fn ca() -> Identity {
 
 fn terms(serial: u32) -> TokenTerms {
     TokenTerms {
-        id: TokenId { series: [1; 6], serial },
+        id: TokenId {
+            series: [1; 6],
+            serial,
+        },
         issued: 0,
         expires: 60,
         is_reusable: serial > 1,
@@ -26,32 +29,56 @@ fn terms(serial: u32) -> TokenTerms {
 #[test]
 fn a_credential_counts_only_for_its_router_its_terms_and_its_cluster() {
     let secret = Keyring::new(ClusterKey::Secret([1; 32])).authorities(Scheme::Simulated);
-    let public = [Authority { signer: None, ..secret[0].clone() }];
-    let ticket = TokenKey::new(&ca(), CLUSTER, terms(1), [3; 32]).ticket(Scheme::Simulated, &[7; 32]);
+    let public = [Authority {
+        signer: None,
+        ..secret[0].clone()
+    }];
+    let ticket =
+        TokenKey::new(&ca(), CLUSTER, terms(1), [3; 32]).ticket(Scheme::Simulated, &[7; 32]);
     let mut extended = ticket.clone();
     extended.certificate.terms.expires += 1;
     assert!(!extended.is_genuine(Scheme::Simulated, &[7; 32]));
-    for credentials in
-        [Credentials::new(&[7; 32], &secret, &[]), Credentials::new(&[7; 32], &public, &[ticket])]
-    {
+    for credentials in [
+        Credentials::new(&[7; 32], &secret, &[]),
+        Credentials::new(&[7; 32], &public, &[ticket]),
+    ] {
         assert!(credentials.are_genuine(Scheme::Simulated, &[7; 32]));
         assert!(!credentials.are_genuine(Scheme::Simulated, &[8; 32]));
-        assert_eq!(credentials.ticket(&public[0].key, Some(OTHER_CLUSTER)), None);
+        assert_eq!(
+            credentials.ticket(&public[0].key, Some(OTHER_CLUSTER)),
+            None
+        );
     }
 }
 
 #[test]
 fn a_decision_counts_only_with_the_signature_of_the_ca_for_this_cluster() {
     #[expect(clippy::disallowed_methods, reason = "an origin for virtual time")]
-    let mut membership =
-        Membership::new(Scheme::Simulated, SavedMembership::default(), (Duration::ZERO, Instant::now()));
+    let mut membership = Membership::new(
+        Scheme::Simulated,
+        SavedMembership::default(),
+        (Duration::ZERO, Instant::now()),
+    );
     membership.cluster = Some(CLUSTER);
-    membership.trust(&[Authority { key: *ca().signing_key(), signer: None }]);
-    let decision = Decision::Revoked { token: terms(1).id, host: [7; 32], number: 1 };
-    let of_member = decision.clone().sign(&Identity::simulated([6; 32]), CLUSTER);
+    membership.trust(&[Authority {
+        key: *ca().signing_key(),
+        signer: None,
+    }]);
+    let decision = Decision::Revoked {
+        token: terms(1).id,
+        host: [7; 32],
+        number: 1,
+    };
+    let of_member = decision
+        .clone()
+        .sign(&Identity::simulated([6; 32]), CLUSTER);
     let mut relabelled = of_member.clone();
     relabelled.ca = *ca().signing_key();
-    for forged in [of_member, relabelled, decision.clone().sign(&ca(), OTHER_CLUSTER)] {
+    for forged in [
+        of_member,
+        relabelled,
+        decision.clone().sign(&ca(), OTHER_CLUSTER),
+    ] {
         assert_eq!(membership.merge(&[forged]).0, []);
     }
     membership.merge(&[decision.sign(&ca(), CLUSTER)]);
@@ -64,20 +91,34 @@ fn name(host: u8) -> PeerName {
 
 #[test]
 fn an_open_token_stays_open_while_its_gone_hosts_lapse_and_its_revoked_ones_stay_out() {
-    let terms = TokenTerms { expires: u64::MAX, ..terms(2) };
+    let terms = TokenTerms {
+        expires: u64::MAX,
+        ..terms(2)
+    };
     let key = |host: u16| -> PublicKey { std::array::from_fn(|at| host.to_be_bytes()[at % 2]) };
     let mut ledger = Ledger::new(*ca().signing_key());
     let decide = |ledger: &mut Ledger, decisions: Vec<Decision>| {
-        ledger.merge(&Vec::from_iter(decisions.into_iter().map(|one| one.sign(&ca(), CLUSTER))), |_| true);
+        ledger.merge(
+            &Vec::from_iter(decisions.into_iter().map(|one| one.sign(&ca(), CLUSTER))),
+            |_| true,
+        );
     };
     let nickname = "x".repeat(4_000); // Fills the ledger with few hosts.
     let is_thief = |host: u16| host % 4 == 1;
     for host in 0..1_600 {
         decide(
             &mut ledger,
-            vec![Decision::Authorized { terms, host: key(host), nickname: nickname.clone() }],
+            vec![Decision::Authorized {
+                terms,
+                host: key(host),
+                nickname: nickname.clone(),
+            }],
         );
-        let lockout = if is_thief(host) { ledger.lockout(&key(host), &[terms]) } else { Vec::new() };
+        let lockout = if is_thief(host) {
+            ledger.lockout(&key(host), &[terms])
+        } else {
+            Vec::new()
+        };
         decide(&mut ledger, lockout);
         if host % 50 == 0 {
             let compaction = ledger.compaction(0, |other| *other != key(0));
@@ -94,19 +135,40 @@ fn an_open_token_stays_open_while_its_gone_hosts_lapse_and_its_revoked_ones_stay
 }
 
 fn decision() -> impl Strategy<Value = Decision> {
-    (0..7, 0..4u32, 0..4u8, proptest::collection::btree_set(0..4u8, 0..4)).prop_map(
-        |(kind, serial, host, hosts)| {
+    (
+        0..7,
+        0..4u32,
+        0..4u8,
+        proptest::collection::btree_set(0..4u8, 0..4),
+    )
+        .prop_map(|(kind, serial, host, hosts)| {
             let token = terms(serial).id;
             match kind {
                 0 => Decision::Issued(terms(serial)),
-                1 => Decision::Closed { token, hosts: hosts.into_iter().map(|host| [host; 32]).collect() },
-                2 => Decision::Revoked { token, host: [host; 32], number: 1 },
-                3 => Decision::Spent { first: token, last: serial + u32::from(host / 2) },
-                4 => Decision::Excluded { token, hosts: hosts.iter().map(|host| name(*host)).collect() },
-                _ => Decision::Authorized { terms: terms(serial), host: [host; 32], nickname: String::new() },
+                1 => Decision::Closed {
+                    token,
+                    hosts: hosts.into_iter().map(|host| [host; 32]).collect(),
+                },
+                2 => Decision::Revoked {
+                    token,
+                    host: [host; 32],
+                    number: 1,
+                },
+                3 => Decision::Spent {
+                    first: token,
+                    last: serial + u32::from(host / 2),
+                },
+                4 => Decision::Excluded {
+                    token,
+                    hosts: hosts.iter().map(|host| name(*host)).collect(),
+                },
+                _ => Decision::Authorized {
+                    terms: terms(serial),
+                    host: [host; 32],
+                    nickname: String::new(),
+                },
             }
-        },
-    )
+        })
 }
 
 proptest! {

@@ -50,7 +50,10 @@ impl FromStr for TokenId {
         let (digits, serial) = text.split_once('-').ok_or(TokenIdError)?;
         let mut series = [0; 6];
         hex::decode_to_slice(digits, &mut series).map_err(|_| TokenIdError)?;
-        Ok(Self { series, serial: serial.parse().map_err(|_| TokenIdError)? })
+        Ok(Self {
+            series,
+            serial: serial.parse().map_err(|_| TokenIdError)?,
+        })
     }
 }
 
@@ -76,7 +79,9 @@ impl TokenTerms {
     /// The token has expired, or the clock is far behind the issuer's.
     pub fn check(&self, clock: u64) -> Result<(), TokenRefusal> {
         if clock >= self.expires {
-            return Err(TokenRefusal::Expired { seconds: clock - self.expires });
+            return Err(TokenRefusal::Expired {
+                seconds: clock - self.expires,
+            });
         }
         match self.issued.saturating_sub(clock) {
             0..=CLOCK_SKEW => Ok(()),
@@ -140,7 +145,15 @@ impl TokenKey {
     pub fn new(ca: &Identity, cluster: ClusterId, terms: TokenTerms, secret: [u8; 32]) -> Self {
         let key = *ca.scheme().identity(secret).signing_key();
         let signature = Signature::new(ca, &token_bytes(cluster, &terms, &key));
-        Self { secret, certificate: Certificate { ca: *ca.signing_key(), cluster, terms, signature } }
+        Self {
+            secret,
+            certificate: Certificate {
+                ca: *ca.signing_key(),
+                cluster,
+                terms,
+                signature,
+            },
+        }
     }
 
     /// The public key of the CA.
@@ -156,7 +169,11 @@ impl TokenKey {
     pub(crate) fn ticket(&self, scheme: Scheme, router: &PublicKey) -> Ticket {
         let token = scheme.identity(self.secret);
         let signature = Signature::new(&token, &ticket_bytes(router));
-        Ticket { certificate: self.certificate.clone(), token_key: *token.signing_key(), signature }
+        Ticket {
+            certificate: self.certificate.clone(),
+            token_key: *token.signing_key(),
+            signature,
+        }
     }
 }
 
@@ -166,7 +183,8 @@ impl fmt::Debug for TokenKey {
     }
 }
 
-/// A token's signature on a router's key. It admits that router until the token expires, and no other.
+/// A token's signature on a router's key. It admits that router until the token expires, and no
+/// other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ticket {
     pub(crate) certificate: Certificate,
@@ -180,9 +198,16 @@ fn ticket_bytes(router: &PublicKey) -> Vec<u8> {
 
 impl Ticket {
     pub(crate) fn is_genuine(&self, scheme: Scheme, router: &PublicKey) -> bool {
-        let Certificate { ca, cluster, terms, signature } = &self.certificate;
+        let Certificate {
+            ca,
+            cluster,
+            terms,
+            signature,
+        } = &self.certificate;
         signature.verifies(scheme, ca, &token_bytes(*cluster, terms, &self.token_key))
-            && self.signature.verifies(scheme, &self.token_key, &ticket_bytes(router))
+            && self
+                .signature
+                .verifies(scheme, &self.token_key, &ticket_bytes(router))
     }
 }
 
@@ -213,12 +238,17 @@ impl Schema for Credentials {
     type Wire = wire::Credentials;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { credentials: self.0.to_wire() }
+        Self::Wire {
+            credentials: self.0.to_wire(),
+        }
     }
 
     /// A credential of a later version proves nothing here, and leaves the others valid.
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let known = wire.credentials.into_iter().filter_map(|bytes| Credential::from_wire(bytes).ok());
+        let known = wire
+            .credentials
+            .into_iter()
+            .filter_map(|bytes| Credential::from_wire(bytes).ok());
         Ok(Self(known.take(CREDENTIAL_LIMIT).collect()))
     }
 }
@@ -228,8 +258,13 @@ impl Credentials {
     pub(crate) fn new(router: &PublicKey, authorities: &[Authority], tickets: &[Ticket]) -> Self {
         let mut all = Vec::new();
         for Authority { key, signer } in authorities {
-            let signature = signer.as_ref().map(|signer| Signature::new(signer, &admin_bytes(router)));
-            all.extend(signature.map(|signature| Credential::Admin { ca: *key, signature }));
+            let signature = signer
+                .as_ref()
+                .map(|signer| Signature::new(signer, &admin_bytes(router)));
+            all.extend(signature.map(|signature| Credential::Admin {
+                ca: *key,
+                signature,
+            }));
             let ticket = tickets.iter().find(|ticket| ticket.certificate.ca == *key);
             all.extend(ticket.cloned().map(Credential::Ticket));
         }
@@ -247,7 +282,9 @@ impl Credentials {
     /// Verifies all signatures. It does not check that their CA is trusted.
     pub(crate) fn are_genuine(&self, scheme: Scheme, router: &PublicKey) -> bool {
         self.0.iter().all(|credential| match credential {
-            Credential::Admin { ca, signature } => signature.verifies(scheme, ca, &admin_bytes(router)),
+            Credential::Admin { ca, signature } => {
+                signature.verifies(scheme, ca, &admin_bytes(router))
+            }
             Credential::Ticket(ticket) => ticket.is_genuine(scheme, router),
         })
     }
@@ -269,7 +306,9 @@ impl Credentials {
 
     /// Returns the terms of the router's ticket for this CA key and cluster.
     pub(crate) fn ticket(&self, ca: &PublicKey, cluster: Option<ClusterId>) -> Option<TokenTerms> {
-        let ticket = self.tickets().find(|ticket| ticket.ca == *ca && Some(ticket.cluster) == cluster)?;
+        let ticket = self
+            .tickets()
+            .find(|ticket| ticket.ca == *ca && Some(ticket.cluster) == cluster)?;
         Some(ticket.terms)
     }
 }

@@ -1,4 +1,5 @@
-//! What an admin does: it issues and closes tokens, authorizes the hosts that have joined, and locks hosts out.
+//! What an admin does: it issues and closes tokens, authorizes the hosts that have joined, and
+//! locks hosts out.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -70,25 +71,37 @@ impl Mesh {
             return Vec::new();
         }
         let authorities = self.cluster_entries.authorities().iter();
-        authorities.filter_map(|authority| self.signer(authority)).cloned().collect()
+        authorities
+            .filter_map(|authority| self.signer(authority))
+            .cloned()
+            .collect()
     }
 
-    /// An admin without the cluster's decisions could authorize a second host for a token, which shuts out the first.
+    /// An admin without the cluster's decisions could authorize a second host for a token, which
+    /// shuts out the first.
     pub(super) fn check_can_decide(&self) -> Result<ClusterId, AdminError> {
         if !self.can_sign() {
             return Err(AdminError::NotAdmin);
         }
         let cluster = self.cluster_id().ok_or(AdminError::NoCluster)?;
         let is_synced = self.cluster_entries.stage().has_entries() && !self.catch_up.is_waiting();
-        if is_synced { Ok(cluster) } else { Err(AdminError::NotSynced) }
+        if is_synced {
+            Ok(cluster)
+        } else {
+            Err(AdminError::NotSynced)
+        }
     }
 
     /// Signs and gossips decisions with each secret.
     fn decide(&mut self, decisions: impl Fn(&Self, &Ledger) -> Vec<Decision>) {
         for signer in self.signers() {
             let ledger = self.membership.ledger(signer.signing_key());
-            let Some((ledger, cluster)) = ledger.zip(self.cluster_id()) else { continue };
-            let signed = decisions(self, ledger).into_iter().map(|decision| decision.sign(&signer, cluster));
+            let Some((ledger, cluster)) = ledger.zip(self.cluster_id()) else {
+                continue;
+            };
+            let signed = decisions(self, ledger)
+                .into_iter()
+                .map(|decision| decision.sign(&signer, cluster));
             self.take_decisions(&Vec::from_iter(signed), true);
         }
     }
@@ -97,27 +110,41 @@ impl Mesh {
     ///
     /// # Errors
     /// The router cannot decide now, or the cluster has no room for another token.
-    pub fn issue_token(&mut self, options: TokenOptions, now: Instant) -> Result<Vec<TokenKey>, AdminError> {
+    pub fn issue_token(
+        &mut self,
+        options: TokenOptions,
+        now: Instant,
+    ) -> Result<Vec<TokenKey>, AdminError> {
         let cluster = self.check_can_decide()?;
         self.compact(now);
         if self.percent_of_member_limit() >= 100 {
             return Err(AdminError::Full);
         }
         let entropy = &mut self.connections.connector.entropy;
-        let id = self.last_token.get_or_insert_with(|| TokenId { series: entropy.bytes(), serial: 0 });
+        let id = self.last_token.get_or_insert_with(|| TokenId {
+            series: entropy.bytes(),
+            serial: 0,
+        });
         id.serial += 1;
         let secret = entropy.bytes();
         let clock = self.membership.unix_time(now);
         let terms = TokenTerms {
             id: *id,
             issued: clock.as_secs(),
-            expires: clock.saturating_add(options.ttl).as_secs().saturating_add(1),
+            expires: clock
+                .saturating_add(options.ttl)
+                .as_secs()
+                .saturating_add(1),
             is_reusable: options.is_reusable,
             is_admin: options.is_admin,
         };
         self.decide(|_, _| vec![Decision::Issued(terms)]);
         self.advance(now);
-        Ok(self.signers().iter().map(|signer| TokenKey::new(signer, cluster, terms, secret)).collect())
+        Ok(self
+            .signers()
+            .iter()
+            .map(|signer| TokenKey::new(signer, cluster, terms, secret))
+            .collect())
     }
 
     /// Closes a token. The hosts that this router has seen join with it stay.
@@ -126,12 +153,22 @@ impl Mesh {
     /// The router cannot decide now, or does not know the token.
     pub fn revoke_token(&mut self, id: TokenId, now: Instant) -> Result<(), AdminError> {
         self.check_can_decide()?;
-        let ledger = self.membership.ledgers().iter().find(|ledger| ledger.token(id).is_some());
+        let ledger = self
+            .membership
+            .ledgers()
+            .iter()
+            .find(|ledger| ledger.token(id).is_some());
         let ca = ledger.ok_or(AdminError::UnknownToken(id))?.ca;
-        if self.signers().iter().all(|signer| *signer.signing_key() != ca) {
+        if self
+            .signers()
+            .iter()
+            .all(|signer| *signer.signing_key() != ca)
+        {
             return Err(AdminError::NotAdmin);
         }
-        self.decide(|_, ledger| Vec::from_iter(ledger.token(id).and_then(|_| ledger.closure(id, None))));
+        self.decide(|_, ledger| {
+            Vec::from_iter(ledger.token(id).and_then(|_| ledger.closure(id, None)))
+        });
         self.advance(now);
         Ok(())
     }
@@ -154,8 +191,11 @@ impl Mesh {
         }
         let ledgers = self.membership.ledgers();
         let mut pending: Vec<_> = self.directory.records().map(|record| record.name).collect();
-        pending
-            .retain(|peer| ledgers.iter().any(|ledger| self.authorization_of(*peer, ledger, now).is_some()));
+        pending.retain(|peer| {
+            ledgers
+                .iter()
+                .any(|ledger| self.authorization_of(*peer, ledger, now).is_some())
+        });
         // One at a time, because each may use up the token of the next.
         pending.retain(|peer| {
             let before = self.membership.hash();
@@ -168,31 +208,54 @@ impl Mesh {
         pending
     }
 
-    /// Returns the decision that a router's ticket asks for; `None` if it needs none, or the ticket is not valid.
+    /// Returns the decision that a router's ticket asks for; `None` if it needs none, or the ticket
+    /// is not valid.
     fn authorization_of(&self, peer: PeerName, ledger: &Ledger, now: Instant) -> Option<Decision> {
-        let record = if peer == self.me { &self.own.record } else { self.directory.record(peer)? };
+        let record = if peer == self.me {
+            &self.own.record
+        } else {
+            self.directory.record(peer)?
+        };
         let host = record.signing_key;
         let terms = Credentials::of(record).ticket(&ledger.ca, self.cluster_id())?;
-        let is_valid =
-            !ledger.is_revoked(&host) && self.membership.check_ticket(ledger, &host, &terms, now).is_ok();
+        let is_valid = !ledger.is_revoked(&host)
+            && self
+                .membership
+                .check_ticket(ledger, &host, &terms, now)
+                .is_ok();
         (is_valid && needs_ticket(ledger, &host, &terms) && self.percent_of_member_limit() < 100)
-            .then(|| Decision::Authorized { terms, host, nickname: record.nickname.clone() })
+            .then(|| Decision::Authorized {
+                terms,
+                host,
+                nickname: record.nickname.clone(),
+            })
     }
 
-    /// Locks a member out for good, and makes this router its heir. Returns the tokens that it has had.
+    /// Locks a member out for good, and makes this router its heir. Returns the tokens that it has
+    /// had.
     ///
     /// # Errors
     /// The router cannot decide now.
     pub fn lock_out(&mut self, peer: PeerName, now: Instant) -> Result<Vec<TokenId>, AdminError> {
         self.check_can_decide()?;
-        let record = self.directory.last_record(peer).map(|signed| &signed.record);
+        let record = self
+            .directory
+            .last_record(peer)
+            .map(|signed| &signed.record);
         let credentials = record.map(Credentials::of).unwrap_or_default();
-        let Some(host) = record.map(|record| record.signing_key).or_else(|| self.authorized_key(peer)) else {
+        let Some(host) = record
+            .map(|record| record.signing_key)
+            .or_else(|| self.authorized_key(peer))
+        else {
             return Ok(Vec::new());
         };
         let mut tokens = Vec::new();
         for ledger in self.membership.ledgers() {
-            tokens.extend(ledger.tokens_of(&host).filter_map(|id| ledger.token(id)?.terms));
+            tokens.extend(
+                ledger
+                    .tokens_of(&host)
+                    .filter_map(|id| ledger.token(id)?.terms),
+            );
             tokens.extend(credentials.ticket(&ledger.ca, self.cluster_id()));
         }
         self.write_tombstone(peer, now);
@@ -204,16 +267,26 @@ impl Mesh {
 
     fn authorized_key(&self, peer: PeerName) -> Option<PublicKey> {
         let tokens = self.membership.ledgers().iter().flat_map(Ledger::tokens);
-        tokens.flat_map(|(_, state)| state.hosts.keys()).find(|key| PeerName::of_key(key) == peer).copied()
+        tokens
+            .flat_map(|(_, state)| state.hosts.keys())
+            .find(|key| PeerName::of_key(key) == peer)
+            .copied()
     }
 
     fn compact(&mut self, now: Instant) {
         // An admin that is away may have authorized a host with a token that looks unused here.
-        let knows_all = self.records().all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));
-        let clock = if knows_all { self.unix_time(now).as_secs() } else { 0 };
+        let knows_all = self
+            .records()
+            .all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));
+        let clock = if knows_all {
+            self.unix_time(now).as_secs()
+        } else {
+            0
+        };
         self.decide(|mesh, ledger| {
-            let recent =
-                LazyCell::new(|| BTreeSet::from_iter(mesh.directory.latest_removals().take(KEPT_DEPARTURES)));
+            let recent = LazyCell::new(|| {
+                BTreeSet::from_iter(mesh.directory.latest_removals().take(KEPT_DEPARTURES))
+            });
             let is_gone = |host: &PublicKey| {
                 let name = PeerName::of_key(host);
                 knows_all && mesh.directory.last_record(name).is_none() && !recent.contains(&name)
@@ -230,8 +303,9 @@ impl Mesh {
                 let is_member =
                     |key: &PublicKey| !self.is_revoked(key) && ledger.admits(terms.id, key).is_ok();
                 let members = state.hosts.iter().filter(|(key, _)| is_member(key));
-                let hosts =
-                    members.map(|(key, nickname)| (PeerName::of_key(key), nickname.clone())).collect();
+                let hosts = members
+                    .map(|(key, nickname)| (PeerName::of_key(key), nickname.clone()))
+                    .collect();
                 views.push(TokenView {
                     terms,
                     is_used_up: state.is_used_up(),
@@ -248,11 +322,16 @@ impl Mesh {
 
     /// Whether this router has an admin's signature on its own removal.
     pub fn is_locked_out(&self) -> bool {
-        self.membership.current().is_revoked(&self.own.record.signing_key)
+        self.membership
+            .current()
+            .is_revoked(&self.own.record.signing_key)
     }
 
     fn is_revoked(&self, key: &PublicKey) -> bool {
-        self.membership.ledgers().iter().any(|ledger| ledger.is_revoked(key))
+        self.membership
+            .ledgers()
+            .iter()
+            .any(|ledger| ledger.is_revoked(key))
     }
 
     /// How much of the room for tokens and hosts is used, in percent.

@@ -1,8 +1,9 @@
 //! The cluster that this router belongs to, and how far the router has started.
 //!
-//! A router without a cluster ID joins the cluster of the first member that it meets, and never changes the ID
-//! afterwards. Routers with different IDs refuse each other. If two routers get different IDs while they already have
-//! a session, the session stays open, and their records show the split.
+//! A router without a cluster ID joins the cluster of the first member that it meets, and never
+//! changes the ID afterwards. Routers with different IDs refuse each other. If two routers get
+//! different IDs while they already have a session, the session stays open, and their records show
+//! the split.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -21,10 +22,14 @@ use crate::startup::{CatchUp, Evidence, Stage, Startup};
 impl Mesh {
     /// How far this router has started.
     pub fn startup(&self) -> Startup {
-        Startup { stage: self.cluster_entries.stage(), catch_up: self.catch_up }
+        Startup {
+            stage: self.cluster_entries.stage(),
+            catch_up: self.catch_up,
+        }
     }
 
-    /// Makes a starting router wait for its peers. It does so by itself if it has a record or a target.
+    /// Makes a starting router wait for its peers. It does so by itself if it has a record or a
+    /// target.
     pub fn expect_peers(&mut self, now: Instant) {
         self.catch_up = CatchUp::begin(now);
     }
@@ -34,40 +39,49 @@ impl Mesh {
         let stage = self.cluster_entries.stage();
         // One member cannot prove that this router was removed while it was down.
         let needs_all_peers = self.was_among_members;
-        self.catch_up = self.catch_up.advance(self.anti_entropy.completed > 0, needs_all_peers, now);
-        // `weft join` hands over its token just after the start, and every dial before that would be refused.
+        self.catch_up =
+            self.catch_up
+                .advance(self.anti_entropy.completed > 0, needs_all_peers, now);
+        // `weft join` hands over its token just after the start, and every dial before that would
+        // be refused.
         let introduction = self.connections.connector.introduction();
         let is_stranger = introduction.credentials.is_empty() && !stage.has_entries();
         self.connections.connector.dialer.is_paused = is_stranger && self.catch_up.is_waiting();
         if stage == Stage::New && self.finds_no_cluster() {
             self.cluster_entries.note(Evidence::NoCluster);
-            self.outputs.push_back(Output::ClusterEntriesChanged(Vec::new()));
+            self.outputs
+                .push_back(Output::ClusterEntriesChanged(Vec::new()));
         }
         self.set(&(), Some(&self.cluster_entries.stage()), now);
     }
 
     fn finds_no_cluster(&self) -> bool {
         if self.records().next().is_some() {
-            return self.catch_up == CatchUp::Done && self.records().all(|peer| stage_of(peer) == Stage::New);
+            return self.catch_up == CatchUp::Done
+                && self.records().all(|peer| stage_of(peer) == Stage::New);
         }
         // A target fails for good only if it is this router itself.
-        self.connections().all(|view| !view.target || view.state == ConnectionState::Failed)
+        self.connections()
+            .all(|view| !view.target || view.state == ConnectionState::Failed)
     }
 
     /// Fetches the cluster entries from a peer whose record shows that it has them.
     pub(super) fn follow_stage_of(&mut self, peer: PeerName, now: Instant) {
         let has_entries = |peer: &Record| stage_of(peer).has_entries();
-        if !self.cluster_entries.stage().has_entries() && self.record(peer).is_some_and(has_entries) {
+        if !self.cluster_entries.stage().has_entries() && self.record(peer).is_some_and(has_entries)
+        {
             self.anti_entropy.prefer(peer, now);
         }
     }
 
-    /// The ID of this router's cluster; `None` until the router has founded or joined one. The caller persists it.
+    /// The ID of this router's cluster; `None` until the router has founded or joined one. The
+    /// caller persists it.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.connections.connector.introduction().cluster_id
     }
 
-    /// Makes this router a member of the cluster `id`. Does nothing if it already belongs to a cluster.
+    /// Makes this router a member of the cluster `id`. Does nothing if it already belongs to a
+    /// cluster.
     pub fn join_cluster(&mut self, id: ClusterId, now: Instant) {
         if self.cluster_id().is_none() {
             self.set_cluster_id(id, now);
@@ -82,22 +96,26 @@ impl Mesh {
         self.set(&(), Some(&id), now);
     }
 
-    /// Founds a cluster with a random ID, unless this router already belongs to one. Returns the router's cluster ID.
+    /// Founds a cluster with a random ID, unless this router already belongs to one. Returns the
+    /// router's cluster ID.
     pub fn found_cluster(&mut self, now: Instant) -> ClusterId {
         let id = self.cluster_id();
-        let id = id.unwrap_or_else(|| ClusterId::from_bytes(self.connections.connector.entropy.bytes()));
+        let id =
+            id.unwrap_or_else(|| ClusterId::from_bytes(self.connections.connector.entropy.bytes()));
         self.found(id, now);
         id
     }
 
-    /// Founds the cluster `id`, which this router has elected with others. Does nothing if it already belongs to one.
+    /// Founds the cluster `id`, which this router has elected with others. Does nothing if it
+    /// already belongs to one.
     pub fn found_cluster_as(&mut self, id: ClusterId, now: Instant) {
         if self.cluster_id().is_none() {
             self.found(id, now);
         }
     }
 
-    /// Founds the cluster `id`, and broadcasts the cluster entries, because a peer that learns the ID waits for them.
+    /// Founds the cluster `id`, and broadcasts the cluster entries, because a peer that learns the
+    /// ID waits for them.
     fn found(&mut self, id: ClusterId, now: Instant) {
         let was_member = self.cluster_entries.stage() == Stage::Member;
         self.cluster_entries.note(Evidence::Founded);
@@ -112,30 +130,39 @@ impl Mesh {
         self.record(peer)?.entries.get(&()).readable()
     }
 
-    /// Whether a peer's record, or its latest introduction, names another cluster than this router's.
+    /// Whether a peer's record, or its latest introduction, names another cluster than this
+    /// router's.
     pub fn is_of_other_cluster(&self, peer: PeerName) -> bool {
         self.foreign.contains(&peer)
-            || self.cluster_id().zip(self.cluster_of(peer)).is_some_and(|(ours, theirs)| ours != theirs)
+            || self
+                .cluster_id()
+                .zip(self.cluster_of(peer))
+                .is_some_and(|(ours, theirs)| ours != theirs)
     }
 
-    /// The recent refusals between this router and routers of other clusters or sites, in either direction, each with
-    /// the remote address.
+    /// The recent refusals between this router and routers of other clusters or sites, in either
+    /// direction, each with the remote address.
     pub fn refusals(&self) -> impl Iterator<Item = (IpAddr, &Refusal)> {
         self.connections.connector.refusals.iter()
     }
 
-    /// Joins the cluster of an authorized router that has introduced itself, or notes that it is in another. Its stored
-    /// record may predate the split, and no newer one will arrive.
+    /// Joins the cluster of an authorized router that has introduced itself, or notes that it is in
+    /// another. Its stored record may predate the split, and no newer one will arrive.
     pub(super) fn compare_clusters(&mut self, who: &Introduction, now: Instant) {
-        let (peer, Some(theirs)) = (who.name(), who.cluster_id) else { return };
+        let (peer, Some(theirs)) = (who.name(), who.cluster_id) else {
+            return;
+        };
         self.join_cluster(theirs, now);
-        if self.cluster_id() != Some(theirs) && self.record(peer).is_some() && self.foreign.insert(peer) {
+        if self.cluster_id() != Some(theirs)
+            && self.record(peer).is_some()
+            && self.foreign.insert(peer)
+        {
             self.outputs.push_back(Output::RecordChanged { peer });
         }
     }
 
-    /// Joins the cluster of a peer that has just sent its own record. A record that another router passes on does not
-    /// count, because its owner and its cluster may be long gone.
+    /// Joins the cluster of a peer that has just sent its own record. A record that another router
+    /// passes on does not count, because its owner and its cluster may be long gone.
     pub(super) fn join_cluster_of(&mut self, peer: PeerName, now: Instant) {
         if let Some(id) = self.cluster_of(peer) {
             self.join_cluster(id, now);

@@ -26,13 +26,15 @@ pub struct MeshConfig {
     pub site: String,
     /// The UDP port for QUIC connections from other sites; `None` if the router is not a gateway.
     pub gateway: Option<u16>,
-    /// The cluster that this router belongs to; with `None`, it joins the cluster of the first member that it meets.
+    /// The cluster that this router belongs to; with `None`, it joins the cluster of the first
+    /// member that it meets.
     pub cluster_id: Option<ClusterId>,
     /// The cluster's keys.
     pub keyring: Keyring,
     /// The time since the Unix epoch.
     pub unix_time: Duration,
-    /// The addresses to advertise. If empty, the router advertises its sessions' local IP addresses with `listen_port`.
+    /// The addresses to advertise. If empty, the router advertises its sessions' local IP addresses
+    /// with `listen_port`.
     pub addresses: Vec<SocketAddr>,
     /// The TCP port this router listens on.
     pub listen_port: u16,
@@ -46,7 +48,8 @@ pub struct MeshConfig {
     pub cluster_entries: EntryBatch,
     /// The decisions and tickets saved by the previous run.
     pub membership: SavedMembership,
-    /// The output of [`Mesh::directory`](crate::Mesh::directory) from the previous run; may be empty or corrupt.
+    /// The output of [`Mesh::directory`](crate::Mesh::directory) from the previous run; may be
+    /// empty or corrupt.
     pub directory: Vec<u8>,
 }
 
@@ -75,9 +78,11 @@ pub struct Counters {
     pub changes: u64,
     /// Messages skipped because their kind is unknown or their body is malformed.
     pub unreadable: u64,
-    /// Records and cluster entries refused for a bad signature, missing authorization or an exceeded limit.
+    /// Records and cluster entries refused for a bad signature, missing authorization or an
+    /// exceeded limit.
     pub records_refused: u64,
-    /// The number of times that this router raised its incarnation because peers remembered an equal or higher one.
+    /// The number of times that this router raised its incarnation because peers remembered an
+    /// equal or higher one.
     pub incarnation_raised: u64,
     /// Updates not sent to a slow peer. Anti-entropy delivers them once its send queue has drained.
     pub slow_peer_drops: u64,

@@ -17,11 +17,16 @@ impl Mesh {
     ///
     /// # Errors
     /// This router is no admin, or the entry exceeds a limit.
-    pub fn set_cluster_entry(&mut self, entry: ClusterEntry, now: Instant) -> Result<(), EntryError> {
+    pub fn set_cluster_entry(
+        &mut self,
+        entry: ClusterEntry,
+        now: Instant,
+    ) -> Result<(), EntryError> {
         self.set_cluster_entries(vec![entry], now)
     }
 
-    /// Like [`Self::set_cluster_entry`] for several entries, which every router then gets in one step.
+    /// Like [`Self::set_cluster_entry`] for several entries, which every router then gets in one
+    /// step.
     ///
     /// # Errors
     /// One of the entries is refused. None is stored then.
@@ -30,15 +35,18 @@ impl Mesh {
         entries: Vec<ClusterEntry>,
         now: Instant,
     ) -> Result<(), EntryError> {
-        let entries =
-            self.cluster_entries.set_all(entries, &self.signers(), &Author::of(&self.own.record))?;
+        let entries = self.cluster_entries.set_all(
+            entries,
+            &self.signers(),
+            &Author::of(&self.own.record),
+        )?;
         self.pass_on_cluster_entries(self.cluster_entries.batch(entries), true, now);
         self.advance(now);
         Ok(())
     }
 
-    /// Signs the entries for which `keeps` holds again, and discards all others and the tombstones, on all routers.
-    /// Changes that have not reached this router may be lost.
+    /// Signs the entries for which `keeps` holds again, and discards all others and the tombstones,
+    /// on all routers. Changes that have not reached this router may be lost.
     ///
     /// # Errors
     /// This router is no admin, or the secret is being rotated.
@@ -52,7 +60,8 @@ impl Mesh {
             return Err(EntryError::Rotating);
         }
         let author = Author::of(&self.own.record);
-        self.cluster_entries.renew(keeps, &signer, &author, self.membership.unix_time(now));
+        self.cluster_entries
+            .renew(keeps, &signer, &author, self.membership.unix_time(now));
         self.pass_on_cluster_entries(self.cluster_entries.snapshot(), true, now);
         self.advance(now);
         Ok(())
@@ -67,22 +76,33 @@ impl Mesh {
         }
     }
 
-    /// Applies changed cluster entries, and broadcasts them if this router is a gateway or their origin (`is_first`).
-    pub(super) fn pass_on_cluster_entries(&mut self, change: EntryBatch, is_first: bool, now: Instant) {
+    /// Applies changed cluster entries, and broadcasts them if this router is a gateway or their
+    /// origin (`is_first`).
+    pub(super) fn pass_on_cluster_entries(
+        &mut self,
+        change: EntryBatch,
+        is_first: bool,
+        now: Instant,
+    ) {
         if is_first || self.is_gateway() {
             self.broadcast(Gossip::ClusterEntries(change));
         }
-        let has_retired_a_key = self.cluster_entries.authorities().len() != self.membership.ledgers().len();
+        let has_retired_a_key =
+            self.cluster_entries.authorities().len() != self.membership.ledgers().len();
         if has_retired_a_key {
             self.follow_keys(now);
             self.outputs.push_back(Output::KeysChanged);
         }
-        self.outputs.push_back(Output::ClusterEntriesChanged(self.cluster_entries.take_changes()));
+        self.outputs.push_back(Output::ClusterEntriesChanged(
+            self.cluster_entries.take_changes(),
+        ));
     }
 
     /// Sends gossip to all peers of this site, and to the gateways of other sites.
     pub(super) fn broadcast(&mut self, gossip: Gossip) {
-        self.reachability.relay_to_all(&self.directory, &gossip, &mut self.connections);
-        self.connections.send_to_all(&Message::Gossip(gossip), |_| true);
+        self.reachability
+            .relay_to_all(&self.directory, &gossip, &mut self.connections);
+        self.connections
+            .send_to_all(&Message::Gossip(gossip), |_| true);
     }
 }

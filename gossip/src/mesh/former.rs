@@ -1,8 +1,10 @@
-//! Returns to a restarted router the records of its earlier runs, from which it recovers what its state lacks.
+//! Returns to a restarted router the records of its earlier runs, from which it recovers what its
+//! state lacks.
 //!
-//! A router cannot tell that its state is an older copy, and its first record replaces the former one at every peer.
-//! So each peer keeps the record that was replaced, and sends it to its owner. It does so in every new session until
-//! the owner's record is no longer marked [`Recovering`]. The owner waits for nothing, and may be killed at any time.
+//! A router cannot tell that its state is an older copy, and its first record replaces the former
+//! one at every peer. So each peer keeps the record that was replaced, and sends it to its owner.
+//! It does so in every new session until the owner's record is no longer marked [`Recovering`]. The
+//! owner waits for nothing, and may be killed at any time.
 //!
 //! ```text
 //!  owner ── record of a new run, Recovering ──► peer keeps the former record
@@ -39,7 +41,8 @@ fn is_recovering(record: &Record) -> bool {
     record.entries.contains::<Recovering>(&())
 }
 
-/// The records that a later run of their owner has replaced: for each peer the oldest that is needed, and the latest.
+/// The records that a later run of their owner has replaced: for each peer the oldest that is
+/// needed, and the latest.
 #[derive(Debug, Default)]
 pub(super) struct Superseded {
     records: BTreeMap<PeerName, Vec<Entry>>,
@@ -69,32 +72,50 @@ impl Superseded {
 }
 
 impl Mesh {
-    /// Returns the stored record that `new` would replace, if it is of another run and a session can return it.
+    /// Returns the stored record that `new` would replace, if it is of another run and a session
+    /// can return it.
     pub(super) fn superseded_by(&self, new: &Record) -> Option<Entry> {
-        let known = self.directory.signed(new.name).filter(|known| known.record.boot != new.boot)?;
-        keep_session(new.location(), self.own.record.location()).then(|| Entry::Record(known.clone()))
+        let known = self
+            .directory
+            .signed(new.name)
+            .filter(|known| known.record.boot != new.boot)?;
+        keep_session(new.location(), self.own.record.location())
+            .then(|| Entry::Record(known.clone()))
     }
 
-    /// Sends its former records to a peer that has sent its whole record of the run `boot`, if that is the stored one.
+    /// Sends its former records to a peer that has sent its whole record of the run `boot`, if that
+    /// is the stored one.
     pub(super) fn return_former_records(&mut self, to: SessionHandle, boot: BootId) {
-        if self.directory.record(to.peer).is_none_or(|stored| stored.boot != boot) {
+        if self
+            .directory
+            .record(to.peer)
+            .is_none_or(|stored| stored.boot != boot)
+        {
             return;
         }
         if let Some(kept) = self.superseded.records.get(&to.peer) {
-            self.connections.send(to.connection, &Message::Gossip(Gossip::Entries(kept.clone())));
+            self.connections.send(
+                to.connection,
+                &Message::Gossip(Gossip::Entries(kept.clone())),
+            );
         }
         self.drop_former_records(to.peer);
     }
 
     /// Drops the former records of a connected peer, unless it is still recovering.
     pub(super) fn drop_former_records(&mut self, peer: PeerName) {
-        if self.directory.record(peer).is_some_and(|record| !is_recovering(record)) {
+        if self
+            .directory
+            .record(peer)
+            .is_some_and(|record| !is_recovering(record))
+        {
             self.superseded.forget(peer);
         }
     }
 
-    /// Asks the peers to keep this router's former records: until it has caught up, and after that while
-    /// `lacks_entries`. Call it at the start, and again after each event while [`Self::is_recovering`].
+    /// Asks the peers to keep this router's former records: until it has caught up, and after that
+    /// while `lacks_entries`. Call it at the start, and again after each event while
+    /// [`Self::is_recovering`].
     pub fn set_recovering(&mut self, lacks_entries: bool, now: Instant) {
         let is_recovering = lacks_entries || self.catch_up != CatchUp::Done;
         self.set(&(), is_recovering.then_some(&Recovering), now);
@@ -105,8 +126,9 @@ impl Mesh {
         is_recovering(&self.own.record)
     }
 
-    /// Returns the entries of the records of this router's earlier runs that have arrived since the last call, in any
-    /// order. Unlike those of [`Self::take_former_entries`], they may be older than the saved state.
+    /// Returns the entries of the records of this router's earlier runs that have arrived since the
+    /// last call, in any order. Unlike those of [`Self::take_former_entries`], they may be older
+    /// than the saved state.
     pub fn take_earlier_entries(&mut self) -> Vec<RecordEntries> {
         std::mem::take(&mut self.own.earlier)
     }

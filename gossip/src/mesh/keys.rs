@@ -5,8 +5,8 @@
 //!                   └ the first admin that drops the old key signs the cluster entries again, and so retires it everywhere
 //! ```
 //!
-//! Session keys come from a key exchange, so a session stays safe after its pre-shared key is retired. It ends only if
-//! the remaining key does not admit the peer.
+//! Session keys come from a key exchange, so a session stays safe after its pre-shared key is
+//! retired. It ends only if the remaining key does not admit the peer.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,8 @@ use crate::keyring::{self, Authority, Keyring, PublicKey};
 use crate::membership::Credentials;
 use crate::record::Record;
 
-/// How long an admin whose secret was replaced in one step waits for a peer that has signed the entries already.
+/// How long an admin whose secret was replaced in one step waits for a peer that has signed the
+/// entries already.
 const ADOPTION_DELAY: Duration = Duration::from_secs(2);
 
 /// The error for a secret that is not the cluster's current one.
@@ -38,44 +39,64 @@ impl Mesh {
 
     /// The public keys that this router trusts, the current one first.
     pub fn trusted_keys(&self) -> Vec<PublicKey> {
-        self.cluster_entries.authorities().iter().map(|authority| authority.key).collect()
+        self.cluster_entries
+            .authorities()
+            .iter()
+            .map(|authority| authority.key)
+            .collect()
     }
 
     /// Whether the keyring still has a secret that the cluster has retired.
     pub fn has_retired_secret(&self) -> bool {
-        self.cluster_entries.retired().iter().any(|authority| authority.signer.is_some())
+        self.cluster_entries
+            .retired()
+            .iter()
+            .any(|authority| authority.signer.is_some())
     }
 
     /// Returns the admins that have started a rotation to a key that this router lacks.
     pub fn admins_with_newer_key(&self) -> impl Iterator<Item = &Record> {
         self.records().filter(|record| {
             let credentials = Credentials::of(record);
-            let is_unknown =
-                credentials.secrets().next().is_some_and(|ca| self.membership.ledger(ca).is_none());
+            let is_unknown = credentials
+                .secrets()
+                .next()
+                .is_some_and(|ca| self.membership.ledger(ca).is_none());
             is_unknown && self.is_admin(record.name)
         })
     }
 
     /// Whether this router has the current secret, or has borrowed it.
     pub fn can_sign(&self) -> bool {
-        self.cluster_entries.authorities().first().is_some_and(|current| self.signer(current).is_some())
+        self.cluster_entries
+            .authorities()
+            .first()
+            .is_some_and(|current| self.signer(current).is_some())
     }
 
     pub(super) fn signer<'a>(&'a self, authority: &'a Authority) -> Option<&'a Identity> {
-        authority
-            .signer
-            .as_ref()
-            .or_else(|| self.borrowed.iter().find(|key| *key.signing_key() == authority.key))
+        authority.signer.as_ref().or_else(|| {
+            self.borrowed
+                .iter()
+                .find(|key| *key.signing_key() == authority.key)
+        })
     }
 
-    /// Lets this router sign with these secrets until [`Self::return_secrets`], without making it an admin.
+    /// Lets this router sign with these secrets until [`Self::return_secrets`], without making it
+    /// an admin.
     ///
     /// # Errors
     /// The current secret is not among them.
     pub fn borrow_secrets(&mut self, keyring: Keyring) -> Result<(), WrongSecret> {
-        let secrets: Vec<_> =
-            keyring.authorities(self.scheme()).into_iter().filter_map(|key| key.signer).collect();
-        if secrets.iter().all(|secret| *secret.signing_key() != self.membership.current().ca) {
+        let secrets: Vec<_> = keyring
+            .authorities(self.scheme())
+            .into_iter()
+            .filter_map(|key| key.signer)
+            .collect();
+        if secrets
+            .iter()
+            .all(|secret| *secret.signing_key() != self.membership.current().ca)
+        {
             return Err(WrongSecret);
         }
         self.borrowed = secrets;
@@ -93,8 +114,16 @@ impl Mesh {
         self.follow_keys(now);
         self.outputs.push_back(Output::KeysChanged);
         // The peers have decisions of the new key, which this router has ignored so far.
-        let sessions: Vec<_> = self.connections.sessions().map(|session| session.peer).collect();
-        if let Some(peer) = sessions.iter().find(|peer| self.is_admin(**peer)).or(sessions.first()) {
+        let sessions: Vec<_> = self
+            .connections
+            .sessions()
+            .map(|session| session.peer)
+            .collect();
+        if let Some(peer) = sessions
+            .iter()
+            .find(|peer| self.is_admin(**peer))
+            .or(sessions.first())
+        {
             self.anti_entropy.prefer(*peer, now);
         }
         self.advance(now);
@@ -103,7 +132,9 @@ impl Mesh {
     /// Applies the trusted keys to handshakes, to this router's credentials and to the members.
     pub(super) fn follow_keys(&mut self, now: Instant) {
         let authorities = self.cluster_entries.authorities();
-        self.connections.connector.set_psk(keyring::psk(authorities));
+        self.connections
+            .connector
+            .set_psk(keyring::psk(authorities));
         self.membership.trust(authorities);
         self.publish_credentials(now);
         let is_sudden = self.cluster_entries.is_inherited() && !self.cluster_entries.had_overlap();
@@ -113,14 +144,19 @@ impl Mesh {
     /// On an admin, signs the entries that only an earlier key has signed.
     pub(super) fn adopt_entries(&mut self, now: Instant) {
         self.adoption_wait.take_if(|until| *until <= now);
-        if !self.cluster_entries.is_inherited() || self.adoption_wait.is_some() || self.catch_up.is_waiting()
+        if !self.cluster_entries.is_inherited()
+            || self.adoption_wait.is_some()
+            || self.catch_up.is_waiting()
         {
             return;
         }
         // With two new keys, the older one signs, so that it is not retired before its time.
-        let Some(signer) = self.signers().pop() else { return };
+        let Some(signer) = self.signers().pop() else {
+            return;
+        };
         let author = Author::of(&self.own.record);
-        self.cluster_entries.adopt(&signer, &author, self.membership.unix_time(now));
+        self.cluster_entries
+            .adopt(&signer, &author, self.membership.unix_time(now));
         self.pass_on_cluster_entries(self.cluster_entries.snapshot(), true, now);
     }
 }

@@ -1,7 +1,9 @@
-//! Keeps sessions and records only of the routers that belong to the cluster, and gossips the admins' decisions.
+//! Keeps sessions and records only of the routers that belong to the cluster, and gossips the
+//! admins' decisions.
 //!
-//! A router that no longer belongs to it, but is not revoked, is *suspended*: it gets no frames and its record is not
-//! gossiped, but it keeps its addresses and is still dialled. A new token or the new secret brings it back.
+//! A router that no longer belongs to it, but is not revoked, is *suspended*: it gets no frames and
+//! its record is not gossiped, but it keeps its addresses and is still dialled. A new token or the
+//! new secret brings it back.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,7 +16,8 @@ use crate::event::Output;
 use crate::hello::Introduction;
 use crate::keyring::PublicKey;
 use crate::membership::{
-    Admission, Credentials, Ledger, SavedMembership, SignedDecision, TokenKey, TokenRefusal, TokenTerms,
+    Admission, Credentials, Ledger, SavedMembership, SignedDecision, TokenKey, TokenRefusal,
+    TokenTerms,
 };
 use crate::peer::PeerName;
 use crate::record::Record;
@@ -61,27 +64,33 @@ impl Mesh {
 
     /// Whether a router, which may be this one, has a secret that this router trusts.
     pub fn is_admin(&self, peer: PeerName) -> bool {
-        let credentials =
-            self.record_entries(peer).and_then(|entries| entries.get::<Credentials>(&()).readable());
+        let credentials = self
+            .record_entries(peer)
+            .and_then(|entries| entries.get::<Credentials>(&()).readable());
         credentials.is_some_and(|all| all.secrets().any(|ca| self.membership.ledger(ca).is_some()))
     }
 
-    /// Whether a router shows credentials only for other keys than the current one. An authorization
-    /// proves only that it has once had that key.
+    /// Whether a router shows credentials only for other keys than the current one. An
+    /// authorization proves only that it has once had that key.
     pub fn lacks_current_key(&self, record: &Record) -> bool {
         let credentials = Credentials::of(record);
         let ca = &self.membership.current().ca;
         let has_secret = credentials.secrets().any(|secret| secret == ca);
-        !credentials.is_empty() && !has_secret && credentials.ticket(ca, self.cluster_id()).is_none()
+        !credentials.is_empty()
+            && !has_secret
+            && credentials.ticket(ca, self.cluster_id()).is_none()
     }
 
     /// The last records of the suspended routers.
     pub fn suspended(&self) -> impl Iterator<Item = &Record> {
-        self.directory.suspended.values().map(|signed| &signed.record)
+        self.directory
+            .suspended
+            .values()
+            .map(|signed| &signed.record)
     }
 
-    /// Signs this router's key with a token, unless it needs none. The router keeps only that ticket. Repeating the call
-    /// shows whether an admin has authorized the router since.
+    /// Signs this router's key with a token, unless it needs none. The router keeps only that
+    /// ticket. Repeating the call shows whether an admin has authorized the router since.
     ///
     /// # Errors
     /// As far as this router knows, it is revoked or the token does not admit it.
@@ -89,15 +98,21 @@ impl Mesh {
         let key = self.own.record.signing_key;
         let ticket = token.ticket(self.scheme(), &key);
         let cluster = ticket.certificate.cluster;
-        let is_ours =
-            self.cluster_id().is_none_or(|id| id == cluster) && ticket.is_genuine(self.scheme(), &key);
-        let ledger =
-            self.membership.ledger(&token.ca()).filter(|_| is_ours).ok_or(Refusal::NotAuthorized(self.me))?;
+        let is_ours = self.cluster_id().is_none_or(|id| id == cluster)
+            && ticket.is_genuine(self.scheme(), &key);
+        let ledger = self
+            .membership
+            .ledger(&token.ca())
+            .filter(|_| is_ours)
+            .ok_or(Refusal::NotAuthorized(self.me))?;
         if ledger.is_revoked(&key) {
             return Err(Refusal::Revoked(self.me, Vec::new()));
         }
         let is_needed = needs_ticket(ledger, &key, &token.terms());
-        match self.membership.check_ticket(ledger, &key, &token.terms(), now) {
+        match self
+            .membership
+            .check_ticket(ledger, &key, &token.terms(), now)
+        {
             Err(refusal) if is_needed => return Err(Refusal::Token(refusal)),
             // A router without a session cannot know that its first token was closed to it.
             Ok(())
@@ -112,17 +127,26 @@ impl Mesh {
             }
             Ok(()) | Err(_) => {}
         }
-        Ok(if is_needed { Admission::Pending(token.terms()) } else { Admission::Authorized })
+        Ok(if is_needed {
+            Admission::Pending(token.terms())
+        } else {
+            Admission::Authorized
+        })
     }
 
     fn is_alone(&self) -> bool {
         self.connections.sessions().next().is_none()
     }
 
-    /// Puts this router's credentials into its record and its introduction, and tries them on the peers that refuse it.
+    /// Puts this router's credentials into its record and its introduction, and tries them on the
+    /// peers that refuse it.
     pub(super) fn publish_credentials(&mut self, now: Instant) {
         let trusted = self.cluster_entries.authorities();
-        let credentials = Credentials::new(&self.own.record.signing_key, trusted, self.membership.tickets());
+        let credentials = Credentials::new(
+            &self.own.record.signing_key,
+            trusted,
+            self.membership.tickets(),
+        );
         self.set(&(), Some(&credentials), now);
         self.expedite_record(now);
         self.connections.connector.introduction_mut().credentials = credentials;
@@ -130,7 +154,8 @@ impl Mesh {
         self.review.is_due = true;
     }
 
-    /// Evaluates the router at the other end of a new connection, after storing the authorizations that it presents.
+    /// Evaluates the router at the other end of a new connection, after storing the authorizations
+    /// that it presents.
     pub(super) fn admit(&mut self, who: &Introduction, now: Instant) -> Result<(), Refusal> {
         let key = who.signing_key();
         if !who.credentials.are_genuine(self.scheme(), key) {
@@ -141,54 +166,90 @@ impl Mesh {
             self.take_decisions(&who.authorizations, true);
         }
         let admission = self.membership.admission(key, &who.credentials, now)?;
-        // Until an admin decides, a token for one host belongs to the first that this router has seen with it.
-        if let Admission::Pending(TokenTerms { is_reusable: false, .. }) = admission
+        // Until an admin decides, a token for one host belongs to the first that this router has
+        // seen with it.
+        if let Admission::Pending(TokenTerms {
+            is_reusable: false, ..
+        }) = admission
             && self.directory.record(who.name()).is_none()
-            && let Some(first) =
-                self.directory.records().find(|other| self.evaluate(other, now) == Ok(admission))
+            && let Some(first) = self
+                .directory
+                .records()
+                .find(|other| self.evaluate(other, now) == Ok(admission))
         {
-            return Err(Refusal::Token(TokenRefusal::Used { by: first.nickname.clone() }));
+            return Err(Refusal::Token(TokenRefusal::Used {
+                by: first.nickname.clone(),
+            }));
         }
         tracing::debug!(peer = %who.name(), ?admission, "peer admitted");
         Ok(())
     }
 
-    /// Believes only a member that this router is a clone, because that stops its allocations. Any former member can
-    /// complete a handshake. A router that has never known a peer cannot tell the two apart.
+    /// Believes only a member that this router is a clone, because that stops its allocations. Any
+    /// former member can complete a handshake. A router that has never known a peer cannot tell the
+    /// two apart.
     pub(crate) fn called_clone(&mut self, noise_key: &[u8; 32]) {
-        let knows_none = self.directory.entries().all(|entry| entry.name() == self.me);
-        if knows_none || self.directory.records().any(|record| record.noise_key == *noise_key) {
+        let knows_none = self
+            .directory
+            .entries()
+            .all(|entry| entry.name() == self.me);
+        if knows_none
+            || self
+                .directory
+                .records()
+                .any(|record| record.noise_key == *noise_key)
+        {
             self.connections.refused_as_clone();
         }
     }
 
-    /// Joins the cluster of a member, if this router has none: tickets and authorizations count only in their cluster.
+    /// Joins the cluster of a member, if this router has none: tickets and authorizations count
+    /// only in their cluster.
     fn follow_member(&mut self, who: &Introduction, now: Instant) {
-        let Some(id) = who.cluster_id.filter(|_| self.cluster_id().is_none()) else { return };
+        let Some(id) = who.cluster_id.filter(|_| self.cluster_id().is_none()) else {
+            return;
+        };
         let is_proof = |proof: &&SignedDecision| {
             proof.authorizes(who.signing_key()) && proof.is_genuine(self.scheme(), id)
         };
-        let authorizations = who.authorizations.iter().filter(is_proof).map(|proof| &proof.ca);
-        let tickets =
-            who.credentials.tickets().filter(|ticket| ticket.cluster == id).map(|ticket| &ticket.ca);
-        if authorizations.chain(tickets).any(|ca| self.membership.ledger(ca).is_some()) {
+        let authorizations = who
+            .authorizations
+            .iter()
+            .filter(is_proof)
+            .map(|proof| &proof.ca);
+        let tickets = who
+            .credentials
+            .tickets()
+            .filter(|ticket| ticket.cluster == id)
+            .map(|ticket| &ticket.ca);
+        if authorizations
+            .chain(tickets)
+            .any(|ca| self.membership.ledger(ca).is_some())
+        {
             self.join_cluster(id, now);
         }
     }
 
     /// Evaluates a record with genuine credentials, by all trusted keys.
     fn evaluate(&self, record: &Record, now: Instant) -> Result<Admission, Refusal> {
-        self.membership.admission(&record.signing_key, &Credentials::of(record), now)
+        self.membership
+            .admission(&record.signing_key, &Credentials::of(record), now)
     }
 
     /// Whether the owner of a received record belongs to the cluster.
     pub(super) fn admits_record(&mut self, record: &Record, now: Instant) -> bool {
         let credentials = Credentials::of(record);
-        if self.membership.admission(&record.signing_key, &credentials, now).is_err() {
+        if self
+            .membership
+            .admission(&record.signing_key, &credentials, now)
+            .is_err()
+        {
             return false;
         }
-        let stored =
-            self.directory.record(record.name).filter(|stored| stored.signing_key == record.signing_key);
+        let stored = self
+            .directory
+            .record(record.name)
+            .filter(|stored| stored.signing_key == record.signing_key);
         if stored.is_some_and(|stored| Credentials::of(stored) == credentials) {
             return true;
         }
@@ -196,7 +257,8 @@ impl Mesh {
         credentials.are_genuine(self.scheme(), &record.signing_key)
     }
 
-    /// Stores decisions, and broadcasts the new ones if this router is a gateway or their origin (`is_first`).
+    /// Stores decisions, and broadcasts the new ones if this router is a gateway or their origin
+    /// (`is_first`).
     pub(super) fn take_decisions(&mut self, decisions: &[SignedDecision], is_first: bool) {
         let (new, is_forged) = self.membership.merge(decisions);
         self.connections.reports.counters.records_refused += u64::from(is_forged);
@@ -211,15 +273,29 @@ impl Mesh {
         self.outputs.push_back(Output::MembershipChanged);
     }
 
-    /// Handles all decisions that a peer has of one key, and replies with those that it lacks. A removed host could
-    /// otherwise keep that peer's own anti-entropy busy.
-    pub(super) fn take_ledger(&mut self, from: SessionHandle, ca: &PublicKey, decisions: &[SignedDecision]) {
+    /// Handles all decisions that a peer has of one key, and replies with those that it lacks. A
+    /// removed host could otherwise keep that peer's own anti-entropy busy.
+    pub(super) fn take_ledger(
+        &mut self,
+        from: SessionHandle,
+        ca: &PublicKey,
+        decisions: &[SignedDecision],
+    ) {
         self.take_decisions(decisions, false);
         let theirs: BTreeSet<_> = decisions.iter().map(|signed| &signed.decision).collect();
-        let ours = self.membership.ledger(ca).into_iter().flat_map(Ledger::iter);
-        let missing: Vec<_> = ours.filter(|signed| !theirs.contains(&signed.decision)).collect();
+        let ours = self
+            .membership
+            .ledger(ca)
+            .into_iter()
+            .flat_map(Ledger::iter);
+        let missing: Vec<_> = ours
+            .filter(|signed| !theirs.contains(&signed.decision))
+            .collect();
         if !missing.is_empty() {
-            self.connections.send(from.connection, &Message::Gossip(Gossip::Decisions(missing)));
+            self.connections.send(
+                from.connection,
+                &Message::Gossip(Gossip::Decisions(missing)),
+            );
         }
     }
 
@@ -227,7 +303,8 @@ impl Mesh {
         self.membership.instant_of(self.review.expiry?)
     }
 
-    /// Authorizes new hosts and checks all records, if a decision, a key or a ticket has changed or a token has expired.
+    /// Authorizes new hosts and checks all records, if a decision, a key or a ticket has changed or
+    /// a token has expired.
     pub(super) fn review_members(&mut self, now: Instant) {
         // A borrowed secret signs only what its command asks for.
         let can_sign = self.borrowed.is_empty() && self.check_can_decide().is_ok();
@@ -239,18 +316,30 @@ impl Mesh {
             self.authorize_tickets(now);
         }
         let (has_expired, next_token) = self.membership.expire(now);
-        self.outputs.extend(has_expired.then_some(Output::MembershipChanged));
+        self.outputs
+            .extend(has_expired.then_some(Output::MembershipChanged));
         let expiry = self.check_records(now).into_iter().chain(next_token).min();
-        self.review = Review { is_due: false, expiry, could_sign: can_sign };
+        self.review = Review {
+            is_due: false,
+            expiry,
+            could_sign: can_sign,
+        };
         let key = &self.own.record.signing_key;
-        self.connections.connector.introduction_mut().authorizations =
-            self.membership.ledgers().iter().filter_map(|ledger| ledger.authorization(key)).collect();
+        self.connections.connector.introduction_mut().authorizations = self
+            .membership
+            .ledgers()
+            .iter()
+            .filter_map(|ledger| ledger.authorization(key))
+            .collect();
     }
 
-    /// Drops, suspends and restores records. Returns when the first ticket expires on which a router depends.
+    /// Drops, suspends and restores records. Returns when the first ticket expires on which a
+    /// router depends.
     fn check_records(&mut self, now: Instant) -> Option<u64> {
         let records = self.records().chain(self.suspended());
-        let verdicts: Vec<_> = records.map(|record| (record.name, self.evaluate(record, now))).collect();
+        let verdicts: Vec<_> = records
+            .map(|record| (record.name, self.evaluate(record, now)))
+            .collect();
         let mut expiries = Vec::new();
         for (peer, verdict) in verdicts {
             if let Ok(Admission::Pending(terms)) = verdict {
@@ -271,13 +360,19 @@ impl Mesh {
     }
 
     fn suspend(&mut self, peer: PeerName, reason: Refusal, now: Instant) {
-        let Some(Signed { record, .. }) = self.directory.suspend(peer) else { return };
+        let Some(Signed { record, .. }) = self.directory.suspend(peer) else {
+            return;
+        };
         tracing::debug!(%peer, %reason, "peer suspended");
         if record.site == self.own.record.site {
             self.connections.connector.discover(record, false, now);
         }
-        self.outputs.push_back(Output::Removed { peer, nickname: Some(record.nickname.clone()) });
-        self.connections.close_sessions(peer, &ConnectionError::Refused(reason), now);
+        self.outputs.push_back(Output::Removed {
+            peer,
+            nickname: Some(record.nickname.clone()),
+        });
+        self.connections
+            .close_sessions(peer, &ConnectionError::Refused(reason), now);
         self.reachability.stop_probing(peer);
     }
 
@@ -291,7 +386,8 @@ impl Mesh {
     }
 }
 
-/// Whether a host has yet to be authorized with a token. A member does not use up another one, unless it is promoted.
+/// Whether a host has yet to be authorized with a token. A member does not use up another one,
+/// unless it is promoted.
 pub(super) fn needs_ticket(ledger: &Ledger, host: &PublicKey, terms: &TokenTerms) -> bool {
     ledger.authorizing_token(host).is_none()
         || terms.is_admin && ledger.tokens_of(host).all(|token| token != terms.id)

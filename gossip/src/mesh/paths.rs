@@ -1,4 +1,5 @@
-//! What the application tells the mesh about the underlay, and the addresses that outlive a restart.
+//! What the application tells the mesh about the underlay, and the addresses that outlive a
+//! restart.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -10,7 +11,8 @@ use crate::peer::PeerName;
 use crate::record::{Record, keep_session};
 use crate::target::Target;
 
-/// So many addresses are saved even if the records have them, because the saved records may be lost.
+/// So many addresses are saved even if the records have them, because the saved records may be
+/// lost.
 const ALWAYS_SAVED: usize = 8;
 
 impl Mesh {
@@ -19,7 +21,10 @@ impl Mesh {
         let connector = &mut self.connections.connector;
         if connector.nics.is_bound {
             let bound = self.own.record.addresses();
-            nics = bound.iter().filter_map(|address| Nic::with_address(&nics, address.ip())).collect();
+            nics = bound
+                .iter()
+                .filter_map(|address| Nic::with_address(&nics, address.ip()))
+                .collect();
         }
         nics.truncate(NIC_LIMIT);
         if connector.nics.all == nics {
@@ -34,13 +39,15 @@ impl Mesh {
         }
     }
 
-    /// Notes whether frames reach a peer directly. If they do not for some seconds, the session moves
-    /// to another address, if one answers.
+    /// Notes whether frames reach a peer directly. If they do not for some seconds, the session
+    /// moves to another address, if one answers.
     pub fn report_frames(&mut self, peer: PeerName, do_pass: bool, now: Instant) {
-        self.connections.report_frames(peer, do_pass, self.extra_timeout(now), now);
+        self.connections
+            .report_frames(peer, do_pass, self.extra_timeout(now), now);
     }
 
-    /// Sets the addresses of a token. They are dialled in order, until there is a session with any peer.
+    /// Sets the addresses of a token. They are dialled in order, until there is a session with any
+    /// peer.
     pub fn set_hints(&mut self, hints: &[Target], now: Instant) {
         if hints.is_empty() || self.connections.sessions().next().is_some() {
             return;
@@ -55,7 +62,10 @@ impl Mesh {
 
     /// The hints that are still dialled. The caller persists them.
     pub fn hints(&self) -> Vec<Target> {
-        self.connections.connector.dialer.targets_where(|candidate| candidate.is_hint)
+        self.connections
+            .connector
+            .dialer
+            .targets_where(|candidate| candidate.is_hint)
     }
 
     /// The addresses at which peers have answered, unless their records say as much. The caller
@@ -66,8 +76,12 @@ impl Mesh {
         for (key, candidate) in dialer.candidates() {
             let Some(peer) = candidate.peer else { continue };
             let is_obvious = || {
-                let first = self.record(peer).and_then(|record| self.first_address(record));
-                let has_target = known.iter().any(|(other, target)| *other == peer && target != key.target());
+                let first = self
+                    .record(peer)
+                    .and_then(|record| self.first_address(record));
+                let has_target = known
+                    .iter()
+                    .any(|(other, target)| *other == peer && target != key.target());
                 known.len() >= ALWAYS_SAVED && !has_target && first.as_ref() == Some(key.target())
             };
             if matches!(key, Key::Target(_)) || dialer.is_last_used(key) && !is_obvious() {
@@ -77,9 +91,17 @@ impl Mesh {
         known
     }
 
-    /// The address of the current or last session with a peer, which may be one of the previous run.
+    /// The address of the current or last session with a peer, which may be one of the previous
+    /// run.
     pub fn last_address(&self, peer: PeerName) -> Option<IpAddr> {
-        Some(self.connections.connector.dialer.last_used(peer)?.address()?.ip())
+        Some(
+            self.connections
+                .connector
+                .dialer
+                .last_used(peer)?
+                .address()?
+                .ip(),
+        )
     }
 
     /// The addresses of a peer at which the last dial has failed.
@@ -87,13 +109,19 @@ impl Mesh {
         self.connections.connector.dialer.failed_addresses(peer)
     }
 
-    /// Restores the result of [`Self::known_addresses`], in which each peer's last address comes last.
+    /// Restores the result of [`Self::known_addresses`], in which each peer's last address comes
+    /// last.
     pub(super) fn recall(&mut self, known: Vec<(PeerName, Target)>, now: Instant) {
-        let obvious = self.records().filter_map(|record| Some((record.name, self.first_address(record)?)));
+        let obvious = self
+            .records()
+            .filter_map(|record| Some((record.name, self.first_address(record)?)));
         let mut last_used: Vec<_> = obvious.collect();
         for (peer, target) in known {
             if self.record(peer).is_some() {
-                self.connections.connector.dialer.set_peer_at(target.clone(), peer);
+                self.connections
+                    .connector
+                    .dialer
+                    .set_peer_at(target.clone(), peer);
             }
             let is_wanted = self.directory.entry(peer).is_none() || self.wants_session(peer);
             if is_wanted && target.address().is_some() {
@@ -104,23 +132,34 @@ impl Mesh {
         if connector.discovery {
             for (peer, target) in last_used {
                 connector.dialer.set_last_used(peer, target);
-                connector.dialer.learn(peer, &[], true, &mut connector.entropy, now);
+                connector
+                    .dialer
+                    .learn(peer, &[], true, &mut connector.entropy, now);
             }
         }
     }
 
     fn first_address(&self, record: &Record) -> Option<Target> {
-        let first = record.addresses().into_iter().next().filter(|_| record.site == self.own.record.site);
+        let first = record
+            .addresses()
+            .into_iter()
+            .next()
+            .filter(|_| record.site == self.own.record.site);
         first.map(Target::tcp)
     }
 
     fn wants_session(&self, peer: PeerName) -> bool {
-        self.record(peer).is_some_and(|record| keep_session(record.location(), self.own.record.location()))
+        self.record(peer)
+            .is_some_and(|record| keep_session(record.location(), self.own.record.location()))
     }
 
     /// Gives the dialer the addresses in a peer's record. Returns whether it dials any.
     pub(super) fn discover(&mut self, peer: PeerName, restarted: bool, now: Instant) -> bool {
-        let Some(record) = self.directory.record(peer).filter(|_| self.wants_session(peer)) else {
+        let Some(record) = self
+            .directory
+            .record(peer)
+            .filter(|_| self.wants_session(peer))
+        else {
             return false;
         };
         self.connections.connector.discover(record, restarted, now)
@@ -128,14 +167,17 @@ impl Mesh {
 
     pub(super) fn observed(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
         self.own.observe(peer, address, now);
-        self.connections.connector.dialer.seeks_own_address &= !self.own.observations.is_confirmed();
+        self.connections.connector.dialer.seeks_own_address &=
+            !self.own.observations.is_confirmed();
     }
 
-    /// Ends the hints, because records take their place. Without discovery, one that has answered stays.
+    /// Ends the hints, because records take their place. Without discovery, one that has answered
+    /// stays.
     pub(super) fn drop_hints(&mut self, now: Instant) {
         let connector = &self.connections.connector;
-        let spent =
-            connector.dialer.targets_where(|one| one.is_hint && (connector.discovery || one.peer.is_none()));
+        let spent = connector
+            .dialer
+            .targets_where(|one| one.is_hint && (connector.discovery || one.peer.is_none()));
         for hint in spent {
             self.connections.forget_target(&hint, now);
         }

@@ -1,5 +1,5 @@
-//! Permanent departures from the mesh: removing a peer, and leaving. Each replaces a record with a signed tombstone,
-//! which names the heir of the departed peer.
+//! Permanent departures from the mesh: removing a peer, and leaving. Each replaces a record with a
+//! signed tombstone, which names the heir of the departed peer.
 
 use std::time::Instant;
 
@@ -30,31 +30,38 @@ impl Mesh {
 
     /// Drops the sessions and probes of a removed peer, and vacates its dial targets.
     pub(super) fn forget_peer(&mut self, peer: PeerName, last_known: LastKnown, now: Instant) {
-        self.connections.forget_peer(peer, &last_known.dial_targets, now);
+        self.connections
+            .forget_peer(peer, &last_known.dial_targets, now);
         self.foreign.remove(&peer);
         self.superseded.forget(peer);
         self.reachability.stop_probing(peer);
-        self.outputs.push_back(Output::Removed { peer, nickname: last_known.nickname });
+        self.outputs.push_back(Output::Removed {
+            peer,
+            nickname: last_known.nickname,
+        });
     }
 
-    /// The configured targets whose peer has left or was removed, and at which no router has answered since. They are
-    /// still dialled, but are absent from [`Self::connections`].
+    /// The configured targets whose peer has left or was removed, and at which no router has
+    /// answered since. They are still dialled, but are absent from [`Self::connections`].
     pub fn vacant_targets(&self) -> Vec<Target> {
         self.connections.connector.dialer.vacant_targets()
     }
 
     /// Restores the result of [`Self::vacant_targets`] after a start.
     pub fn vacate_targets(&mut self, targets: impl IntoIterator<Item = Target>) {
-        targets.into_iter().for_each(|target| self.connections.connector.dialer.vacate(target));
+        targets
+            .into_iter()
+            .for_each(|target| self.connections.connector.dialer.vacate(target));
     }
 
-    /// Returns, once, how the members of the mesh have changed. [`Self::directory`] should then be saved.
+    /// Returns, once, how the members of the mesh have changed. [`Self::directory`] should then be
+    /// saved.
     pub fn take_member_change(&mut self) -> Option<MemberChange> {
         self.directory.member_change.take()
     }
 
-    /// Removes a peer from the whole mesh, with this router as its heir. The peer can rejoin only with a higher
-    /// incarnation. Does nothing unless [`Self::may_be_removed`].
+    /// Removes a peer from the whole mesh, with this router as its heir. The peer can rejoin only
+    /// with a higher incarnation. Does nothing unless [`Self::may_be_removed`].
     pub fn remove(&mut self, peer: PeerName, now: Instant) {
         if peer != self.me && self.may_be_removed(peer, self.me, now) {
             self.write_tombstone(peer, now);
@@ -64,23 +71,33 @@ impl Mesh {
 
     pub(super) fn write_tombstone(&mut self, peer: PeerName, now: Instant) {
         let last_known = self.last_known(peer);
-        if let Some(removal) = self.directory.remove(peer, &self.own.identity, &self.signers(), self.me) {
+        if let Some(removal) =
+            self.directory
+                .remove(peer, &self.own.identity, &self.signers(), self.me)
+        {
             self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
             self.forget_peer(peer, last_known, now);
         }
     }
 
-    /// Whether this router would accept it if `remover` removed `peer`. An admin may remove any peer. For a member, this
-    /// router must reach a majority and have lost the peer for 30 s, so that neither one member nor a minority
-    /// partition can remove a running peer.
+    /// Whether this router would accept it if `remover` removed `peer`. An admin may remove any
+    /// peer. For a member, this router must reach a majority and have lost the peer for 30 s, so
+    /// that neither one member nor a minority partition can remove a running peer.
     pub fn may_be_removed(&self, peer: PeerName, remover: PeerName, now: Instant) -> bool {
-        let is_admin = if remover == self.me { self.can_sign() } else { self.is_admin(remover) };
+        let is_admin = if remover == self.me {
+            self.can_sign()
+        } else {
+            self.is_admin(remover)
+        };
         is_admin
             || self.record(peer).is_none()
-            || self.reachability.is_lost_to_majority(&self.directory, peer, now)
+            || self
+                .reachability
+                .is_lost_to_majority(&self.directory, peer, now)
     }
 
-    /// Whether a received tombstone has an authorized author. One that replaces no record only keeps old records out.
+    /// Whether a received tombstone has an authorized author. One that replaces no record only
+    /// keeps old records out.
     pub(super) fn admits_removal(&self, peer: PeerName, removal: &Removal, now: Instant) -> bool {
         let remover = PeerName::of_key(&removal.remover);
         if remover == peer || self.directory.last_record(peer).is_none() {
@@ -92,19 +109,30 @@ impl Mesh {
                 .ledgers()
                 .iter()
                 .any(|ledger| ledger.authorizing_token(&removal.remover).is_some());
-        removal.approvers().any(|ca| self.membership.ledger(ca).is_some())
+        removal
+            .approvers()
+            .any(|ca| self.membership.ledger(ca).is_some())
             || is_member && self.may_be_removed(peer, remover, now)
     }
 
-    /// The peers that have left, were removed or were revoked, each with its heir. A peer without an heir is its own.
+    /// The peers that have left, were removed or were revoked, each with its heir. A peer without
+    /// an heir is its own.
     pub fn departed(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
         let tombstones = self.directory.entries().filter_map(|entry| match entry {
             Entry::Removed(removal) => Some((entry.name(), removal.heir)),
             Entry::Record(_) => None,
         });
-        let revoked = self.membership.ledgers().iter().flat_map(Ledger::revoked).map(PeerName::of_key);
-        tombstones
-            .chain(revoked.filter(|peer| self.directory.entry(*peer).is_none()).map(|peer| (peer, peer)))
+        let revoked = self
+            .membership
+            .ledgers()
+            .iter()
+            .flat_map(Ledger::revoked)
+            .map(PeerName::of_key);
+        tombstones.chain(
+            revoked
+                .filter(|peer| self.directory.entry(*peer).is_none())
+                .map(|peer| (peer, peer)),
+        )
     }
 
     /// Whether a peer has written its own tombstone, as opposed to being removed or revoked.
@@ -114,12 +142,14 @@ impl Mesh {
             .is_some_and(|entry| matches!(entry, Entry::Removed(_)) && entry.origin() == peer)
     }
 
-    /// Leaves the mesh permanently: gossips our own removal and closes all connections. Peers stop waiting for us.
-    /// A refused clone gossips nothing, because the identity stays with the original.
+    /// Leaves the mesh permanently: gossips our own removal and closes all connections. Peers stop
+    /// waiting for us. A refused clone gossips nothing, because the identity stays with the
+    /// original.
     pub fn leave(&mut self, heir: Option<PeerName>, now: Instant) {
         if !self.is_refused_as_clone()
             && let Some(removal) =
-                self.directory.remove(self.me, &self.own.identity, &[], heir.unwrap_or(self.me))
+                self.directory
+                    .remove(self.me, &self.own.identity, &[], heir.unwrap_or(self.me))
         {
             self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
         }

@@ -1,4 +1,5 @@
-//! Tests of one mesh against a scripted peer: what it accepts, and how it treats a slow or malicious peer.
+//! Tests of one mesh against a scripted peer: what it accepts, and how it treats a slow or
+//! malicious peer.
 
 use std::time::Duration;
 
@@ -28,13 +29,18 @@ fn identity(who: u8) -> Identity {
 }
 
 fn publish(harness: &mut Harness, id: u64) {
-    harness.mesh.set(&id, Some(&crate::SampleEntry(0)), harness.now);
+    harness
+        .mesh
+        .set(&id, Some(&crate::SampleEntry(0)), harness.now);
     harness.mesh.handle_timeout(harness.now);
 }
 
 #[test]
 fn without_configured_addresses_those_of_the_sessions_are_advertised() {
-    let config = MeshConfig { addresses: Vec::new(), ..Harness::config() };
+    let config = MeshConfig {
+        addresses: Vec::new(),
+        ..Harness::config()
+    };
     let harness = Harness::with(config, origin());
     let own = harness.mesh.directory.record(harness.mesh.me).unwrap();
     assert_eq!(own.addresses(), ["10.0.0.2:6783".parse().unwrap()]);
@@ -43,9 +49,15 @@ fn without_configured_addresses_those_of_the_sessions_are_advertised() {
 #[test]
 fn a_peer_is_reported_once_its_record_is_known() {
     let harness = Harness::new(origin());
-    let reports = harness.reports.iter().filter(|report| !matches!(report, Output::ClusterEntriesChanged(_)));
+    let reports = harness
+        .reports
+        .iter()
+        .filter(|report| !matches!(report, Output::ClusterEntriesChanged(_)));
     let order: Vec<_> = reports.map(|report| format!("{report:?}")).collect();
-    assert!(order[0].starts_with("RecordChanged") && order[1].starts_with("Established"), "{order:?}");
+    assert!(
+        order[0].starts_with("RecordChanged") && order[1].starts_with("Established"),
+        "{order:?}"
+    );
     assert!(harness.mesh.has_session(identity(1).name()));
 }
 
@@ -53,7 +65,10 @@ fn a_peer_is_reported_once_its_record_is_known() {
 fn a_record_without_credentials_of_its_own_is_refused() {
     let mut harness = Harness::new(origin());
     let bare = crate::record::tests::record(&identity(5));
-    let copied = Record { entries: record(&identity(1)).entries, ..bare.clone() };
+    let copied = Record {
+        entries: record(&identity(1)).entries,
+        ..bare.clone()
+    };
     for stranger in [bare, copied] {
         harness.say(&Message::Gossip(entry(stranger, &identity(5))));
         assert!(harness.mesh.record(identity(5).name()).is_none());
@@ -76,7 +91,10 @@ fn an_update_is_applied_only_if_its_result_matches_the_signature() {
     let mut harness = Harness::new(origin());
     let (owner, old) = (identity(5), record(&identity(5)));
     harness.say(&Message::Gossip(entry(old.clone(), &owner)));
-    let mut new = Record { version: 2, ..old.clone() };
+    let mut new = Record {
+        version: 2,
+        ..old.clone()
+    };
     new.entries.set(&1, Some(&crate::SampleEntry(7)));
     let update = Update {
         owner: old.name,
@@ -86,8 +104,14 @@ fn an_update_is_applied_only_if_its_result_matches_the_signature() {
         changes: new.entries.changes_since(&old.entries),
         signature: Signed::new(new.clone(), &owner).signature,
     };
-    let other_base = Update { base: 0, ..update.clone() };
-    let other_changes = Update { changes: old.entries.changes_since(&new.entries), ..update };
+    let other_base = Update {
+        base: 0,
+        ..update.clone()
+    };
+    let other_changes = Update {
+        changes: old.entries.changes_since(&new.entries),
+        ..update
+    };
     for wrong in [other_base, other_changes] {
         harness.peer.heard.clear();
         harness.say(&Message::Gossip(Gossip::Update(wrong)));
@@ -95,18 +119,30 @@ fn an_update_is_applied_only_if_its_result_matches_the_signature() {
         assert_eq!(harness.mesh.record(old.name), Some(&old));
     }
     harness.say(&Message::Gossip(Gossip::Update(update)));
-    assert_eq!((harness.mesh.record(old.name), harness.mesh.counters().records_refused), (Some(&new), 0));
+    assert_eq!(
+        (
+            harness.mesh.record(old.name),
+            harness.mesh.counters().records_refused
+        ),
+        (Some(&new), 0)
+    );
 }
 
 #[test]
 fn a_forged_record_cannot_raise_the_incarnation_of_a_router() {
     let mut harness = Harness::new(origin());
     let me = identity(2);
-    let forged = Record { incarnation: Incarnation(1 << 61), ..record(&me) };
+    let forged = Record {
+        incarnation: Incarnation(1 << 61),
+        ..record(&me)
+    };
     harness.say(&Message::Gossip(entry(forged, &identity(1))));
     assert_eq!(harness.mesh.own_record().incarnation, Incarnation(1));
     // A record that the router itself signed in an earlier incarnation does count.
-    let remembered = Record { incarnation: Incarnation(6), ..record(&me) };
+    let remembered = Record {
+        incarnation: Incarnation(6),
+        ..record(&me)
+    };
     harness.say(&Message::Gossip(entry(remembered, &me)));
     assert_eq!(harness.mesh.own_record().incarnation, Incarnation(7));
 }
@@ -129,15 +165,37 @@ fn a_relayed_message_counts_only_if_it_comes_from_the_peer_before_us_on_its_path
 fn a_slow_peer_gets_no_updates_and_is_resynced_once_drained() {
     let mut harness = Harness::new(origin());
     let (connection, now) = (harness.connection.unwrap(), harness.now);
-    harness.mesh.handle_input(Input::Writable { connection, queued: 1 << 20 }, now);
+    harness.mesh.handle_input(
+        Input::Writable {
+            connection,
+            queued: 1 << 20,
+        },
+        now,
+    );
     let heard = harness.peer.changes();
     publish(&mut harness, 1);
     harness.carry();
-    assert_eq!((harness.peer.changes(), harness.mesh.counters().slow_peer_drops), (heard, 1));
+    assert_eq!(
+        (
+            harness.peer.changes(),
+            harness.mesh.counters().slow_peer_drops
+        ),
+        (heard, 1)
+    );
     harness.peer.heard.clear();
-    harness.mesh.handle_input(Input::Writable { connection, queued: 0 }, now);
+    harness.mesh.handle_input(
+        Input::Writable {
+            connection,
+            queued: 0,
+        },
+        now,
+    );
     harness.carry();
-    assert_eq!(harness.peer.heard.len(), 2, "our record, and the hash of everything");
+    assert_eq!(
+        harness.peer.heard.len(),
+        2,
+        "our record, and the hash of everything"
+    );
     harness.wait(Duration::from_secs(1));
     publish(&mut harness, 2);
     harness.carry();
@@ -152,7 +210,11 @@ fn changes_that_follow_each_other_quickly_are_published_together() {
         harness.wait(Duration::from_millis(1));
     }
     harness.wait(Duration::from_millis(100));
-    assert!((2..5).contains(&harness.peer.changes()), "{}", harness.peer.changes());
+    assert!(
+        (2..5).contains(&harness.peer.changes()),
+        "{}",
+        harness.peer.changes()
+    );
 }
 
 #[test]
@@ -161,12 +223,23 @@ fn a_dial_that_was_abandoned_or_never_answered_leaves_nothing_behind() {
     let mut mesh = Mesh::new(Harness::config(), Entropy::seeded(1), now);
     while mesh.poll_output().is_some() {}
     mesh.add_targets(vec![target.clone()], now);
-    let Some(Output::Dial { connection, .. }) = mesh.poll_output() else { panic!("it is dialled at once") };
+    let Some(Output::Dial { connection, .. }) = mesh.poll_output() else {
+        panic!("it is dialled at once")
+    };
     mesh.forget_targets(std::slice::from_ref(&target), now);
     assert!(matches!(mesh.poll_output(), Some(Output::Close { .. })));
     let connected = Connected::tcp(target.address().unwrap(), None);
-    mesh.handle_input(Input::Dialed { connection, connected }, now);
-    assert!(matches!(mesh.poll_output(), Some(Output::Close { .. })), "it is closed when it succeeds later");
+    mesh.handle_input(
+        Input::Dialed {
+            connection,
+            connected,
+        },
+        now,
+    );
+    assert!(
+        matches!(mesh.poll_output(), Some(Output::Close { .. })),
+        "it is closed when it succeeds later"
+    );
     mesh.add_targets(vec![target], now);
     let due = mesh.poll_timeout().unwrap();
     mesh.handle_timeout(due);

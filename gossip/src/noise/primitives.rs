@@ -1,10 +1,11 @@
-//! Adapters that give snow its primitives: ChaCha20-Poly1305, X25519 and BLAKE2s (Noise specification, section 12).
+//! Adapters that give snow its primitives: ChaCha20-Poly1305, X25519 and BLAKE2s (Noise
+//! specification, section 12).
 //!
-//! snow's default resolver cannot be built without a cipher crate of its own, which would be a second, older copy of
-//! `chacha20poly1305`.
+//! snow's default resolver cannot be built without a cipher crate of its own, which would be a
+//! second, older copy of `chacha20poly1305`.
 //!
-//! snow boxes each adapter, and a new key overwrites the old one in place. So no key outlives its use on the heap,
-//! given an allocator that wipes freed memory, as the router's does.
+//! snow boxes each adapter, and a new key overwrites the old one in place. So no key outlives its
+//! use on the heap, given an allocator that wipes freed memory, as the router's does.
 
 use blake2::{Blake2s256, Digest as _};
 use chacha20poly1305::{AeadInOut as _, ChaCha20Poly1305, KeyInit as _, Nonce};
@@ -45,8 +46,11 @@ impl Cipher for ChaChaPoly {
     fn encrypt(&self, counter: u64, associated: &[u8], plaintext: &[u8], out: &mut [u8]) -> usize {
         let (body, rest) = out.split_at_mut(plaintext.len());
         body.copy_from_slice(plaintext);
-        let tag = self.0.encrypt_inout_detached(&nonce(counter), associated, body.into());
-        rest[..TAG].copy_from_slice(&tag.expect("a Noise message is far below the cipher's length limit"));
+        let tag = self
+            .0
+            .encrypt_inout_detached(&nonce(counter), associated, body.into());
+        rest[..TAG]
+            .copy_from_slice(&tag.expect("a Noise message is far below the cipher's length limit"));
         plaintext.len() + TAG
     }
 
@@ -57,7 +61,9 @@ impl Cipher for ChaChaPoly {
         ciphertext: &[u8],
         out: &mut [u8],
     ) -> Result<usize, snow::Error> {
-        let (body, tag) = ciphertext.split_last_chunk::<TAG>().ok_or(snow::Error::Decrypt)?;
+        let (body, tag) = ciphertext
+            .split_last_chunk::<TAG>()
+            .ok_or(snow::Error::Decrypt)?;
         let out = out.get_mut(..body.len()).ok_or(snow::Error::Decrypt)?;
         out.copy_from_slice(body);
         self.0
@@ -112,7 +118,8 @@ impl Dh for X25519 {
         &self.secret
     }
 
-    /// Computes the Diffie-Hellman secret. `snow` passes oversized buffers, so only their first 32 bytes are used.
+    /// Computes the Diffie-Hellman secret. `snow` passes oversized buffers, so only their first 32
+    /// bytes are used.
     fn dh(&self, theirs: &[u8], out: &mut [u8]) -> Result<(), snow::Error> {
         let theirs = MontgomeryPoint(*theirs.first_chunk().ok_or(snow::Error::Dh)?);
         *out.first_chunk_mut().ok_or(snow::Error::Dh)? = theirs.mul_clamped(self.secret).to_bytes();

@@ -1,7 +1,8 @@
 //! Computes relay paths to peers that cannot be reached directly.
 //!
-//! Each record lists the peers with which its owner has no session. Two peers are connected if neither lists the
-//! other. A hash breaks ties between paths of equal length, which spreads the load over the relays.
+//! Each record lists the peers with which its owner has no session. Two peers are connected if
+//! neither lists the other. A hash breaks ties between paths of equal length, which spreads the
+//! load over the relays.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,8 @@ use crate::peer::PeerName;
 /// Maximum number of relays on a path.
 pub(crate) const RELAY_LIMIT: usize = 4;
 
-/// Ranks a relay for a pair of peers (rendezvous hashing). A different `salt` gives a different order.
+/// Ranks a relay for a pair of peers (rendezvous hashing). A different `salt` gives a different
+/// order.
 fn rank(one: PeerName, two: PeerName, relay: PeerName, salt: u64) -> u64 {
     let ends = one.as_u64() ^ two.as_u64(); // XOR makes the rank symmetric.
     let mixed = (ends ^ relay.as_u64().rotate_left(32) ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -18,8 +20,8 @@ fn rank(one: PeerName, two: PeerName, relay: PeerName, salt: u64) -> u64 {
     mixed ^ (mixed >> 32)
 }
 
-/// Finds a shortest path from `from` to `to` through at least one relay, and returns its relays. `connected` returns
-/// whether a hop can be used, and must return false for unusable peers.
+/// Finds a shortest path from `from` to `to` through at least one relay, and returns its relays.
+/// `connected` returns whether a hop can be used, and must return false for unusable peers.
 pub(crate) fn find(
     from: PeerName,
     to: PeerName,
@@ -28,7 +30,8 @@ pub(crate) fn find(
     connected: impl Fn(PeerName, PeerName) -> bool,
 ) -> Option<Vec<PeerName>> {
     let rank = |relay: PeerName| rank(from, to, relay, salt);
-    // Try single-relay paths first; one nearly always exists. Compare ranks before the costlier `connected` check.
+    // Try single-relay paths first; one nearly always exists. Compare ranks before the costlier
+    // `connected` check.
     let mut best: Option<(u64, PeerName)> = None;
     for relay in peers.clone().filter(|relay| *relay != from && *relay != to) {
         let better = best.is_none_or(|(lowest, _)| rank(relay) < lowest);
@@ -39,7 +42,9 @@ pub(crate) fn find(
     if let Some((_, relay)) = best {
         return Some(vec![relay]);
     }
-    let mut relays: Vec<_> = peers.filter(|relay| *relay != from && *relay != to).collect();
+    let mut relays: Vec<_> = peers
+        .filter(|relay| *relay != from && *relay != to)
+        .collect();
     relays.sort_by_key(|relay| rank(*relay));
     search(from, to, relays, connected)
 }
@@ -81,19 +86,36 @@ mod tests {
     #[test]
     fn in_a_chain_every_intermediate_peer_is_a_relay() {
         let chain = |one: PeerName, two: PeerName| one.as_u64().abs_diff(two.as_u64()) == 1;
-        assert_eq!(find(name(1), name(4), names(2..4).into_iter(), 0, chain), Some(names([2, 3])));
-        assert_eq!(find(name(4), name(1), names(2..4).into_iter(), 0, chain), Some(names([3, 2])));
-        assert_eq!(find(name(1), name(6), names(2..6).into_iter(), 0, chain), Some(names(2..6)));
-        assert_eq!(find(name(1), name(7), names(2..7).into_iter(), 0, chain), None, "too many relays");
-        assert_eq!(find(name(1), name(4), names([2]).into_iter(), 0, chain), None);
+        assert_eq!(
+            find(name(1), name(4), names(2..4).into_iter(), 0, chain),
+            Some(names([2, 3]))
+        );
+        assert_eq!(
+            find(name(4), name(1), names(2..4).into_iter(), 0, chain),
+            Some(names([3, 2]))
+        );
+        assert_eq!(
+            find(name(1), name(6), names(2..6).into_iter(), 0, chain),
+            Some(names(2..6))
+        );
+        assert_eq!(
+            find(name(1), name(7), names(2..7).into_iter(), 0, chain),
+            None,
+            "too many relays"
+        );
+        assert_eq!(
+            find(name(1), name(4), names([2]).into_iter(), 0, chain),
+            None
+        );
     }
 
     #[test]
     fn relays_share_the_work() {
         let mut chosen = std::collections::BTreeSet::new();
         for to in 100..200 {
-            let direct =
-                |one: PeerName, two: PeerName| one.as_u64() < 100 && two.as_u64() < 100 || one != name(1);
+            let direct = |one: PeerName, two: PeerName| {
+                one.as_u64() < 100 && two.as_u64() < 100 || one != name(1)
+            };
             chosen.extend(find(name(1), name(to), names(2..12).into_iter(), 0, direct).unwrap());
         }
         assert_eq!(chosen.len(), 10);

@@ -1,9 +1,10 @@
 //! Sends probes through relays to the peers that have no session with this router.
 //!
-//! After two probe replies, our record lists the peer as having no session, so that other routers do not use us as a
-//! relay to it. Two replies are required so that a brief reconnect causes no update. A peer that is down never replies
-//! and is never listed, so its failure causes no updates either. A gateway is the exception: it also lists peers that
-//! do not reply, because other sites cannot otherwise learn that those peers are down.
+//! After two probe replies, our record lists the peer as having no session, so that other routers
+//! do not use us as a relay to it. Two replies are required so that a brief reconnect causes no
+//! update. A peer that is down never replies and is never listed, so its failure causes no updates
+//! either. A gateway is the exception: it also lists peers that do not reply, because other sites
+//! cannot otherwise learn that those peers are down.
 //!
 //! ```text
 //!  unknown ──reply───► replying ──second reply──► listed
@@ -18,7 +19,8 @@ use crate::liveness::IDLE_INTERVAL;
 use crate::peer::PeerName;
 use crate::timers::Timers;
 
-/// Initial and maximum backoff between probes of a peer that does not reply. The backoff quadruples with each probe.
+/// Initial and maximum backoff between probes of a peer that does not reply. The backoff quadruples
+/// with each probe.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 /// Probe interval after a peer's first reply, and after a replying peer has missed a probe.
@@ -59,7 +61,10 @@ pub(crate) struct RelayedPeers {
 
 impl RelayedPeers {
     pub(crate) fn new(gateway: bool) -> Self {
-        Self { gateway, ..Self::default() }
+        Self {
+            gateway,
+            ..Self::default()
+        }
     }
 
     /// Schedules a probe of a peer at this time, unless one is due earlier.
@@ -71,7 +76,10 @@ impl RelayedPeers {
     /// Stops probing a peer that now has a session, or has left the mesh.
     pub(crate) fn forget(&mut self, peer: PeerName) {
         self.timers.set(peer, None);
-        self.list_changed |= self.peers.remove(&peer).is_some_and(|state| self.lists(&state));
+        self.list_changed |= self
+            .peers
+            .remove(&peer)
+            .is_some_and(|state| self.lists(&state));
     }
 
     fn lists(&self, state: &ProbeState) -> bool {
@@ -84,16 +92,24 @@ impl RelayedPeers {
 
     /// The peers that reply to probes.
     pub(crate) fn answering(&self) -> Vec<PeerName> {
-        self.peers.iter().filter(|(_, state)| state.answers > 0).map(|(peer, _)| *peer).collect()
+        self.peers
+            .iter()
+            .filter(|(_, state)| state.answers > 0)
+            .map(|(peer, _)| *peer)
+            .collect()
     }
 
     /// The peers for which this router's record should have a `NoSession` entry.
     pub(crate) fn listed(&self) -> BTreeSet<PeerName> {
-        self.peers.iter().filter(|(_, state)| self.lists(state)).map(|(peer, _)| *peer).collect()
+        self.peers
+            .iter()
+            .filter(|(_, state)| self.lists(state))
+            .map(|(peer, _)| *peer)
+            .collect()
     }
 
-    /// Records a probe reply. Returns the number of consecutive replies from the peer; `None` if the reply is a
-    /// duplicate or the peer is not being probed.
+    /// Records a probe reply. Returns the number of consecutive replies from the peer; `None` if
+    /// the reply is a duplicate or the peer is not being probed.
     pub(crate) fn answered(&mut self, peer: PeerName, now: Instant) -> Option<u32> {
         let state = self.peers.get_mut(&peer)?;
         if state.unanswered == 0 {
@@ -103,7 +119,16 @@ impl RelayedPeers {
         (state.unanswered, state.silent) = (0, false);
         let answers = state.answers;
         self.list_changed |= answers == 2;
-        self.timers.set(peer, Some(now + if answers == 1 { CONFIRM_INTERVAL } else { IDLE_INTERVAL }));
+        self.timers.set(
+            peer,
+            Some(
+                now + if answers == 1 {
+                    CONFIRM_INTERVAL
+                } else {
+                    IDLE_INTERVAL
+                },
+            ),
+        );
         Some(answers)
     }
 
@@ -126,7 +151,11 @@ impl RelayedPeers {
         state.silent |= attempt >= SILENT_AFTER;
         self.list_changed |= attempt == SILENT_AFTER;
         let wait = (FIRST_WAIT * 4u32.pow(attempt.min(4))).min(LONGEST_WAIT);
-        let wait = if state.answers > 0 { CONFIRM_INTERVAL } else { wait };
+        let wait = if state.answers > 0 {
+            CONFIRM_INTERVAL
+        } else {
+            wait
+        };
         self.timers.set(peer, Some(now + wait));
         Some(Step::Probe { peer, attempt })
     }
@@ -150,7 +179,10 @@ mod tests {
     fn probes(reach: &mut RelayedPeers, from: Instant, to: Instant) -> usize {
         let mut count = 0;
         while let Some(due) = reach.due().filter(|due| *due < to) {
-            count += usize::from(matches!(reach.next_step(due.max(from)), Some(Step::Probe { .. })));
+            count += usize::from(matches!(
+                reach.next_step(due.max(from)),
+                Some(Step::Probe { .. })
+            ));
         }
         count
     }
@@ -169,9 +201,19 @@ mod tests {
     fn a_peer_is_listed_after_its_second_answer_until_it_has_a_session() {
         let (mut reach, start) = (RelayedPeers::default(), origin());
         reach.watch(peer(), start);
-        assert_eq!(reach.next_step(start), Some(Step::Probe { peer: peer(), attempt: 0 }));
+        assert_eq!(
+            reach.next_step(start),
+            Some(Step::Probe {
+                peer: peer(),
+                attempt: 0
+            })
+        );
         assert_eq!(reach.answered(peer(), start), Some(1));
-        assert_eq!(reach.answered(peer(), start), None, "a second copy of the same answer");
+        assert_eq!(
+            reach.answered(peer(), start),
+            None,
+            "a second copy of the same answer"
+        );
         assert!(reach.answers(peer()) && reach.listed().is_empty());
         let now = reach.due().unwrap();
         reach.next_step(now);
@@ -195,7 +237,10 @@ mod tests {
             let now = reach.due().unwrap();
             (now, reach.next_step(now))
         });
-        let (at, _) = gone.take(10).find(|(_, step)| *step == Some(Step::Gone(peer()))).unwrap();
+        let (at, _) = gone
+            .take(10)
+            .find(|(_, step)| *step == Some(Step::Gone(peer())))
+            .unwrap();
         assert!(at < start + 20 * SECOND);
         assert!(!reach.answers(peer()));
     }

@@ -1,7 +1,7 @@
 //! The topology of sites, and the forwarding of updates between them.
 //!
-//! A site is a full mesh; between sites, only gateways have sessions. An update enters each other site once, over one
-//! pair of gateways, and the receiving gateway broadcasts it within its site:
+//! A site is a full mesh; between sites, only gateways have sessions. An update enters each other
+//! site once, over one pair of gateways, and the receiving gateway broadcasts it within its site:
 //!
 //! ```text
 //!   origin ──► all peers in its site
@@ -9,8 +9,9 @@
 //!                                         └─ on to sites that have no link to the origin's site
 //! ```
 //!
-//! All gateways compute the same pairs from the same records. They may disagree while the topology converges. During
-//! that time each gateway forwards every update itself, and the receivers drop duplicates.
+//! All gateways compute the same pairs from the same records. They may disagree while the topology
+//! converges. During that time each gateway forwards every update itself, and the receivers drop
+//! duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,42 +20,62 @@ use crate::peer::PeerName;
 /// Which gateways of different sites have a session with each other.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sites {
-    /// The gateway pairs that have a session: source site → destination site → (source gateway, destination gateway).
+    /// The gateway pairs that have a session: source site → destination site → (source gateway,
+    /// destination gateway).
     links: BTreeMap<String, BTreeMap<String, Vec<(PeerName, PeerName)>>>,
 }
 
 impl Sites {
-    /// Builds the site topology from each gateway's name and site. `connected` returns whether two gateways have a
-    /// session.
-    pub(crate) fn new(gateways: &[(PeerName, &str)], connected: impl Fn(PeerName, PeerName) -> bool) -> Self {
+    /// Builds the site topology from each gateway's name and site. `connected` returns whether two
+    /// gateways have a session.
+    pub(crate) fn new(
+        gateways: &[(PeerName, &str)],
+        connected: impl Fn(PeerName, PeerName) -> bool,
+    ) -> Self {
         let mut links: BTreeMap<String, BTreeMap<String, Vec<_>>> = BTreeMap::new();
         for (one, here) in gateways {
             for (two, there) in gateways.iter().filter(|(_, there)| there != here) {
                 if connected(*one, *two) {
                     let towards = links.entry((*here).to_owned()).or_default();
-                    towards.entry((*there).to_owned()).or_default().push((*one, *two));
+                    towards
+                        .entry((*there).to_owned())
+                        .or_default()
+                        .push((*one, *two));
                 }
             }
         }
         Self { links }
     }
 
-    /// The remote gateways to which the gateway `me` forwards an update from the site `origin`. `key` spreads the
-    /// updates over the gateway pairs.
+    /// The remote gateways to which the gateway `me` forwards an update from the site `origin`.
+    /// `key` spreads the updates over the gateway pairs.
     pub(crate) fn next(&self, me: PeerName, here: &str, origin: &str, key: u64) -> Vec<PeerName> {
         let before = self.tree(origin);
         let next = self.links.get(here).into_iter().flatten();
         let next = next.filter(|(site, _)| before.get(site.as_str()) == Some(&here));
-        let chosen = next.filter_map(|(_, pairs)| pairs.iter().min_by_key(|pair| rank(**pair, key)));
-        chosen.filter(|(from, _)| *from == me).map(|(_, to)| *to).collect()
+        let chosen =
+            next.filter_map(|(_, pairs)| pairs.iter().min_by_key(|pair| rank(**pair, key)));
+        chosen
+            .filter(|(from, _)| *from == me)
+            .map(|(_, to)| *to)
+            .collect()
     }
 
-    /// The remote gateways to which the gateway `me` floods an update while the topology is converging. Returns one
-    /// gateway per directly connected site, skipping the update's `origin` site.
+    /// The remote gateways to which the gateway `me` floods an update while the topology is
+    /// converging. Returns one gateway per directly connected site, skipping the update's `origin`
+    /// site.
     pub(crate) fn all(&self, me: PeerName, here: &str, origin: &str, key: u64) -> Vec<PeerName> {
-        let others = self.links.get(here).into_iter().flatten().filter(|(site, _)| *site != origin);
+        let others = self
+            .links
+            .get(here)
+            .into_iter()
+            .flatten()
+            .filter(|(site, _)| *site != origin);
         let own = others.filter_map(|(_, pairs)| {
-            pairs.iter().filter(|(from, _)| *from == me).min_by_key(|pair| rank(**pair, key))
+            pairs
+                .iter()
+                .filter(|(from, _)| *from == me)
+                .min_by_key(|pair| rank(**pair, key))
         });
         own.map(|(_, to)| *to).collect()
     }
@@ -64,7 +85,10 @@ impl Sites {
         let reached = self.tree(here);
         let ingress = |site: &&str| {
             let pairs = self.links.get(*site)?.values().flatten();
-            Some(((*site).to_owned(), pairs.map(|(gateway, _)| *gateway).collect()))
+            Some((
+                (*site).to_owned(),
+                pairs.map(|(gateway, _)| *gateway).collect(),
+            ))
         };
         reached.keys().filter_map(ingress).collect()
     }
@@ -89,7 +113,8 @@ impl Sites {
 
 /// The sort key of a gateway pair. It depends on `key`, which spreads updates over the pairs.
 fn rank((one, two): (PeerName, PeerName), key: u64) -> (u64, PeerName, PeerName) {
-    let mixed = (one.as_u64() ^ two.as_u64().rotate_left(32) ^ key).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mixed =
+        (one.as_u64() ^ two.as_u64().rotate_left(32) ^ key).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ (mixed >> 32), one, two)
 }
 
@@ -102,8 +127,14 @@ mod tests {
     /// Gateway 10·n + k is the k-th of site n.
     fn sites(connected: impl Fn(u64, u64) -> bool) -> Sites {
         let all = (0..4u64).flat_map(|site| [site * 10, site * 10 + 1]);
-        let gateways: Vec<_> =
-            all.map(|name| (PeerName::from_u64(name), NAMES[usize::try_from(name / 10).unwrap()])).collect();
+        let gateways: Vec<_> = all
+            .map(|name| {
+                (
+                    PeerName::from_u64(name),
+                    NAMES[usize::try_from(name / 10).unwrap()],
+                )
+            })
+            .collect();
         Sites::new(&gateways, |one, two| connected(one.as_u64(), two.as_u64()))
     }
 
@@ -137,17 +168,24 @@ mod tests {
                 busy.extend(next.into_iter().map(|next| (me, next)));
             }
         }
-        assert_eq!(busy.len(), 12, "both gateways send to both gateways of three sites");
+        assert_eq!(
+            busy.len(),
+            12,
+            "both gateways send to both gateways of three sites"
+        );
     }
 
     #[test]
     fn a_site_is_entered_through_gateways_that_have_a_session_with_another_site() {
-        let sites = sites(|one, two| one % 10 == 0 && two % 10 == 0 && (one / 10).abs_diff(two / 10) == 1);
+        let sites =
+            sites(|one, two| one % 10 == 0 && two % 10 == 0 && (one / 10).abs_diff(two / 10) == 1);
         let all = sites.ingress("a");
         let first = |name: u64| BTreeSet::from([PeerName::from_u64(name)]);
         assert_eq!(
             all,
-            [("b", 10), ("c", 20), ("d", 30)].map(|(site, name)| (site.to_owned(), first(name))).into()
+            [("b", 10), ("c", 20), ("d", 30)]
+                .map(|(site, name)| (site.to_owned(), first(name)))
+                .into()
         );
     }
 }

@@ -1,4 +1,5 @@
-//! The messages of the mesh itself, named after their working types. A number is never changed or reused.
+//! The messages of the mesh itself, named after their working types. A number is never changed or
+//! reused.
 
 #![expect(missing_docs, reason = "the working types document the fields")]
 

@@ -29,18 +29,35 @@ pub struct ScriptedHost {
 }
 
 impl ScriptedHost {
-    /// Creates an admin of a cluster that listens at `address`. Its keys and its nickname follow from `number`.
+    /// Creates an admin of a cluster that listens at `address`. Its keys and its nickname follow
+    /// from `number`.
     pub fn new(number: u64, address: SocketAddr, cluster: ClusterId, keyring: Keyring) -> Self {
         let identity = Identity::from_secret(Entropy::seeded(number).bytes());
-        let mut record = Record { nickname: format!("scripted{number}"), ..super::record(&identity) };
-        record.entries.set(&(), Some(&MeshAddresses::of(vec![address])));
+        let mut record = Record {
+            nickname: format!("scripted{number}"),
+            ..super::record(&identity)
+        };
+        record
+            .entries
+            .set(&(), Some(&MeshAddresses::of(vec![address])));
         record.entries.set(&(), Some(&cluster));
         let psk = super::make_admin(&mut record, &identity, keyring);
         let mut introduction = Introduction::new(&identity, &record, address.port());
         introduction.cluster_id = Some(cluster);
         let signed = Signed::new(record, &identity);
-        let config = Arc::new(SessionConfig { identity, psk, hello: Hello::OURS, introduction });
-        Self { config, sessions: 0, signed, unpublished: Changes::new(), delta: Vec::new() }
+        let config = Arc::new(SessionConfig {
+            identity,
+            psk,
+            hello: Hello::OURS,
+            introduction,
+        });
+        Self {
+            config,
+            sessions: 0,
+            signed,
+            unpublished: Changes::new(),
+            delta: Vec::new(),
+        }
     }
 
     /// The host's keys and those of its cluster, which sleeve needs too.
@@ -55,7 +72,8 @@ impl ScriptedHost {
 
     /// Sets the entry with this encoded ID to an encoded value; `None` deletes it.
     pub fn set(&mut self, kind: u16, id: Vec<u8>, value: Option<Vec<u8>>) {
-        self.unpublished.insert(EntryKey { kind, id: Blob(id) }, value.map(Blob));
+        self.unpublished
+            .insert(EntryKey { kind, id: Blob(id) }, value.map(Blob));
     }
 
     /// Signs the changed record, for the sessions to send. Returns whether anything has changed.
@@ -70,21 +88,40 @@ impl ScriptedHost {
             return false;
         }
         record.version += 1;
-        let Record { name: owner, incarnation, version, .. } = record;
+        let Record {
+            name: owner,
+            incarnation,
+            version,
+            ..
+        } = record;
         self.signed = Signed::new(record, &self.config.identity);
         let signature = self.signed.signature;
-        let update = Update { owner, incarnation, base: version - 1, version, changes, signature };
+        let update = Update {
+            owner,
+            incarnation,
+            base: version - 1,
+            version,
+            changes,
+            signature,
+        };
         self.delta = Message::Gossip(Gossip::Update(update)).encode();
         true
     }
 
     /// Starts a session on a new connection.
     pub fn session(&mut self, has_dialled: bool) -> ScriptedSession {
-        let role = if has_dialled { Role::Initiator } else { Role::Responder };
+        let role = if has_dialled {
+            Role::Initiator
+        } else {
+            Role::Responder
+        };
         self.sessions += 1;
         let seed = self.config.identity.subkey(&self.sessions.to_be_bytes());
         let session = Session::new(role, Arc::clone(&self.config), None, seed);
-        ScriptedSession { session, sent: None }
+        ScriptedSession {
+            session,
+            sent: None,
+        }
     }
 }
 
@@ -96,7 +133,8 @@ pub struct ScriptedSession {
 }
 
 impl ScriptedSession {
-    /// Handles received bytes and queues the replies. `observe` gets each record entry in them, with its owner.
+    /// Handles received bytes and queues the replies. `observe` gets each record entry in them,
+    /// with its owner.
     pub fn receive(&mut self, bytes: &[u8], mut observe: impl FnMut(PeerName, RawEntry<'_>)) {
         let _ = self.session.handle_bytes(bytes);
         while let Some(received) = self.session.poll_received() {
@@ -110,12 +148,17 @@ impl ScriptedSession {
                 Received::Message(Message::Want(_)) => self.sent = None,
                 Received::Message(Message::Gossip(Gossip::Entries(entries))) => {
                     if let [Entry::Record(Signed { record, .. })] = &entries[..] {
-                        record.entries.iter().for_each(|entry| observe(record.name, entry));
+                        record
+                            .entries
+                            .iter()
+                            .for_each(|entry| observe(record.name, entry));
                     }
                 }
                 Received::Message(Message::Gossip(Gossip::Update(update))) => {
                     for (key, value) in &update.changes {
-                        value.iter().for_each(|value| observe(update.owner, RawEntry::new(key, value)));
+                        value
+                            .iter()
+                            .for_each(|value| observe(update.owner, RawEntry::new(key, value)));
                     }
                 }
                 Received::Message(_) | Received::Unreadable => {}
@@ -127,14 +170,17 @@ impl ScriptedSession {
         self.session.send(&message.encode());
     }
 
-    /// The bytes to be written, if there are any. They bring the router up to date with the record of `host`.
+    /// The bytes to be written, if there are any. They bring the router up to date with the record
+    /// of `host`.
     pub fn take_output(&mut self, host: &ScriptedHost) -> Option<Vec<u8>> {
         let version = host.record().version;
         if self.is_established() {
             match self.sent.replace(version).map(|sent| version - sent) {
                 Some(0) => {}
                 Some(1) => _ = self.session.send(&host.delta),
-                _ => self.say(&Message::Gossip(Gossip::Entries(vec![Entry::Record(host.signed.clone())]))),
+                _ => self.say(&Message::Gossip(Gossip::Entries(vec![Entry::Record(
+                    host.signed.clone(),
+                )]))),
             }
         }
         self.session.take_output()

@@ -9,7 +9,11 @@ use crate::record::tests::record;
 
 /// A message of about this length.
 fn state(length: u32) -> Message {
-    Message::Want((0..length / 8).map(|n| crate::PeerName::from_u64(n.into())).collect())
+    Message::Want(
+        (0..length / 8)
+            .map(|n| crate::PeerName::from_u64(n.into()))
+            .collect(),
+    )
 }
 
 fn say(session: &mut Session, message: &Message) -> bool {
@@ -18,7 +22,14 @@ fn say(session: &mut Session, message: &Message) -> bool {
 
 fn introduction(secret: u8) -> Introduction {
     let identity = Identity::from_secret([secret; 32]);
-    Introduction::new(&identity, &Record { boot: BootId(secret.into()), ..record(&identity) }, 6783)
+    Introduction::new(
+        &identity,
+        &Record {
+            boot: BootId(secret.into()),
+            ..record(&identity)
+        },
+        6783,
+    )
 }
 
 fn session(role: Role, secret: u8, psk: Psk) -> Session {
@@ -31,21 +42,38 @@ fn session_with(role: Role, secret: u8, psk: Psk, hello: Hello) -> Session {
 
 fn config(secret: u8, psk: Psk, hello: Hello) -> Arc<SessionConfig> {
     let identity = Identity::from_secret([secret; 32]);
-    Arc::new(SessionConfig { identity, psk, hello, introduction: introduction(secret) })
+    Arc::new(SessionConfig {
+        identity,
+        psk,
+        hello,
+        introduction: introduction(secret),
+    })
 }
 
 fn pair() -> (Session, Session) {
-    (session(Role::Initiator, 1, Psk::open()), session(Role::Responder, 2, Psk::open()))
+    (
+        session(Role::Initiator, 1, Psk::open()),
+        session(Role::Responder, 2, Psk::open()),
+    )
 }
 
-/// Moves bytes in both directions until neither side has output. Both sides accept any introduction.
+/// Moves bytes in both directions until neither side has output. Both sides accept any
+/// introduction.
 fn settle(one: &mut Session, two: &mut Session) -> (Vec<Received>, Vec<Received>) {
     let (mut left, mut right) = (Vec::new(), Vec::new());
     loop {
         let mut moved = false;
         for direction in 0..2 {
-            let (from, to) = if direction == 0 { (&mut *one, &mut *two) } else { (&mut *two, &mut *one) };
-            let events = if direction == 0 { &mut right } else { &mut left };
+            let (from, to) = if direction == 0 {
+                (&mut *one, &mut *two)
+            } else {
+                (&mut *two, &mut *one)
+            };
+            let events = if direction == 0 {
+                &mut right
+            } else {
+                &mut left
+            };
             if let Some(bytes) = from.take_output() {
                 moved = true;
                 let _ = to.handle_bytes(&bytes);
@@ -86,7 +114,10 @@ fn a_long_message_is_chunked_and_reassembled() {
     let long = state(300_000);
     assert!(say(&mut one, &long) && say(&mut one, &Message::Ping(1)));
     let (_, right) = settle(&mut one, &mut two);
-    assert_eq!(right, [Received::Message(long), Received::Message(Message::Ping(1))]);
+    assert_eq!(
+        right,
+        [Received::Message(long), Received::Message(Message::Ping(1))]
+    );
 }
 
 #[test]
@@ -101,14 +132,22 @@ fn another_secret_is_refused_and_both_ends_say_so() {
             assert_eq!(answer, Err(SessionError::Secret));
         }
     }
-    assert_eq!(one.handle_bytes(&two.take_output().unwrap()), Err(SessionError::Secret));
+    assert_eq!(
+        one.handle_bytes(&two.take_output().unwrap()),
+        Err(SessionError::Secret)
+    );
     assert!(one.poll_received().is_none() && two.poll_received().is_none());
 }
 
 #[test]
 fn a_session_does_not_pass_from_one_connection_to_another() {
     let begin = |role, secret, binding| {
-        Session::new(role, config(secret, Psk::open(), Hello::OURS), binding, [secret; 32])
+        Session::new(
+            role,
+            config(secret, Psk::open(), Hello::OURS),
+            binding,
+            [secret; 32],
+        )
     };
     for (near, far) in [
         (None, None),
@@ -117,7 +156,10 @@ fn a_session_does_not_pass_from_one_connection_to_another() {
         (Some([1; 32]), None),
         (None, Some([1; 32])),
     ] {
-        let (mut one, mut two) = (begin(Role::Initiator, 1, near), begin(Role::Responder, 2, far));
+        let (mut one, mut two) = (
+            begin(Role::Initiator, 1, near),
+            begin(Role::Responder, 2, far),
+        );
         let (left, right) = settle(&mut one, &mut two);
         let met = left.len() + right.len() == 2;
         assert_eq!(met, near == far, "{near:?} {far:?}: {left:?} {right:?}");
@@ -139,29 +181,58 @@ fn a_refusal_arrives_with_its_reason() {
             one.handle_bytes(&bytes).unwrap();
         }
     }
-    assert_eq!(one.poll_received(), Some(Received::Message(Message::Refused(refusal))));
+    assert_eq!(
+        one.poll_received(),
+        Some(Received::Message(Message::Refused(refusal)))
+    );
     assert_eq!(two.handle_bytes(b"more"), Ok(()));
     assert!(two.poll_received().is_none());
 }
 
 #[test]
 fn a_tampered_hello_breaks_the_handshake() {
-    let mut one = session_with(Role::Initiator, 1, Psk::open(), Hello { features: 1, ..Hello::OURS });
+    let mut one = session_with(
+        Role::Initiator,
+        1,
+        Psk::open(),
+        Hello {
+            features: 1,
+            ..Hello::OURS
+        },
+    );
     let mut two = session(Role::Responder, 2, Psk::open());
     let mut hello = one.take_output().unwrap();
     hello[11] = 0; // an attacker strips the feature
     two.handle_bytes(&hello).unwrap();
     one.handle_bytes(&two.take_output().unwrap()).unwrap();
-    assert_eq!(two.handle_bytes(&one.take_output().unwrap()), Err(SessionError::Secret));
+    assert_eq!(
+        two.handle_bytes(&one.take_output().unwrap()),
+        Err(SessionError::Secret)
+    );
 }
 
 #[test]
 fn an_old_protocol_version_is_refused_and_both_ends_learn_why() {
-    let mut old = session_with(Role::Initiator, 1, Psk::open(), Hello { lowest: 1, highest: 1, features: 0 });
+    let mut old = session_with(
+        Role::Initiator,
+        1,
+        Psk::open(),
+        Hello {
+            lowest: 1,
+            highest: 1,
+            features: 0,
+        },
+    );
     let mut new = session(Role::Responder, 2, Psk::open());
-    let error = new.handle_bytes(&old.take_output().unwrap()).unwrap_err().to_string();
+    let error = new
+        .handle_bytes(&old.take_output().unwrap())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("older"), "{error}");
-    let error = old.handle_bytes(&new.take_output().unwrap()).unwrap_err().to_string();
+    let error = old
+        .handle_bytes(&new.take_output().unwrap())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("newer"), "{error}");
 }
 
@@ -169,8 +240,14 @@ fn an_old_protocol_version_is_refused_and_both_ends_learn_why() {
 fn foreign_protocols_are_dropped_at_their_first_bytes() {
     for words in [&b"GET / HTTP/1.1\r\n"[..], &[0x16, 3, 1, 2], &[0; 64]] {
         let (_, mut two) = pair();
-        assert_eq!(two.handle_bytes(words), Err(SessionError::Hello(HelloError::Magic)));
-        assert!(two.take_output().is_none(), "no reply to a foreign protocol");
+        assert_eq!(
+            two.handle_bytes(words),
+            Err(SessionError::Hello(HelloError::Magic))
+        );
+        assert!(
+            two.take_output().is_none(),
+            "no reply to a foreign protocol"
+        );
     }
 }
 
@@ -183,7 +260,10 @@ fn an_unreadable_message_is_skipped_and_the_session_goes_on() {
     let (_, heard) = settle(&mut one, &mut two);
     assert_eq!(heard, [Received::Unreadable, Received::Unreadable]);
     say(&mut one, &Message::Ping(7));
-    assert_eq!(settle(&mut one, &mut two).1, [Received::Message(Message::Ping(7))]);
+    assert_eq!(
+        settle(&mut one, &mut two).1,
+        [Received::Message(Message::Ping(7))]
+    );
 }
 
 #[test]
@@ -216,16 +296,22 @@ fn bytes_before_the_decision_wait_up_to_a_bound() {
     assert!(two.handle_bytes(&vec![0; WAITING_LIMIT]).is_err());
 }
 
-/// Runs a whole session with every write passed through `alter`: an introduction and a message in each direction.
-/// Returns how many of the four arrived.
+/// Runs a whole session with every write passed through `alter`: an introduction and a message in
+/// each direction. Returns how many of the four arrived.
 fn conversation(mut alter: impl FnMut(usize, Vec<u8>) -> Vec<Vec<u8>>) -> usize {
     let (mut one, mut two) = pair();
     let (mut count, mut arrived, mut said) = (0, 0, false);
     loop {
         let mut moved = false;
         for direction in 0..2 {
-            let (from, to) = if direction == 0 { (&mut one, &mut two) } else { (&mut two, &mut one) };
-            let Some(bytes) = from.take_output() else { continue };
+            let (from, to) = if direction == 0 {
+                (&mut one, &mut two)
+            } else {
+                (&mut two, &mut one)
+            };
+            let Some(bytes) = from.take_output() else {
+                continue;
+            };
             moved = true;
             let length = bytes.len();
             for chunk in alter(count, bytes) {
@@ -277,7 +363,8 @@ proptest! {
             }
             vec![bytes]
         });
-        // A corrupted length may leave one side waiting for bytes forever; the mesh's timeout handles that.
+        // A corrupted length may leave one side waiting for bytes forever; the mesh's timeout
+        // handles that.
         prop_assert!(flipped && arrived < 4);
     }
 

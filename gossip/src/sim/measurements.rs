@@ -20,20 +20,23 @@ pub struct Change {
     pub messages: f64,
 }
 
-/// Starts all nodes at once, with the first as their seed. Returns the time until every node has every record; `None`
-/// if that takes more than a minute.
+/// Starts all nodes at once, with the first as their seed. Returns the time until every node has
+/// every record; `None` if that takes more than a minute.
 pub fn form(sim: &mut Sim, peers: usize) -> Option<Duration> {
     for node in 0..peers {
         let targets = if node == 0 { Vec::new() } else { vec![0] };
-        sim.add(NodeOptions { targets, ..NodeOptions::default() });
+        sim.add(NodeOptions {
+            targets,
+            ..NodeOptions::default()
+        });
     }
     sim.run_until(Duration::from_secs(60), |sim| {
         (0..peers).all(|node| sim.mesh(node).records().count() == peers - 1)
     })
 }
 
-/// Starts several sites of equal size with two gateways each, which dial those of the first site. Returns the time
-/// until every node has every record; `None` if that takes more than a minute.
+/// Starts several sites of equal size with two gateways each, which dial those of the first site.
+/// Returns the time until every node has every record; `None` if that takes more than a minute.
 pub fn form_sites(sim: &mut Sim, sites: usize, peers: usize) -> Option<Duration> {
     for node in 0..sites * peers {
         let (site, index) = (node / peers, node % peers);
@@ -44,7 +47,12 @@ pub fn form_sites(sim: &mut Sim, sites: usize, peers: usize) -> Option<Duration>
         } else {
             Vec::from_iter(first)
         };
-        sim.add(NodeOptions { targets, site: format!("site{site}"), gateway, ..NodeOptions::default() });
+        sim.add(NodeOptions {
+            targets,
+            site: format!("site{site}"),
+            gateway,
+            ..NodeOptions::default()
+        });
     }
     let all = sites * peers;
     sim.run_until(Duration::from_secs(60), |sim| {
@@ -65,9 +73,16 @@ pub fn miss_half(sim: &mut Sim, peers: usize) {
 
 /// Publishes a new record entry at a random node, and measures its propagation for at most `limit`.
 pub fn change(sim: &mut Sim, peers: usize, limit: Duration) -> Change {
-    let owner = sim.entropy.pick(&(0..peers).collect::<Vec<_>>()).unwrap_or_default();
+    let owner = sim
+        .entropy
+        .pick(&(0..peers).collect::<Vec<_>>())
+        .unwrap_or_default();
     let (name, start) = (sim.name(owner), sim.now());
-    let changes = |sim: &Sim| (0..peers).map(|node| sim.mesh(node).counters().changes).sum::<u64>();
+    let changes = |sim: &Sim| {
+        (0..peers)
+            .map(|node| sim.mesh(node).counters().changes)
+            .sum::<u64>()
+    };
     let before = changes(sim);
     let id = u64::from_le_bytes(sim.entropy.bytes());
     sim.act(owner, |mesh, now| mesh.set(&id, Some(&SampleEntry(0)), now));
@@ -81,10 +96,15 @@ pub fn change(sim: &mut Sim, peers: usize, limit: Duration) -> Change {
         }
     }
     sim.run_for(Duration::from_millis(10)); // lets duplicates arrive
-    Change { slowest, missed: peers - heard, messages: per_node(changes(sim) - before, peers) }
+    Change {
+        slowest,
+        missed: peers - heard,
+        messages: per_node(changes(sim) - before, peers),
+    }
 }
 
-/// Kills one node and returns the average number of messages that the others receive in the next ten seconds.
+/// Kills one node and returns the average number of messages that the others receive in the next
+/// ten seconds.
 pub fn lose_one(sim: &mut Sim, peers: usize) -> f64 {
     let gone = peers - 1;
     let before = messages(sim, gone);
@@ -94,7 +114,9 @@ pub fn lose_one(sim: &mut Sim, peers: usize) -> f64 {
 }
 
 fn messages(sim: &Sim, nodes: NodeId) -> u64 {
-    (0..nodes).map(|node| sim.mesh(node).counters().messages).sum()
+    (0..nodes)
+        .map(|node| sim.mesh(node).counters().messages)
+        .sum()
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]

@@ -74,8 +74,13 @@ impl Network {
     pub(super) fn heal(&mut self) -> Vec<(u64, usize)> {
         self.cut.clear();
         let waiting = |wire: &Wire, end: usize| !wire.0[end].inbound.is_empty();
-        let ends = self.wires.iter().flat_map(|(id, wire)| [(*id, wire, 0), (*id, wire, 1)]);
-        ends.filter(|(_, wire, end)| waiting(wire, *end)).map(|(id, _, end)| (id, end)).collect()
+        let ends = self
+            .wires
+            .iter()
+            .flat_map(|(id, wire)| [(*id, wire, 0), (*id, wire, 1)]);
+        ends.filter(|(_, wire, end)| waiting(wire, *end))
+            .map(|(id, _, end)| (id, end))
+            .collect()
     }
 
     pub(super) fn find(&self, node: NodeId, connection: ConnectionId) -> Option<(u64, usize)> {
@@ -88,7 +93,9 @@ impl Network {
     }
 
     fn forget_end(&mut self, id: u64, end: usize) {
-        let Some(Wire(ends)) = self.wires.get_mut(&id) else { return };
+        let Some(Wire(ends)) = self.wires.get_mut(&id) else {
+            return;
+        };
         ends[end].inbound.clear();
         if let Some(connection) = ends[end].connection.take() {
             self.by_connection.remove(&(ends[end].node, connection));
@@ -117,57 +124,95 @@ impl Sim {
         }
         let (distance, loss) = self.distance;
         // Each loss costs one retransmission timeout, and the retransmission may be lost too.
-        let lost = std::iter::from_fn(|| (self.entropy.fraction() < loss).then_some(())).take(5).count();
+        let lost = std::iter::from_fn(|| (self.entropy.fraction() < loss).then_some(()))
+            .take(5)
+            .count();
         near + distance + (2 * distance + RESEND_AT_LEAST) * u32::try_from(lost).unwrap_or(u32::MAX)
     }
 
     pub(super) fn dial(&mut self, node: NodeId, connection: ConnectionId, target: &Target) {
-        let route = target.address().and_then(|address| self.route(node, address));
+        let route = target
+            .address()
+            .and_then(|address| self.route(node, address));
         let to = route.map(|route| route.to);
-        let end = |node, connection| End { node, connection, inbound: VecDeque::new(), unreported: 0 };
+        let end = |node, connection| End {
+            node,
+            connection,
+            inbound: VecDeque::new(),
+            unreported: 0,
+        };
         self.network.last += 1;
         let wire = self.network.last;
         let ends = [end(node, Some(connection)), end(to.unwrap_or(node), None)];
         self.network.wires.insert(wire, Wire(ends));
-        self.network.by_connection.insert((node, connection), (wire, 0));
+        self.network
+            .by_connection
+            .insert((node, connection), (wire, 0));
         let latency = self.one_way(node, to.unwrap_or(node));
         self.network.routes.extend(route.map(|route| (wire, route)));
         self.plan(latency, Event::Arrive { wire, resent: 0 });
     }
 
-    /// Returns what one end of a wire sees of it; `None` if the underlay has no such route any more.
+    /// Returns what one end of a wire sees of it; `None` if the underlay has no such route any
+    /// more.
     fn connected(&self, wire: u64, end: usize) -> Option<Connected> {
         const PORTS: [u16; 2] = [40_000, DEFAULT_PORT];
-        let (Wire(ends), route) = self.network.wires.get(&wire).zip(self.network.routes.get(&wire))?;
+        let (Wire(ends), route) = self
+            .network
+            .wires
+            .get(&wire)
+            .zip(self.network.routes.get(&wire))?;
         self.route(ends[0].node, (route.remote[0], DEFAULT_PORT).into())
             .filter(|current| current == route)?;
-        let lie = self.liar.filter(|(liar, _)| *liar == ends[end].node).map(|(_, address)| address);
+        let lie = self
+            .liar
+            .filter(|(liar, _)| *liar == ends[end].node)
+            .map(|(_, address)| address);
         let remote = SocketAddr::new(lie.unwrap_or(route.remote[end]), PORTS[1 - end]);
-        Some(Connected::tcp(remote, Some((route.local[end], PORTS[end]).into())))
+        Some(Connected::tcp(
+            remote,
+            Some((route.local[end], PORTS[end]).into()),
+        ))
     }
 
     fn fail(&mut self, wire: u64, error: &str) {
-        let Some(Wire([dialler, _])) = self.network.wires.get(&wire) else { return };
+        let Some(Wire([dialler, _])) = self.network.wires.get(&wire) else {
+            return;
+        };
         let (node, connection) = (dialler.node, dialler.connection);
         self.network.forget_end(wire, 0);
         if let Some(connection) = connection {
-            let input = Input::DialFailed { connection, error: error.into() };
+            let input = Input::DialFailed {
+                connection,
+                error: error.into(),
+            };
             self.act(node, |mesh, now| mesh.handle_input(input, now));
         }
     }
 
     /// Handles a SYN: the node's mesh accepts the connection, or it is refused.
     fn arrive(&mut self, id: u64, resent: usize) {
-        let Some(Wire([from, to])) = self.network.wires.get(&id) else { return };
+        let Some(Wire([from, to])) = self.network.wires.get(&id) else {
+            return;
+        };
         let (from, to, now) = (from.node, to.node, self.now);
-        let is_cut = self.network.cut.contains(&(from, to)) || self.network.cut.contains(&(to, from));
+        let is_cut =
+            self.network.cut.contains(&(from, to)) || self.network.cut.contains(&(to, from));
         let Some(connected) = self.connected(id, 1).filter(|_| !is_cut) else {
             return match RESEND.get(resent) {
-                Some(wait) => self.plan(*wait, Event::Arrive { wire: id, resent: resent + 1 }),
+                Some(wait) => self.plan(
+                    *wait,
+                    Event::Arrive {
+                        wire: id,
+                        resent: resent + 1,
+                    },
+                ),
                 None => self.plan(LAST_WAIT, Event::Unanswered { wire: id }),
             };
         };
-        let Some(mesh) = &mut self.nodes[to].mesh else { return self.fail(id, "connection refused") };
+        let Some(mesh) = &mut self.nodes[to].mesh else {
+            return self.fail(id, "connection refused");
+        };
         let accepted = mesh.accept(connected, now);
         if let Some(connection) = accepted {
             self.network.by_connection.insert((to, connection), (id, 1));
@@ -183,8 +228,12 @@ impl Sim {
     }
 
     pub(super) fn send(&mut self, node: NodeId, connection: ConnectionId, bytes: Vec<u8>) {
-        let Some((id, end)) = self.network.find(node, connection) else { return };
-        let Some(Wire(ends)) = self.network.wires.get_mut(&id) else { return };
+        let Some((id, end)) = self.network.find(node, connection) else {
+            return;
+        };
+        let Some(Wire(ends)) = self.network.wires.get_mut(&id) else {
+            return;
+        };
         ends[end].unreported += bytes.len();
         let report = ends[end].unreported >= WRITE_REPORT_BYTES;
         if report {
@@ -192,7 +241,13 @@ impl Sim {
         }
         self.put(id, 1 - end, Segment::Bytes(bytes));
         if let Some(mesh) = self.nodes[node].mesh.as_mut().filter(|_| report) {
-            mesh.handle_input(Input::Writable { connection, queued: 0 }, self.now);
+            mesh.handle_input(
+                Input::Writable {
+                    connection,
+                    queued: 0,
+                },
+                self.now,
+            );
         }
     }
 
@@ -203,34 +258,56 @@ impl Sim {
     }
 
     fn put(&mut self, id: u64, end: usize, segment: Segment) {
-        let Some(Wire(ends)) = self.network.wires.get(&id) else { return };
+        let Some(Wire(ends)) = self.network.wires.get(&id) else {
+            return;
+        };
         let at = self.now + self.one_way(ends[1 - end].node, ends[end].node);
-        let Some(Wire(ends)) = self.network.wires.get_mut(&id) else { return };
-        let at = ends[end].inbound.back().map_or(at, |(last, _)| at.max(*last));
+        let Some(Wire(ends)) = self.network.wires.get_mut(&id) else {
+            return;
+        };
+        let at = ends[end]
+            .inbound
+            .back()
+            .map_or(at, |(last, _)| at.max(*last));
         ends[end].inbound.push_back((at, segment));
         self.plan(at - self.now, Event::Deliver { wire: id, end });
     }
 
     /// Delivers the items that have arrived at one end, unless the path to it is cut.
     fn deliver(&mut self, id: u64, end: usize) {
-        let Some(connected) = self.connected(id, end) else { return };
+        let Some(connected) = self.connected(id, end) else {
+            return;
+        };
         while let Some(Wire(ends)) = self.network.wires.get_mut(&id) {
             let (from, node) = (ends[1 - end].node, ends[end].node);
-            let arrived = ends[end].inbound.front().is_some_and(|(at, _)| *at <= self.now);
+            let arrived = ends[end]
+                .inbound
+                .front()
+                .is_some_and(|(at, _)| *at <= self.now);
             if !arrived || self.network.cut.contains(&(from, node)) {
                 return;
             }
-            let Some(connection) = ends[end].connection else { return };
-            let Some((_, segment)) = ends[end].inbound.pop_front() else { return };
+            let Some(connection) = ends[end].connection else {
+                return;
+            };
+            let Some((_, segment)) = ends[end].inbound.pop_front() else {
+                return;
+            };
             let input = match segment {
-                Segment::Connected => Input::Dialed { connection, connected },
+                Segment::Connected => Input::Dialed {
+                    connection,
+                    connected,
+                },
                 Segment::Bytes(bytes) => {
                     self.delivered_bytes += bytes.len() as u64;
                     Input::Received { connection, bytes }
                 }
                 Segment::End(reason) => {
                     self.network.forget_end(id, end);
-                    Input::Closed { connection, error: Some(reason.to_owned()) }
+                    Input::Closed {
+                        connection,
+                        error: Some(reason.to_owned()),
+                    }
                 }
             };
             self.act(node, |mesh, now| mesh.handle_input(input, now));

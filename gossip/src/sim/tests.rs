@@ -21,18 +21,28 @@ fn sim(seed: u64) -> Sim {
 }
 
 fn towards(targets: &[NodeId]) -> NodeOptions {
-    NodeOptions { targets: targets.to_vec(), ..NodeOptions::default() }
+    NodeOptions {
+        targets: targets.to_vec(),
+        ..NodeOptions::default()
+    }
 }
 
 /// Without discovery a node dials only its targets.
 fn only_towards(targets: &[NodeId]) -> NodeOptions {
-    NodeOptions { discovery: false, ..towards(targets) }
+    NodeOptions {
+        discovery: false,
+        ..towards(targets)
+    }
 }
 
 /// Adds a chain of nodes, each of which dials only its predecessor.
 fn chain(sim: &mut Sim, count: usize) -> Vec<NodeId> {
     (0..count)
-        .map(|node| sim.add(only_towards(&node.checked_sub(1).map_or(vec![], |before| vec![before]))))
+        .map(|node| {
+            sim.add(only_towards(
+                &node.checked_sub(1).map_or(vec![], |before| vec![before]),
+            ))
+        })
         .collect()
 }
 
@@ -45,38 +55,57 @@ fn full(sim: &Sim, nodes: &[NodeId]) -> bool {
 }
 
 fn connected(sim: &Sim, nodes: &[NodeId]) -> bool {
-    nodes.iter().all(|one| nodes.iter().all(|two| one == two || sim.mesh(*one).reaches(sim.name(*two))))
+    nodes.iter().all(|one| {
+        nodes
+            .iter()
+            .all(|two| one == two || sim.mesh(*one).reaches(sim.name(*two)))
+    })
 }
 
 /// A full mesh, formed from one seed node.
 fn mesh_of(sim: &mut Sim, count: usize) -> Vec<NodeId> {
-    let nodes: Vec<_> = (0..count).map(|node| sim.add(towards(if node == 0 { &[] } else { &[0] }))).collect();
-    sim.run_until(30 * SECOND, |sim| full(sim, &nodes)).expect("a full mesh within 30 s");
+    let nodes: Vec<_> = (0..count)
+        .map(|node| sim.add(towards(if node == 0 { &[] } else { &[0] })))
+        .collect();
+    sim.run_until(30 * SECOND, |sim| full(sim, &nodes))
+        .expect("a full mesh within 30 s");
     sim.run_for(2 * SECOND);
     nodes
 }
 
 fn sessions(sim: &Sim, node: NodeId) -> usize {
-    sim.mesh(node).connections().filter(|view| view.state == ConnectionState::Established).count()
+    sim.mesh(node)
+        .connections()
+        .filter(|view| view.state == ConnectionState::Established)
+        .count()
 }
 
 fn lost(reports: &[(NodeId, Output)]) -> Vec<NodeId> {
-    let lost = reports.iter().filter(|(_, output)| matches!(output, Output::Lost { .. }));
+    let lost = reports
+        .iter()
+        .filter(|(_, output)| matches!(output, Output::Lost { .. }));
     lost.map(|(node, _)| *node).collect()
 }
 
 fn set_value(sim: &mut Sim, at: NodeId, value: Option<u64>) {
     let entry = ClusterEntry::new(&0, value.map(SampleEntry).as_ref());
-    sim.act(at, |mesh, now| mesh.set_cluster_entry(entry, now)).unwrap();
+    sim.act(at, |mesh, now| mesh.set_cluster_entry(entry, now))
+        .unwrap();
 }
 
 fn value_at(sim: &Sim, at: NodeId) -> Option<u64> {
-    sim.mesh(at).cluster_entries().readable::<SampleEntry>().next().map(|(_, entry)| entry.0)
+    sim.mesh(at)
+        .cluster_entries()
+        .readable::<SampleEntry>()
+        .next()
+        .map(|(_, entry)| entry.0)
 }
 
 /// Publishes another record entry.
 fn publish(sim: &mut Sim, node: NodeId, id: u8) {
-    sim.act(node, |mesh, now| mesh.set(&id.into(), Some(&SampleEntry(0)), now));
+    sim.act(node, |mesh, now| {
+        mesh.set(&id.into(), Some(&SampleEntry(0)), now)
+    });
 }
 
 fn knows_entry(sim: &Sim, at: NodeId, of: NodeId, id: u8) -> bool {
@@ -85,7 +114,8 @@ fn knows_entry(sim: &Sim, at: NodeId, of: NodeId, id: u8) -> bool {
         .is_some_and(|entries| entries.contains::<SampleEntry>(&id.into()))
 }
 
-/// A new feature needs only a new kind of record entry. The router in the middle does not know the kind `Rack`.
+/// A new feature needs only a new kind of record entry. The router in the middle does not know the
+/// kind `Rack`.
 #[test]
 fn a_new_kind_of_record_entry_travels_through_a_router_that_does_not_know_it() {
     #[derive(Debug, PartialEq)]
@@ -103,26 +133,48 @@ fn a_new_kind_of_record_entry_travels_through_a_router_that_does_not_know_it() {
     publish(&mut sim, 0, 1);
     sim.run_until(SECOND, |sim| knows_entry(sim, 1, 0, 1))
         .expect("it reads the record entries that it knows");
-    assert_eq!(sim.mesh(1).record_entries(first).unwrap().readable::<SampleEntry>().count(), 1);
+    assert_eq!(
+        sim.mesh(1)
+            .record_entries(first)
+            .unwrap()
+            .readable::<SampleEntry>()
+            .count(),
+        1
+    );
 
     let third = sim.add(only_towards(&[1]));
-    let heard = |sim: &Sim| sim.mesh(third).record_entries(first)?.get::<Rack>(&()).readable();
-    sim.run_until(20 * SECOND, |sim| heard(sim).as_ref() == Some(&rack)).expect("the third hears of it");
+    let heard = |sim: &Sim| {
+        sim.mesh(third)
+            .record_entries(first)?
+            .get::<Rack>(&())
+            .readable()
+    };
+    sim.run_until(20 * SECOND, |sim| heard(sim).as_ref() == Some(&rack))
+        .expect("the third hears of it");
     sim.act(0, |mesh, now| mesh.set::<Rack>(&(), None, now));
-    sim.run_until(20 * SECOND, |sim| heard(sim).is_none()).expect("and of its end");
+    sim.run_until(20 * SECOND, |sim| heard(sim).is_none())
+        .expect("and of its end");
     assert!(!sim.mesh(third).has_session(first));
 }
 
 #[test]
 fn ten_nodes_with_one_contact_point_become_a_full_mesh() {
     let mut sim = sim(1);
-    let nodes: Vec<_> = (0..10).map(|node| sim.add(towards(if node == 0 { &[] } else { &[0] }))).collect();
-    let took = sim.run_until(5 * SECOND, |sim| full(sim, &nodes)).expect("a full mesh within 5 s");
+    let nodes: Vec<_> = (0..10)
+        .map(|node| sim.add(towards(if node == 0 { &[] } else { &[0] })))
+        .collect();
+    let took = sim
+        .run_until(5 * SECOND, |sim| full(sim, &nodes))
+        .expect("a full mesh within 5 s");
     assert!(took < 2 * SECOND, "{took:?}");
     sim.run_for(5 * SECOND);
     for node in nodes {
         assert_eq!(sessions(&sim, node), 9, "double sessions are closed");
-        assert!(sim.mesh(node).records().all(|peer| sim.mesh(node).reaches(peer.name)));
+        assert!(
+            sim.mesh(node)
+                .records()
+                .all(|peer| sim.mesh(node).reaches(peer.name))
+        );
     }
 }
 
@@ -132,11 +184,14 @@ fn two_that_dial_each_other_at_once_soon_have_one_session() {
         let mut sim = sim(seed);
         sim.set_latency(Duration::ZERO..=10 * MILLISECOND);
         let nodes = [sim.add(only_towards(&[1])), sim.add(only_towards(&[0]))];
-        // The first node's initial dial failed. After a restart, it dials at the same time as the second.
+        // The first node's initial dial failed. After a restart, it dials at the same time as the
+        // second.
         sim.restart(nodes[0], true);
         let one = |sim: &Sim| nodes.iter().all(|node| sessions(sim, *node) == 1);
-        sim.run_until(SECOND, |sim| full(sim, &nodes)).expect("a session");
-        sim.run_until(SECOND, one).unwrap_or_else(|| panic!("seed {seed}: two sessions are left"));
+        sim.run_until(SECOND, |sim| full(sim, &nodes))
+            .expect("a session");
+        sim.run_until(SECOND, one)
+            .unwrap_or_else(|| panic!("seed {seed}: two sessions are left"));
         sim.run_for(6 * SECOND);
         assert!(one(&sim), "seed {seed}");
     }
@@ -159,7 +214,8 @@ fn one_seed_gives_one_run() {
 fn in_a_chain_others_relay_messages_and_forward_changes() {
     let mut sim = sim(2);
     let nodes = chain(&mut sim, 5);
-    sim.run_until(30 * SECOND, |sim| connected(sim, &nodes)).expect("connected");
+    sim.run_until(30 * SECOND, |sim| connected(sim, &nodes))
+        .expect("connected");
     sim.run_for(10 * SECOND); // until every record lists its missing sessions
     let last = sim.name(4);
     let relays = sim.mesh(0).relays(last);
@@ -191,7 +247,11 @@ fn a_cluster_entry_outlives_its_author_and_its_deletion_reaches_a_host_that_was_
     sim.restart(2, true);
     assert_eq!(value_at(&sim, 2), Some(1));
     sim.run_for(30 * SECOND);
-    assert!([0, 1, 2, newcomer].iter().all(|node| value_at(&sim, *node).is_none()));
+    assert!(
+        [0, 1, 2, newcomer]
+            .iter()
+            .all(|node| value_at(&sim, *node).is_none())
+    );
 }
 
 #[test]
@@ -200,8 +260,13 @@ fn a_cluster_entry_that_was_made_alone_spreads_by_anti_entropy() {
     mesh_of(&mut sim, 8);
     let alone = sim.add(towards(&[]));
     set_value(&mut sim, alone, Some(1));
-    sim.act(alone, |mesh, now| mesh.add_targets(vec![Target::tcp(Sim::address(0))], now));
-    sim.run_until(5 * SECOND, |sim| (0..8).all(|node| value_at(sim, node) == Some(1))).expect("all know it");
+    sim.act(alone, |mesh, now| {
+        mesh.add_targets(vec![Target::tcp(Sim::address(0))], now)
+    });
+    sim.run_until(5 * SECOND, |sim| {
+        (0..8).all(|node| value_at(sim, node) == Some(1))
+    })
+    .expect("all know it");
 }
 
 #[test]
@@ -215,11 +280,18 @@ fn a_killed_node_is_lost_everywhere_at_once_and_its_record_stays() {
     let took = sim.run_until(SECOND, gone).expect("within a second");
     assert!(took < 100 * MILLISECOND, "{took:?}");
     sim.run_for(60 * SECOND);
-    assert!(rest.iter().all(|node| sim.mesh(*node).record(killed).is_some()));
+    assert!(
+        rest.iter()
+            .all(|node| sim.mesh(*node).record(killed).is_some())
+    );
     assert!(rest.iter().all(|node| {
-        sim.mesh(*node)
-            .records()
-            .all(|record| record.entries.readable::<crate::record::NoSession>().next().is_none())
+        sim.mesh(*node).records().all(|record| {
+            record
+                .entries
+                .readable::<crate::record::NoSession>()
+                .next()
+                .is_none()
+        })
     }));
 }
 
@@ -240,7 +312,12 @@ fn a_suspect_peer_times_out_and_is_then_reached_through_relays() {
     assert!(!sim.mesh(0).has_session(one) && sim.mesh(0).reaches(one));
     // Both list each other soon, and the others forward.
     sim.run_for(20 * SECOND);
-    let lists = |sim: &Sim, at, of| sim.mesh(2).record(sim.name(of)).unwrap().lacks_session(sim.name(at));
+    let lists = |sim: &Sim, at, of| {
+        sim.mesh(2)
+            .record(sim.name(of))
+            .unwrap()
+            .lacks_session(sim.name(at))
+    };
     assert!(lists(&sim, 0, 1) && lists(&sim, 1, 0));
     publish(&mut sim, 0, 7);
     sim.run_for(10 * MILLISECOND);
@@ -255,9 +332,12 @@ fn a_suspect_peer_times_out_and_is_then_reached_through_relays() {
 fn silence_is_noticed_after_fifteen_seconds() {
     let mut sim = sim(8);
     let nodes = chain(&mut sim, 2);
-    sim.run_until(SECOND, |sim| connected(sim, &nodes)).expect("connected");
+    sim.run_until(SECOND, |sim| connected(sim, &nodes))
+        .expect("connected");
     sim.cut_one_way(0, 1);
-    let took = sim.run_until(30 * SECOND, |sim| !sim.mesh(1).has_session(sim.name(0))).expect("noticed");
+    let took = sim
+        .run_until(30 * SECOND, |sim| !sim.mesh(1).has_session(sim.name(0)))
+        .expect("noticed");
     assert!(took <= 16 * SECOND, "{took:?}");
 }
 
@@ -268,16 +348,22 @@ fn a_healed_partition_converges() {
     let (left, right) = nodes.split_at(4);
     sim.partition(left, right);
     sim.run_for(100 * SECOND);
-    assert!(left.iter().all(|one| right.iter().all(|two| !sim.mesh(*one).reaches(sim.name(*two)))));
+    assert!(left.iter().all(|one| {
+        right
+            .iter()
+            .all(|two| !sim.mesh(*one).reaches(sim.name(*two)))
+    }));
     publish(&mut sim, 0, 1);
     publish(&mut sim, 8, 2);
     sim.heal();
     let knows = |sim: &Sim| {
-        nodes
-            .iter()
-            .all(|at| (*at == 0 || knows_entry(sim, *at, 0, 1)) && (*at == 8 || knows_entry(sim, *at, 8, 2)))
+        nodes.iter().all(|at| {
+            (*at == 0 || knows_entry(sim, *at, 0, 1)) && (*at == 8 || knows_entry(sim, *at, 8, 2))
+        })
     };
-    let took = sim.run_until(20 * SECOND, |sim| full(sim, &nodes) && knows(sim)).expect("one mesh again");
+    let took = sim
+        .run_until(20 * SECOND, |sim| full(sim, &nodes) && knows(sim))
+        .expect("one mesh again");
     assert!(took < 7 * SECOND, "{took:?}");
 }
 
@@ -285,13 +371,16 @@ fn a_healed_partition_converges() {
 fn a_missed_update_is_recovered() {
     let mut sim = sim(10);
     let nodes = mesh_of(&mut sim, 5);
-    // The path breaks, and the session with it; the change is published before the other end is listed.
+    // The path breaks, and the session with it; the change is published before the other end is
+    // listed.
     sim.cut(0, 1);
     let one = sim.name(1);
     sim.act(0, |mesh, now| mesh.verify(one, now));
     sim.run_for(SECOND / 2);
     publish(&mut sim, 0, 7);
-    let took = sim.run_until(15 * SECOND, |sim| nodes[1..].iter().all(|at| knows_entry(sim, *at, 0, 7)));
+    let took = sim.run_until(15 * SECOND, |sim| {
+        nodes[1..].iter().all(|at| knows_entry(sim, *at, 0, 7))
+    });
     assert!(took.is_some());
 }
 
@@ -303,12 +392,21 @@ fn a_restarted_node_is_back_with_a_session_to_everyone() {
         publish(&mut sim, 3, 7);
         sim.run_for(SECOND);
         sim.restart(3, with_memory);
-        let took = sim.run_until(20 * SECOND, |sim| full(sim, &nodes)).expect("a full mesh again");
+        let took = sim
+            .run_until(20 * SECOND, |sim| full(sim, &nodes))
+            .expect("a full mesh again");
         assert!(took < 3 * SECOND, "memory {with_memory}: {took:?}");
         sim.run_for(5 * SECOND);
         assert!(full(&sim, &nodes));
-        assert_eq!(sim.mesh(3).own_record().incarnation, Incarnation(2), "memory {with_memory}");
-        assert!(!knows_entry(&sim, 0, 3, 7), "its new record replaces the old one");
+        assert_eq!(
+            sim.mesh(3).own_record().incarnation,
+            Incarnation(2),
+            "memory {with_memory}"
+        );
+        assert!(
+            !knows_entry(&sim, 0, 3, 7),
+            "its new record replaces the old one"
+        );
         assert_eq!(sim.mesh(0).counters().clones, 0);
     }
 }
@@ -322,7 +420,11 @@ fn two_that_dial_each_other_keep_one_session_and_never_lose_each_other() {
         let reports = sim.run_for(5 * SECOND);
         assert!(lost(&reports).is_empty(), "seed {seed}");
         assert!(sim.mesh(0).has_session(sim.name(1)), "seed {seed}");
-        assert_eq!((sessions(&sim, 0), sessions(&sim, 1)), (1, 1), "seed {seed}");
+        assert_eq!(
+            (sessions(&sim, 0), sessions(&sim, 1)),
+            (1, 1),
+            "seed {seed}"
+        );
     }
 }
 
@@ -330,19 +432,35 @@ fn two_that_dial_each_other_keep_one_session_and_never_lose_each_other() {
 fn a_copied_machine_is_refused_and_the_first_does_not_notice() {
     let mut sim = sim(13);
     let nodes = mesh_of(&mut sim, 3);
-    let copy = sim.add(NodeOptions { identity: Some(1), ..towards(&[0, 2]) });
+    let copy = sim.add(NodeOptions {
+        identity: Some(1),
+        ..towards(&[0, 2])
+    });
     let reports = sim.run_for(20 * SECOND);
     assert!(full(&sim, &nodes) && lost(&reports).is_empty());
     let told = |node: NodeId| {
         let refusals = reports.iter().filter(|(at, _)| *at == node);
         refusals
             .filter(|(_, output)| {
-                matches!(output, Output::Refused { reason: ConnectionError::Refused(Refusal::Clone(_)), .. })
+                matches!(
+                    output,
+                    Output::Refused {
+                        reason: ConnectionError::Refused(Refusal::Clone(_)),
+                        ..
+                    }
+                )
             })
             .count()
     };
-    assert!(told(copy) > 0 && told(0) == 1 && told(2) == 1, "both ends say so, once a minute");
-    assert!(sim.mesh(copy).records().all(|peer| !sim.mesh(copy).reaches(peer.name)));
+    assert!(
+        told(copy) > 0 && told(0) == 1 && told(2) == 1,
+        "both ends say so, once a minute"
+    );
+    assert!(
+        sim.mesh(copy)
+            .records()
+            .all(|peer| !sim.mesh(copy).reaches(peer.name))
+    );
     assert!(sim.mesh(copy).is_refused_as_clone() && !sim.mesh(1).is_refused_as_clone());
 }
 
@@ -350,7 +468,10 @@ fn a_copied_machine_is_refused_and_the_first_does_not_notice() {
 fn a_copy_that_dials_only_its_original_is_the_one_that_is_refused() {
     let mut sim = sim(14);
     let original = sim.add(NodeOptions::default());
-    let copy = sim.add(NodeOptions { identity: Some(original), ..towards(&[original]) });
+    let copy = sim.add(NodeOptions {
+        identity: Some(original),
+        ..towards(&[original])
+    });
     sim.run_for(20 * SECOND);
     assert!(sim.mesh(copy).is_refused_as_clone() && !sim.mesh(original).is_refused_as_clone());
 }
@@ -359,7 +480,10 @@ fn a_copy_that_dials_only_its_original_is_the_one_that_is_refused() {
 fn a_refused_copy_gets_the_identity_only_if_the_original_stays_away() {
     let mut sim = sim(15);
     let nodes = mesh_of(&mut sim, 3);
-    let copy = sim.add(NodeOptions { identity: Some(1), ..towards(&[0, 2]) });
+    let copy = sim.add(NodeOptions {
+        identity: Some(1),
+        ..towards(&[0, 2])
+    });
     sim.run_for(20 * SECOND);
     sim.kill(1);
     sim.run_for(3 * SECOND);
@@ -381,17 +505,30 @@ fn a_node_that_left_is_dialled_only_as_a_configured_target() {
     let name = sim.name(4);
     sim.act(4, |mesh, now| mesh.leave(None, now));
     let reports = sim.run_for(SECOND);
-    assert_eq!(reports.iter().filter(|(_, output)| matches!(output, Output::Removed { .. })).count(), 4);
+    assert_eq!(
+        reports
+            .iter()
+            .filter(|(_, output)| matches!(output, Output::Removed { .. }))
+            .count(),
+        4
+    );
     for node in &nodes[..4] {
         let mesh = sim.mesh(*node);
         assert!(mesh.record(name).is_none());
-        assert_eq!(mesh.connections().count(), 3, "{:?}", mesh.connections().collect::<Vec<_>>());
+        assert_eq!(
+            mesh.connections().count(),
+            3,
+            "{:?}",
+            mesh.connections().collect::<Vec<_>>()
+        );
     }
     sim.kill(4);
     let before = sim.dials();
     sim.run_for(60 * SECOND);
     assert!(sim.dials() > before);
-    sim.act(2, |mesh, now| mesh.forget_targets(&mesh.vacant_targets(), now));
+    sim.act(2, |mesh, now| {
+        mesh.forget_targets(&mesh.vacant_targets(), now)
+    });
     let dials = sim.dials();
     sim.run_for(600 * SECOND);
     assert_eq!(sim.dials(), dials, "no further dials");
@@ -406,10 +543,19 @@ fn a_removed_peer_is_forgotten_by_all_and_returns_if_it_is_alive() {
     sim.run_for(SECOND);
     sim.act(0, |mesh, now| mesh.remove(name, now));
     sim.run_for(SECOND);
-    assert!(nodes[..4].iter().all(|node| sim.mesh(*node).record(name).is_none()));
+    assert!(
+        nodes[..4]
+            .iter()
+            .all(|node| sim.mesh(*node).record(name).is_none())
+    );
     sim.restart(4, false);
-    sim.run_until(10 * SECOND, |sim| full(sim, &nodes)).expect("it is back");
-    assert_eq!(sim.mesh(4).own_record().incarnation, Incarnation(2), "above the one that was removed");
+    sim.run_until(10 * SECOND, |sim| full(sim, &nodes))
+        .expect("it is back");
+    assert_eq!(
+        sim.mesh(4).own_record().incarnation,
+        Incarnation(2),
+        "above the one that was removed"
+    );
 }
 
 #[test]
@@ -419,8 +565,13 @@ fn a_living_peer_that_was_removed_by_mistake_is_back_soon() {
     let name = sim.name(4);
     sim.act(0, |mesh, now| mesh.remove(name, now));
     sim.run_for(SECOND / 10);
-    assert!(sim.mesh(1).record(name).is_none_or(|record| record.incarnation == Incarnation(2)));
-    sim.run_until(10 * SECOND, |sim| full(sim, &nodes)).expect("it is back");
+    assert!(
+        sim.mesh(1)
+            .record(name)
+            .is_none_or(|record| record.incarnation == Incarnation(2))
+    );
+    sim.run_until(10 * SECOND, |sim| full(sim, &nodes))
+        .expect("it is back");
     sim.run_for(10 * SECOND);
     assert!(full(&sim, &nodes) && sim.mesh(4).own_record().incarnation == Incarnation(2));
 }
@@ -428,13 +579,19 @@ fn a_living_peer_that_was_removed_by_mistake_is_back_soon() {
 #[test]
 fn a_restarted_router_knows_its_peers_from_its_disk() {
     let mut sim = sim(19);
-    let nodes = [sim.add(towards(&[])), sim.add(towards(&[0])), sim.add(towards(&[0]))];
-    sim.run_until(5 * SECOND, |sim| full(sim, &nodes)).expect("a full mesh");
+    let nodes = [
+        sim.add(towards(&[])),
+        sim.add(towards(&[0])),
+        sim.add(towards(&[0])),
+    ];
+    sim.run_until(5 * SECOND, |sim| full(sim, &nodes))
+        .expect("a full mesh");
     sim.cut(0, 1); // it can only find the third by its record
     sim.restart(1, true);
     assert_eq!(sim.mesh(1).records().count(), 2);
     let third = sim.name(2);
-    sim.run_until(2 * SECOND, |sim| sim.mesh(1).has_session(third)).expect("dialled at once");
+    sim.run_until(2 * SECOND, |sim| sim.mesh(1).has_session(third))
+        .expect("dialled at once");
 }
 
 #[test]
@@ -446,7 +603,9 @@ fn frames_take_relays_that_can_reach_both_ends() {
     let blocked = [(0, 5), (1, 5), (2, 5)].map(|(one, two)| (names[one], names[two]));
     let routes = |avoid: &[PeerName], limit| {
         let usable = |one, two| !blocked.contains(&(one, two));
-        let paths = sim.mesh(0).relay_paths(names[5], avoid.iter().copied().collect(), usable);
+        let paths = sim
+            .mesh(0)
+            .relay_paths(names[5], avoid.iter().copied().collect(), usable);
         let mut routes: Vec<_> = paths.take(limit).flatten().collect();
         routes.sort_unstable();
         routes
@@ -462,11 +621,16 @@ fn frames_take_relays_that_can_reach_both_ends() {
 fn a_wrong_secret_or_a_self_dial_gives_no_session() {
     let mut sim = sim(17);
     let first = sim.add(towards(&[0]));
-    let second =
-        sim.add(NodeOptions { keyring: Keyring::new(crate::ClusterKey::Secret([1; 32])), ..towards(&[0]) });
+    let second = sim.add(NodeOptions {
+        keyring: Keyring::new(crate::ClusterKey::Secret([1; 32])),
+        ..towards(&[0])
+    });
     sim.run_for(10 * SECOND);
     let view = sim.mesh(first).connections().next().unwrap();
-    assert_eq!((view.state, sim.mesh(first).counters().ourselves), (ConnectionState::Failed, 1));
+    assert_eq!(
+        (view.state, sim.mesh(first).counters().ourselves),
+        (ConnectionState::Failed, 1)
+    );
     let view = sim.mesh(second).connections().next().unwrap();
     assert_eq!(view.error, Some(ConnectionError::Secret));
     assert!(sim.mesh(first).counters().secret_mismatches > 1);

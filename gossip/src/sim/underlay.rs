@@ -1,6 +1,8 @@
-//! The networks of ordinary hosts, drawn from a seed: clouds behind NAT, second LANs, a VPN and IPv6.
+//! The networks of ordinary hosts, drawn from a seed: clouds behind NAT, second LANs, a VPN and
+//! IPv6.
 //!
-//! This is the model for the simulator and for the tests on real hosts. It knows nothing of the mesh.
+//! This is the model for the simulator and for the tests on real hosts. It knows nothing of the
+//! mesh.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -88,10 +90,18 @@ impl Underlay {
         let mut entropy = Entropy::seeded(seed);
         let mut below = |limit: u8| entropy.bytes::<1>()[0] % limit;
         let count = 2 + below(2);
-        let mut underlay = Self { clouds: Vec::new(), machines: Vec::new(), has_sites: below(3) == 0 };
+        let mut underlay = Self {
+            clouds: Vec::new(),
+            machines: Vec::new(),
+            has_sites: below(3) == 0,
+        };
         for cloud in 0..count {
             let edge = EDGES[usize::from(below(if cloud == 0 { 3 } else { 4 }))];
-            underlay.clouds.push(Cloud { edge, range: below(2), has_ipv6: below(3) == 0 });
+            underlay.clouds.push(Cloud {
+                edge,
+                range: below(2),
+                has_ipv6: below(3) == 0,
+            });
         }
         let mut numbers = [0; 3];
         for node in 0..3 + below(3) {
@@ -115,25 +125,62 @@ impl Underlay {
 
     /// The site of a host.
     pub fn site(&self, node: NodeId) -> String {
-        format!("site{}", if self.has_sites { self.machines[node].cloud } else { 0 })
+        format!(
+            "site{}",
+            if self.has_sites {
+                self.machines[node].cloud
+            } else {
+                0
+            }
+        )
     }
 
     /// The IPv4 address from which the internet sees a host.
     pub fn public(&self, node: NodeId) -> IpAddr {
         let Machine { cloud, number, .. } = self.machines[node];
-        [198, 18, cloud, if self.cloud(node).edge == Edge::Nat { 200 } else { number }].into()
+        [
+            198,
+            18,
+            cloud,
+            if self.cloud(node).edge == Edge::Nat {
+                200
+            } else {
+                number
+            },
+        ]
+        .into()
     }
 
     /// The addresses of a host, each with its interface: `eth0`, `eth1` or `vpn`.
     pub fn addresses(&self, node: NodeId) -> Vec<(&'static str, IpNet)> {
-        let Machine { cloud, number, has_second_nic, has_vpn } = self.machines[node];
-        let Cloud { edge, range, has_ipv6 } = self.cloud(node);
-        let first = if edge == Edge::Public { self.public(node) } else { [10, 0, range, number].into() };
+        let Machine {
+            cloud,
+            number,
+            has_second_nic,
+            has_vpn,
+        } = self.machines[node];
+        let Cloud {
+            edge,
+            range,
+            has_ipv6,
+        } = self.cloud(node);
+        let first = if edge == Edge::Public {
+            self.public(node)
+        } else {
+            [10, 0, range, number].into()
+        };
         let six = Ipv6Addr::new(0x2001, 0xdb8, cloud.into(), 0, 0, 0, 0, number.into());
         let mut all = vec![("eth0", IpNet::new_assert(first, 24))];
-        all.extend(has_second_nic.then(|| ("eth1", IpNet::new_assert([192, 168, 0, number].into(), 24))));
+        all.extend(
+            has_second_nic.then(|| ("eth1", IpNet::new_assert([192, 168, 0, number].into(), 24))),
+        );
         all.extend(has_ipv6.then(|| ("eth0", IpNet::new_assert(six.into(), 64))));
-        all.extend(has_vpn.then(|| ("vpn", IpNet::new_assert([100, 64, cloud, number].into(), 16))));
+        all.extend(has_vpn.then(|| {
+            (
+                "vpn",
+                IpNet::new_assert([100, 64, cloud, number].into(), 16),
+            )
+        }));
         all
     }
 
@@ -141,7 +188,11 @@ impl Underlay {
     pub fn route(&self, from: NodeId, address: IpAddr) -> Option<Route> {
         let mut nodes = 0..self.machines.len();
         let is_near = |node: NodeId| self.machines[node].cloud == self.machines[from].cloud;
-        let has_address = |node: NodeId| self.addresses(node).iter().any(|(_, net)| net.addr() == address);
+        let has_address = |node: NodeId| {
+            self.addresses(node)
+                .iter()
+                .any(|(_, net)| net.addr() == address)
+        };
         let plain = |to, source: IpNet, medium| Route {
             to,
             local: [source.addr(), address],
@@ -150,19 +201,33 @@ impl Underlay {
         };
         let own = self.addresses(from);
         if let Some(&(interface, source)) = own.iter().find(|(_, net)| net.contains(&address)) {
-            let medium = if interface == "vpn" { Medium::Tunnel } else { Medium::Lan };
-            let to = nodes.find(|node| has_address(*node) && (medium == Medium::Tunnel || is_near(*node)))?;
+            let medium = if interface == "vpn" {
+                Medium::Tunnel
+            } else {
+                Medium::Lan
+            };
+            let to = nodes
+                .find(|node| has_address(*node) && (medium == Medium::Tunnel || is_near(*node)))?;
             return Some(plain(to, source, medium));
         }
         if address.is_ipv6() {
             let (_, source) = own.iter().find(|(_, net)| net.addr().is_ipv6())?;
-            return Some(plain(nodes.find(|node| has_address(*node))?, *source, Medium::Routed));
+            return Some(plain(
+                nodes.find(|node| has_address(*node))?,
+                *source,
+                Medium::Routed,
+            ));
         }
         let to = nodes.find(|node| self.public(*node) == address)?;
         let edge = self.cloud(to).edge;
         let is_open = edge != Edge::Nat && (edge == Edge::Hairpin || !is_near(to));
         let local = [from, to].map(|node| self.addresses(node)[0].1.addr());
-        is_open.then(|| Route { to, local, remote: [address, self.public(from)], medium: Medium::Routed })
+        is_open.then(|| Route {
+            to,
+            local,
+            remote: [address, self.public(from)],
+            medium: Medium::Routed,
+        })
     }
 
     /// Whether anybody can know the public address of a host. It is on no NIC, so it must have been
@@ -176,21 +241,30 @@ impl Underlay {
     pub fn best_medium(&self, one: NodeId, two: NodeId) -> Option<Medium> {
         let media = |from, to| {
             let public = self.can_learn_public(to).then(|| self.public(to));
-            let addresses = self.addresses(to).into_iter().map(|(_, net)| net.addr()).chain(public);
+            let addresses = self
+                .addresses(to)
+                .into_iter()
+                .map(|(_, net)| net.addr())
+                .chain(public);
             let routes = addresses.filter_map(move |address| self.route(from, address));
-            routes.filter(move |route| route.to == to).map(|route| route.medium)
+            routes
+                .filter(move |route| route.to == to)
+                .map(|route| route.medium)
         };
         media(one, two).chain(media(two, one)).min()
     }
 
     /// The network over which a host reaches a peer that it sees at this address.
     pub fn medium(&self, node: NodeId, remote: IpAddr) -> Medium {
-        self.route(node, remote).map_or(Medium::Routed, |route| route.medium)
+        self.route(node, remote)
+            .map_or(Medium::Routed, |route| route.medium)
     }
 
     /// The pairs of hosts that must have a direct path, each with its network.
     pub fn direct_pairs(&self) -> Vec<(NodeId, NodeId, Medium)> {
         let pairs = (0..self.machines.len()).flat_map(|one| (0..one).map(move |two| (one, two)));
-        pairs.filter_map(|(one, two)| Some((one, two, self.best_medium(one, two)?))).collect()
+        pairs
+            .filter_map(|(one, two)| Some((one, two, self.best_medium(one, two)?)))
+            .collect()
     }
 }

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ApiError, CniAttached, DeniedConnection, Diagnosis, Endpoint, Metrics, PolicyVerdict, PolicyView, Pong,
-    Report, Status,
+    ApiError, CniAttached, DeniedConnection, Diagnosis, Endpoint, Metrics, PolicyVerdict,
+    PolicyView, Pong, Report, Status,
 };
 
 /// The result of a successful request. Each variant of [`crate::Request`] documents its response.
@@ -61,7 +61,8 @@ pub enum Response {
     Tokens(Vec<crate::ListedToken>),
     /// The router has a valid token.
     Joined {
-        /// Whether an admin has authorized the router, so that it stays after the token has expired.
+        /// Whether an admin has authorized the router, so that it stays after the token has
+        /// expired.
         authorized: bool,
     },
     /// The router belongs to a cluster.
@@ -79,7 +80,8 @@ pub enum Response {
     PeerName(String),
     /// The result of a CNI `ADD`.
     CniAttached(Box<CniAttached>),
-    /// The ids of the Docker containers that may not query every resolver, of those that a heartbeat has asked about.
+    /// The ids of the Docker containers that may not query every resolver, of those that a
+    /// heartbeat has asked about.
     RestrictedDns(std::collections::BTreeSet<String>),
     /// See [`DockerHeartbeat::namespaces`](crate::DockerHeartbeat::namespaces).
     DockerNamespaces(std::collections::BTreeMap<String, Vec<std::path::PathBuf>>),

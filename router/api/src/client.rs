@@ -14,8 +14,8 @@ use nix::{
     errno::Errno,
     sys::{
         socket::{
-            AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, UnixAddr, connect, sendmsg,
-            setsockopt, socket, sockopt,
+            AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, UnixAddr, connect,
+            sendmsg, setsockopt, socket, sockopt,
         },
         time::TimeVal,
     },
@@ -30,10 +30,12 @@ pub const CALL_PATH: &str = "/v1/call";
 /// The maximum packet size on the attach socket in either direction, in bytes.
 pub(crate) const LARGEST_PACKET: usize = 64 << 10;
 
-/// Extra time added to the client's timeout, so that the router times out first and can report the cause.
+/// Extra time added to the client's timeout, so that the router times out first and can report the
+/// cause.
 const EXTRA_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Derives the attach socket's path from the API socket's path: `weft.sock` becomes `weft-attach.sock`.
+/// Derives the attach socket's path from the API socket's path: `weft.sock` becomes
+/// `weft-attach.sock`.
 pub fn attach_socket(socket: &Path) -> PathBuf {
     let mut name = socket.file_stem().unwrap_or_default().to_owned();
     name.push("-attach");
@@ -55,13 +57,19 @@ pub struct Client {
 impl Client {
     /// Creates a client for the API socket at this path.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), deadline: None }
+        Self {
+            socket: socket.into(),
+            deadline: None,
+        }
     }
 
     /// Sets an overall deadline for all further requests.
     #[must_use]
     pub fn within(self, timeout: Duration) -> Self {
-        Self { deadline: Some(Deadline::after(timeout)), ..self }
+        Self {
+            deadline: Some(Deadline::after(timeout)),
+            ..self
+        }
     }
 
     /// Whether the deadline set by [`Client::within`] is still in the future.
@@ -78,7 +86,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The router's error; `NoRouter` if no router is listening; `NotNow` if it does not respond in time.
+    /// The router's error; `NoRouter` if no router is listening; `NotNow` if it does not respond in
+    /// time.
     pub fn call(&self, request: &Request) -> Result<Response, ApiError> {
         self.call_as(request)
     }
@@ -101,8 +110,13 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The router's error; `NoRouter` if no router is listening; `NotNow` if it does not respond in time.
-    pub fn call_with(&self, request: &Request, descriptors: &Descriptors) -> Result<Response, ApiError> {
+    /// The router's error; `NoRouter` if no router is listening; `NotNow` if it does not respond in
+    /// time.
+    pub fn call_with(
+        &self,
+        request: &Request,
+        descriptors: &Descriptors,
+    ) -> Result<Response, ApiError> {
         self.call_with_as(request, descriptors)
     }
 
@@ -119,19 +133,21 @@ impl Client {
         let deadline = self.deadline(request);
         let body = encode_packet(request)?;
         let path = attach_socket(&self.socket);
-        let socket =
-            open(&path, SockType::SeqPacket, deadline).map_err(|error| not_connected(&path, &error))?;
+        let socket = open(&path, SockType::SeqPacket, deadline)
+            .map_err(|error| not_connected(&path, &error))?;
         let answer = exchange(&socket, &body, descriptors, deadline);
         decode(&answer.map_err(|error| self.lost(&error))?)
     }
 
     /// Waits for the router to exit. Returns false if it is still running after the timeout.
     ///
-    /// The client holds a connection to the attach socket, which the kernel closes when the router exits.
+    /// The client holds a connection to the attach socket, which the kernel closes when the router
+    /// exits.
     pub fn wait_for_end(&self, timeout: Duration) -> bool {
         let deadline = Deadline::after(timeout);
         loop {
-            let Ok(socket) = open(&attach_socket(&self.socket), SockType::SeqPacket, deadline) else {
+            let Ok(socket) = open(&attach_socket(&self.socket), SockType::SeqPacket, deadline)
+            else {
                 return deadline.left().is_ok();
             };
             let read = set_timeout(&socket, deadline).and_then(|()| sys::receive(socket.as_fd()));
@@ -149,7 +165,9 @@ impl Client {
             ApiError::not_now(format!("the router on {socket} did not respond in time"))
         } else if matches!(
             kind,
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+            io::ErrorKind::UnexpectedEof
+                | io::ErrorKind::BrokenPipe
+                | io::ErrorKind::ConnectionReset
         ) {
             ApiError::no_router(format!("the router on {socket} exited before responding"))
         } else {
@@ -158,7 +176,8 @@ impl Client {
     }
 }
 
-/// Connects to a socket. The send timeout also applies to `connect`, which can block if the router stops accepting.
+/// Connects to a socket. The send timeout also applies to `connect`, which can block if the router
+/// stops accepting.
 fn open(path: &Path, kind: SockType, deadline: Deadline) -> io::Result<OwnedFd> {
     let socket = socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, sockopt::SendTimeout, &time_value(deadline.left()?))?;
@@ -176,29 +195,46 @@ fn not_connected(path: &Path, error: &io::Error) -> ApiError {
         Some(Errno::ENOENT | Errno::ECONNREFUSED | Errno::ENOTDIR) => {
             ApiError::no_router(format!("no router answers on {shown}"))
         }
-        Some(Errno::EACCES | Errno::EPERM) => {
-            ApiError::failed(format!("permission denied for {shown}; run this command as root"))
+        Some(Errno::EACCES | Errno::EPERM) => ApiError::failed(format!(
+            "permission denied for {shown}; run this command as root"
+        )),
+        Some(Errno::EAGAIN) => {
+            ApiError::not_now(format!("the router on {shown} did not respond in time"))
         }
-        Some(Errno::EAGAIN) => ApiError::not_now(format!("the router on {shown} did not respond in time")),
-        None if error.kind() == io::ErrorKind::TimedOut => {
-            ApiError::not_now(format!("timed out before connecting to the router on {shown}"))
-        }
+        None if error.kind() == io::ErrorKind::TimedOut => ApiError::not_now(format!(
+            "timed out before connecting to the router on {shown}"
+        )),
         _ => ApiError::failed(format!("cannot connect to {shown}: {error}")),
     }
 }
 
 /// Sends one packet with the descriptors (`SCM_RIGHTS`) and receives the reply.
-fn exchange(socket: &OwnedFd, body: &[u8], fds: &Descriptors, deadline: Deadline) -> io::Result<Vec<u8>> {
+fn exchange(
+    socket: &OwnedFd,
+    body: &[u8],
+    fds: &Descriptors,
+    deadline: Deadline,
+) -> io::Result<Vec<u8>> {
     let raw = [fds.netns.as_raw_fd(), fds.netlink.as_raw_fd()];
     let rights = [ControlMessage::ScmRights(&raw)];
-    sendmsg::<UnixAddr>(socket.as_raw_fd(), &[IoSlice::new(body)], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    sendmsg::<UnixAddr>(
+        socket.as_raw_fd(),
+        &[IoSlice::new(body)],
+        &rights,
+        MsgFlags::MSG_NOSIGNAL,
+        None,
+    )?;
     set_timeout(socket, deadline)?;
     let (answer, _) = sys::receive(socket.as_fd())?;
     Ok(answer)
 }
 
 fn set_timeout(socket: &OwnedFd, deadline: Deadline) -> io::Result<()> {
-    Ok(setsockopt(socket, sockopt::ReceiveTimeout, &time_value(deadline.left()?))?)
+    Ok(setsockopt(
+        socket,
+        sockopt::ReceiveTimeout,
+        &time_value(deadline.left()?),
+    )?)
 }
 
 fn time_value(duration: Duration) -> TimeVal {
@@ -228,7 +264,8 @@ fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ApiError> {
     match serde_json::from_slice::<Answer<T>>(answer) {
         Ok(answer) => answer.into(),
         Err(error) => Err(ApiError::failed(format!(
-            "cannot decode the router's response; check that client and router have the same version: {error}"
+            "cannot decode the router's response; check that client and router have the same \
+             version: {error}"
         ))),
     }
 }
@@ -271,7 +308,9 @@ mod tests {
             let error = Client::new(path).call(&Request::Status).unwrap_err();
             assert_eq!(error.code, ErrorCode::NoRouter, "{error}");
         }
-        let error = Client::new("x".repeat(200)).call(&Request::Status).unwrap_err();
+        let error = Client::new("x".repeat(200))
+            .call(&Request::Status)
+            .unwrap_err();
         assert_eq!(error.code, ErrorCode::Usage);
     }
 }

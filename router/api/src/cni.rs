@@ -1,6 +1,7 @@
 //! The CNI plugin's requests and their responses. Each concerns one interface or address of a pod.
 //!
-//! Addresses, routes and MAC addresses are strings, as everywhere in this API; the router parses them.
+//! Addresses, routes and MAC addresses are strings, as everywhere in this API; the router parses
+//! them.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::Request;
 
-/// Identifies a pod interface by container ID and interface name, which together are unique on a host.
+/// Identifies a pod interface by container ID and interface name, which together are unique on a
+/// host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CniName {
@@ -30,7 +32,8 @@ pub struct CniAdd {
     pub network: String,
     /// The path of the namespace, only for logs and status; the router uses the descriptor.
     pub netns: String,
-    /// The bridge named in the CNI config. The router rejects the request if its own bridge has another name.
+    /// The bridge named in the CNI config. The router rejects the request if its own bridge has
+    /// another name.
     pub bridge: Option<String>,
     /// The MTU in bytes. It defaults to the router's MTU and cannot exceed it.
     pub mtu: Option<u32>,
@@ -38,17 +41,20 @@ pub struct CniAdd {
     pub mac: Option<String>,
     /// Whether to enable hairpin mode on the bridge port.
     pub hairpin: bool,
-    /// The addresses of the pod, each with or without a prefix length; if empty, the router allocates one.
+    /// The addresses of the pod, each with or without a prefix length; if empty, the router
+    /// allocates one.
     pub addresses: Vec<String>,
     /// The subnet from which the router allocates an address; by default the whole range.
     pub subnet: Option<String>,
-    /// The default gateway. Defaults to the host's address on the bridge, which is allocated if needed.
+    /// The default gateway. Defaults to the host's address on the bridge, which is allocated if
+    /// needed.
     pub gateway: Option<String>,
     /// The routes in the pod; by default one default route.
     pub routes: Option<Vec<CniRoute>>,
     /// Whether to masquerade the pod's traffic to external networks.
     pub ip_masq: bool,
-    /// The ports that the pod publishes on its host, each as `[ADDRESS:]HOST_PORT:CONTAINER_PORT/PROTOCOL`.
+    /// The ports that the pod publishes on its host, each as
+    /// `[ADDRESS:]HOST_PORT:CONTAINER_PORT/PROTOCOL`.
     #[serde(default)]
     pub ports: Vec<String>,
     /// How long to wait for an address, in milliseconds.
@@ -86,7 +92,8 @@ impl std::fmt::Display for PodName {
 pub struct CniRoute {
     /// The destination with its prefix length.
     pub dst: String,
-    /// The next hop. `None` means the default gateway in a request, and an on-link route in a response.
+    /// The next hop. `None` means the default gateway in a request, and an on-link route in a
+    /// response.
     pub gw: Option<String>,
 }
 
@@ -126,7 +133,8 @@ impl CniAttached {
     }
 }
 
-/// A request to allocate a pod's address without connecting the pod (IPAM-only plugin). Idempotent for a given `name`.
+/// A request to allocate a pod's address without connecting the pod (IPAM-only plugin). Idempotent
+/// for a given `name`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CniLease {
@@ -149,7 +157,8 @@ impl CniName {
     }
 }
 
-/// A CNI operation that is queued in a file while the router is down. The router runs it after restarting.
+/// A CNI operation that is queued in a file while the router is down. The router runs it after
+/// restarting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case")]
 pub enum PendingOperation {
@@ -171,8 +180,8 @@ impl PendingOperation {
         }
     }
 
-    /// Returns the name of the queue file for this operation. Identical operations get the same name, so duplicates are
-    /// queued only once.
+    /// Returns the name of the queue file for this operation. Identical operations get the same
+    /// name, so duplicates are queued only once.
     pub fn file(&self) -> String {
         let (prefix, name) = match self {
             Self::Del(name) => ("link", name),
@@ -197,8 +206,8 @@ fn escaped(name: &str) -> String {
 
 /// The directory of queued operations, next to the router's API socket.
 ///
-/// A process must hold an exclusive `flock` on the directory while it runs an operation. Otherwise a stale `DEL`
-/// could remove a pod that has been recreated in the meantime.
+/// A process must hold an exclusive `flock` on the directory while it runs an operation. Otherwise
+/// a stale `DEL` could remove a pod that has been recreated in the meantime.
 pub fn pending_directory(socket: &Path) -> PathBuf {
     socket.with_file_name("pending-del")
 }
@@ -209,11 +218,23 @@ mod tests {
 
     #[test]
     fn a_pending_file_name_cannot_escape_its_directory() {
-        let name = |ifname: &str| CniName { container: "c1".into(), ifname: ifname.into() };
+        let name = |ifname: &str| CniName {
+            container: "c1".into(),
+            ifname: ifname.into(),
+        };
         assert_eq!(PendingOperation::Del(name("eth0")).file(), "link-c1%2Feth0");
-        assert_eq!(PendingOperation::Release(name("eth0")).file(), "lease-c1%2Feth0");
-        assert_eq!(PendingOperation::Del(name("a.é")).file(), "link-c1%2Fa%2E%C3%A9");
-        let longest = CniName { container: "x".repeat(180), ifname: "é".repeat(7) };
+        assert_eq!(
+            PendingOperation::Release(name("eth0")).file(),
+            "lease-c1%2Feth0"
+        );
+        assert_eq!(
+            PendingOperation::Del(name("a.é")).file(),
+            "link-c1%2Fa%2E%C3%A9"
+        );
+        let longest = CniName {
+            container: "x".repeat(180),
+            ifname: "é".repeat(7),
+        };
         assert!(PendingOperation::Release(longest).file().len() <= 250);
     }
 }

@@ -17,33 +17,39 @@ pub struct DockerHeartbeat {
     pub error: Option<String>,
     /// The ids of the attachments whose containers were not given the router's DNS server.
     pub without_dns: BTreeSet<String>,
-    /// The ids of the attachments whose containers were given no DNS server, so that Docker may forward their queries
-    /// from the host. The response is [`Response::RestrictedDns`](crate::Response::RestrictedDns).
+    /// The ids of the attachments whose containers were given no DNS server, so that Docker may
+    /// forward their queries from the host. The response is
+    /// [`Response::RestrictedDns`](crate::Response::RestrictedDns).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with_host_resolver: BTreeSet<String>,
     /// The names that Docker has accepted and DNS cannot serve, by the id of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable_names: BTreeMap<String, BTreeSet<String>>,
-    /// The options that Docker has accepted and that do not work, by the id of the attachment. A container without an
-    /// attachment is listed by Docker's name for it, which starts with a slash.
+    /// The options that Docker has accepted and that do not work, by the id of the attachment. A
+    /// container without an attachment is listed by Docker's name for it, which starts with a
+    /// slash.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ignored_options: BTreeMap<String, Vec<IgnoredOption>>,
     /// The ids of the attachments whose containers have a static address.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with_static_address: BTreeSet<String>,
-    /// The ports that Docker publishes, as `ADDRESS:HOST_PORT:CONTAINER_PORT/PROTOCOL`, by the id of the attachment.
+    /// The ports that Docker publishes, as `ADDRESS:HOST_PORT:CONTAINER_PORT/PROTOCOL`, by the id
+    /// of the attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, Vec<String>>,
-    /// The paths at which a container's network namespace may be found, by the id of the attachment.
+    /// The paths at which a container's network namespace may be found, by the id of the
+    /// attachment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub namespaces: BTreeMap<String, Vec<PathBuf>>,
-    /// The subnets from which the Weft networks of this host allocate addresses, such as `10.32.0.0/12`.
+    /// The subnets from which the Weft networks of this host allocate addresses, such as
+    /// `10.32.0.0/12`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pools: BTreeSet<String>,
     /// The names of the Weft networks of this host.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub networks: BTreeSet<String>,
-    /// The subnet of each Weft network, by its name. Without `--subnet`, Docker lists only its first address.
+    /// The subnet of each Weft network, by its name. Without `--subnet`, Docker lists only its
+    /// first address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub subnets: BTreeMap<String, Ipv4Net>,
     /// The containers that the router compares with its own.

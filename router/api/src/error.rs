@@ -10,7 +10,8 @@ pub enum ErrorCode {
     Usage = 2,
     /// No router is listening on the socket.
     NoRouter = 3,
-    /// A temporary failure (no addresses yet, or waiting for a peer); the same request may succeed later.
+    /// A temporary failure (no addresses yet, or waiting for a peer); the same request may succeed
+    /// later.
     NotNow = 4,
     /// The request failed or was rejected. A code of a later version is read as this one.
     #[serde(other)]
@@ -30,12 +31,18 @@ pub struct ApiError {
 impl ApiError {
     /// A permanent failure: retrying will not help.
     pub fn failed(message: impl Into<String>) -> Self {
-        Self { code: ErrorCode::Failed, message: message.into() }
+        Self {
+            code: ErrorCode::Failed,
+            message: message.into(),
+        }
     }
 
     /// Creates the error for a malformed request.
     pub fn usage(message: impl Into<String>) -> Self {
-        Self { code: ErrorCode::Usage, message: message.into() }
+        Self {
+            code: ErrorCode::Usage,
+            message: message.into(),
+        }
     }
 
     /// Creates the error for a request that the router cannot decode.
@@ -47,11 +54,17 @@ impl ApiError {
 
     /// Creates the error for a socket on which no router is listening.
     pub fn no_router(message: impl Into<String>) -> Self {
-        Self { code: ErrorCode::NoRouter, message: message.into() }
+        Self {
+            code: ErrorCode::NoRouter,
+            message: message.into(),
+        }
     }
 
     /// A temporary failure: the same request may succeed later.
     pub fn not_now(message: impl Into<String>) -> Self {
-        Self { code: ErrorCode::NotNow, message: message.into() }
+        Self {
+            code: ErrorCode::NotNow,
+            message: message.into(),
+        }
     }
 }

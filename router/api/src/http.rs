@@ -1,4 +1,5 @@
-//! A minimal HTTP/1.1 client for the local router: one request per connection, and no chunked encoding.
+//! A minimal HTTP/1.1 client for the local router: one request per connection, and no chunked
+//! encoding.
 
 use std::{
     io::{self, Read, Write},
@@ -7,7 +8,8 @@ use std::{
 
 use crate::deadline::Deadline;
 
-/// The maximum response size in bytes: about ten times the size of the status document with 10,000 peers.
+/// The maximum response size in bytes: about ten times the size of the status document with 10,000
+/// peers.
 const RESPONSE_LIMIT: usize = 64 << 20;
 
 /// The maximum size of the status line and headers, in bytes.
@@ -24,8 +26,12 @@ pub(crate) fn post(
     deadline: Deadline,
 ) -> io::Result<Vec<u8>> {
     let head = format!(
-        "POST {path} HTTP/1.1\r\nHost: weft\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
-         Connection: close\r\n\r\n",
+        "POST {path} HTTP/1.1\r\n\
+         Host: weft\r\n\
+         Content-Type: application/json\r\n\
+         Content-Length: {}\r\n\
+         Connection: close\r\n\
+         \r\n",
         body.len()
     );
     stream.set_write_timeout(Some(deadline.left()?))?;
@@ -55,21 +61,35 @@ pub(crate) fn post(
 fn body_start(received: &[u8]) -> io::Result<Option<usize>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADER_LIMIT];
     let mut response = httparse::Response::new(&mut headers);
-    let head = match response.parse(received).map_err(|error| malformed(&error.to_string()))? {
+    let head = match response
+        .parse(received)
+        .map_err(|error| malformed(&error.to_string()))?
+    {
         httparse::Status::Complete(head) => head,
         httparse::Status::Partial if received.len() > HEAD_LIMIT => {
             return Err(malformed("headers too large"));
         }
         httparse::Status::Partial => return Ok(None),
     };
-    let length = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
-    let length = length.and_then(|header| std::str::from_utf8(header.value).ok()?.parse::<usize>().ok());
+    let length = response
+        .headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case("content-length"));
+    let length = length.and_then(|header| {
+        std::str::from_utf8(header.value)
+            .ok()?
+            .parse::<usize>()
+            .ok()
+    });
     let length = length.ok_or_else(|| malformed("missing Content-Length header"))?;
     Ok((received.len() - head >= length).then_some(head))
 }
 
 fn malformed(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("malformed response: {what}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("malformed response: {what}"),
+    )
 }
 
 #[cfg(test)]

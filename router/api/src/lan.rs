@@ -24,7 +24,8 @@ pub struct Published {
     /// The peer name of that host. Nicknames need not be unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// The number of containers that can serve; `None` for a Kubernetes service, whose pods kube-proxy chooses.
+    /// The number of containers that can serve; `None` for a Kubernetes service, whose pods
+    /// kube-proxy chooses.
     #[serde(default)]
     pub serving: Option<usize>,
     /// The containers that have the backend's name, but get no new clients.
@@ -75,7 +76,8 @@ pub struct Route {
 /// The VIPs requested through Kubernetes objects, as seen by one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vips {
-    /// Service VIPs. The router only claims these addresses; kube-proxy forwards their connections to pods.
+    /// Service VIPs. The router only claims these addresses; kube-proxy forwards their connections
+    /// to pods.
     pub services: Vec<ServiceAddress>,
     /// Egress VIPs.
     pub egress: Vec<PodEgress>,
@@ -120,8 +122,8 @@ pub struct PodAddresses {
 pub struct FixedAddress {
     /// The `NAMESPACE/NAME` key under which the address is reserved.
     pub name: String,
-    /// Whether the pod waits indefinitely for its static IP to become free. If false, the pod gets a different address
-    /// after a timeout.
+    /// Whether the pod waits indefinitely for its static IP to become free. If false, the pod gets
+    /// a different address after a timeout.
     pub strict: bool,
 }
 
@@ -133,6 +135,7 @@ pub struct PodEgress {
     pub address: IpAddr,
     /// The Kubernetes object that requested the VIP, for display.
     pub name: String,
-    /// `NAMESPACE/NAME` of each pod on this node that uses the VIP, including pods that have not started yet.
+    /// `NAMESPACE/NAME` of each pod on this node that uses the VIP, including pods that have not
+    /// started yet.
     pub pods: BTreeSet<String>,
 }

@@ -2,23 +2,29 @@
 //!
 //! The router listens on two Unix sockets with mode 0600. Each connection carries one request.
 //!
-//! - The API socket (`weft.sock`) speaks HTTP/1.1 with JSON: `POST /v1/call` with a [`Request`] returns an [`Answer`]
-//!   ([`Client::call`]).
-//! - The attach socket (`weft-attach.sock`) is of type `SOCK_SEQPACKET`: a packet with a [`Request`] in JSON and two
-//!   file descriptors ([`Descriptors`]) is answered by a packet with an [`Answer`] ([`Client::call_with`]).
+//! - The API socket (`weft.sock`) speaks HTTP/1.1 with JSON: `POST /v1/call` with a [`Request`]
+//!   returns an [`Answer`] ([`Client::call`]).
+//! - The attach socket (`weft-attach.sock`) is of type `SOCK_SEQPACKET`: a packet with a
+//!   [`Request`] in JSON and two file descriptors ([`Descriptors`]) is answered by a packet with an
+//!   [`Answer`] ([`Client::call_with`]).
 //!
-//! The crate needs no async runtime, because the CNI plugin that uses it runs only for milliseconds.
+//! The crate needs no async runtime, because the CNI plugin that uses it runs only for
+//! milliseconds.
 //!
 //! # Across versions
 //!
-//! During an upgrade or a rollback, the router and its clients differ in version. `tests/golden/*/api` pins these rules:
+//! During an upgrade or a rollback, the router and its clients differ in version.
+//! `tests/golden/*/api` pins these rules:
 //!
-//! - **A request is honoured or refused.** The router refuses an unknown verb, field or value, and names it. So a new
-//!   field has `#[serde(default, skip_serializing_if = …)]`, and a client that does not use it still works with an older
-//!   router. Only what is merely displayed may have unknown fields: [`Problem`], [`PodName`] and [`DockerHeartbeat`].
-//! - **A response is read as far as it is understood.** Unknown fields are skipped, and a new field has
-//!   `#[serde(default)]`. An unknown enum value is read as `Unknown`, [`ErrorCode::Failed`] or [`Severity::Error`].
-//! - A verb keeps its variant of [`Response`]. Policies and routes are never read in part, because clients act on them.
+//! - **A request is honoured or refused.** The router refuses an unknown verb, field or value, and
+//!   names it. So a new field has `#[serde(default, skip_serializing_if = …)]`, and a client that
+//!   does not use it still works with an older router. Only what is merely displayed may have
+//!   unknown fields: [`Problem`], [`PodName`] and [`DockerHeartbeat`].
+//! - **A response is read as far as it is understood.** Unknown fields are skipped, and a new field
+//!   has `#[serde(default)]`. An unknown enum value is read as `Unknown`, [`ErrorCode::Failed`] or
+//!   [`Severity::Error`].
+//! - A verb keeps its variant of [`Response`]. Policies and routes are never read in part, because
+//!   clients act on them.
 //!
 //! # Example
 //!
@@ -65,7 +71,8 @@ pub use docker::{DockerContainer, DockerHeartbeat, IgnoredOption, StoppedContain
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{
-    Egress, FixedAddress, IdleBackend, PodAddresses, PodEgress, Published, Route, ServiceAddress, Vips,
+    Egress, FixedAddress, IdleBackend, PodAddresses, PodEgress, Published, Route, ServiceAddress,
+    Vips,
 };
 pub use membership::{
     Founded, IssuedToken, JoinedHost, ListedToken, RemovedPeer, Role, Sensitive, TokenState,
@@ -76,22 +83,25 @@ pub use names::{
     parse_full_name, project_namespace, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
-pub use policy::{DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies};
+pub use policy::{
+    DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies,
+};
 pub use reach::{Endpoint, OutOfRotation, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
 pub use settings::LaunchSettings;
 pub use sibling::sibling_program;
 pub use status::{
-    Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, DialError,
-    Direction, Duplicate, Health, Ipam, IpamState, Owner, Peer, PeerProblem, Settlement, Status, ThisPeer,
-    Transport,
+    Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath,
+    DialError, Direction, Duplicate, Health, Ipam, IpamState, Owner, Peer, PeerProblem, Settlement,
+    Status, ThisPeer, Transport,
 };
 pub use sys::receive;
 pub use token::{Token, TokenError};
 pub use weft_policy::{ContainerLabels, selectable_labels};
 pub use weft_problem::{
-    Check, Code, Command, Diagnosis, DropReason, Finding, Host, Installation, Problem, Remedy, Severity,
+    Check, Code, Command, Diagnosis, DropReason, Finding, Host, Installation, Problem, Remedy,
+    Severity,
 };
 
 /// The path of the router's API socket, unless it is configured.

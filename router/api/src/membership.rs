@@ -44,7 +44,8 @@ pub struct IssuedToken {
     pub keys: Vec<Sensitive>,
     /// Addresses of routers in the other sites, each with the name of its site.
     pub other_sites: Vec<(String, SocketAddr)>,
-    /// Addresses of the issuer and of other routers in its site, each with whether that is a gateway.
+    /// Addresses of the issuer and of other routers in its site, each with whether that is a
+    /// gateway.
     #[serde(default)]
     pub this_site: Vec<(SocketAddr, bool)>,
 }

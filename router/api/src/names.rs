@@ -1,8 +1,9 @@
 //! Container names for DNS service discovery.
 //!
-//! A name belongs to a *namespace*: the container's Compose project or Kubernetes namespace, or the value of `--namespace`.
-//! The *full name* of `db` in the namespace `shop` is `db.shop`. Routers store and gossip only full names, so names in
-//! different namespaces never collide. Other DNS names, such as `xmpp.meet.example`, are in a [`Registration`].
+//! A name belongs to a *namespace*: the container's Compose project or Kubernetes namespace, or the
+//! value of `--namespace`. The *full name* of `db` in the namespace `shop` is `db.shop`. Routers
+//! store and gossip only full names, so names in different namespaces never collide. Other DNS
+//! names, such as `xmpp.meet.example`, are in a [`Registration`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,22 +32,25 @@ const DOMAIN_LIMIT: usize = 253;
 /// The most full names that a container can have.
 pub const NAMES_LIMIT: usize = 32;
 
-/// What a runtime adds to a container's full names for service discovery. Policies do not depend on it. All names are in
-/// the form that [`dns_name`] returns.
+/// What a runtime adds to a container's full names for service discovery. Policies do not depend on
+/// it. All names are in the form that [`dns_name`] returns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Registration {
-    /// At most [`Self::ALIAS_LIMIT`] DNS names, without the namespace. Reverse lookups prefer them, in this order. They may
-    /// repeat the container's other names.
+    /// At most [`Self::ALIAS_LIMIT`] DNS names, without the namespace. Reverse lookups prefer them,
+    /// in this order. They may repeat the container's other names.
     pub aliases: Vec<String>,
-    /// The name of the runtime's network. The containers of one network resolve each other's names across namespaces.
+    /// The name of the runtime's network. The containers of one network resolve each other's names
+    /// across namespaces.
     pub network: Option<String>,
-    /// Those of the full names that are host names or aliases, and so stay inside `network`. They lack the namespace.
+    /// Those of the full names that are host names or aliases, and so stay inside `network`. They
+    /// lack the namespace.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub network_only: Vec<String>,
     /// Whether the container should get new clients.
     pub health: Health,
-    /// Whether all networks of the container are internal. The router then forwards none of its DNS queries.
+    /// Whether all networks of the container are internal. The router then forwards none of its DNS
+    /// queries.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_internal: bool,
 }
@@ -55,9 +59,13 @@ impl Registration {
     /// The most aliases that a container can have.
     pub const ALIAS_LIMIT: usize = 256;
 
-    /// Returns what to send instead after `refusal`, if that comes from a router that does not know `network_only`.
+    /// Returns what to send instead after `refusal`, if that comes from a router that does not know
+    /// `network_only`.
     pub fn for_older_router(&self, refusal: &ApiError) -> Option<Self> {
-        refusal.message.contains("`network_only`").then(|| Self { network_only: Vec::new(), ..self.clone() })
+        refusal.message.contains("`network_only`").then(|| Self {
+            network_only: Vec::new(),
+            ..self.clone()
+        })
     }
 }
 
@@ -78,7 +86,8 @@ impl RuntimeNames {
     /// The most characters of a malformed name that are kept.
     const SHOWN_LENGTH: usize = 100;
 
-    /// Divides the names of a container in `namespace`. Reverse lookups prefer its `own` names, in their order.
+    /// Divides the names of a container in `namespace`. Reverse lookups prefer its `own` names, in
+    /// their order.
     pub fn new<'a>(
         own: impl IntoIterator<Item = &'a str>,
         others: impl IntoIterator<Item = &'a str>,
@@ -88,32 +97,52 @@ impl RuntimeNames {
         let mut names = Self::default();
         for (given, is_own) in own.chain(others.into_iter().map(|name| (name, false))) {
             let Some(name) = dns_name(given) else {
-                names.unusable.insert(given.chars().take(Self::SHOWN_LENGTH).collect());
+                names
+                    .unusable
+                    .insert(given.chars().take(Self::SHOWN_LENGTH).collect());
                 continue;
             };
-            let name = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')).unwrap_or(&name);
+            let name = name
+                .strip_suffix(DNS_DOMAIN)
+                .and_then(|name| name.strip_suffix('.'))
+                .unwrap_or(&name);
             let full = container_name(name).map(|name| full_name(&name, namespace));
-            let full = full.filter(|full| names.full.len() < NAMES_LIMIT || names.full.contains(full));
+            let full =
+                full.filter(|full| names.full.len() < NAMES_LIMIT || names.full.contains(full));
             if (is_own || full.is_none()) && names.aliases.iter().all(|known| known != name) {
                 names.aliases.push(name.to_owned());
             }
             names.full.extend(full);
         }
-        names.unusable.extend(names.aliases.drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..));
+        names.unusable.extend(
+            names
+                .aliases
+                .drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..),
+        );
         names
     }
 
-    /// Confines all full names to the container's network, except these: its name, its ID and its service.
+    /// Confines all full names to the container's network, except these: its name, its ID and its
+    /// service.
     #[must_use]
     pub fn confine_except(mut self, proper: &[Option<&str>]) -> Self {
-        let is_proper = |name: &str| proper.iter().flatten().any(|proper| proper.eq_ignore_ascii_case(name));
+        let is_proper = |name: &str| {
+            proper
+                .iter()
+                .flatten()
+                .any(|proper| proper.eq_ignore_ascii_case(name))
+        };
         let short = self.full.iter().map(|full| split_name(full).0);
-        self.network_only = short.filter(|name| !is_proper(name)).map(str::to_owned).collect();
+        self.network_only = short
+            .filter(|name| !is_proper(name))
+            .map(str::to_owned)
+            .collect();
         self
     }
 }
 
-/// Returns the value of [`Registration::network`] for a runtime's network. A name that is no DNS name is hashed.
+/// Returns the value of [`Registration::network`] for a runtime's network. A name that is no DNS
+/// name is hashed.
 pub fn network_name(network: &str) -> String {
     dns_name(network).unwrap_or_else(|| format!("network-{:016x}", fnv1a(network)))
 }
@@ -124,12 +153,13 @@ pub fn project_namespace(project: &str) -> String {
 }
 
 fn fnv1a(text: &str) -> u64 {
-    text.bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    })
 }
 
-/// Returns a domain name in lowercase and without a final dot. `None` unless it has at most 253 bytes, in labels of 1
-/// to 63 letters, digits, hyphens and underscores.
+/// Returns a domain name in lowercase and without a final dot. `None` unless it has at most 253
+/// bytes, in labels of 1 to 63 letters, digits, hyphens and underscores.
 pub fn dns_name(name: &str) -> Option<String> {
     let name = name.strip_suffix('.').unwrap_or(name);
     (name.len() <= DOMAIN_LIMIT && name.split('.').all(is_label)).then(|| name.to_ascii_lowercase())
@@ -140,35 +170,46 @@ fn is_label(label: &str) -> bool {
     (1..=LABEL_LIMIT).contains(&label.len()) && label.bytes().all(letter)
 }
 
-/// Validates a container name and returns it in lowercase. `None` unless it is a single DNS label of letters, digits,
-/// hyphens and underscores, without a hyphen at either end.
+/// Validates a container name and returns it in lowercase. `None` unless it is a single DNS label
+/// of letters, digits, hyphens and underscores, without a hyphen at either end.
 pub fn container_name(name: &str) -> Option<String> {
-    (is_label(name) && !name.starts_with('-') && !name.ends_with('-')).then(|| name.to_ascii_lowercase())
+    (is_label(name) && !name.starts_with('-') && !name.ends_with('-'))
+        .then(|| name.to_ascii_lowercase())
 }
 
-/// Returns the default name of a container: the name of its network namespace, if that is in `/run/netns`.
+/// Returns the default name of a container: the name of its network namespace, if that is in
+/// `/run/netns`.
 pub fn default_name(netns: &Path) -> Option<String> {
-    let name = netns.file_name().filter(|_| netns.parent() == Some(Path::new(crate::netns::NAMES)))?;
+    let name = netns
+        .file_name()
+        .filter(|_| netns.parent() == Some(Path::new(crate::netns::NAMES)))?;
     container_name(name.to_str()?)
 }
 
 /// Returns the full name of a container: `NAME.NAMESPACE`, or only `NAME` if it is in no namespace.
 pub fn full_name(name: &str, namespace: Option<&str>) -> String {
-    namespace.map_or_else(|| name.to_owned(), |namespace| format!("{name}.{namespace}"))
+    namespace.map_or_else(
+        || name.to_owned(),
+        |namespace| format!("{name}.{namespace}"),
+    )
 }
 
 /// Splits a full name into the name and its namespace.
 pub fn split_name(full: &str) -> (&str, Option<&str>) {
-    full.split_once('.').map_or((full, None), |(name, namespace)| (name, Some(namespace)))
+    full.split_once('.')
+        .map_or((full, None), |(name, namespace)| (name, Some(namespace)))
 }
 
 /// Returns a full name in lowercase; `None` unless [`container_name`] accepts both its parts.
 pub fn parse_full_name(full: &str) -> Option<String> {
-    full.splitn(2, '.').all(|part| container_name(part).is_some()).then(|| full.to_ascii_lowercase())
+    full.splitn(2, '.')
+        .all(|part| container_name(part).is_some())
+        .then(|| full.to_ascii_lowercase())
 }
 
-/// Sorts the full names of a container so that the one by which people know it comes first: the shortest that is not a
-/// Docker ID. A Compose container has three names: those of its service and of the container, and its ID.
+/// Sorts the full names of a container so that the one by which people know it comes first: the
+/// shortest that is not a Docker ID. A Compose container has three names: those of its service and
+/// of the container, and its ID.
 pub fn best_name_first(names: impl IntoIterator<Item = impl Into<String>>) -> Vec<String> {
     let mut names: Vec<String> = names.into_iter().map(Into::into).collect();
     names.sort_by_key(|name| (is_short_id(split_name(name).0), name.len()));
@@ -186,8 +227,8 @@ impl Attachment {
         self.netns.starts_with(DOCKER_NETNS)
     }
 
-    /// Returns what to call the container in a message: the name that its runtime knows it by, else the path of its
-    /// namespace, else its id.
+    /// Returns what to call the container in a message: the name that its runtime knows it by, else
+    /// the path of its namespace, else its id.
     pub fn display_name(&self) -> String {
         match (&self.pod, self.names.first()) {
             (Some(pod), _) => pod.to_string(),
@@ -204,15 +245,34 @@ mod tests {
 
     #[test]
     fn the_service_name_comes_first_and_the_docker_id_last() {
-        let names =
-            best_name_first(["0c97fabc4ac4.shop", "recommendations.shop", "shop-recommendations-1.shop"]);
-        assert_eq!(names, ["recommendations.shop", "shop-recommendations-1.shop", "0c97fabc4ac4.shop"]);
+        let names = best_name_first([
+            "0c97fabc4ac4.shop",
+            "recommendations.shop",
+            "shop-recommendations-1.shop",
+        ]);
+        assert_eq!(
+            names,
+            [
+                "recommendations.shop",
+                "shop-recommendations-1.shop",
+                "0c97fabc4ac4.shop"
+            ]
+        );
     }
 
     #[test]
     fn only_a_namespace_that_ip_netns_knows_gives_its_name() {
-        assert_eq!(default_name("/run/netns/C1".as_ref()).as_deref(), Some("c1"));
-        for other in ["/proc/7/ns/net", "/run/docker/netns/1234", "/run/netns/c.1", "ping-7", ""] {
+        assert_eq!(
+            default_name("/run/netns/C1".as_ref()).as_deref(),
+            Some("c1")
+        );
+        for other in [
+            "/proc/7/ns/net",
+            "/run/docker/netns/1234",
+            "/run/netns/c.1",
+            "ping-7",
+            "",
+        ] {
             assert_eq!(default_name(other.as_ref()), None, "{other}");
         }
     }
@@ -221,7 +281,15 @@ mod tests {
     fn a_name_is_one_lowercase_label() {
         assert_eq!(container_name("Web-1").as_deref(), Some("web-1"));
         assert_eq!(container_name("my_app").as_deref(), Some("my_app"));
-        for bad in ["", "web.example", "-web", "web-", "web 1", "wéb", &"x".repeat(64)] {
+        for bad in [
+            "",
+            "web.example",
+            "-web",
+            "web-",
+            "web 1",
+            "wéb",
+            &"x".repeat(64),
+        ] {
             assert_eq!(container_name(bad), None, "{bad}");
         }
     }

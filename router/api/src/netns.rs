@@ -1,8 +1,9 @@
 //! Opens a network namespace and the two file descriptors that the router needs to configure it.
 //!
-//! The router may run in a container that sees neither the path of the namespace nor its process. So the client opens
-//! the namespace and passes on two descriptors: the namespace itself, into which the router moves one end of a veth
-//! pair, and a netlink socket from inside the namespace, through which the router sets addresses and routes.
+//! The router may run in a container that sees neither the path of the namespace nor its process.
+//! So the client opens the namespace and passes on two descriptors: the namespace itself, into
+//! which the router moves one end of a veth pair, and a netlink socket from inside the namespace,
+//! through which the router sets addresses and routes.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -83,7 +84,8 @@ impl From<NetnsError> for ApiError {
 }
 
 impl Namespace {
-    /// Turns a path, a name under `/run/netns`, or `pid:N` into a path. The path does not have to exist.
+    /// Turns a path, a name under `/run/netns`, or `pid:N` into a path. The path does not have to
+    /// exist.
     ///
     /// # Errors
     ///
@@ -111,8 +113,11 @@ impl Namespace {
         let path = Self::locate(name)?;
         let refused = |reason| not_opened(&path, reason);
         // Without `O_NONBLOCK`, the call would block if the path is a FIFO.
-        let file =
-            OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path).map_err(refused)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open(&path)
+            .map_err(refused)?;
         if !is_network_namespace(&file).map_err(refused)? {
             return Err(NetnsError::NotOne(path));
         }
@@ -139,7 +144,10 @@ impl Namespace {
         match is_own(&self.file) {
             Ok(false) => Ok(()),
             Ok(true) => Err(NetnsError::Own(self.path.clone())),
-            Err(reason) => Err(NetnsError::Refused { path: self.path.clone(), reason }),
+            Err(reason) => Err(NetnsError::Refused {
+                path: self.path.clone(),
+                reason,
+            }),
         }
     }
 
@@ -150,9 +158,15 @@ impl Namespace {
     /// `Own` if this is the calling process's own namespace, and `Refused` if a system call fails.
     pub fn into_descriptors(self) -> Result<Descriptors, NetnsError> {
         self.refuse_own()?;
-        let refused = |reason| NetnsError::Refused { path: self.path, reason };
+        let refused = |reason| NetnsError::Refused {
+            path: self.path,
+            reason,
+        };
         let netlink = netlink_inside(&self.file).map_err(refused)?;
-        Ok(Descriptors { netns: self.file.into(), netlink })
+        Ok(Descriptors {
+            netns: self.file.into(),
+            netlink,
+        })
     }
 }
 
@@ -164,10 +178,16 @@ impl AsFd for Namespace {
 
 /// Converts the error from opening a namespace file.
 fn not_opened(path: &Path, reason: io::Error) -> NetnsError {
-    if matches!(reason.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) {
+    if matches!(
+        reason.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+    ) {
         NetnsError::Missing(path.to_owned())
     } else {
-        NetnsError::Refused { path: path.to_owned(), reason }
+        NetnsError::Refused {
+            path: path.to_owned(),
+            reason,
+        }
     }
 }
 
@@ -193,16 +213,26 @@ pub fn is_own(namespace: &impl AsFd) -> io::Result<bool> {
     Ok((own.dev(), own.ino()) == (other.st_dev, other.st_ino))
 }
 
-/// Opens a route netlink socket inside a namespace. A temporary thread calls `setns`, so the caller is unaffected.
+/// Opens a route netlink socket inside a namespace. A temporary thread calls `setns`, so the caller
+/// is unaffected.
 fn netlink_inside(namespace: &File) -> io::Result<OwnedFd> {
     let inside = || -> io::Result<OwnedFd> {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
         let flags = SockFlag::SOCK_CLOEXEC;
-        Ok(socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?)
+        Ok(socket(
+            AddressFamily::Netlink,
+            SockType::Raw,
+            flags,
+            SockProtocol::NetlinkRoute,
+        )?)
     };
     thread::scope(|scope| {
-        let thread = thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, inside)?;
-        thread.join().unwrap_or_else(|_| Err(io::Error::other("network namespace helper thread panicked")))
+        let thread = thread::Builder::new()
+            .name("netns".to_owned())
+            .spawn_scoped(scope, inside)?;
+        thread
+            .join()
+            .unwrap_or_else(|_| Err(io::Error::other("network namespace helper thread panicked")))
     })
 }
 
@@ -221,14 +251,20 @@ mod tests {
             assert_eq!(Namespace::locate(name).unwrap(), Path::new(path));
         }
         for name in ["", ".", "..", "pid:", "pid:x", "pid:-1", "a\0b"] {
-            assert!(matches!(Namespace::locate(name), Err(NetnsError::Malformed(_))), "{name}");
+            assert!(
+                matches!(Namespace::locate(name), Err(NetnsError::Malformed(_))),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn other_files_are_refused_by_name() {
         let error = Namespace::open("weft-test-no-such-name").unwrap_err();
-        assert_eq!(error.to_string(), "no network namespace at /run/netns/weft-test-no-such-name");
+        assert_eq!(
+            error.to_string(),
+            "no network namespace at /run/netns/weft-test-no-such-name"
+        );
         let error = Namespace::open("/etc/passwd").unwrap_err();
         assert_eq!(error.to_string(), "/etc/passwd is not a network namespace");
         let error = Namespace::open("/etc/passwd/x").unwrap_err();

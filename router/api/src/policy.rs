@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use weft_policy::{Node, PodChanges, Policies};
 
-/// The policies that `weft-kube` sends. Those of a later version reach the router too, so that it can report them.
+/// The policies that `weft-kube` sends. Those of a later version reach the router too, so that it
+/// can report them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum SentPolicies {
@@ -30,15 +31,16 @@ pub struct PolicyUpdate {
     pub since: Option<u64>,
     /// The revision after the update.
     pub revision: u64,
-    /// The policies; `None` if they are unchanged. Their endpoints are the local pods, the nodes and the
-    /// [identities](weft_policy::Identity) of all other pods.
+    /// The policies; `None` if they are unchanged. Their endpoints are the local pods, the nodes
+    /// and the [identities](weft_policy::Identity) of all other pods.
     pub policies: Option<SentPolicies>,
-    /// The nodes that belong to `policies`. Only the router of a node can announce the addresses of its pods.
+    /// The nodes that belong to `policies`. Only the router of a node can announce the addresses of
+    /// its pods.
     pub nodes: Vec<Node>,
     /// The changes to the pods on other nodes.
     pub pods: PodChanges,
-    /// The UIDs of all local pods that may start. A pod is listed once the router has every policy that was created
-    /// before the pod.
+    /// The UIDs of all local pods that may start. A pod is listed once the router has every policy
+    /// that was created before the pod.
     pub confirmed: BTreeSet<String>,
 }
 
@@ -67,8 +69,8 @@ pub struct PolicyVerdict {
     pub allowed: bool,
     /// The policies that deny the connection, or a message saying that no policy denies it.
     pub reason: String,
-    /// The hosts that would have to enforce the verdict, but have other policies. Unless this is empty, the connection
-    /// may fare differently.
+    /// The hosts that would have to enforce the verdict, but have other policies. Unless this is
+    /// empty, the connection may fare differently.
     #[serde(default)]
     pub lagging: Vec<String>,
 }
@@ -76,7 +78,8 @@ pub struct PolicyVerdict {
 /// How far the network policies are in force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyStatus {
-    /// The hash of this router's applied policies, as 16 hex digits; `None` while it does not know them.
+    /// The hash of this router's applied policies, as 16 hex digits; `None` while it does not know
+    /// them.
     pub hash: Option<String>,
     /// The nicknames of the hosts whose kernels do not enforce them.
     pub lagging: Vec<String>,
@@ -97,7 +100,8 @@ pub struct DeniedConnection {
     pub port: String,
     /// The source port; 0 for a protocol without ports.
     pub from_port: u16,
-    /// The policy that denied the connection. If it was denied by default, all policies that could have allowed it.
+    /// The policy that denied the connection. If it was denied by default, all policies that could
+    /// have allowed it.
     pub policy: String,
     /// `ingress` or `egress`.
     pub direction: String,

@@ -1,4 +1,5 @@
-//! Responses for `weft ping` and `weft capture`: peer reachability, and the location of each address.
+//! Responses for `weft ping` and `weft capture`: peer reachability, and the location of each
+//! address.
 
 use std::net::IpAddr;
 

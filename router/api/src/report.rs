@@ -26,20 +26,32 @@ pub struct Report {
 }
 
 impl Report {
-    /// Removes the values of container labels, because users put credentials into them. Their keys stay.
+    /// Removes the values of container labels, because users put credentials into them. Their keys
+    /// stay.
     pub fn remove_label_values(&mut self) {
         let attachments = self.status.attachments.iter_mut();
-        attachments.flat_map(|one| one.labels.values_mut()).for_each(String::clear);
-        let problems = self.status.problems.iter_mut().chain(&mut self.doctor.problems);
+        attachments
+            .flat_map(|one| one.labels.values_mut())
+            .for_each(String::clear);
+        let problems = self
+            .status
+            .problems
+            .iter_mut()
+            .chain(&mut self.doctor.problems);
         let commands = problems.flat_map(|problem| &mut problem.remedy.commands);
-        commands.flat_map(|command| &mut command.argv).chain(&mut self.log).for_each(end_at_label_value);
+        commands
+            .flat_map(|command| &mut command.argv)
+            .chain(&mut self.log)
+            .for_each(end_at_label_value);
     }
 }
 
 /// Cuts off a text after its first `--label=KEY=`, with which a remedy attaches a container again.
 fn end_at_label_value(text: &mut String) {
     const FLAG: &str = "--label=";
-    let Some(key) = text.find(FLAG).map(|at| at + FLAG.len()) else { return };
+    let Some(key) = text.find(FLAG).map(|at| at + FLAG.len()) else {
+        return;
+    };
     if let Some(length) = text[key..].find('=') {
         text.truncate(key + length + 1);
     }
@@ -50,7 +62,8 @@ fn end_at_label_value(text: &mut String) {
 pub struct Metrics {
     /// The status document.
     pub status: Status,
-    /// Every counter. Counters with the same name are next to each other and have the same label names.
+    /// Every counter. Counters with the same name are next to each other and have the same label
+    /// names.
     pub counters: Vec<Counter>,
     /// Milliseconds since the last message from any peer; `None` if there has been none.
     #[serde(default)]
@@ -58,8 +71,8 @@ pub struct Metrics {
     /// The latency histograms of CNI calls.
     #[serde(default)]
     pub cni: Vec<CallTimes>,
-    /// The most recently removed attachments, each with a sequence number. Numbering starts at 1 when the router
-    /// starts.
+    /// The most recently removed attachments, each with a sequence number. Numbering starts at 1
+    /// when the router starts.
     #[serde(default)]
     pub detached: Vec<(u64, Attachment)>,
     /// The frames that network policies have dropped, by reason. [`Status::drops`] has all others.
@@ -82,7 +95,8 @@ pub struct CallTimes {
     pub failures: u64,
     /// The total duration of all calls, in seconds.
     pub seconds: f64,
-    /// The histogram buckets: each has an upper bound in seconds and a count. The counts are not cumulative.
+    /// The histogram buckets: each has an upper bound in seconds and a count. The counts are not
+    /// cumulative.
     pub buckets: Vec<(f64, u64)>,
     /// The number of calls that exceeded the last bucket.
     pub overflow: u64,
@@ -109,7 +123,10 @@ mod tests {
     fn a_command_keeps_only_the_key_of_a_label() {
         for (text, kept) in [
             ("--label=token=a=b", "--label=token="),
-            ("run weft attach '--label=token=a b' --label=more=c", "run weft attach '--label=token="),
+            (
+                "run weft attach '--label=token=a b' --label=more=c",
+                "run weft attach '--label=token=",
+            ),
             ("--name=web", "--name=web"),
         ] {
             let mut text = text.to_owned();

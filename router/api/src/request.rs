@@ -1,7 +1,7 @@
 //! The requests to the router: one variant for each command.
 //!
-//! Peers, addresses and subnets are strings, as the user typed them. The router validates them itself, because
-//! clients other than `weft` may use the socket.
+//! Peers, addresses and subnets are strings, as the user typed them. The router validates them
+//! itself, because clients other than `weft` may use the socket.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use weft_policy::ContainerLabels;
 
 use crate::{
-    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace, PodAddresses,
-    PolicyUpdate, Problem, Registration, Sensitive, SentPolicies, ServiceAddress,
+    ApiError, Attachment, CniAdd, CniLease, CniName, Descriptors, DockerHeartbeat, Namespace,
+    PodAddresses, PolicyUpdate, Problem, Registration, Sensitive, SentPolicies, ServiceAddress,
 };
 
 /// Longest timeout of any request, in milliseconds: one hour.
@@ -24,7 +24,8 @@ pub enum Request {
     /// The status document; answered with `Response::Status`.
     #[serde(deserialize_with = "no_fields")]
     Status,
-    /// Collect the diagnostic data for a bug report, without secrets; answered with `Response::Report`.
+    /// Collect the diagnostic data for a bug report, without secrets; answered with
+    /// `Response::Report`.
     #[serde(deserialize_with = "no_fields")]
     Report,
     /// Status and counters for `/metrics`; answered with `Response::Metrics`.
@@ -45,8 +46,9 @@ pub enum Request {
         /// The addresses, exactly as they were given to `PeerAdd`.
         peers: Vec<String>,
     },
-    /// Inherit a peer's addresses. An admin also locks a member out; otherwise a majority of all routers must have lost
-    /// the peer. Answered with `Response::Removed`, or `NotNow` without that majority.
+    /// Inherit a peer's addresses. An admin also locks a member out; otherwise a majority of all
+    /// routers must have lost the peer. Answered with `Response::Removed`, or `NotNow` without that
+    /// majority.
     PeerRemove {
         /// The peer's name or nickname.
         name: String,
@@ -56,9 +58,9 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         may_return: bool,
     },
-    /// Remove each listed peer that a majority of all routers has lost, and inherit its addresses. Meant for
-    /// controllers that know which hosts are permanently gone. Answered with `Response::Done`, one line per removed
-    /// peer, or `NotNow` if none was removed.
+    /// Remove each listed peer that a majority of all routers has lost, and inherit its addresses.
+    /// Meant for controllers that know which hosts are permanently gone. Answered with
+    /// `Response::Done`, one line per removed peer, or `NotNow` if none was removed.
     PeerRemoveLost {
         /// The names of the peers to remove.
         names: Vec<String>,
@@ -68,7 +70,8 @@ pub enum Request {
         /// The peer's name or nickname.
         name: String,
     },
-    /// Authorize the hosts that have joined with a valid token; answered with `Response::Authorized`.
+    /// Authorize the hosts that have joined with a valid token; answered with
+    /// `Response::Authorized`.
     #[serde(deserialize_with = "no_fields")]
     PeerAuthorize,
     /// Issue a join token; answered with `Response::Token`.
@@ -88,7 +91,8 @@ pub enum Request {
         /// The token's ID.
         id: String,
     },
-    /// Present a token to the peers; answered with `Response::Joined`. It can be repeated until the router is authorized.
+    /// Present a token to the peers; answered with `Response::Joined`. It can be repeated until the
+    /// router is authorized.
     Join {
         /// As in [`IssuedToken::keys`](crate::IssuedToken::keys).
         keys: Vec<Sensitive>,
@@ -103,13 +107,14 @@ pub enum Request {
         /// The request.
         request: Box<Self>,
     },
-    /// Sign and write cluster entries, all or none. Answered with `Response::Written` once they are in effect on this host.
+    /// Sign and write cluster entries, all or none. Answered with `Response::Written` once they are
+    /// in effect on this host.
     SetClusterEntries {
         /// The encoded entries, in hex.
         entries: Vec<String>,
     },
-    /// Check that no entry that was written on this host has lost against a concurrent write, as far as this host knows
-    /// by now. Answered with `Response::Done`.
+    /// Check that no entry that was written on this host has lost against a concurrent write, as
+    /// far as this host knows by now. Answered with `Response::Done`.
     VerifyClusterEntries {
         /// The entries, as they were submitted.
         entries: Vec<String>,
@@ -117,15 +122,17 @@ pub enum Request {
     /// List the cluster entries in force; answered with `Response::ClusterEntries`.
     #[serde(deserialize_with = "no_fields")]
     ClusterEntries,
-    /// Sign the cluster entries again. Answered with `Response::Done`, or `NotNow` while a peer is lost.
+    /// Sign the cluster entries again. Answered with `Response::Done`, or `NotNow` while a peer is
+    /// lost.
     RenewClusterEntries {
         /// The entries to discard, as `KIND/ID`.
         without: Vec<String>,
-        /// Whether to proceed even if a peer is unreachable, and may hold changes that are then lost.
+        /// Whether to proceed even if a peer is unreachable, and may hold changes that are then
+        /// lost.
         force: bool,
     },
-    /// End the conflict about a cluster entry, and leave its value as it is. Answered with `Response::Done`, or `NotNow`
-    /// while a peer is lost.
+    /// End the conflict about a cluster entry, and leave its value as it is. Answered with
+    /// `Response::Done`, or `NotNow` while a peer is lost.
     KeepClusterEntry {
         /// The name of the entry, as `KIND/ID`.
         name: String,
@@ -139,7 +146,8 @@ pub enum Request {
         id: Option<String>,
         /// The path of the namespace (see `Attach::netns`).
         netns: String,
-        /// The inode of the namespace; `None` if it no longer exists, in which case the lookup uses `netns`.
+        /// The inode of the namespace; `None` if it no longer exists, in which case the lookup uses
+        /// `netns`.
         netns_inode: Option<u64>,
     },
     /// Replace the DNS names and the labels of an attachment. Answered with `Response::Done`.
@@ -175,8 +183,8 @@ pub enum Request {
     /// Remove the host's address from the bridge; answered with `Response::Done`.
     #[serde(deserialize_with = "no_fields")]
     Hide,
-    /// Allocate an address without attaching anything; the same id always gets the same address. Answered with
-    /// `Response::Addresses`.
+    /// Allocate an address without attaching anything; the same id always gets the same address.
+    /// Answered with `Response::Addresses`.
     IpamAllocate {
         /// The allocation id.
         id: String,
@@ -201,7 +209,8 @@ pub enum Request {
         /// The address to release; by default all addresses of the id.
         cidr: Option<String>,
     },
-    /// The addresses of an id on this host; answered with `Response::Addresses`, or fails if there are none.
+    /// The addresses of an id on this host; answered with `Response::Addresses`, or fails if there
+    /// are none.
     IpamLookup {
         /// The allocation id.
         id: String,
@@ -213,13 +222,15 @@ pub enum Request {
         /// The subnet from which the caller allocates.
         cidr: String,
     },
-    /// Found a cluster on this router unless it belongs to one, and make the router the owner of all addresses that
-    /// have none. Answered with `Response::Founded`, or `NotNow` while a peer that may know the cluster does not answer.
+    /// Found a cluster on this router unless it belongs to one, and make the router the owner of
+    /// all addresses that have none. Answered with `Response::Founded`, or `NotNow` while a peer
+    /// that may know the cluster does not answer.
     Found {
         /// Whether to proceed even if some peers do not answer.
         force: bool,
     },
-    /// Bootstrap the IPAM ring if necessary, and wait until addresses can be allocated. Answered with `Response::Done`.
+    /// Bootstrap the IPAM ring if necessary, and wait until addresses can be allocated. Answered
+    /// with `Response::Done`.
     Prime {
         /// How long to wait, in milliseconds.
         timeout_ms: u64,
@@ -227,7 +238,8 @@ pub enum Request {
     /// Check the host and the path to every peer; answered with `Response::Doctor`.
     #[serde(deserialize_with = "no_fields")]
     Doctor,
-    /// Ping a peer over the datapath; answered with `Response::Pong`, or fails with `NotNow` on timeout.
+    /// Ping a peer over the datapath; answered with `Response::Pong`, or fails with `NotNow` on
+    /// timeout.
     Ping {
         /// The peer's name or nickname.
         peer: String,
@@ -240,56 +252,64 @@ pub enum Request {
     /// List the kernel changes that the router would apply now; answered with `Response::Plan`.
     #[serde(deserialize_with = "no_fields")]
     Plan,
-    /// Connect a pod; sent over the attach socket with descriptors. Answered with `Response::CniAttached`.
+    /// Connect a pod; sent over the attach socket with descriptors. Answered with
+    /// `Response::CniAttached`.
     CniAdd(Box<CniAdd>),
-    /// Remove an interface of a pod and release its addresses, if there are any. Answered with `Response::Done` or
-    /// `Response::Plan` after the interface is gone.
+    /// Remove an interface of a pod and release its addresses, if there are any. Answered with
+    /// `Response::Done` or `Response::Plan` after the interface is gone.
     CniDel(CniName),
     /// Check the interface of a pod; answered with its addresses, or fails with the problem found.
     CniCheck(CniName),
     /// Allocate an address for a pod without connecting it; answered with `Response::Addresses`.
     CniLease(CniLease),
-    /// Release the address allocated by `CniLease`, if there is one. Answered with `Response::Done`.
+    /// Release the address allocated by `CniLease`, if there is one. Answered with
+    /// `Response::Done`.
     CniRelease(CniName),
-    /// Remove all of a network's interfaces and addresses on this host, except the listed ones. Answered with
-    /// `Response::Done`, one line per removal.
+    /// Remove all of a network's interfaces and addresses on this host, except the listed ones.
+    /// Answered with `Response::Done`, one line per removal.
     CniGc {
         /// The network's name.
         network: String,
         /// The interfaces that are still in use and must be kept.
         valid: Vec<CniName>,
     },
-    /// Give the host an address on the bridge, which it needs to reach local and remote pods. Sent when the CNI plugin
-    /// is installed. Fails until the host has the address; then answered with `Response::Done`.
+    /// Give the host an address on the bridge, which it needs to reach local and remote pods. Sent
+    /// when the CNI plugin is installed. Fails until the host has the address; then answered with
+    /// `Response::Done`.
     #[serde(deserialize_with = "no_fields")]
     CniInstalled,
-    /// Whether a pod could be connected now: answered with `Response::Done`, or fails with the reason.
+    /// Whether a pod could be connected now: answered with `Response::Done`, or fails with the
+    /// reason.
     CniStatus {
         /// Whether to also check that the router can allocate an address for the pod.
         addresses: bool,
     },
-    /// Change the Kubernetes network policies or their pods. Answered with `Response::Done`: once new policies are
-    /// enforced, and otherwise at once.
+    /// Change the Kubernetes network policies or their pods. Answered with `Response::Done`: once
+    /// new policies are enforced, and otherwise at once.
     UpdatePolicies(Box<PolicyUpdate>),
-    /// The same for an update that replaces everything, and in which every pod has an endpoint of its own.
+    /// The same for an update that replaces everything, and in which every pod has an endpoint of
+    /// its own.
     SetPolicies {
-        /// The policies, with all pods of the cluster. The router adds the addresses that gossip has.
+        /// The policies, with all pods of the cluster. The router adds the addresses that gossip
+        /// has.
         policies: SentPolicies,
-        /// The UIDs of the local pods that may start. A pod is listed once `policies` includes every policy that was
-        /// created before the pod.
+        /// The UIDs of the local pods that may start. A pod is listed once `policies` includes
+        /// every policy that was created before the pod.
         #[serde(default)]
         confirmed: BTreeSet<String>,
-        /// The nodes, each with its router and its pods. Only that router can announce the address of such a pod.
+        /// The nodes, each with its router and its pods. Only that router can announce the address
+        /// of such a pod.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         nodes: Vec<weft_policy::Node>,
     },
-    /// Replace the list of problems reported by `weft-kube`. The list is lost when the router restarts. Answered with
-    /// `Response::Done`.
+    /// Replace the list of problems reported by `weft-kube`. The list is lost when the router
+    /// restarts. Answered with `Response::Done`.
     SetProblems {
         /// The problems to show in `weft status` and `weft doctor`.
         problems: Vec<Problem>,
     },
-    /// Set the service CIDRs of Kubernetes. They are lost when the router restarts. Answered with `Response::Done`.
+    /// Set the service CIDRs of Kubernetes. They are lost when the router restarts. Answered with
+    /// `Response::Done`.
     SetServiceRanges {
         /// The networks that may hold cluster IPs.
         ranges: Vec<ipnet::IpNet>,
@@ -307,11 +327,12 @@ pub enum Request {
     },
     /// Replace the static IPs and egress VIPs of pods. Answered with `Response::Done`.
     SetPodAddresses(PodAddresses),
-    /// The connections most recently denied by policy on any host; answered with `Response::Denied`.
+    /// The connections most recently denied by policy on any host; answered with
+    /// `Response::Denied`.
     #[serde(deserialize_with = "no_fields")]
     PolicyDrops,
-    /// Wait a few seconds until every reachable host enforces this router's applied policies. Answered with
-    /// `Response::Done`, with a line that names the hosts that do not.
+    /// Wait a few seconds until every reachable host enforces this router's applied policies.
+    /// Answered with `Response::Done`, with a line that names the hosts that do not.
     #[serde(deserialize_with = "no_fields")]
     PolicyVerify,
     /// All network policies; answered with `Response::Policies`.
@@ -329,16 +350,18 @@ pub enum Request {
         /// `80`, `53/udp` or `icmp`.
         port: String,
     },
-    /// Stop the router as SIGTERM does, keeping containers, addresses and state. Answered with `Response::Done`.
+    /// Stop the router as SIGTERM does, keeping containers, addresses and state. Answered with
+    /// `Response::Done`.
     #[serde(deserialize_with = "no_fields")]
     Stop,
-    /// Leave the cluster, remove all state and every kernel object, and exit. Answered with `Response::Done`.
+    /// Leave the cluster, remove all state and every kernel object, and exit. Answered with
+    /// `Response::Done`.
     Reset {
         /// Whether to reset even if no peer can inherit the addresses.
         force: bool,
     },
-    /// The cheap check behind `/healthz`, `/readyz` and the probe of the DaemonSet. Answered with `Response::Done`, with
-    /// a line that gives the reason if the router is not ready.
+    /// The cheap check behind `/healthz`, `/readyz` and the probe of the DaemonSet. Answered with
+    /// `Response::Done`, with a line that gives the reason if the router is not ready.
     #[serde(deserialize_with = "no_fields")]
     Health,
 }
@@ -364,7 +387,8 @@ pub struct Attach {
     pub ifname: String,
     /// Whether the namespace gets a default route to the bridge.
     pub default_route: bool,
-    /// Whether anti-spoofing is off, so the container may use any source address and act as a router or DHCP server.
+    /// Whether anti-spoofing is off, so the container may use any source address and act as a
+    /// router or DHCP server.
     #[serde(default)]
     pub no_spoof_check: bool,
     /// The path of the namespace, only for logs and status; the router uses the descriptor.
@@ -373,28 +397,35 @@ pub struct Attach {
     pub netns_inode: u64,
     /// How long to wait for an address, in milliseconds.
     pub timeout_ms: u64,
-    /// The container's [full names](crate::full_name) for DNS, all in one namespace. If the list is empty, an existing
-    /// attachment keeps its names, and a new attachment of a namespace in `/run/netns` takes the namespace's name.
+    /// The container's [full names](crate::full_name) for DNS, all in one namespace. If the list is
+    /// empty, an existing attachment keeps its names, and a new attachment of a namespace in
+    /// `/run/netns` takes the namespace's name.
     #[serde(default)]
     pub names: Vec<String>,
-    /// The labels that policies select on; the router keeps the [selectable](crate::selectable_labels) part. If there
-    /// are none, an existing attachment keeps its labels.
+    /// The labels that policies select on; the router keeps the
+    /// [selectable](crate::selectable_labels) part. If there are none, an existing attachment keeps
+    /// its labels.
     #[serde(default)]
     pub labels: ContainerLabels,
 }
 
 impl Attach {
-    /// Returns the explicit id of the attachment, or else the default id derived from the namespace's inode.
+    /// Returns the explicit id of the attachment, or else the default id derived from the
+    /// namespace's inode.
     pub fn id(&self) -> String {
-        self.id.clone().unwrap_or_else(|| attachment_id(self.netns_inode))
+        self.id
+            .clone()
+            .unwrap_or_else(|| attachment_id(self.netns_inode))
     }
 }
 
 impl Attachment {
-    /// Opens the namespace and returns a request that re-attaches it unchanged, except that it adds a default route.
+    /// Opens the namespace and returns a request that re-attaches it unchanged, except that it adds
+    /// a default route.
     ///
     /// # Errors
-    /// This process cannot enter the namespace, or a `/proc` path may now refer to another one because of PID reuse.
+    /// This process cannot enter the namespace, or a `/proc` path may now refer to another one
+    /// because of PID reuse.
     pub fn again(&self) -> Result<(Request, Descriptors), ApiError> {
         let namespace = Namespace::open(&self.netns)?;
         if namespace.path().starts_with("/proc") && self.id != attachment_id(namespace.inode()) {

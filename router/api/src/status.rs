@@ -1,4 +1,5 @@
-//! The output of `weft status -o json`. Scripts depend on the names, types and nullability of its fields.
+//! The output of `weft status -o json`. Scripts depend on the names, types and nullability of its
+//! fields.
 
 use std::{
     collections::BTreeMap,
@@ -51,7 +52,8 @@ pub struct Status {
     /// What is wrong, causes first. `weft doctor` adds the results of its active checks.
     #[serde(default)]
     pub problems: Vec<Problem>,
-    /// The nicknames of the hosts, this one included, whose routers are starting and do not know their problems yet.
+    /// The nicknames of the hosts, this one included, whose routers are starting and do not know
+    /// their problems yet.
     #[serde(default)]
     pub starting: Vec<String>,
     /// The address of the DNS server for local containers; `None` if the router does not serve DNS.
@@ -69,7 +71,8 @@ pub struct Status {
     /// The routed subnets that this host has a route to.
     #[serde(default)]
     pub routes: Vec<Route>,
-    /// Whether containers have no external access through this host, even if it has an address on the bridge.
+    /// Whether containers have no external access through this host, even if it has an address on
+    /// the bridge.
     #[serde(default)]
     pub confined: bool,
     /// How far the network policies are in force.
@@ -86,7 +89,8 @@ pub struct Status {
 /// The frames from or to one container that were dropped for one reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerDrops {
-    /// The container's [name](Attachment::display_name), or the MAC address of a machine behind a container.
+    /// The container's [name](Attachment::display_name), or the MAC address of a machine behind a
+    /// container.
     pub container: String,
     /// The reason, which is also a key of [`Status::drops`].
     pub reason: DropReason,
@@ -94,7 +98,8 @@ pub struct ContainerDrops {
     pub frames: u64,
 }
 
-/// An inter-site link that loses packets, or is much slower than another link between the same two sites.
+/// An inter-site link that loses packets, or is much slower than another link between the same two
+/// sites.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BadLink {
     /// The nickname of the gateway in this site.
@@ -141,7 +146,8 @@ pub struct ThisPeer {
 pub struct Connection {
     /// The address of the peer, `HOST:PORT`.
     pub address: String,
-    /// The `IP:PORT` that the session uses now, also if `address` has a host name; `None` without a session.
+    /// The `IP:PORT` that the session uses now, also if `address` has a host name; `None` without a
+    /// session.
     pub remote: Option<String>,
     /// The protocol of the session.
     pub transport: Transport,
@@ -208,7 +214,10 @@ pub enum DialError {
 impl DialError {
     /// Whether the attempt was rejected, so that waiting does not help.
     pub fn is_refusal(self) -> bool {
-        !matches!(self, Self::Unresolved | Self::NoAnswer | Self::PathTooSmall | Self::Unknown)
+        !matches!(
+            self,
+            Self::Unresolved | Self::NoAnswer | Self::PathTooSmall | Self::Unknown
+        )
     }
 }
 
@@ -225,7 +234,8 @@ pub struct Peer {
     pub role: crate::Role,
     /// The version of Weft that the peer runs.
     pub version: Option<String>,
-    /// The problems that the peer reports about its own host, errors first; empty while it is unreachable.
+    /// The problems that the peer reports about its own host, errors first; empty while it is
+    /// unreachable.
     #[serde(default)]
     pub problems: Vec<PeerProblem>,
     /// Whether this router currently has a path to the peer.
@@ -234,10 +244,11 @@ pub struct Peer {
     pub hops: Option<u32>,
     /// The name of the first relay on the path, if there is one.
     pub via: Option<String>,
-    /// The names of the peers with which this peer has sessions. If more than 64 peers are reachable, it names at most
-    /// this router, and `missing_links` describes the rest.
+    /// The names of the peers with which this peer has sessions. If more than 64 peers are
+    /// reachable, it names at most this router, and `missing_links` describes the rest.
     pub links: Vec<String>,
-    /// The names of the peers with which this peer should have a session, but reports none. JSON omits an empty list.
+    /// The names of the peers with which this peer should have a session, but reports none. JSON
+    /// omits an empty list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_links: Vec<String>,
     /// The names of the peers that this peer can reach only through a relay.
@@ -264,7 +275,8 @@ pub struct Peer {
     /// The recent heartbeat loss rate, from 0 to 1; `None` on kernel datapaths.
     #[serde(default)]
     pub loss: Option<f64>,
-    /// The cipher for frames to the peer, `aes-256-gcm` or `chacha20-poly1305`; `None` unless the datapath is sleeve.
+    /// The cipher for frames to the peer, `aes-256-gcm` or `chacha20-poly1305`; `None` unless the
+    /// datapath is sleeve.
     #[serde(default)]
     pub cipher: Option<String>,
     /// The number of bytes that sleeve has sent to the peer; `None` without a session.
@@ -273,7 +285,8 @@ pub struct Peer {
     /// The number of bytes that sleeve has received from the peer; `None` without a session.
     #[serde(default)]
     pub received_bytes: Option<u64>,
-    /// Milliseconds since the last contact; `None` if there has been none since this router started.
+    /// Milliseconds since the last contact; `None` if there has been none since this router
+    /// started.
     #[serde(default)]
     pub last_contact_ms: Option<u64>,
     /// The underlay address that frames are sent to; `None` unless the path is direct.
@@ -320,7 +333,8 @@ pub struct Ipam {
     /// The number of addresses in the whole range that are reserved as static IPs of pods.
     #[serde(default)]
     pub reserved: usize,
-    /// The duplicate addresses that this host has won or lost: the current ones, then the latest that have ended.
+    /// The duplicate addresses that this host has won or lost: the current ones, then the latest
+    /// that have ended.
     #[serde(default)]
     pub duplicates: Vec<Duplicate>,
 }
@@ -380,8 +394,8 @@ pub struct Attachment {
     /// Whether anti-spoofing restricts the container to its own source addresses.
     #[serde(default)]
     pub spoof_check: bool,
-    /// Whether the namespace gets a default route once the host has an address on the bridge. False for pods, whose
-    /// routes come from the CNI config.
+    /// Whether the namespace gets a default route once the host has an address on the bridge. False
+    /// for pods, whose routes come from the CNI config.
     #[serde(default)]
     pub default_route: bool,
     /// The container's DNS names, [the best first](crate::best_name_first).
@@ -398,8 +412,8 @@ pub struct Attachment {
     pub network: Option<String>,
 }
 
-/// Defines an enum whose variants have the same name in JSON and in text output, and which reads any other name as
-/// `Unknown`.
+/// Defines an enum whose variants have the same name in JSON and in text output, and which reads
+/// any other name as `Unknown`.
 macro_rules! string_enum {
     ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $word:literal),+ $(,)? }) => {
         $(#[$doc])*
@@ -427,8 +441,8 @@ macro_rules! string_enum {
 }
 
 string_enum! {
-    /// What a container's runtime says about it. Only a ready container is a backend of VIPs, and answers for a name
-    /// that it shares.
+    /// What a container's runtime says about it. Only a ready container is a backend of VIPs, and
+    /// answers for a name that it shares.
     #[derive(Default)]
     Health {
         /// It is healthy, or has no health check.
@@ -493,13 +507,15 @@ string_enum! {
         Native = "native",
         /// VXLAN in the kernel.
         Fastpath = "fastpath",
-        /// Datagrams that the router encrypts. Between sites they may travel inside a QUIC connection.
+        /// Datagrams that the router encrypts. Between sites they may travel inside a QUIC
+        /// connection.
         Sleeve = "sleeve",
     }
 }
 
 impl Datapath {
-    /// Whether the kernel forwards the frames. They are then unencrypted, and keep flowing while the router is down.
+    /// Whether the kernel forwards the frames. They are then unencrypted, and keep flowing while
+    /// the router is down.
     #[must_use]
     pub fn is_kernel(self) -> bool {
         matches!(self, Self::Native | Self::Fastpath)
@@ -525,7 +541,8 @@ string_enum! {
     AttachmentState {
         /// The attachment may use its addresses.
         Ok = "ok",
-        /// A container on another peer uses one of the attachment's addresses, so the attachment's bridge port is down.
+        /// A container on another peer uses one of the attachment's addresses, so the attachment's
+        /// bridge port is down.
         Conflict = "conflict",
     }
 }
@@ -546,5 +563,10 @@ string_enum! {
 
 impl Settlement {
     /// All values that a router reports.
-    pub const ALL: [Self; 4] = [Self::Disconnected, Self::Replaced, Self::Unmanaged, Self::Unreachable];
+    pub const ALL: [Self; 4] = [
+        Self::Disconnected,
+        Self::Replaced,
+        Self::Unmanaged,
+        Self::Unreachable,
+    ];
 }

@@ -19,7 +19,8 @@ const NS_GET_NSTYPE: libc::Ioctl = 0xb703;
 
 /// Whether a file of the namespace file system (nsfs) is a network namespace.
 pub(crate) fn is_network_namespace(namespace: BorrowedFd<'_>) -> io::Result<bool> {
-    // SAFETY: the request takes no argument and returns the namespace's clone flag; the descriptor is open for the call.
+    // SAFETY: the request takes no argument and returns the namespace's clone flag; the descriptor
+    // is open for the call.
     let kind = unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_NSTYPE) };
     Ok(Errno::result(kind)? == libc::CLONE_NEWNET)
 }
@@ -28,24 +29,36 @@ pub(crate) fn is_network_namespace(namespace: BorrowedFd<'_>) -> io::Result<bool
 ///
 /// # Errors
 ///
-/// `UnexpectedEof` if the peer closed the connection, `InvalidData` if the packet is too large, or the error from
-/// `recvmsg`. Any received descriptors are closed.
+/// `UnexpectedEof` if the peer closed the connection, `InvalidData` if the packet is too large, or
+/// the error from `recvmsg`. Any received descriptors are closed.
 pub fn receive(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
-    // A packet can carry up to 253 descriptors (SCM_MAX_FD). A smaller buffer would truncate the list.
+    // A packet can carry up to 253 descriptors (SCM_MAX_FD). A smaller buffer would truncate the
+    // list.
     let mut control = nix::cmsg_space!([RawFd; 253]);
     let mut packet = vec![0; LARGEST_PACKET];
     let mut parts = [IoSliceMut::new(&mut packet)];
-    let message =
-        recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_CMSG_CLOEXEC)?;
+    let message = recvmsg::<()>(
+        socket.as_raw_fd(),
+        &mut parts,
+        Some(&mut control),
+        MsgFlags::MSG_CMSG_CLOEXEC,
+    )?;
     let mut descriptors = Vec::new();
     for item in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(raw) = item {
-            // SAFETY: the kernel has just created these descriptors for this process, and nothing else owns them.
-            descriptors.extend(raw.into_iter().map(|raw| unsafe { OwnedFd::from_raw_fd(raw) }));
+            // SAFETY: the kernel has just created these descriptors for this process, and nothing
+            // else owns them.
+            descriptors.extend(
+                raw.into_iter()
+                    .map(|raw| unsafe { OwnedFd::from_raw_fd(raw) }),
+            );
         }
     }
     if message.flags.contains(MsgFlags::MSG_TRUNC) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "attach socket packet exceeds 64 KiB"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "attach socket packet exceeds 64 KiB",
+        ));
     }
     let length = message.bytes;
     if length == 0 {

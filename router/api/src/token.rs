@@ -4,7 +4,8 @@
 //!  weft-secret-4f1c…92d07a33e1b5
 //!  └─ type ──┘ └ bytes ┘└ sum ─┘
 //! ```
-//! The prefix and the checksum detect a token that is truncated, mistyped, of the wrong type, or a made-up password.
+//! The prefix and the checksum detect a token that is truncated, mistyped, of the wrong type, or a
+//! made-up password.
 
 use blake2::{Blake2s256, Digest as _};
 
@@ -36,8 +37,8 @@ impl Token {
         }
     }
 
-    /// Returns two strings for error messages: the name of this token type, and the command that generates such a
-    /// token.
+    /// Returns two strings for error messages: the name of this token type, and the command that
+    /// generates such a token.
     const fn described(self) -> (&'static str, &'static str) {
         match self {
             Self::Secret => ("secret", "weft secret generate"),
@@ -48,30 +49,39 @@ impl Token {
 
     /// Encodes `bytes` as a token of this type.
     pub fn write(self, bytes: &[u8]) -> String {
-        format!("{}{}{}", self.prefix(), hex::encode(bytes), hex::encode(self.checksum(bytes)))
+        format!(
+            "{}{}{}",
+            self.prefix(),
+            hex::encode(bytes),
+            hex::encode(self.checksum(bytes))
+        )
     }
 
     /// Whether `text` is this type's prefix followed by hex digits. The checksum is not verified.
     pub fn is_named(self, text: &str) -> bool {
-        text.strip_prefix(self.prefix()).is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        text.strip_prefix(self.prefix())
+            .is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
     }
 
     /// Returns `text` without the digits of the secrets, member keys and join tokens in it.
     pub fn redact(text: &str) -> String {
-        [Self::Secret, Self::Member, Self::Join].into_iter().fold(text.to_owned(), |text, token| {
-            let mut parts = text.split(token.prefix());
-            let mut redacted = parts.next().unwrap_or_default().to_owned();
-            for part in parts {
-                let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
-                // A few digits are the start of a word, as in the file name `weft-secret-backup`.
-                if part.len() - rest.len() < 2 * CHECKSUM {
-                    redacted.extend([token.prefix(), part]);
-                } else {
-                    redacted.extend([token.prefix(), "…", rest]);
+        [Self::Secret, Self::Member, Self::Join]
+            .into_iter()
+            .fold(text.to_owned(), |text, token| {
+                let mut parts = text.split(token.prefix());
+                let mut redacted = parts.next().unwrap_or_default().to_owned();
+                for part in parts {
+                    let rest = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
+                    // A few digits are the start of a word, as in the file name
+                    // `weft-secret-backup`.
+                    if part.len() - rest.len() < 2 * CHECKSUM {
+                        redacted.extend([token.prefix(), part]);
+                    } else {
+                        redacted.extend([token.prefix(), "…", rest]);
+                    }
                 }
-            }
-            redacted
-        })
+                redacted
+            })
     }
 
     /// Decodes a token of this type.
@@ -89,7 +99,11 @@ impl Token {
             let (bytes, checksum) = bytes.split_at_checked(bytes.len().checked_sub(CHECKSUM)?)?;
             (*checksum == self.checksum(bytes)).then(|| bytes.to_vec())
         });
-        bytes.ok_or_else(|| TokenError(format!("the {what} is mistyped or truncated; copy all of it again")))
+        bytes.ok_or_else(|| {
+            TokenError(format!(
+                "the {what} is mistyped or truncated; copy all of it again"
+            ))
+        })
     }
 
     /// Decodes a token that contains a 32-byte key.
@@ -102,7 +116,9 @@ impl Token {
     }
 
     fn checksum(self, bytes: &[u8]) -> [u8; CHECKSUM] {
-        let hash = Blake2s256::new().chain_update(self.prefix()).chain_update(bytes);
+        let hash = Blake2s256::new()
+            .chain_update(self.prefix())
+            .chain_update(bytes);
         let [a, b, c, d, ..]: [u8; 32] = hash.finalize().into();
         [a, b, c, d]
     }
@@ -117,7 +133,10 @@ mod tests {
     #[test]
     fn every_token_is_redacted_and_no_path() {
         for token in ALL {
-            let text = format!("invalid '{}' in /etc/weft-secret-backup", token.write(&[7; 32]));
+            let text = format!(
+                "invalid '{}' in /etc/weft-secret-backup",
+                token.write(&[7; 32])
+            );
             let hidden = format!("invalid '{}…' in /etc/weft-secret-backup", token.prefix());
             assert_eq!(Token::redact(&text), hidden);
         }
@@ -130,7 +149,10 @@ mod tests {
             assert_eq!(token.read_key(&text), Ok([7; 32]));
             for other in ALL.into_iter().filter(|other| *other != token) {
                 let error = other.read(&text).unwrap_err().to_string();
-                assert!(error.contains(other.described().1), "{text} as {other:?}: {error}");
+                assert!(
+                    error.contains(other.described().1),
+                    "{text} as {other:?}: {error}"
+                );
             }
         }
     }
@@ -144,7 +166,10 @@ mod tests {
             let wrong = String::from_utf8(wrong).unwrap();
             for flawed in [wrong.as_str(), &text[..at]] {
                 let error = Token::Secret.read(flawed).unwrap_err().to_string();
-                assert!(error.contains("copy all of it") && !error.contains("07"), "{flawed}: {error}");
+                assert!(
+                    error.contains("copy all of it") && !error.contains("07"),
+                    "{flawed}: {error}"
+                );
             }
         }
         assert!(Token::Secret.read(&"0".repeat(64)).is_err());

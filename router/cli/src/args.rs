@@ -59,16 +59,26 @@ pub(super) enum OutputFormat {
 }
 
 /// The footer of `weft launch --help`.
-const LAUNCH_FOOTER: &str =
-    "Every flag can also be set in the config file (port = 7000) or the environment (WEFT_PORT=7000).";
+const LAUNCH_FOOTER: &str = "Every flag can also be set in the config file (port = 7000) or the \
+                             environment (WEFT_PORT=7000).";
 
 /// The footer of `weft init --help` and `weft join --help`.
-const SETUP_FOOTER: &str = "All flags of 'weft launch' are accepted, and are saved in the config file.
+const SETUP_FOOTER: &str =
+    "All flags of 'weft launch' are accepted, and are saved in the config file.
 On a host that is set up, this installs this build and applies changed flags.";
 
 /// Hides the less common flags of `weft launch` in the help of `weft init` and `weft join`.
 fn hide_uncommon(arg: Arg) -> Arg {
-    let common = ["token", "peers", "secret_file", "nickname", "range", "trusted_subnets", "site", "gateway"];
+    let common = [
+        "token",
+        "peers",
+        "secret_file",
+        "nickname",
+        "range",
+        "trusted_subnets",
+        "site",
+        "gateway",
+    ];
     let is_common = common.contains(&arg.get_id().as_str());
     arg.hide(!is_common)
 }
@@ -88,7 +98,8 @@ pub(super) enum Command {
     /// Join a cluster, and run the router as a service
     #[command(after_help = SETUP_FOOTER, mut_args(hide_uncommon))]
     Join {
-        /// '-' reads the output of 'weft token' from stdin. Peers after it replace the addresses in it
+        /// '-' reads the output of 'weft token' from stdin. Peers after it replace the addresses in
+        /// it
         #[arg(value_name = "TOKEN")]
         token: String,
         #[command(flatten)]
@@ -111,7 +122,8 @@ pub(super) enum Command {
         /// Refresh every second
         #[arg(long, short)]
         watch: bool,
-        /// Wait until all hosts answer and none has an error; exit with 1 after this time [default: 60s]
+        /// Wait until all hosts answer and none has an error; exit with 1 after this time [default:
+        /// 60s]
         #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true)]
         #[arg(default_missing_value = "60s", conflicts_with = "watch")]
         wait: Option<Timeout>,
@@ -190,7 +202,11 @@ pub(super) enum Command {
     #[command(disable_help_flag = true)]
     ConnectivityTest {
         /// See 'weft connectivity-test --help'
-        #[arg(value_name = "OPTIONS", trailing_var_arg = true, allow_hyphen_values = true)]
+        #[arg(
+            value_name = "OPTIONS",
+            trailing_var_arg = true,
+            allow_hyphen_values = true
+        )]
         arguments: Vec<std::ffi::OsString>,
     },
     /// Leave the cluster, detach containers and remove all state

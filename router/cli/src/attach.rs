@@ -1,8 +1,9 @@
-//! `weft attach` and `weft detach`. The CLI opens the network namespace itself, because the path may not be visible to
-//! the router.
+//! `weft attach` and `weft detach`. The CLI opens the network namespace itself, because the path
+//! may not be visible to the router.
 
 use weft_api::{
-    ApiError, Namespace, NetnsError, Request, Response, Status, attachment_id, default_name, full_name,
+    ApiError, Namespace, NetnsError, Request, Response, Status, attachment_id, default_name,
+    full_name,
 };
 
 use super::{
@@ -16,7 +17,10 @@ use weft_router::containers::io::resolver::{self, ResolvConf};
 pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<ExitCode, CliError> {
     let netns = arguments.netns;
     let opened = Namespace::open(&netns).map_err(|error| with_hint(error, &netns))?;
-    let typed = NetnsArgument { netns, id: attachment_id(opened.inode()) };
+    let typed = NetnsArgument {
+        netns,
+        id: attachment_id(opened.inode()),
+    };
     let namespace = arguments.namespace.map(String::from);
     let mut names: Vec<String> = arguments.names.into_iter().map(String::from).collect();
     if names.is_empty() && namespace.is_some() {
@@ -25,19 +29,33 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
     }
     let request = Request::Attach(weft_api::Attach {
         id: arguments.id.map(String::from),
-        addresses: arguments.addresses.iter().map(ToString::to_string).collect(),
+        addresses: arguments
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         ifname: arguments.ifname.to_string(),
         default_route: !arguments.no_default_route,
         no_spoof_check: arguments.no_spoof_check,
         netns: opened.path().display().to_string(),
         netns_inode: opened.inode(),
         timeout_ms: arguments.wait.timeout.as_millis(),
-        names: names.iter().map(|name| full_name(name, namespace.as_deref())).collect(),
-        labels: arguments.labels.into_iter().map(|label| (label.key, label.value)).collect(),
+        names: names
+            .iter()
+            .map(|name| full_name(name, namespace.as_deref()))
+            .collect(),
+        labels: arguments
+            .labels
+            .into_iter()
+            .map(|label| (label.key, label.value))
+            .collect(),
     });
     let resolver = ResolvConf::of(opened.path());
     let descriptors = opened.into_descriptors()?;
-    let response = context.client.call_with(&request, &descriptors).map_err(|error| typed.explain(error))?;
+    let response = context
+        .client
+        .call_with(&request, &descriptors)
+        .map_err(|error| typed.explain(error))?;
     if let Some(resolver) = resolver
         && status(context).is_some_and(|status| status.dns.is_some())
         && let Err(error) = resolver.write()
@@ -49,9 +67,15 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         ));
     }
     if let Response::Addresses(given) = &response {
-        for address in arguments.addresses.iter().filter(|address| given.contains(&format!("{address}/32"))) {
+        for address in arguments
+            .addresses
+            .iter()
+            .filter(|address| given.contains(&format!("{address}/32")))
+        {
             context.output.error(&format!(
-                "{address} is outside the IPAM range, so it was added as a /32 with no subnet route; to change that, detach and attach with a prefix length, such as {address}/24"
+                "{address} is outside the IPAM range, so it was added as a /32 with no subnet \
+                 route; to change that, detach and attach with a prefix length, such as \
+                 {address}/24"
             ));
         }
     }
@@ -65,12 +89,15 @@ fn with_hint(error: NetnsError, name: &str) -> ApiError {
         return error.into();
     }
     ApiError::failed(format!(
-        "{error}; for a Docker container, pass `pid:$(docker inspect -f '{{{{.State.Pid}}}}' {name})`"
+        "{error}; for a Docker container, pass `pid:$(docker inspect -f '{{{{.State.Pid}}}}' \
+         {name})`"
     ))
 }
 
 fn status(context: &Context<'_>) -> Option<Box<Status>> {
-    let Ok(Response::Status(status)) = context.client.call(&Request::Status) else { return None };
+    let Ok(Response::Status(status)) = context.client.call(&Request::Status) else {
+        return None;
+    };
     Some(status)
 }
 
@@ -83,26 +110,38 @@ struct NetnsArgument {
 impl NetnsArgument {
     /// Replaces the derived ID in an error message with the user's argument.
     fn explain(&self, error: ApiError) -> ApiError {
-        ApiError { message: error.message.replace(&self.id, &self.netns), ..error }
+        ApiError {
+            message: error.message.replace(&self.id, &self.netns),
+            ..error
+        }
     }
 }
 
-/// Finds a local container by name or ID, and returns its ID and namespace. Returns `None` if `name` is also the name
-/// of a namespace, which takes precedence.
+/// Finds a local container by name or ID, and returns its ID and namespace. Returns `None` if
+/// `name` is also the name of a namespace, which takes precedence.
 fn find_container(context: &Context<'_>, name: &str) -> Result<Option<(String, String)>, CliError> {
     let path = Namespace::locate(name)?;
     if path.exists() {
         return Ok(None);
     }
-    let mut found = status(context).map(|status| status.attachments).unwrap_or_default();
-    if found.iter().any(|one| path.as_os_str() == one.netns.as_str()) {
+    let mut found = status(context)
+        .map(|status| status.attachments)
+        .unwrap_or_default();
+    if found
+        .iter()
+        .any(|one| path.as_os_str() == one.netns.as_str())
+    {
         return Ok(None); // The namespace was just deleted, but is still attached.
     }
-    found.retain(|one| one.id == name || one.names.iter().any(|own| own.eq_ignore_ascii_case(name)));
-    let Some(one) = found.pop() else { return Ok(None) };
+    found
+        .retain(|one| one.id == name || one.names.iter().any(|own| own.eq_ignore_ascii_case(name)));
+    let Some(one) = found.pop() else {
+        return Ok(None);
+    };
     if found.iter().any(|other| other.id != one.id) {
         return Err(CliError::Usage(format!(
-            "several local containers are named {name}; specify a namespace from `weft status attachments`"
+            "several local containers are named {name}; specify a namespace from `weft status \
+             attachments`"
         )));
     }
     Ok(Some((one.id, one.netns)))
@@ -118,11 +157,16 @@ pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<Exi
     let path = Namespace::locate(&typed)?;
     let netns_inode = match Namespace::open(&typed) {
         Ok(namespace) => Some(namespace.inode()),
-        // The namespace is usually gone because the container has exited. The router then looks it up by path.
+        // The namespace is usually gone because the container has exited. The router then looks it
+        // up by path.
         Err(NetnsError::Missing(_) | NetnsError::NotOne(_)) => None,
         Err(error) => return Err(error.into()),
     };
-    let request = Request::Detach { id, netns: path.display().to_string(), netns_inode };
+    let request = Request::Detach {
+        id,
+        netns: path.display().to_string(),
+        netns_inode,
+    };
     let response = context.call(&request)?;
     let netns = path.display().to_string();
     let is_attached = |status: &Status| status.attachments.iter().any(|one| one.netns == netns);
@@ -141,8 +185,13 @@ mod tests {
 
     #[test]
     fn an_error_names_the_container_as_the_user_did() {
-        let typed = NetnsArgument { netns: "c2".to_owned(), id: attachment_id(4_026_532_861) };
-        let error = typed.explain(ApiError::failed("netns-4026532861 is attached with 10.32.0.1/12 already"));
+        let typed = NetnsArgument {
+            netns: "c2".to_owned(),
+            id: attachment_id(4_026_532_861),
+        };
+        let error = typed.explain(ApiError::failed(
+            "netns-4026532861 is attached with 10.32.0.1/12 already",
+        ));
         assert_eq!(error.message, "c2 is attached with 10.32.0.1/12 already");
     }
 }

@@ -1,7 +1,7 @@
 //! `weft capture`: captures container traffic before encryption and after decryption.
 //!
-//! Every frame crosses the local bridge, whichever datapath it takes, so the CLI captures on the bridge itself. It
-//! queries the router only for the bridge name and the list of containers.
+//! Every frame crosses the local bridge, whichever datapath it takes, so the CLI captures on the
+//! bridge itself. It queries the router only for the bridge name and the list of containers.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr},
@@ -10,7 +10,8 @@ use std::{
 
 use anyhow::Context as _;
 use etherparse::{
-    ArpOperation, EtherType, Icmpv4Type, LaxPacketHeaders, LinkHeader, NetHeaders, TcpHeader, TransportHeader,
+    ArpOperation, EtherType, Icmpv4Type, LaxPacketHeaders, LinkHeader, NetHeaders, TcpHeader,
+    TransportHeader,
 };
 use weft_api::{ApiError, Attachment, Request, Response, Status};
 use weft_fastpath::{BridgeName, PortId};
@@ -35,22 +36,39 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
         None => status.bridge,
         Some(name) => port(&status, name)?,
     };
-    let peer = arguments.peer.as_deref().map(|name| macs(context, name)).transpose()?;
-    let parts = [Some(NO_PROBES.to_owned()), peer, Some(given).filter(|given| !given.is_empty())];
-    let filter =
-        parts.into_iter().flatten().map(|part| format!("({part})")).collect::<Vec<_>>().join(" and ");
-    let mut sniffer =
-        Sniffer::open(&interface, &filter).with_context(|| format!("cannot capture on {interface}"))?;
+    let peer = arguments
+        .peer
+        .as_deref()
+        .map(|name| macs(context, name))
+        .transpose()?;
+    let parts = [
+        Some(NO_PROBES.to_owned()),
+        peer,
+        Some(given).filter(|given| !given.is_empty()),
+    ];
+    let filter = parts
+        .into_iter()
+        .flatten()
+        .map(|part| format!("({part})"))
+        .collect::<Vec<_>>()
+        .join(" and ");
+    let mut sniffer = Sniffer::open(&interface, &filter)
+        .with_context(|| format!("cannot capture on {interface}"))?;
     let limit = arguments.count.unwrap_or(u64::MAX);
     if limit == u64::MAX {
-        context.output.progress(&format!("Capturing on {interface}; press Ctrl-C to stop"));
+        context
+            .output
+            .progress(&format!("Capturing on {interface}; press Ctrl-C to stop"));
     }
     match &arguments.write {
         Some(file) => {
-            let saved =
-                sniffer.save(file, limit).with_context(|| format!("cannot write {}", file.display()))?;
+            let saved = sniffer
+                .save(file, limit)
+                .with_context(|| format!("cannot write {}", file.display()))?;
             if file.as_os_str() != "-" {
-                context.output.text(&format!("{saved} frames written to {}\n", file.display()))?;
+                context
+                    .output
+                    .text(&format!("{saved} frames written to {}\n", file.display()))?;
             }
         }
         None => {
@@ -72,17 +90,27 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
 fn port(status: &Status, name: &str) -> Result<String, CliError> {
     let below = format!("/{name}");
     let is_named = |one: &&Attachment| {
-        let has_address = one.addresses.iter().any(|address| name.parse() == Ok(address.addr()));
+        let has_address = one
+            .addresses
+            .iter()
+            .any(|address| name.parse() == Ok(address.addr()));
         let has_name = one.names.iter().any(|own| own == name);
-        has_name || one.id == name || one.netns == name || one.netns.ends_with(&below) || has_address
+        has_name
+            || one.id == name
+            || one.netns == name
+            || one.netns.ends_with(&below)
+            || has_address
     };
     let Some(found) = status.attachments.iter().find(is_named) else {
         let text = format!("no local container named {name}; see `weft status attachments`");
         return Err(ApiError::failed(text).into());
     };
-    let bridge: BridgeName = status.bridge.parse().context("the router reported an invalid bridge name")?;
-    let port =
-        PortId::new(&found.id, &found.interface).context("the router reported an invalid attachment")?;
+    let bridge: BridgeName = status
+        .bridge
+        .parse()
+        .context("the router reported an invalid bridge name")?;
+    let port = PortId::new(&found.id, &found.interface)
+        .context("the router reported an invalid attachment")?;
     Ok(bridge.host_veth(&port))
 }
 
@@ -91,11 +119,16 @@ fn macs(context: &Context<'_>, peer: &str) -> Result<String, CliError> {
     let Response::Endpoints(endpoints) = context.call(&Request::Endpoints)? else {
         return Err(CliError::Unexpected);
     };
-    let Response::PeerName(name) = context.call(&Request::PeerResolve { name: peer.to_owned() })? else {
+    let Response::PeerName(name) = context.call(&Request::PeerResolve {
+        name: peer.to_owned(),
+    })?
+    else {
         return Err(CliError::Unexpected);
     };
     let behind = endpoints.into_iter().filter(|one| one.peer == name);
-    let macs: Vec<String> = behind.map(|one| format!("ether host {}", one.mac)).collect();
+    let macs: Vec<String> = behind
+        .map(|one| format!("ether host {}", one.mac))
+        .collect();
     if macs.is_empty() {
         return Err(ApiError::failed(format!("no containers are known on peer {peer}")).into());
     }
@@ -104,7 +137,11 @@ fn macs(context: &Context<'_>, peer: &str) -> Result<String, CliError> {
 
 /// Formats a frame as one line: relative time, source, destination, protocol and length.
 fn line(age: Duration, frame: &[u8], length: u32) -> String {
-    format!("{:>11.6}  {}, {length} bytes\n", age.as_secs_f64(), describe(frame))
+    format!(
+        "{:>11.6}  {}, {length} bytes\n",
+        age.as_secs_f64(),
+        describe(frame)
+    )
 }
 
 fn describe(frame: &[u8]) -> String {
@@ -113,38 +150,54 @@ fn describe(frame: &[u8]) -> String {
     };
     let (source, target) = match &headers.net {
         Some(NetHeaders::Arp(arp)) => {
-            let Ok(arp) = arp.try_eth_ipv4() else { return "ARP, not for IPv4 over Ethernet".to_owned() };
+            let Ok(arp) = arp.try_eth_ipv4() else {
+                return "ARP, not for IPv4 over Ethernet".to_owned();
+            };
             let (sender, target) = (arp.sender_ipv4_addr(), arp.target_ipv4_addr());
             return match arp.operation {
                 ArpOperation::REQUEST => format!("ARP: who has {target}, tell {sender}"),
                 _ => format!("ARP: {sender} is at {}", mac(arp.sender_mac)),
             };
         }
-        Some(NetHeaders::Ipv4(ip, _)) => {
-            (Ipv4Addr::from(ip.source).to_string(), Ipv4Addr::from(ip.destination).to_string())
-        }
-        Some(NetHeaders::Ipv6(ip, _)) => {
-            (Ipv6Addr::from(ip.source).to_string(), Ipv6Addr::from(ip.destination).to_string())
-        }
+        Some(NetHeaders::Ipv4(ip, _)) => (
+            Ipv4Addr::from(ip.source).to_string(),
+            Ipv4Addr::from(ip.destination).to_string(),
+        ),
+        Some(NetHeaders::Ipv6(ip, _)) => (
+            Ipv6Addr::from(ip.source).to_string(),
+            Ipv6Addr::from(ip.destination).to_string(),
+        ),
         None => {
             let Some(LinkHeader::Ethernet2(link)) = &headers.link else {
                 return "no Ethernet header".to_owned();
             };
             let EtherType(kind) = link.ether_type;
-            return format!("{} > {}: type 0x{kind:04x}", mac(link.source), mac(link.destination));
+            return format!(
+                "{} > {}: type 0x{kind:04x}",
+                mac(link.source),
+                mac(link.destination)
+            );
         }
     };
-    let ports = |from: u16, to: u16, what: String| format!("{source}:{from} > {target}:{to}: {what}");
+    let ports =
+        |from: u16, to: u16, what: String| format!("{source}:{from} > {target}:{to}: {what}");
     match &headers.transport {
-        Some(TransportHeader::Udp(udp)) => ports(udp.source_port, udp.destination_port, "UDP".to_owned()),
-        Some(TransportHeader::Tcp(tcp)) => {
-            ports(tcp.source_port, tcp.destination_port, format!("TCP{}", flags(tcp)))
+        Some(TransportHeader::Udp(udp)) => {
+            ports(udp.source_port, udp.destination_port, "UDP".to_owned())
         }
+        Some(TransportHeader::Tcp(tcp)) => ports(
+            tcp.source_port,
+            tcp.destination_port,
+            format!("TCP{}", flags(tcp)),
+        ),
         Some(TransportHeader::Icmpv4(icmp)) => {
             let asks = matches!(icmp.icmp_type, Icmpv4Type::EchoRequest(_));
             let answers = matches!(icmp.icmp_type, Icmpv4Type::EchoReply(_));
             let what = if asks { " echo request" } else { " echo reply" };
-            format!("{source} > {target}: ICMP{}", if asks || answers { what } else { "" })
+            format!(
+                "{source} > {target}: ICMP{}",
+                if asks || answers { what } else { "" }
+            )
         }
         Some(TransportHeader::Icmpv6(_)) => format!("{source} > {target}: ICMPv6"),
         Some(TransportHeader::Igmp(_)) => format!("{source} > {target}: IGMP"),
@@ -153,9 +206,18 @@ fn describe(frame: &[u8]) -> String {
 }
 
 fn flags(tcp: &TcpHeader) -> String {
-    let flags =
-        [(tcp.syn, " SYN"), (tcp.ack, " ACK"), (tcp.fin, " FIN"), (tcp.rst, " RST"), (tcp.psh, " PSH")];
-    flags.into_iter().filter(|(set, _)| *set).map(|(_, word)| word).collect()
+    let flags = [
+        (tcp.syn, " SYN"),
+        (tcp.ack, " ACK"),
+        (tcp.fin, " FIN"),
+        (tcp.rst, " RST"),
+        (tcp.psh, " PSH"),
+    ];
+    flags
+        .into_iter()
+        .filter(|(set, _)| *set)
+        .map(|(_, word)| word)
+        .collect()
 }
 
 fn mac(octets: [u8; 6]) -> String {
@@ -171,13 +233,19 @@ mod tests {
     #[test]
     fn even_a_truncated_frame_is_described_in_one_line() {
         let link = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]);
-        let packet = link.ipv4([10, 32, 0, 1], [10, 40, 0, 1], 64).tcp(40_000, 80, 1, 1_000).syn();
+        let packet = link
+            .ipv4([10, 32, 0, 1], [10, 40, 0, 1], 64)
+            .tcp(40_000, 80, 1, 1_000)
+            .syn();
         let mut frame = Vec::new();
         packet.write(&mut frame, &[]).unwrap();
         let expected = "   1.500000  10.32.0.1:40000 > 10.40.0.1:80: TCP SYN, 54 bytes\n";
         assert_eq!(line(Duration::from_millis(1_500), &frame, 54), expected);
         assert_eq!(describe(&frame[..34]), "10.32.0.1 > 10.40.0.1: IP");
-        assert_eq!(describe(&frame[..14]), "02:00:00:00:00:01 > 02:00:00:00:00:02: type 0x0800");
+        assert_eq!(
+            describe(&frame[..14]),
+            "02:00:00:00:00:01 > 02:00:00:00:00:02: type 0x0800"
+        );
         assert!((0..frame.len()).all(|end| !describe(&frame[..end]).is_empty()));
     }
 }

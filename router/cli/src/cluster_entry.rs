@@ -18,21 +18,37 @@ pub(super) struct Submitted {
 }
 
 impl Submitted {
-    /// Prints `lines`, and then the router's messages. Fails if the change has meanwhile lost against a concurrent
-    /// one, so call this after any wait.
-    pub(super) fn finish(self, context: &mut Context<'_>, lines: Vec<String>) -> Result<ExitCode, CliError> {
-        context.call(&Request::VerifyClusterEntries { entries: self.entries })?;
-        context.show(Response::Written { changed: self.changed, messages: [lines, self.messages].concat() })
+    /// Prints `lines`, and then the router's messages. Fails if the change has meanwhile lost
+    /// against a concurrent one, so call this after any wait.
+    pub(super) fn finish(
+        self,
+        context: &mut Context<'_>,
+        lines: Vec<String>,
+    ) -> Result<ExitCode, CliError> {
+        context.call(&Request::VerifyClusterEntries {
+            entries: self.entries,
+        })?;
+        context.show(Response::Written {
+            changed: self.changed,
+            messages: [lines, self.messages].concat(),
+        })
     }
 }
 
-/// Creates one cluster entry per value (a tombstone for `None`) and submits them to the router as one change.
+/// Creates one cluster entry per value (a tombstone for `None`) and submits them to the router as
+/// one change.
 pub(super) fn submit<F: RecordEntry>(
     context: &Context<'_>,
     signing: &Signing,
     values: &[(F::Id, Option<F>)],
 ) -> Result<Submitted, CliError> {
-    submit_all(context, signing, values.iter().map(|(id, value)| ClusterEntry::new(id, value.as_ref())))
+    submit_all(
+        context,
+        signing,
+        values
+            .iter()
+            .map(|(id, value)| ClusterEntry::new(id, value.as_ref())),
+    )
 }
 
 /// Submits entries of any kinds as one change.
@@ -42,14 +58,21 @@ pub(super) fn submit_all(
     entries: impl Iterator<Item = ClusterEntry>,
 ) -> Result<Submitted, CliError> {
     let entries: Vec<String> = entries.map(|entry| hex::encode(entry.encode())).collect();
-    let request = signing.read()?.wrap(Request::SetClusterEntries { entries: entries.clone() });
+    let request = signing.read()?.wrap(Request::SetClusterEntries {
+        entries: entries.clone(),
+    });
     let Response::Written { changed, messages } = context.call(&request)? else {
         return Err(CliError::Unexpected);
     };
-    Ok(Submitted { entries, changed, messages })
+    Ok(Submitted {
+        entries,
+        changed,
+        messages,
+    })
 }
 
-/// Waits briefly until all hosts enforce the router's applied policies. Returns a message that names those that do not.
+/// Waits briefly until all hosts enforce the router's applied policies. Returns a message that
+/// names those that do not.
 pub(super) fn lagging_hosts(context: &Context<'_>) -> Result<Vec<String>, CliError> {
     let Response::Done(lines) = context.call(&Request::PolicyVerify)? else {
         return Err(CliError::Unexpected);
@@ -59,7 +82,10 @@ pub(super) fn lagging_hosts(context: &Context<'_>) -> Result<Vec<String>, CliErr
 
 /// Reads a file; `-` is stdin.
 pub(super) fn read_text(file: &Path) -> Result<String, CliError> {
-    let text =
-        if file == Path::new("-") { io::read_to_string(io::stdin()) } else { fs::read_to_string(file) };
+    let text = if file == Path::new("-") {
+        io::read_to_string(io::stdin())
+    } else {
+        fs::read_to_string(file)
+    };
     Ok(text.with_context(|| format!("cannot read {}", file.display()))?)
 }

@@ -1,11 +1,13 @@
-//! `weft cni install` and `weft cni uninstall`: install or remove the CNI plugin and its configuration.
+//! `weft cni install` and `weft cni uninstall`: install or remove the CNI plugin and its
+//! configuration.
 //!
-//! A runtime may execute the plugin or read the configuration at any moment, so each file is written to a temporary
-//! file and renamed, and the configuration is written last. A modified configuration is neither replaced nor removed.
-//! Symbolic links are not followed when writing.
+//! A runtime may execute the plugin or read the configuration at any moment, so each file is
+//! written to a temporary file and renamed, and the configuration is written last. A modified
+//! configuration is neither replaced nor removed. Symbolic links are not followed when writing.
 //!
-//! The router often starts after the installation, so the installer leaves a marker file (`Installed`) next to the
-//! router's socket. When the router finds this file, it gives the host the overlay address that a host with pods needs.
+//! The router often starts after the installation, so the installer leaves a marker file
+//! (`Installed`) next to the router's socket. When the router finds this file, it gives the host
+//! the overlay address that a host with pods needs.
 
 mod conflist;
 
@@ -54,13 +56,17 @@ pub(super) fn run(context: &mut Context<'_>, command: CniCommand) -> Result<Exit
     context.show(Response::Done(lines))
 }
 
-/// Runs the DaemonSet's installer. The configuration makes the node Ready, so `--when` holds it back for the router.
+/// Runs the DaemonSet's installer. The configuration makes the node Ready, so `--when` holds it
+/// back for the router.
 fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, CliError> {
-    // Configure firewalld from the installer container rather than the router. Access to the host's D-Bus is
-    // equivalent to root, and the router is exposed to the network.
-    firewalld::keep_trusted(arguments.bridge.to_string()).context("cannot start the firewalld thread")?;
+    // Configure firewalld from the installer container rather than the router. Access to the host's
+    // D-Bus is equivalent to root, and the router is exposed to the network.
+    firewalld::keep_trusted(arguments.bridge.to_string())
+        .context("cannot start the firewalld thread")?;
     let (end, ended) = mpsc::channel();
-    thread::Builder::new().spawn(move || end.send(signals::wait())).context("cannot wait for signals")?;
+    thread::Builder::new()
+        .spawn(move || end.send(signals::wait()))
+        .context("cannot wait for signals")?;
     let mut was_due = false;
     loop {
         let is_due = arguments.when.as_deref().is_none_or(Path::exists);
@@ -84,32 +90,45 @@ fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>>
             .map_err(|error| anyhow::anyhow!("{error}, or specify the plugin with --from"))?,
     };
     for directory in [bin_dir, conf_dir] {
-        let made = DirBuilder::new().recursive(true).mode(0o755).create(directory);
+        let made = DirBuilder::new()
+            .recursive(true)
+            .mode(0o755)
+            .create(directory);
         made.with_context(|| format!("cannot create the directory {}", directory.display()))?;
     }
     let mut lines = install_plugin(&source, bin_dir)?;
     let debian = debian_directory(bin_dir);
     if let Some(directory) = &debian {
-        // Not fatal: the directory may be read-only on other distributions, which do not need this copy.
-        lines.extend(install_plugin(&source, directory).unwrap_or_else(|error| vec![format!("{error:#}")]));
+        // Not fatal: the directory may be read-only on other distributions, which do not need this
+        // copy.
+        lines.extend(
+            install_plugin(&source, directory).unwrap_or_else(|error| vec![format!("{error:#}")]),
+        );
     }
     let socket = std::path::absolute(socket).context("invalid socket path")?;
-    let there = |plugin: &str| [bin_dir].into_iter().chain(&debian).any(|bin| bin.join(plugin).is_file());
+    let there = |plugin: &str| {
+        [bin_dir]
+            .into_iter()
+            .chain(&debian)
+            .any(|bin| bin.join(plugin).is_file())
+    };
     let wanted = Conflist::new(&socket, there("bandwidth")).text();
     let path = conf_dir.join(FILE);
     let shown = path.display();
-    lines.push(match read_existing(&path).with_context(|| format!("cannot read {shown}"))? {
-        Existing::None => {
-            install_text(&wanted, &path).with_context(|| format!("cannot write {shown}"))?;
-            format!("wrote {shown}")
-        }
-        Existing::Ours(text) if text == wanted => format!("{shown} is up to date"),
-        Existing::Ours(_) => {
-            install_text(&wanted, &path).with_context(|| format!("cannot write {shown}"))?;
-            format!("updated {shown}")
-        }
-        Existing::Changed(why) => format!("did not replace {shown}: {why}"),
-    });
+    lines.push(
+        match read_existing(&path).with_context(|| format!("cannot read {shown}"))? {
+            Existing::None => {
+                install_text(&wanted, &path).with_context(|| format!("cannot write {shown}"))?;
+                format!("wrote {shown}")
+            }
+            Existing::Ours(text) if text == wanted => format!("{shown} is up to date"),
+            Existing::Ours(_) => {
+                install_text(&wanted, &path).with_context(|| format!("cannot write {shown}"))?;
+                format!("updated {shown}")
+            }
+            Existing::Changed(why) => format!("did not replace {shown}: {why}"),
+        },
+    );
     lines.push(match store_note(&socket) {
         Ok(()) => "the router will give this host an overlay address".to_owned(),
         Err(error) => {
@@ -125,19 +144,28 @@ fn install_plugin(source: &Path, directory: &Path) -> anyhow::Result<Vec<String>
     for (from, path) in [source, &paths[0]].into_iter().zip(&paths) {
         install_binary(from, path).with_context(|| format!("cannot install {}", path.display()))?;
     }
-    Ok(paths.map(|path| format!("installed {}", path.display())).into())
+    Ok(paths
+        .map(|path| format!("installed {}", path.display()))
+        .into())
 }
 
-/// Returns Debian's plugin directory, `ROOT/usr/lib/cni`, if it exists and `bin_dir` is `ROOT/opt/cni/bin`.
+/// Returns Debian's plugin directory, `ROOT/usr/lib/cni`, if it exists and `bin_dir` is
+/// `ROOT/opt/cni/bin`.
 fn debian_directory(bin_dir: &Path) -> Option<PathBuf> {
-    let root = bin_dir.ancestors().nth(3).filter(|_| bin_dir.ends_with(USUAL_BIN_DIR))?;
+    let root = bin_dir
+        .ancestors()
+        .nth(3)
+        .filter(|_| bin_dir.ends_with(USUAL_BIN_DIR))?;
     Some(root.join(DEBIAN_BIN_DIR)).filter(|directory| directory.is_dir())
 }
 
 /// Writes the `Installed` marker file, which tells the router to give this host an overlay address.
 fn store_note(socket: &Path) -> anyhow::Result<()> {
     let directory = pending_directory(socket);
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+    let made = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory);
     made.with_context(|| format!("cannot create the directory {}", directory.display()))?;
     let path = directory.join(PendingOperation::Installed.file());
     let text = serde_json::to_string(&PendingOperation::Installed)?;
@@ -153,13 +181,23 @@ pub(super) fn default_copies() -> Vec<PathBuf> {
 
 /// Returns the paths at which an installation into `bin_dir` puts the plugin.
 fn copies(bin_dir: &Path) -> Vec<PathBuf> {
-    let directories = [bin_dir.to_owned()].into_iter().chain(debian_directory(bin_dir));
-    directories.flat_map(|directory| [directory.join(IPAM), directory.join(PLUGIN)]).collect()
+    let directories = [bin_dir.to_owned()]
+        .into_iter()
+        .chain(debian_directory(bin_dir));
+    directories
+        .flat_map(|directory| [directory.join(IPAM), directory.join(PLUGIN)])
+        .collect()
 }
 
 /// Removes the plugin from the default directories.
 pub(super) fn uninstall_default(socket: &Path) -> anyhow::Result<Vec<String>> {
-    uninstall(&CniDirs { bin_dir: CniDirs::BIN.into(), conf_dir: CniDirs::CONF.into() }, socket)
+    uninstall(
+        &CniDirs {
+            bin_dir: CniDirs::BIN.into(),
+            conf_dir: CniDirs::CONF.into(),
+        },
+        socket,
+    )
 }
 
 fn uninstall(dirs: &CniDirs, socket: &Path) -> anyhow::Result<Vec<String>> {
@@ -176,9 +214,14 @@ fn uninstall(dirs: &CniDirs, socket: &Path) -> anyhow::Result<Vec<String>> {
     for path in copies(&dirs.bin_dir) {
         match fs::symlink_metadata(&path) {
             Ok(file) if file.is_file() => remove(&path, &mut lines)?,
-            Ok(_) => lines.push(format!("did not remove {}: it is not a regular file", path.display())),
+            Ok(_) => lines.push(format!(
+                "did not remove {}: it is not a regular file",
+                path.display()
+            )),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot read {}", path.display()));
+            }
         }
     }
     Ok(lines)
@@ -200,7 +243,10 @@ enum Existing {
 }
 
 fn read_existing(path: &Path) -> io::Result<Existing> {
-    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
+    let opened = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(path);
     let file = match opened {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Existing::None),
@@ -215,10 +261,15 @@ fn read_existing(path: &Path) -> io::Result<Existing> {
     let mut bytes = Vec::new();
     file.take(CONFIGURATION_LIMIT).read_to_end(&mut bytes)?;
     let text = String::from_utf8(bytes).unwrap_or_default();
-    Ok(if Conflist::is_ours(&text) { Existing::Ours(text) } else { Existing::Changed("it was modified") })
+    Ok(if Conflist::is_ours(&text) {
+        Existing::Ours(text)
+    } else {
+        Existing::Changed("it was modified")
+    })
 }
 
-/// Installs a binary. Uses a hard link if `from` and `to` are in the same directory, and falls back to copying.
+/// Installs a binary. Uses a hard link if `from` and `to` are in the same directory, and falls back
+/// to copying.
 fn install_binary(from: &Path, to: &Path) -> io::Result<()> {
     let temporary = Temporary::new(to)?;
     let linked = from.parent() == to.parent() && fs::hard_link(from, &temporary.0).is_ok();
@@ -258,13 +309,19 @@ impl Temporary {
 
     fn create(&self, mode: u32) -> io::Result<File> {
         let mut options = OpenOptions::new();
-        options.write(true).create_new(true).mode(mode).custom_flags(libc::O_NOFOLLOW).open(&self.0)
+        options
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .custom_flags(libc::O_NOFOLLOW)
+            .open(&self.0)
     }
 
     /// Renames the file and syncs the directory.
     fn rename(self, to: &Path) -> io::Result<()> {
         fs::rename(&self.0, to)?;
-        to.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        to.parent()
+            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 }
 

@@ -1,5 +1,5 @@
-//! The config file. Its keys are the flags of `weft launch`, and its values replace their defaults. The precedence is:
-//! flag, environment variable, config file.
+//! The config file. Its keys are the flags of `weft launch`, and its values replace their defaults.
+//! The precedence is: flag, environment variable, config file.
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 
@@ -12,7 +12,8 @@ use super::{args::Args, error::CliError};
 pub(super) const DEFAULT_PATH: &str = "/etc/weft/weft.toml";
 /// The commands that read router settings. `socket` applies to every command.
 const COMMANDS: [&str; 6] = ["launch", "init", "join", "doctor", "reset", "uninstall"];
-/// Flags that are not allowed in the config file, because they control the CLI rather than the router.
+/// Flags that are not allowed in the config file, because they control the CLI rather than the
+/// router.
 pub(super) const CLI_ONLY_FLAGS: [&str; 4] = ["check", "config", "output", "json"];
 /// The settings by which a client command finds the router and what it has created.
 const CLIENT_KEYS: [&str; 5] = ["socket", "state-dir", "bridge", "port", "vxlan-port"];
@@ -40,18 +41,25 @@ impl ConfigFile {
             Ok(text) => Self::parse(&text, reader).map_err(|(line, error)| {
                 CliError::Usage(format!("{}, line {line}: {error}", path.display()))
             }),
-            Err(error) if given.is_none() && error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            Err(error) => {
-                Err(CliError::Usage(format!("cannot read the config file {}: {error}", path.display())))
+            Err(error) if given.is_none() && error.kind() == io::ErrorKind::NotFound => {
+                Ok(Self::default())
             }
+            Err(error) => Err(CliError::Usage(format!(
+                "cannot read the config file {}: {error}",
+                path.display()
+            ))),
         }
     }
 
     /// Parses a config file. An error includes its line number.
     pub(super) fn parse(text: &str, reader: Reader) -> Result<Self, (usize, String)> {
         let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
-        let table = DeTable::parse(text)
-            .map_err(|error| (line(error.span().map_or(0, |span| span.start)), error.message().to_owned()))?;
+        let table = DeTable::parse(text).map_err(|error| {
+            (
+                line(error.span().map_or(0, |span| span.start)),
+                error.message().to_owned(),
+            )
+        })?;
         let known = keys();
         let mut settings = BTreeMap::new();
         for (key, value) in table.get_ref() {
@@ -62,9 +70,15 @@ impl ConfigFile {
                 settings.extend(id.zip(words(value.get_ref())));
                 continue;
             }
-            let arg = known.get(name).ok_or_else(|| (at, unknown(name, known.keys().map(String::as_str))))?;
-            let values = words(value.get_ref())
-                .ok_or_else(|| (at, format!("'{name}' must be a string, integer, boolean or list")))?;
+            let arg = known
+                .get(name)
+                .ok_or_else(|| (at, unknown(name, known.keys().map(String::as_str))))?;
+            let values = words(value.get_ref()).ok_or_else(|| {
+                (
+                    at,
+                    format!("'{name}' must be a string, integer, boolean or list"),
+                )
+            })?;
             check(name, arg, &values).map_err(|error| (at, error))?;
             settings.insert(arg.get_id().to_string(), values);
         }
@@ -92,11 +106,19 @@ impl ConfigFile {
 /// Returns the valid keys, each with its argument.
 pub(super) fn keys() -> BTreeMap<String, Arg> {
     let command = Args::command();
-    let launch = command.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
+    let launch = command
+        .find_subcommand("launch")
+        .into_iter()
+        .flat_map(Command::get_arguments);
     command
         .get_arguments()
         .chain(launch)
-        .map(|arg| (arg.get_long().unwrap_or(arg.get_id().as_str()).to_owned(), arg.clone()))
+        .map(|arg| {
+            (
+                arg.get_long().unwrap_or(arg.get_id().as_str()).to_owned(),
+                arg.clone(),
+            )
+        })
         .filter(|(name, _)| !CLI_ONLY_FLAGS.contains(&name.as_str()))
         .collect()
 }
@@ -109,7 +131,8 @@ fn unknown<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> String {
         Some(_) | None => "valid keys are the flag names in `weft launch --help`.".to_owned(),
     };
     format!(
-        "unknown setting '{name}'; {advice} If it is from a newer version of Weft, remove it or install that version"
+        "unknown setting '{name}'; {advice} If it is from a newer version of Weft, remove it or \
+         install that version"
     )
 }
 
@@ -131,16 +154,28 @@ fn words(value: &DeValue<'_>) -> Option<Vec<String>> {
 fn check(name: &str, arg: &Arg, values: &[String]) -> Result<(), String> {
     if matches!(arg.get_action(), ArgAction::SetTrue) {
         let is_switch = matches!(values, [value] if value == "true" || value == "false");
-        return if is_switch { Ok(()) } else { Err(format!("'{name}' must be true or false")) };
+        return if is_switch {
+            Ok(())
+        } else {
+            Err(format!("'{name}' must be true or false"))
+        };
     }
     let typed = values.iter().map(|value| match arg.get_long() {
         Some(flag) => format!("--{flag}={value}"),
         None => value.clone(),
     });
-    let line = ["weft", "launch"].into_iter().map(str::to_owned).chain(typed);
+    let line = ["weft", "launch"]
+        .into_iter()
+        .map(str::to_owned)
+        .chain(typed);
     let alone = |arg: Arg| arg.env(Resettable::Reset);
-    let command = Args::command().mut_args(alone).mut_subcommand("launch", |launch| launch.mut_args(alone));
-    command.try_get_matches_from(line).map(drop).map_err(|error| CliError::usage(&error).to_string())
+    let command = Args::command()
+        .mut_args(alone)
+        .mut_subcommand("launch", |launch| launch.mut_args(alone));
+    command
+        .try_get_matches_from(line)
+        .map(drop)
+        .map_err(|error| CliError::usage(&error).to_string())
 }
 
 #[cfg(test)]
@@ -153,10 +188,14 @@ mod tests {
     /// Parses `weft launch` with this config file and these arguments.
     fn launch(file: &str, arguments: &str) -> args::Launch {
         let settings = ConfigFile::parse(file, Reader::Router).unwrap();
-        let arguments =
-            ["weft", "launch"].into_iter().chain(arguments.split_whitespace()).map(OsString::from);
+        let arguments = ["weft", "launch"]
+            .into_iter()
+            .chain(arguments.split_whitespace())
+            .map(OsString::from);
         let command = parse(arguments, &settings).unwrap().command;
-        let args::Command::Launch { flags: launch, .. } = command else { panic!("{command:?}") };
+        let args::Command::Launch { flags: launch, .. } = command else {
+            panic!("{command:?}")
+        };
         *launch
     }
 
@@ -194,12 +233,25 @@ mod tests {
         let found = launch(file, "");
         assert_eq!(found.nickname.unwrap().as_str(), "web1");
         assert_eq!(found.cipher, weft_router::config::Cipher::ChaCha20Poly1305);
-        assert_eq!((found.router.port, found.router.vxlan_port), (7000, Some(4789)));
+        assert_eq!(
+            (found.router.port, found.router.vxlan_port),
+            (7000, Some(4789))
+        );
         assert_eq!((found.trusted_subnets.len(), found.peers.len()), (2, 2));
-        assert_eq!(found.native_routing.map(|interface| interface.to_string()).as_deref(), Some("eth0"));
+        assert_eq!(
+            found
+                .native_routing
+                .map(|interface| interface.to_string())
+                .as_deref(),
+            Some("eth0")
+        );
         assert!(found.no_fastpath && found.no_sleeve && found.no_discovery && found.gateway);
         assert_eq!(
-            (found.mtu.unwrap().get(), found.site.as_str(), found.log.as_str()),
+            (
+                found.mtu.unwrap().get(),
+                found.site.as_str(),
+                found.log.as_str()
+            ),
             (1400, "west", "weft=debug")
         );
     }
@@ -209,7 +261,14 @@ mod tests {
         let file = "port = 7000\npeers = [\"host2\", \"host3\"]\nmtu = 1400";
         let found = launch(file, "--port 8000 host4");
         assert_eq!((found.router.port, found.mtu.unwrap().get()), (8000, 1400));
-        assert_eq!(found.peers.iter().map(ToString::to_string).collect::<Vec<_>>(), ["host4:6783"]);
+        assert_eq!(
+            found
+                .peers
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+            ["host4:6783"]
+        );
     }
 
     #[test]
@@ -221,14 +280,24 @@ mod tests {
         .unwrap();
         let parsed = |line: &str| parse(line.split(' ').map(OsString::from), &settings);
         assert_eq!(parsed("weft status").unwrap().socket, Path::new("/x.sock"));
-        let args::Command::Reset { router, .. } = parsed("weft reset").unwrap().command else { panic!() };
+        let args::Command::Reset { router, .. } = parsed("weft reset").unwrap().command else {
+            panic!()
+        };
         assert_eq!(router.state_dir, Path::new("/s"));
-        assert!(parsed("weft forget").is_err(), "the peers in the file are not those of this command");
+        assert!(
+            parsed("weft forget").is_err(),
+            "the peers in the file are not those of this command"
+        );
     }
 
     #[test]
     fn only_the_router_refuses_the_keys_and_values_of_a_newer_version() {
-        for newer in ["uplink-colour = 'red'", "cipher = 'aegis'", "mtu = 1.5", "[limits]\nflows = 1"] {
+        for newer in [
+            "uplink-colour = 'red'",
+            "cipher = 'aegis'",
+            "mtu = 1.5",
+            "[limits]\nflows = 1",
+        ] {
             let file = format!("socket = '/x.sock'\n{newer}");
             assert_eq!(ConfigFile::parse(&file, Reader::Router).unwrap_err().0, 2);
             let settings = ConfigFile::parse(&file, Reader::Client).unwrap();
@@ -241,7 +310,11 @@ mod tests {
     #[test]
     fn errors_have_a_line_number_and_a_suggestion() {
         for (file, line, said) in [
-            ("port = 7000\ntrusted_subnet = \"10.0.0.0/8\"", 2, "did you mean 'trusted-subnets'?"),
+            (
+                "port = 7000\ntrusted_subnet = \"10.0.0.0/8\"",
+                2,
+                "did you mean 'trusted-subnets'?",
+            ),
             ("\n\npeer = \"host2\"", 3, "did you mean 'peers'?"),
             ("output = \"json\"", 1, "unknown setting 'output'"),
             ("xyzzy = 1", 1, "weft launch --help"),
@@ -249,8 +322,16 @@ mod tests {
             ("port = [1, 2]", 1, "cannot be used multiple times"),
             ("range = \"10.32.0.1/12\"", 1, "did you mean 10.32.0.0/12?"),
             ("gateway = \"paris\"", 1, "'gateway' must be true or false"),
-            ("mtu = 1.5", 1, "'mtu' must be a string, integer, boolean or list"),
-            ("[peers]\nhost2 = true", 1, "'peers' must be a string, integer, boolean or list"),
+            (
+                "mtu = 1.5",
+                1,
+                "'mtu' must be a string, integer, boolean or list",
+            ),
+            (
+                "[peers]\nhost2 = true",
+                1,
+                "'peers' must be a string, integer, boolean or list",
+            ),
             ("peers = [\"a/b\"]", 1, "a/b"),
             ("mtu = 1400\nmtu = 1500", 2, "duplicate key"),
             ("mtu: 1400", 1, ""),

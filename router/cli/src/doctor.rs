@@ -1,5 +1,5 @@
-//! `weft doctor`: the router checks the host and the paths to its peers, and the client sends test packets. If the
-//! router is not running, the client checks the host itself.
+//! `weft doctor`: the router checks the host and the paths to its peers, and the client sends test
+//! packets. If the router is not running, the client checks the host itself.
 
 mod packets;
 
@@ -27,10 +27,14 @@ pub(super) fn run(
 ) -> Result<ExitCode, CliError> {
     let mut nickname = host_name().map(|name| name.to_string()).unwrap_or_default();
     let mut tried = Vec::new();
-    let mut answer = context.client.clone().within(outage::STATUS_TIMEOUT).call(&Request::Status);
+    let mut answer = context
+        .client
+        .clone()
+        .within(outage::STATUS_TIMEOUT)
+        .call(&Request::Status);
     if let Ok(Response::Status(status)) = answer {
-        // Send the test packets first. If a new firewall rule drops them, the router has time to detect that rule
-        // before its own checks are requested.
+        // Send the test packets first. If a new firewall rule drops them, the router has time to
+        // detect that rule before its own checks are requested.
         tried = packets::lines(&context.client, &status, outside);
         tried.extend(crate::setup::docker_without_plugin(context));
         // This makes the router read sleeve's drop counters, which its checks use.
@@ -58,7 +62,11 @@ pub(super) fn run(
     } else {
         context.output.text(&text(&diagnosis))?;
     }
-    Ok(if diagnosis.problems.iter().any(|one| one.is_error()) { ExitCode::Failed } else { ExitCode::Done })
+    Ok(if diagnosis.problems.iter().any(|one| one.is_error()) {
+        ExitCode::Failed
+    } else {
+        ExitCode::Done
+    })
 }
 
 /// Formats one line per check, and then each problem with its remedy.
@@ -66,11 +74,20 @@ fn text(diagnosis: &Diagnosis) -> String {
     let mut table = Table::new(["", "CHECK", "RESULT"]);
     for check in &diagnosis.checks {
         let verdict = if check.skipped { "skipped" } else { "ok" };
-        table.row([verdict.to_owned(), check.check.clone(), check.message.clone()]);
+        table.row([
+            verdict.to_owned(),
+            check.check.clone(),
+            check.message.clone(),
+        ]);
     }
     let checks = (!diagnosis.checks.is_empty()).then(|| table.render(&[]));
-    let problems = (!diagnosis.problems.is_empty()).then(|| crate::problems::text(&diagnosis.problems));
-    checks.into_iter().chain(problems).collect::<Vec<_>>().join("\n")
+    let problems =
+        (!diagnosis.problems.is_empty()).then(|| crate::problems::text(&diagnosis.problems));
+    checks
+        .into_iter()
+        .chain(problems)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Runs the checks that need no router.
@@ -85,23 +102,40 @@ fn without_router(
     if let Ok(store::Condition::InUse(pid)) = condition {
         // A second router must not be started, and the first one has the ports.
         let text = format!(
-            "a router (pid {pid}) uses {}: wait until it has started, or name its socket with --socket",
+            "a router (pid {pid}) uses {}: wait until it has started, or name its socket with \
+             --socket",
             router.state_dir.display()
         );
-        return Ok(vec![Finding::error(Code::NoRouter, socket.display(), &error.message, text)]);
+        return Ok(vec![Finding::error(
+            Code::NoRouter,
+            socket.display(),
+            &error.message,
+            text,
+        )]);
     }
     let obstacles = outage::obstacles(context);
     let mut lines = vec![
         outage::stopped(context, error, &obstacles).into(),
         socket_file(socket),
         permission(),
-        state(&router.state_dir, store::verify(&router.state_dir).and(condition)),
+        state(
+            &router.state_dir,
+            store::verify(&router.state_dir).and(condition),
+        ),
     ];
-    for mut line in
-        (host::Listening { listen: None, ports, sleeve: true, taken: Default::default() }).free_lines()
+    for mut line in (host::Listening {
+        listen: None,
+        ports,
+        sleeve: true,
+        taken: Default::default(),
+    })
+    .free_lines()
     {
         if let Finding::Problem(problem) = &mut line {
-            if obstacles.iter().any(|obstacle| obstacle.subject == problem.subject) {
+            if obstacles
+                .iter()
+                .any(|obstacle| obstacle.subject == problem.subject)
+            {
                 continue;
             }
             ports::name_holders(std::slice::from_mut(problem));
@@ -116,12 +150,18 @@ fn without_router(
 fn socket_file(socket: &Path) -> Finding {
     let shown = socket.display();
     let unusable = |text| {
-        Finding::error(Code::LaunchHindered, &shown, text, "choose another path for the setting `socket`")
+        Finding::error(
+            Code::LaunchHindered,
+            &shown,
+            text,
+            "choose another path for the setting `socket`",
+        )
     };
     match fs::symlink_metadata(socket) {
-        Ok(file) if file.file_type().is_socket() => {
-            Finding::passed("socket", format!("{shown} is stale; the next launch replaces it"))
-        }
+        Ok(file) if file.file_type().is_socket() => Finding::passed(
+            "socket",
+            format!("{shown} is stale; the next launch replaces it"),
+        ),
         Ok(_) => unusable(format!("{shown} exists and is not a socket")),
         Err(error) if error.kind() == ErrorKind::NotFound => {
             Finding::passed("socket", format!("{shown} is free"))
@@ -145,9 +185,10 @@ fn permission() -> Finding {
 fn state(dir: &Path, condition: Result<store::Condition, store::StoreError>) -> Finding {
     let shown = dir.display();
     match condition {
-        Ok(store::Condition::Empty) => {
-            Finding::passed("state", format!("{shown} holds no state yet; the first launch creates it"))
-        }
+        Ok(store::Condition::Empty) => Finding::passed(
+            "state",
+            format!("{shown} holds no state yet; the first launch creates it"),
+        ),
         Ok(store::Condition::Intact | store::Condition::InUse(_)) => {
             Finding::passed("state", format!("{shown} is readable"))
         }

@@ -1,4 +1,5 @@
-//! `weft entries`: lists the cluster entries, ends their conflicts, and frees the room of deleted ones.
+//! `weft entries`: lists the cluster entries, ends their conflicts, and frees the room of deleted
+//! ones.
 
 use std::collections::BTreeSet;
 
@@ -29,16 +30,22 @@ struct Row {
 
 impl Row {
     fn is_named(&self, name: &str) -> bool {
-        self.name.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        self.name
+            .strip_prefix(name)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 }
 
-pub(super) fn run(context: &mut Context<'_>, command: Option<EntriesCommand>) -> Result<ExitCode, CliError> {
+pub(super) fn run(
+    context: &mut Context<'_>,
+    command: Option<EntriesCommand>,
+) -> Result<ExitCode, CliError> {
     match command {
         None => list(context),
         Some(EntriesCommand::Renew(arguments)) => renew(context, &arguments),
         Some(EntriesCommand::Keep { name, signing }) => {
-            let response = context.call(&signing.read()?.wrap(Request::KeepClusterEntry { name }))?;
+            let response =
+                context.call(&signing.read()?.wrap(Request::KeepClusterEntry { name }))?;
             context.show(response)
         }
     }
@@ -50,8 +57,15 @@ fn list(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         let document = serde_json::json!({ "cluster_id": cluster_id, "entries": rows });
         return context.output.json(&document).map(|()| ExitCode::Done);
     }
-    let cluster = cluster_id.map_or_else(|| "no cluster yet".to_owned(), |id| format!("cluster {id}"));
-    let status = |row: &Row| if row.awaits_signature { "awaits signature" } else { "in force" };
+    let cluster =
+        cluster_id.map_or_else(|| "no cluster yet".to_owned(), |id| format!("cluster {id}"));
+    let status = |row: &Row| {
+        if row.awaits_signature {
+            "awaits signature"
+        } else {
+            "in force"
+        }
+    };
     let table = table(rows.iter().map(|row| (row, status(row))));
     context.output.text(&format!("{cluster}\n{table}"))?;
     Ok(ExitCode::Done)
@@ -59,21 +73,49 @@ fn list(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
 
 fn renew(context: &mut Context<'_>, arguments: &Renew) -> Result<ExitCode, CliError> {
     let (_, rows) = fetch(context)?;
-    if let Some(name) = arguments.without.iter().find(|name| !rows.iter().any(|row| row.is_named(name))) {
-        return Err(anyhow::anyhow!("no cluster entry is called {name}; `weft entries` lists them").into());
+    if let Some(name) = arguments
+        .without
+        .iter()
+        .find(|name| !rows.iter().any(|row| row.is_named(name)))
+    {
+        return Err(anyhow::anyhow!(
+            "no cluster entry is called {name}; `weft entries` lists them"
+        )
+        .into());
     }
     let is_kept = |row: &&Row| !arguments.without.iter().any(|name| row.is_named(name));
-    let without = rows.iter().filter(|row| !is_kept(row)).map(|row| row.name.clone()).collect();
+    let without = rows
+        .iter()
+        .filter(|row| !is_kept(row))
+        .map(|row| row.name.clone())
+        .collect();
     context.call(
-        &arguments.signing.read()?.wrap(Request::RenewClusterEntries { without, force: arguments.force }),
+        &arguments
+            .signing
+            .read()?
+            .wrap(Request::RenewClusterEntries {
+                without,
+                force: arguments.force,
+            }),
     )?;
-    let table = table(rows.iter().map(|row| (row, if is_kept(&row) { "kept" } else { "discarded" })));
+    let table = table(
+        rows.iter()
+            .map(|row| (row, if is_kept(&row) { "kept" } else { "discarded" })),
+    );
     if context.json {
         let (kept, discarded): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(is_kept);
-        let names = |rows: Vec<&Row>| rows.into_iter().map(|row| row.name.clone()).collect::<BTreeSet<_>>();
-        context.output.json(&serde_json::json!({ "renewed": names(kept), "discarded": names(discarded) }))?;
+        let names = |rows: Vec<&Row>| {
+            rows.into_iter()
+                .map(|row| row.name.clone())
+                .collect::<BTreeSet<_>>()
+        };
+        context
+            .output
+            .json(&serde_json::json!({ "renewed": names(kept), "discarded": names(discarded) }))?;
     } else {
-        context.output.text(&format!("{table}renewed the cluster entries\n"))?;
+        context
+            .output
+            .text(&format!("{table}renewed the cluster entries\n"))?;
     }
     Ok(ExitCode::Done)
 }
@@ -102,7 +144,15 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
     if let Some((_, Read::Present(AppliedPolicy(json)))) = entry.read() {
         let policy: weft_policy::Object = serde_json::from_str(&json).ok()?;
         Some(policy.name)
-    } else if let Some((_, Read::Present(Published { name, port, is_local }))) = entry.read() {
+    } else if let Some((
+        _,
+        Read::Present(Published {
+            name,
+            port,
+            is_local,
+        }),
+    )) = entry.read()
+    {
         Some(format!("{name}:{port}{}", crate::vip::local_mark(is_local)))
     } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
         Some(address.to_string())
@@ -123,7 +173,12 @@ fn table<'a>(rows: impl ExactSizeIterator<Item = (&'a Row, &'static str)>) -> St
     }
     let mut table = Table::new(["ENTRY", "VALUE", "AUTHOR", "STATUS"]);
     rows.for_each(|(row, status)| {
-        table.row([row.name.clone(), row.value.clone(), row.author.clone(), status.to_owned()])
+        table.row([
+            row.name.clone(),
+            row.value.clone(),
+            row.author.clone(),
+            status.to_owned(),
+        ])
     });
     table.render(&[])
 }

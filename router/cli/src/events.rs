@@ -1,13 +1,15 @@
 //! `weft events`: streams changes to peers, datapaths, containers and drop counters.
 //!
-//! The client polls the status several times a second and prints the differences. The first snapshot is printed in
-//! full, as context for later events. The router also reports recently detached containers, because a container may be
-//! attached and detached between two polls.
+//! The client polls the status several times a second and prints the differences. The first
+//! snapshot is printed in full, as context for later events. The router also reports recently
+//! detached containers, because a container may be attached and detached between two polls.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use serde::Serialize;
-use weft_api::{Attachment, AttachmentState, DeniedConnection, Metrics, Peer, Request, Response, Status};
+use weft_api::{
+    Attachment, AttachmentState, DeniedConnection, Metrics, Peer, Request, Response, Status,
+};
 
 use super::{
     Context,
@@ -65,11 +67,16 @@ pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         match snapshot(context).and_then(|now| Ok((now, policy::refused(context)?))) {
             Ok((now, refused)) => {
                 if std::mem::take(&mut unavailable) {
-                    show(context, &[Event::new("router", &name, "is responding again")])?;
+                    show(
+                        context,
+                        &[Event::new("router", &name, "is responding again")],
+                    )?;
                 }
                 show(context, &take_detached(&mut before, &now))?;
                 show(context, &changes(&before.status, &now.status))?;
-                let new = refused.iter().filter(|one| known.binary_search(one).is_err());
+                let new = refused
+                    .iter()
+                    .filter(|one| known.binary_search(one).is_err());
                 show(context, &new.map(denial).collect::<Vec<_>>())?;
                 (before, known) = (now, refused);
             }
@@ -88,8 +95,12 @@ fn snapshot(context: &Context<'_>) -> Result<Box<Metrics>, CliError> {
     let Response::Metrics(mut metrics) = context.call(&Request::Metrics)? else {
         return Err(CliError::Unexpected);
     };
-    // Docker names a container a moment after attaching it. Report it then, so that the event has the name.
-    metrics.status.attachments.retain(|one| !(one.is_docker() && one.names.is_empty()));
+    // Docker names a container a moment after attaching it. Report it then, so that the event has
+    // the name.
+    metrics
+        .status
+        .attachments
+        .retain(|one| !(one.is_docker() && one.names.is_empty()));
     Ok(metrics)
 }
 
@@ -99,9 +110,14 @@ fn show(context: &mut Context<'_>, events: &[Event]) -> Result<(), CliError> {
         if context.json {
             context.output.json_line(&Line { time: &time, event })?;
         } else {
-            let Event { kind, name, event, .. } = event;
+            let Event {
+                kind, name, event, ..
+            } = event;
             let seconds = time.split('.').next().unwrap_or_default();
-            context.output.text(&format!("{seconds}Z  {kind:<9}  {}  {event}\n", printable(name)))?;
+            context.output.text(&format!(
+                "{seconds}Z  {kind:<9}  {}  {event}\n",
+                printable(name)
+            ))?;
         }
     }
     Ok(())
@@ -109,19 +125,31 @@ fn show(context: &mut Context<'_>, events: &[Event]) -> Result<(), CliError> {
 
 impl Event {
     fn new(kind: &'static str, name: &str, event: impl Into<String>) -> Self {
-        Self { kind, name: name.to_owned(), event: event.into(), connection: None }
+        Self {
+            kind,
+            name: name.to_owned(),
+            event: event.into(),
+            connection: None,
+        }
     }
 }
 
-/// Returns the events for containers that were detached between two snapshots. Removes those containers from `before`,
-/// so that the snapshot comparison does not report them again.
+/// Returns the events for containers that were detached between two snapshots. Removes those
+/// containers from `before`, so that the snapshot comparison does not report them again.
 fn take_detached(before: &mut Metrics, now: &Metrics) -> Vec<Event> {
     let same_run = before.status.peer.incarnation == now.status.peer.incarnation;
-    let seen = before.detached.last().filter(|_| same_run).map_or(0, |(number, _)| *number);
+    let seen = before
+        .detached
+        .last()
+        .filter(|_| same_run)
+        .map_or(0, |(number, _)| *number);
     let known = &mut before.status.attachments;
     let mut events = Vec::new();
     for (_, gone) in now.detached.iter().filter(|(number, _)| *number > seen) {
-        match known.iter().position(|one| one.id == gone.id && one.interface == gone.interface) {
+        match known
+            .iter()
+            .position(|one| one.id == gone.id && one.interface == gone.interface)
+        {
             Some(index) => drop(known.remove(index)),
             None => events.extend(container_event(None, Some(gone))),
         }
@@ -137,24 +165,36 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
         events.push(Event::new("router", &now.peer.nickname, "restarted"));
     }
     if before.ready != now.ready {
-        let text = if now.ready { "is ready" } else { "is not ready: cannot attach containers" };
+        let text = if now.ready {
+            "is ready"
+        } else {
+            "is not ready: cannot attach containers"
+        };
         events.push(Event::new("router", &now.peer.nickname, text));
     }
-    let changed = pairs(&before.peers, &now.peers, |peer| (&peer.nickname, &peer.name));
+    let changed = pairs(&before.peers, &now.peers, |peer| {
+        (&peer.nickname, &peer.name)
+    });
     events.extend(changed.filter_map(|(before, now)| {
         let name = &now.or(before)?.nickname;
         Some(Event::new("peer", name, peer(before, now)?))
     }));
-    let changed = pairs(&before.attachments, &now.attachments, |one| (&one.netns, &one.id, &one.interface));
+    let changed = pairs(&before.attachments, &now.attachments, |one| {
+        (&one.netns, &one.id, &one.interface)
+    });
     events.extend(changed.filter_map(|(before, now)| container_event(before, now)));
     let (owners_before, owners) = (owners(before), owners(now));
-    for (address, [host, _]) in
-        owners.into_iter().filter(|(address, owner)| owners_before.get(address) != Some(owner))
+    for (address, [host, _]) in owners
+        .into_iter()
+        .filter(|(address, owner)| owners_before.get(address) != Some(owner))
     {
         events.push(Event::new(
             "address",
             &address.to_string(),
-            host.map_or_else(|| "has no owner".to_owned(), |host| format!("is owned by {host}")),
+            host.map_or_else(
+                || "has no owner".to_owned(),
+                |host| format!("is owned by {host}"),
+            ),
         ));
     }
     events.extend(drops(before, now));
@@ -164,18 +204,27 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
 /// Returns an event for each drop counter that has grown, with the containers that it concerns.
 fn drops(before: &Status, now: &Status) -> Vec<Event> {
     let mut containers: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-    for (before, now) in
-        pairs(&before.container_drops, &now.container_drops, |one| (&one.container, &one.reason))
-    {
+    for (before, now) in pairs(&before.container_drops, &now.container_drops, |one| {
+        (&one.container, &one.reason)
+    }) {
         if let Some(grown) = now.filter(|_| before != now) {
-            containers.entry(grown.reason).or_default().push(&grown.container);
+            containers
+                .entry(grown.reason)
+                .or_default()
+                .push(&grown.container);
         }
     }
     let events = now.drops.iter().filter_map(|(reason, count)| {
         let more = count.saturating_sub(before.drops.get(reason).copied().unwrap_or_default());
-        let whose = containers.get(reason).map(|names| format!(" of {}", printable(&names.join(", "))));
+        let whose = containers
+            .get(reason)
+            .map(|names| format!(" of {}", printable(&names.join(", "))));
         (more > 0).then(|| {
-            Event::new("drop", reason.as_str(), format!("{more} frames{}", whose.unwrap_or_default()))
+            Event::new(
+                "drop",
+                reason.as_str(),
+                format!("{more} frames{}", whose.unwrap_or_default()),
+            )
         })
     });
     events.collect()
@@ -183,15 +232,34 @@ fn drops(before: &Status, now: &Status) -> Vec<Event> {
 
 /// Returns the nickname and the peer name of each VIP's owner.
 fn owners(status: &Status) -> BTreeMap<IpAddr, [Option<&str>; 2]> {
-    let published = status.published.iter().map(|line| (line.address, [&line.host, &line.peer]));
-    let egress = status.egress.iter().map(|line| (line.address, [&line.host, &line.peer]));
-    published.chain(egress).map(|(address, owner)| (address, owner.map(Option::as_deref))).collect()
+    let published = status
+        .published
+        .iter()
+        .map(|line| (line.address, [&line.host, &line.peer]));
+    let egress = status
+        .egress
+        .iter()
+        .map(|line| (line.address, [&line.host, &line.peer]));
+    published
+        .chain(egress)
+        .map(|(address, owner)| (address, owner.map(Option::as_deref)))
+        .collect()
 }
 
 fn denial(refused: &DeniedConnection) -> Event {
-    let DeniedConnection { from, to, port, policy, direction, .. } = refused;
+    let DeniedConnection {
+        from,
+        to,
+        port,
+        policy,
+        direction,
+        ..
+    } = refused;
     let text = printable(&format!("→ {to} {port} denied by {policy} ({direction})"));
-    Event { connection: Some(refused.clone()), ..Event::new("drop", from, text) }
+    Event {
+        connection: Some(refused.clone()),
+        ..Event::new("drop", from, text)
+    }
 }
 
 /// Pairs the entries of two lists by key (a full outer join).
@@ -201,19 +269,27 @@ fn pairs<'a, T, K: Ord>(
     key: impl Fn(&'a T) -> K,
 ) -> impl Iterator<Item = (Option<&'a T>, Option<&'a T>)> {
     let mut pairs: BTreeMap<K, (Option<&T>, Option<&T>)> = BTreeMap::new();
-    before.iter().for_each(|one| pairs.entry(key(one)).or_default().0 = Some(one));
-    now.iter().for_each(|one| pairs.entry(key(one)).or_default().1 = Some(one));
+    before
+        .iter()
+        .for_each(|one| pairs.entry(key(one)).or_default().0 = Some(one));
+    now.iter()
+        .for_each(|one| pairs.entry(key(one)).or_default().1 = Some(one));
     pairs.into_values()
 }
 
 /// Describes the most significant change to a peer, if any.
 fn peer(before: Option<&Peer>, now: Option<&Peer>) -> Option<String> {
-    let Some(now) = now else { return Some("has left".to_owned()) };
+    let Some(now) = now else {
+        return Some("has left".to_owned());
+    };
     let state = |peer: &Peer| (peer.reachable, peer.datapath, peer.path.clone());
     if before.is_some_and(|before| state(before) == state(now)) {
         return None;
     }
-    let reason = now.reason.as_deref().map_or_else(String::new, |reason| format!(" ({reason})"));
+    let reason = now
+        .reason
+        .as_deref()
+        .map_or_else(String::new, |reason| format!(" ({reason})"));
     Some(match (now.reachable, now.datapath) {
         (false, Some(datapath)) if datapath.is_kernel() => {
             "is unreachable, but its kernel datapath is still up".to_owned()
@@ -221,17 +297,25 @@ fn peer(before: Option<&Peer>, now: Option<&Peer>) -> Option<String> {
         (false, _) => "is unreachable".to_owned(),
         (true, None) => format!("is connected, but has no working datapath{reason}"),
         (true, Some(datapath)) if datapath.is_kernel() => format!("is reachable over {datapath}"),
-        (true, Some(datapath)) if now.path.is_empty() => format!("is reachable over {datapath}{reason}"),
+        (true, Some(datapath)) if now.path.is_empty() => {
+            format!("is reachable over {datapath}{reason}")
+        }
         (true, Some(datapath)) => format!("is reachable over {datapath} via relays{reason}"),
     })
 }
 
 fn container_event(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<Event> {
-    Some(Event::new("container", &now.or(before)?.display_name(), container(before, now)?))
+    Some(Event::new(
+        "container",
+        &now.or(before)?.display_name(),
+        container(before, now)?,
+    ))
 }
 
 fn container(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<String> {
-    let Some(now) = now else { return Some("was detached".to_owned()) };
+    let Some(now) = now else {
+        return Some("was detached".to_owned());
+    };
     let state = |one: &Attachment| (one.addresses.clone(), one.state);
     if before.is_some_and(|before| state(before) == state(now)) {
         return None;
@@ -239,7 +323,9 @@ fn container(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<St
     let addresses = spaced(&now.addresses);
     Some(match now.state {
         AttachmentState::Ok => format!("is attached with {addresses}"),
-        AttachmentState::Unknown => format!("has {addresses}, in a state that this version does not know"),
+        AttachmentState::Unknown => {
+            format!("has {addresses}, in a state that this version does not know")
+        }
         AttachmentState::Conflict => {
             format!("is blocked by an address conflict: another host uses {addresses}")
         }
@@ -255,9 +341,11 @@ mod tests {
 
     /// The events between two snapshots, one per line.
     fn between(before: &Status, now: &Status) -> String {
-        let lines = changes(before, now)
-            .into_iter()
-            .map(|Event { kind, name, event, .. }| format!("{kind} {name} {event}"));
+        let lines = changes(before, now).into_iter().map(
+            |Event {
+                 kind, name, event, ..
+             }| format!("{kind} {name} {event}"),
+        );
         lines.collect::<Vec<_>>().join("\n")
     }
 
@@ -281,6 +369,9 @@ peer host6 has left
 container /run/netns/c1 is attached with 10.32.0.1/12
 drop no-path 2 frames";
         assert_eq!(between(&before, &now), expected);
-        assert_eq!(between(&now, &before).lines().last(), Some("container /run/netns/c1 was detached"));
+        assert_eq!(
+            between(&now, &before).lines().last(),
+            Some("container /run/netns/c1 was detached")
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Suggests the right command for an unknown word: a typo, or a command of another tool (Tailscale, `wg`, Docker,
-//! `kubectl`, Cilium, `tcpdump` or Weave).
+//! Suggests the right command for an unknown word: a typo, or a command of another tool (Tailscale,
+//! `wg`, Docker, `kubectl`, Cilium, `tcpdump` or Weave).
 
 pub(super) mod weave;
 
@@ -10,46 +10,110 @@ use clap::{
 
 /// Commands and flags of other tools, as (parent command, space-separated words, hint).
 const KNOWN_WORDS: &[(&str, &str, &str)] = &[
-    ("weft", "up start serve daemon", "`weft init` sets this host up and starts the router"),
-    ("weft", "login add", "`weft join -` joins a cluster, or `weft peer add HOST` if the router is running"),
+    (
+        "weft",
+        "up start serve daemon",
+        "`weft init` sets this host up and starts the router",
+    ),
+    (
+        "weft",
+        "login add",
+        "`weft join -` joins a cluster, or `weft peer add HOST` if the router is running",
+    ),
     (
         "weft",
         "down stop kill shutdown",
-        "stop the router with `systemctl stop weft`, Ctrl-C or `kill PID`; containers keep their addresses",
+        "stop the router with `systemctl stop weft`, Ctrl-C or `kill PID`; containers keep their \
+         addresses",
     ),
     (
         "weft",
         "restart reload",
-        "use `systemctl restart weft` or `systemctl reload weft`; without systemd, SIGHUP reloads the router",
+        "use `systemctl restart weft` or `systemctl reload weft`; without systemd, SIGHUP reloads \
+         the router",
     ),
-    ("weft", "leave logout", "`weft uninstall` leaves the cluster permanently"),
-    ("weft", "show info health stats top", "`weft status` shows the router's health"),
+    (
+        "weft",
+        "leave logout",
+        "`weft uninstall` leaves the cluster permanently",
+    ),
+    (
+        "weft",
+        "show info health stats top",
+        "`weft status` shows the router's health",
+    ),
     (
         "weft",
         "ps ls list containers pods endpoint inspect ip whois",
-        "`weft status attachments` lists local containers, and `weft status names` lists named containers on all hosts",
+        "`weft status attachments` lists local containers, and `weft status names` lists named \
+         containers on all hosts",
     ),
-    ("weft", "get describe", "try `weft status peers` or `weft status attachments`"),
-    ("weft", "peers nodes node hosts members", "`weft peer list` lists the other hosts"),
+    (
+        "weft",
+        "get describe",
+        "try `weft status peers` or `weft status attachments`",
+    ),
+    (
+        "weft",
+        "peers nodes node hosts members",
+        "`weft peer list` lists the other hosts",
+    ),
     (
         "weft",
         "netcheck check diagnose debug test",
         "`weft doctor` checks this host and the path to every peer",
     ),
-    ("weft", "connectivity", "`weft connectivity-test` checks a Kubernetes cluster"),
-    ("weft", "genkey genpsk keygen", "`weft secret generate` creates a cluster secret"),
-    ("weft", "pubkey", "hosts join with `weft token`, and exchange public keys automatically"),
+    (
+        "weft",
+        "connectivity",
+        "`weft connectivity-test` checks a Kubernetes cluster",
+    ),
+    (
+        "weft",
+        "genkey genpsk keygen",
+        "`weft secret generate` creates a cluster secret",
+    ),
+    (
+        "weft",
+        "pubkey",
+        "hosts join with `weft token`, and exchange public keys automatically",
+    ),
     (
         "weft",
         "logs log",
-        "the router logs to stderr (`journalctl -u weft` under systemd); `weft events` streams live events",
+        "the router logs to stderr (`journalctl -u weft` under systemd); `weft events` streams \
+         live events",
     ),
-    ("weft", "monitor watch observe", "`weft events` streams live events"),
-    ("weft", "sysdump bugreport bugtool dump", "`weft report` collects everything for a bug report"),
-    ("weft", "tcpdump sniff pcap", "`weft capture` captures container traffic"),
-    ("weft", "traceroute trace", "`weft ping HOST` shows the path to a host"),
-    ("weft", "ui web dashboard", "`weft map` shows the topology in the browser"),
-    ("weft", "apply", "`weft policy apply FILE` applies network policies"),
+    (
+        "weft",
+        "monitor watch observe",
+        "`weft events` streams live events",
+    ),
+    (
+        "weft",
+        "sysdump bugreport bugtool dump",
+        "`weft report` collects everything for a bug report",
+    ),
+    (
+        "weft",
+        "tcpdump sniff pcap",
+        "`weft capture` captures container traffic",
+    ),
+    (
+        "weft",
+        "traceroute trace",
+        "`weft ping HOST` shows the path to a host",
+    ),
+    (
+        "weft",
+        "ui web dashboard",
+        "`weft map` shows the topology in the browser",
+    ),
+    (
+        "weft",
+        "apply",
+        "`weft policy apply FILE` applies network policies",
+    ),
     (
         "weft",
         "rm remove delete disconnect",
@@ -65,8 +129,16 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
         "ingress service vip funnel",
         "`weft publish 192.0.2.50:443 web:8443` publishes containers on a virtual IP (VIP)",
     ),
-    ("weft", "unpublish", "use `weft publish --remove 192.0.2.50:443`"),
-    ("weft", "exec", "`ip netns exec NAME COMMAND` runs a command in a container"),
+    (
+        "weft",
+        "unpublish",
+        "use `weft publish --remove 192.0.2.50:443`",
+    ),
+    (
+        "weft",
+        "exec",
+        "`ip netns exec NAME COMMAND` runs a command in a container",
+    ),
     (
         "weft",
         "dns dns-add dns-lookup names",
@@ -77,33 +149,78 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
         "setup setup-cni install",
         "`weft init` sets this host up, and `weft cni install` installs the CNI plugin",
     ),
-    ("peer", "ls show get status", "`weft peer list` lists the other hosts"),
+    (
+        "peer",
+        "ls show get status",
+        "`weft peer list` lists the other hosts",
+    ),
     (
         "peer",
         "rm del delete",
-        "use `weft peer forget ADDRESS` to stop dialling, or `weft peer remove NAME` for a dead host",
+        "use `weft peer forget ADDRESS` to stop dialling, or `weft peer remove NAME` for a dead \
+         host",
     ),
-    ("policy", "ls list get describe", "`weft policy show` lists the policies"),
-    ("policy", "add create import", "use `weft policy apply FILE`"),
+    (
+        "policy",
+        "ls list get describe",
+        "`weft policy show` lists the policies",
+    ),
+    (
+        "policy",
+        "add create import",
+        "use `weft policy apply FILE`",
+    ),
     (
         "policy",
         "rm del delete",
         "`weft policy remove NAME` removes one policy, and `weft policy remove --all` every one",
     ),
-    ("policy", "dump save backup", "`weft policy export` prints the policies as YAML"),
-    ("apply", "--name", "a policy is identified by the namespace and name in its metadata"),
-    ("peer", "revoke expel ban", "`weft peer remove HOST` on an admin locks a host out"),
+    (
+        "policy",
+        "dump save backup",
+        "`weft policy export` prints the policies as YAML",
+    ),
+    (
+        "apply",
+        "--name",
+        "a policy is identified by the namespace and name in its metadata",
+    ),
+    (
+        "peer",
+        "revoke expel ban",
+        "`weft peer remove HOST` on an admin locks a host out",
+    ),
     ("remove", "--silent", "use --unreachable"),
-    ("token", "new create generate", "`weft token` alone prints a new token"),
-    ("token", "rm remove delete", "`weft token revoke ID` closes a token"),
-    ("secret", "new create gen", "`weft secret generate` creates a cluster secret"),
+    (
+        "token",
+        "new create generate",
+        "`weft token` alone prints a new token",
+    ),
+    (
+        "token",
+        "rm remove delete",
+        "`weft token revoke ID` closes a token",
+    ),
+    (
+        "secret",
+        "new create gen",
+        "`weft secret generate` creates a cluster secret",
+    ),
     (
         "capture",
         "-i --interface",
         "`weft capture` covers all containers; use `weft capture --container NAME` to select one",
     ),
-    ("events", "-f --follow -w --watch", "`weft events` always streams until Ctrl-C"),
-    ("launch", "-d --detach --daemon", "`weft init` and `weft join -` run the router in the background"),
+    (
+        "events",
+        "-f --follow -w --watch",
+        "`weft events` always streams until Ctrl-C",
+    ),
+    (
+        "launch",
+        "-d --detach --daemon",
+        "`weft init` and `weft join -` run the router in the background",
+    ),
     (
         "launch",
         "--password --authkey --auth-key --token",
@@ -111,34 +228,47 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ),
     ("launch", "--subnet", "use --range"),
     ("launch", "--hostname --name", "use --nickname"),
-    ("launch", "--resume", "leave it out: the targets from `weft peer add HOST` are always kept"),
+    (
+        "launch",
+        "--resume",
+        "leave it out: the targets from `weft peer add HOST` are always kept",
+    ),
     ("attach", "--group", "use --namespace"),
     ("attach", "--ip", "use --address"),
 ];
 
 /// Returns a hint that replaces clap's error message, or `None` if clap's message should be used.
-#[expect(clippy::wildcard_enum_match_arm, reason = "clap explains all other kinds well")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "clap explains all other kinds well"
+)]
 pub(super) fn explain(command: &Command, error: &clap::Error) -> Option<String> {
     let context = |kind| error.get(kind).map(ToString::to_string);
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let word = context(ContextKind::InvalidSubcommand)?;
-            Some(format!("unknown command '{word}'; {}", closest_hint(command, &word)))
+            Some(format!(
+                "unknown command '{word}'; {}",
+                closest_hint(command, &word)
+            ))
         }
         ErrorKind::UnknownArgument => {
             let word = context(ContextKind::InvalidArg)?;
             let name = command.get_name();
             if matches!(name, "attach" | "detach") && !word.starts_with('-') {
-                return Some(format!("{name} one container at a time: run `weft {name} {word}` separately"));
+                return Some(format!(
+                    "{name} one container at a time: run `weft {name} {word}` separately"
+                ));
             }
-            let hint =
-                if let Some((_, hint)) = known_words(command).find(|(known_word, _)| *known_word == word) {
-                    hint.to_owned()
-                } else if let Some(similar) = context(ContextKind::SuggestedArg) {
-                    format!("did you mean {similar}?")
-                } else {
-                    format!("see `{} --help`", full_name(command))
-                };
+            let hint = if let Some((_, hint)) =
+                known_words(command).find(|(known_word, _)| *known_word == word)
+            {
+                hint.to_owned()
+            } else if let Some(similar) = context(ContextKind::SuggestedArg) {
+                format!("did you mean {similar}?")
+            } else {
+                format!("see `{} --help`", full_name(command))
+            };
             Some(format!("unexpected argument '{word}'; {hint}"))
         }
         ErrorKind::InvalidValue if context(ContextKind::InvalidArg)? == "[SECTION]" => {
@@ -146,30 +276,45 @@ pub(super) fn explain(command: &Command, error: &clap::Error) -> Option<String> 
             let hint = match context(ContextKind::SuggestedValue) {
                 Some(similar) => format!("did you mean `weft status {similar}`?"),
                 None if word == "dns" => "`weft status names` lists DNS names".to_owned(),
-                None => format!("for a host or a container, try `weft status peers` or `weft ping {word}`"),
+                None => format!(
+                    "for a host or a container, try `weft status peers` or `weft ping {word}`"
+                ),
             };
             let parts = context(ContextKind::ValidValue)?;
-            Some(format!("unknown status section '{word}' (possible values: {parts}); {hint}"))
+            Some(format!(
+                "unknown status section '{word}' (possible values: {parts}); {hint}"
+            ))
         }
         _ => None,
     }
 }
 
-/// Returns the subcommands and flags of other tools that a user may type after `command`, each with its hint.
+/// Returns the subcommands and flags of other tools that a user may type after `command`, each with
+/// its hint.
 fn known_words(command: &Command) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let rows = KNOWN_WORDS.iter().chain(weave::WORDS).filter(|(after, ..)| *after == command.get_name());
+    let rows = KNOWN_WORDS
+        .iter()
+        .chain(weave::WORDS)
+        .filter(|(after, ..)| *after == command.get_name());
     rows.flat_map(|(_, words, hint)| words.split(' ').map(move |word| (word, *hint)))
 }
 
-/// Returns a "did you mean" hint for the unknown subcommand `word`. A candidate matches if it starts with `word`, or if
-/// its edit distance is at most a third of the length of `word`.
+/// Returns a "did you mean" hint for the unknown subcommand `word`. A candidate matches if it
+/// starts with `word`, or if its edit distance is at most a third of the length of `word`.
 fn closest_hint(command: &Command, word: &str) -> String {
     let parent = full_name(command);
-    let visible = command.get_subcommands().filter(|one| !one.is_hide_set()).map(Command::get_name);
-    let mut known: Vec<_> = visible.map(|name| (name, format!("did you mean `{parent} {name}`?"))).collect();
+    let visible = command
+        .get_subcommands()
+        .filter(|one| !one.is_hide_set())
+        .map(Command::get_name);
+    let mut known: Vec<_> = visible
+        .map(|name| (name, format!("did you mean `{parent} {name}`?")))
+        .collect();
     known.extend(known_words(command).map(|(known_word, hint)| (known_word, hint.to_owned())));
     let distance = |name: &str| strsim::damerau_levenshtein(name, word);
-    known.retain(|(name, _)| distance(name) <= word.len() / 3 || (word.len() >= 2 && name.starts_with(word)));
+    known.retain(|(name, _)| {
+        distance(name) <= word.len() / 3 || (word.len() >= 2 && name.starts_with(word))
+    });
     match known.into_iter().min_by_key(|(name, _)| distance(name)) {
         Some((_, hint)) => hint,
         None => format!("`{parent} --help` lists the commands"),
@@ -188,7 +333,10 @@ mod tests {
 
     #[test]
     fn every_command_in_a_hint_exists() {
-        let quoted = KNOWN_WORDS.iter().chain(weave::WORDS).flat_map(|(_, _, hint)| hint.split('`'));
+        let quoted = KNOWN_WORDS
+            .iter()
+            .chain(weave::WORDS)
+            .flat_map(|(_, _, hint)| hint.split('`'));
         for line in quoted.filter(|line| line.starts_with("weft ")) {
             let line = line.replace("revoke ID", "revoke 5f1c09a2b7e4-3");
             if let Err(error) = command().try_get_matches_from(line.split(' ')) {

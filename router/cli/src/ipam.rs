@@ -7,22 +7,32 @@ use crate::exit_code::ExitCode;
 
 pub(super) fn run(context: &mut Context<'_>, command: IpamCommand) -> Result<ExitCode, CliError> {
     let request = match command {
-        IpamCommand::Allocate { allocation, cidr, wait } => Request::IpamAllocate {
+        IpamCommand::Allocate {
+            allocation,
+            cidr,
+            wait,
+        } => Request::IpamAllocate {
             id: allocation.id.into(),
             cidr: cidr.map(|cidr| cidr.to_string()),
             timeout_ms: wait.timeout.as_millis(),
         },
-        IpamCommand::Claim { allocation, cidr, wait } => Request::IpamClaim {
+        IpamCommand::Claim {
+            allocation,
+            cidr,
+            wait,
+        } => Request::IpamClaim {
             id: allocation.id.into(),
             cidr: cidr.to_string(),
             timeout_ms: wait.timeout.as_millis(),
         },
-        IpamCommand::Release { allocation, cidr } => {
-            Request::IpamRelease { id: allocation.id.into(), cidr: cidr.map(|cidr| cidr.to_string()) }
-        }
-        IpamCommand::Lookup { allocation, cidr } => {
-            Request::IpamLookup { id: allocation.id.into(), cidr: cidr.map(|cidr| cidr.to_string()) }
-        }
+        IpamCommand::Release { allocation, cidr } => Request::IpamRelease {
+            id: allocation.id.into(),
+            cidr: cidr.map(|cidr| cidr.to_string()),
+        },
+        IpamCommand::Lookup { allocation, cidr } => Request::IpamLookup {
+            id: allocation.id.into(),
+            cidr: cidr.map(|cidr| cidr.to_string()),
+        },
     };
     let response = context.call(&request)?;
     context.show(response)

@@ -33,27 +33,37 @@ const SECRET_FILE_LIMIT: u64 = 4096;
 /// Returns the value of `WEFT_SECRET`.
 fn environment_secret() -> Result<Option<String>, CliError> {
     let secret = std::env::var_os("WEFT_SECRET").map(|secret| secret.into_string());
-    secret.transpose().map_err(|_| CliError::Usage("WEFT_SECRET is not valid UTF-8".to_owned()))
+    secret
+        .transpose()
+        .map_err(|_| CliError::Usage("WEFT_SECRET is not valid UTF-8".to_owned()))
 }
 
-/// Returns the configuration of a launch without flags, from the given config file or the default one.
+/// Returns the configuration of a launch without flags, from the given config file or the default
+/// one.
 pub(super) fn configured(file: Option<&Path>) -> Result<Config, CliError> {
     let settings = ConfigFile::read(file, Reader::Router)?;
     let args = crate::parse(["weft", "launch"].map(Into::into), &settings)
         .map_err(|error| CliError::usage(&error))?;
-    let crate::args::Command::Launch { flags, .. } = args.command else { return Err(CliError::Unexpected) };
+    let crate::args::Command::Launch { flags, .. } = args.command else {
+        return Err(CliError::Unexpected);
+    };
     Ok(config(*flags, args.socket, environment_secret()?)?.0)
 }
 
 /// Validates the settings, and checks them against the state and the host. It changes nothing.
-pub(super) fn check(context: &mut super::Context<'_>, arguments: Launch) -> Result<ExitCode, CliError> {
+pub(super) fn check(
+    context: &mut super::Context<'_>,
+    arguments: Launch,
+) -> Result<ExitCode, CliError> {
     let (config, _) = config(arguments, context.socket.clone(), environment_secret()?)?;
     crate::setup::check_service_can_read(context.config.as_deref())?;
     let mut lines = vec!["the configuration is valid".to_owned()];
     if let Err(error) = daemon::check(&config) {
         match error.downcast::<ConfigError>() {
             Ok(refusal) => return Err(refusal.into()),
-            Err(error) => lines.push(format!("it was not checked against the state and the host: {error:#}")),
+            Err(error) => lines.push(format!(
+                "it was not checked against the state and the host: {error:#}"
+            )),
         }
     }
     context.show(weft_api::Response::Done(lines))
@@ -66,47 +76,82 @@ pub(super) fn run(
     invocation: Invocation,
 ) -> Result<ExitCode, CliError> {
     let secret = environment_secret()?;
-    let secret_file = arguments.secret_file.clone().filter(|path| path != Path::new(NONE));
-    let files = invocation.config_path.iter().chain(&secret_file).cloned().collect();
+    let secret_file = arguments
+        .secret_file
+        .clone()
+        .filter(|path| path != Path::new(NONE));
+    let files = invocation
+        .config_path
+        .iter()
+        .chain(&secret_file)
+        .cloned()
+        .collect();
     let exposed = secret_file.clone().filter(|path| is_world_readable(path));
     let used_secret = secret.clone().filter(|_| arguments.secret_file.is_none());
-    let launch = invocation
-        .settings(used_secret)
-        .map_err(|error| ApiError::failed(format!("the router cannot describe its settings: {error:#}")));
+    let launch = invocation.settings(used_secret).map_err(|error| {
+        ApiError::failed(format!(
+            "the router cannot describe its settings: {error:#}"
+        ))
+    });
     let (config, filter) = config(*arguments, socket, secret.clone())?;
-    if config.secret.is_none() && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty()) {
-        return Err(CliError::Usage(super::hints::weave::PASSWORD_IGNORED.to_owned()));
+    if config.secret.is_none()
+        && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty())
+    {
+        return Err(CliError::Usage(
+            super::hints::weave::PASSWORD_IGNORED.to_owned(),
+        ));
     }
     if !has_cap_net_admin() {
         return Err(anyhow::anyhow!(NEEDS_ROOT).into());
     }
     let log = log::start(filter, config.log_format);
     if let Some(file) = exposed {
-        tracing::warn!(file = %file.display(), "the secret file is world-readable; run `chmod 600` on it");
+        tracing::warn!(file = %file.display(), "the secret file is world-readable; run `chmod 600` \
+                                                on it");
     }
-    let read =
-        move || invocation.reload(secret.clone(), &log).map_err(|error| ConfigError(error.to_string()));
-    // A port in use ends only a first launch. By then, the router has dropped the capabilities to find its holder.
+    let read = move || {
+        invocation
+            .reload(secret.clone(), &log)
+            .map_err(|error| ConfigError(error.to_string()))
+    };
+    // A port in use ends only a first launch. By then, the router has dropped the capabilities to
+    // find its holder.
     let is_first = matches!(store::identity(&config.state_dir), Ok(None));
-    let ports_in_use = if is_first { ports::in_use(&config) } else { Vec::new() };
-    let Err(error) = daemon::run(config, ConfigSource { files, secret_file, launch, read: Box::new(read) })
-    else {
+    let ports_in_use = if is_first {
+        ports::in_use(&config)
+    } else {
+        Vec::new()
+    };
+    let Err(error) = daemon::run(
+        config,
+        ConfigSource {
+            files,
+            secret_file,
+            launch,
+            read: Box::new(read),
+        },
+    ) else {
         return Ok(ExitCode::Done);
     };
-    let is_port =
-        error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    let is_port = error
+        .downcast_ref::<io::Error>()
+        .is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse);
     if let Some(port) = ports_in_use.first().filter(|_| is_port) {
         return Err(anyhow::anyhow!("{error:#}; {}; {}", port.message, port.remedy).into());
     }
     // A refusal has its own exit code, after which systemd does not restart the router.
-    Err(error.downcast::<ConfigError>().map_or_else(CliError::from, CliError::from))
+    Err(error
+        .downcast::<ConfigError>()
+        .map_or_else(CliError::from, CliError::from))
 }
 
 /// Returns the metrics page of an idle router with the default settings.
 pub(super) fn idle_metrics() -> Result<String, CliError> {
     let words = ["weft", "launch", "--nickname", "idle"].map(Into::into);
     let args = crate::parse(words, &Default::default()).map_err(|error| CliError::usage(&error))?;
-    let crate::args::Command::Launch { flags, .. } = args.command else { return Err(CliError::Unexpected) };
+    let crate::args::Command::Launch { flags, .. } = args.command else {
+        return Err(CliError::Unexpected);
+    };
     Ok(daemon::idle_metrics(&config(*flags, args.socket, None)?.0)?)
 }
 
@@ -123,7 +168,11 @@ pub(super) fn has_cap_net_admin() -> bool {
 }
 
 /// Builds the configuration; `secret` is the value of `WEFT_SECRET`.
-fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Config, Targets), CliError> {
+fn config(
+    launch: Launch,
+    socket: PathBuf,
+    secret: Option<String>,
+) -> Result<(Config, Targets), CliError> {
     let router = launch.router;
     let filter = log::filter(&launch.log)?;
     let mut peers = launch.peers;
@@ -137,13 +186,18 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         secret: match (launch.secret_file, secret) {
             (Some(path), _) if path == Path::new(NONE) => Some(Keyring::OPEN),
             (Some(path), _) => Some(read_secret(&path)?),
-            (None, Some(secret)) => {
-                Some(parse_keyring(&secret).map_err(|error| ConfigError(format!("WEFT_SECRET: {error}")))?)
-            }
+            (None, Some(secret)) => Some(
+                parse_keyring(&secret)
+                    .map_err(|error| ConfigError(format!("WEFT_SECRET: {error}")))?,
+            ),
             (None, None) => None,
         },
         cluster_id: launch.cluster_id,
-        trusted_subnets: launch.trusted_subnets.iter().map(ipnet::IpNet::trunc).collect(),
+        trusted_subnets: launch
+            .trusted_subnets
+            .iter()
+            .map(ipnet::IpNet::trunc)
+            .collect(),
         limits: weft_fastpath::PortLimits {
             multicast: launch.multicast_limit,
             broadcast: launch.broadcast_limit,
@@ -154,7 +208,11 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         dns_pending_limit: launch.dns_pending_limit,
         uplink_rate: launch.uplink_rate,
         downlink_rate: launch.downlink_rate,
-        routed_subnets: launch.routed_subnets.iter().map(ipnet::IpNet::trunc).collect(),
+        routed_subnets: launch
+            .routed_subnets
+            .iter()
+            .map(ipnet::IpNet::trunc)
+            .collect(),
         route_masquerade: !launch.no_route_masquerade,
         range: launch.range.0,
         former_range: launch.former_range,
@@ -181,17 +239,24 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         log_format: launch.log_format,
         peers,
     };
-    if let Some(peer) =
-        config.peers.iter().find(|peer| peer.transport() == TransportKind::Quic && !config.gateway)
+    if let Some(peer) = config
+        .peers
+        .iter()
+        .find(|peer| peer.transport() == TransportKind::Quic && !config.gateway)
     {
-        let text =
-            format!("{peer}: QUIC links require --gateway; add it, or specify the peer without quic://");
+        let text = format!(
+            "{peer}: QUIC links require --gateway; add it, or specify the peer without quic://"
+        );
         return Err(CliError::Usage(text));
     }
-    for (flag, rate) in [("--uplink-rate", config.uplink_rate), ("--downlink-rate", config.downlink_rate)] {
+    for (flag, rate) in [
+        ("--uplink-rate", config.uplink_rate),
+        ("--downlink-rate", config.downlink_rate),
+    ] {
         if rate.is_some() && !config.gateway {
             return Err(CliError::Usage(format!(
-                "{flag} requires --gateway: only gateways have links to other sites; set it on those, and remove it here"
+                "{flag} requires --gateway: only gateways have links to other sites; set it on \
+                 those, and remove it here"
             )));
         }
     }
@@ -199,8 +264,11 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         let text = "--gateway conflicts with --no-sleeve: traffic between sites uses sleeve";
         return Err(CliError::Usage(text.to_owned()));
     }
-    if config.native_routing.is_some() && !(config.fastpath && config.sleeve && config.range.is_some()) {
-        let text = "--native-routing requires fastpath, sleeve and IPAM; remove --no-fastpath, --no-sleeve and '--range none'";
+    if config.native_routing.is_some()
+        && !(config.fastpath && config.sleeve && config.range.is_some())
+    {
+        let text = "--native-routing requires fastpath, sleeve and IPAM; remove --no-fastpath, \
+                    --no-sleeve and '--range none'";
         return Err(CliError::Usage(text.to_owned()));
     }
     Ok((config, filter))
@@ -211,8 +279,8 @@ fn ipv6(prefix: Ipv6Prefix, range: Range) -> Result<Option<Ipv6Addresses>, CliEr
         (None, _) => Ok(None),
         (Some(prefix), Some(range)) => Ok(Some(Ipv6Addresses { prefix, range })),
         (Some(_), None) => {
-            let text =
-                "--ipv6-prefix requires a --range: IPv6 addresses are derived from allocated IPv4 addresses";
+            let text = "--ipv6-prefix requires a --range: IPv6 addresses are derived from \
+                        allocated IPv4 addresses";
             Err(CliError::Usage(text.to_owned()))
         }
     }
@@ -223,7 +291,9 @@ pub(super) fn host_name() -> Result<Nickname, CliError> {
         .context("cannot read the hostname; set --nickname")?;
     let name = name.trim();
     name.parse().map_err(|error| {
-        CliError::Usage(format!("the hostname '{name}' is not a valid nickname ({error}); set --nickname"))
+        CliError::Usage(format!(
+            "the hostname '{name}' is not a valid nickname ({error}); set --nickname"
+        ))
     })
 }
 
@@ -243,7 +313,9 @@ fn read_secret(path: &Path) -> Result<Keyring, CliError> {
         } else {
             ""
         };
-        ConfigError(format!("cannot read the secret file {shown}: {error}{advice}"))
+        ConfigError(format!(
+            "cannot read the secret file {shown}: {error}{advice}"
+        ))
     })?;
     let read = file.take(SECRET_FILE_LIMIT + 1).read_to_string(&mut text);
     let length =
@@ -253,7 +325,8 @@ fn read_secret(path: &Path) -> Result<Keyring, CliError> {
             "the secret file {shown} is longer than {SECRET_FILE_LIMIT} bytes"
         )));
     }
-    parse_keyring(&text).map_err(|error| CliError::Usage(format!("invalid secret file {shown}: {error}")))
+    parse_keyring(&text)
+        .map_err(|error| CliError::Usage(format!("invalid secret file {shown}: {error}")))
 }
 
 #[cfg(test)]
@@ -269,7 +342,9 @@ mod tests {
     fn parse(flags: &[&str], secret: Option<&str>) -> Result<Config, CliError> {
         let arguments = ["weft", "launch"].into_iter().chain(flags.iter().copied());
         let args = Args::try_parse_from(arguments).map_err(|error| CliError::usage(&error))?;
-        let Command::Launch { flags: launch, .. } = args.command else { panic!("launch is launch") };
+        let Command::Launch { flags: launch, .. } = args.command else {
+            panic!("launch is launch")
+        };
         config(*launch, args.socket, secret.map(str::to_owned)).map(|(config, _)| config)
     }
 
@@ -278,52 +353,85 @@ mod tests {
         let config = parse(&["--nickname", "host1"], None).unwrap();
         assert_eq!(config.nickname.as_str(), "host1");
         assert_eq!(config.listen, None);
-        assert_eq!(config.ports, Ports { mesh: 6783, vxlan: 6784 });
+        assert_eq!(
+            config.ports,
+            Ports {
+                mesh: 6783,
+                vxlan: 6784
+            }
+        );
         assert_eq!(config.secret, None);
         assert_eq!(config.range.unwrap().to_string(), "10.32.0.0/12");
         assert_eq!(config.ipv6, None);
         assert_eq!(config.init, Init::default());
         assert!(config.fastpath && config.sleeve && config.dns && config.discovery);
         assert!(!config.gateway);
-        assert_eq!((config.capture, config.cipher), (Capture::Auto, Cipher::Auto));
+        assert_eq!(
+            (config.capture, config.cipher),
+            (Capture::Auto, Cipher::Auto)
+        );
         assert_eq!((config.threads, config.mtu), (None, None));
         assert_eq!(config.site.as_str(), "default");
         assert_eq!(config.bridge.as_str(), "weft");
         assert_eq!(config.state_dir, Path::new("/var/lib/weft"));
         assert_eq!(config.socket, Path::new("/run/weft/weft.sock"));
         assert_eq!(config.metrics.unwrap().to_string(), "127.0.0.1:6782");
-        assert_eq!((config.log.as_str(), config.log_format), ("info", LogFormat::Text));
+        assert_eq!(
+            (config.log.as_str(), config.log_format),
+            ("info", LogFormat::Text)
+        );
         assert!(config.peers.is_empty());
     }
 
     #[test]
     fn every_flag_changes_its_setting() {
         let flags = "--nickname h --listen 10.0.0.1 --port 7000 --vxlan-port 4789 \
-            --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init consensus=3 --no-fastpath \
-            --cipher aes-256-gcm \
-            --capture pcap --threads 4 --mtu 1400 --no-dns --no-discovery --site west --gateway --bridge br9 \
-            --state-dir /s --socket /x.sock --metrics none --log weft=debug --log-format json \
-            host2 host2:6783 [fd00::2]:7000 quic://far";
+                     --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init consensus=3 \
+                     --no-fastpath --cipher aes-256-gcm --capture pcap --threads 4 --mtu 1400 \
+                     --no-dns --no-discovery --site west --gateway --bridge br9 --state-dir /s \
+                     --socket /x.sock --metrics none --log weft=debug --log-format json host2 \
+                     host2:6783 [fd00::2]:7000 quic://far";
         let config = parse(&flags.split_whitespace().collect::<Vec<_>>(), None).unwrap();
         assert_eq!(config.listen.unwrap().to_string(), "10.0.0.1");
-        assert_eq!(config.ports, Ports { mesh: 7000, vxlan: 4789 });
-        assert_eq!(config.trusted_subnets, ["10.0.0.0/8".parse().unwrap(), "fd00::/64".parse().unwrap()]);
+        assert_eq!(
+            config.ports,
+            Ports {
+                mesh: 7000,
+                vxlan: 4789
+            }
+        );
+        assert_eq!(
+            config.trusted_subnets,
+            ["10.0.0.0/8".parse().unwrap(), "fd00::/64".parse().unwrap()]
+        );
         assert_eq!(config.range, None);
         assert_eq!(config.init.to_string(), "consensus=3");
         assert!(!config.fastpath && !config.dns && !config.discovery);
         assert!(!parse(&["--no-sleeve"], None).unwrap().sleeve);
         assert!(parse(&["--no-sleeve", "--gateway"], None).is_err());
         assert!(config.gateway);
-        assert_eq!((config.capture, config.cipher), (Capture::Pcap, Cipher::Aes256Gcm));
+        assert_eq!(
+            (config.capture, config.cipher),
+            (Capture::Pcap, Cipher::Aes256Gcm)
+        );
         assert_eq!(config.describe()["cipher"], "aes-256-gcm");
-        assert_eq!((config.threads.unwrap().get(), config.mtu.unwrap().get()), (4, 1400));
-        assert_eq!((config.site.as_str(), config.bridge.as_str()), ("west", "br9"));
+        assert_eq!(
+            (config.threads.unwrap().get(), config.mtu.unwrap().get()),
+            (4, 1400)
+        );
+        assert_eq!(
+            (config.site.as_str(), config.bridge.as_str()),
+            ("west", "br9")
+        );
         assert_eq!(
             (config.state_dir.as_path(), config.socket.as_path()),
             (Path::new("/s"), Path::new("/x.sock"))
         );
         assert_eq!(config.metrics, None);
-        assert_eq!((config.log.as_str(), config.log_format), ("weft=debug", LogFormat::Json));
+        assert_eq!(
+            (config.log.as_str(), config.log_format),
+            ("weft=debug", LogFormat::Json)
+        );
         let peers: Vec<String> = config.peers.iter().map(ToString::to_string).collect();
         assert_eq!(peers, ["host2:6783", "[fd00::2]:7000", "quic://far:6783"]);
     }
@@ -361,7 +469,8 @@ mod tests {
         assert_eq!(error.exit_code(), ExitCode::Usage);
         assert_eq!(
             error.to_string(),
-            "quic://far:6783: QUIC links require --gateway; add it, or specify the peer without quic://"
+            "quic://far:6783: QUIC links require --gateway; add it, or specify the peer without \
+             quic://"
         );
     }
 
@@ -370,15 +479,35 @@ mod tests {
         for flag in ["--uplink-rate", "--downlink-rate"] {
             let error = parse(&["--nickname", "h", flag, "20mbit"], None).unwrap_err();
             assert_eq!(error.exit_code(), ExitCode::Usage);
-            assert!(error.to_string().starts_with(&format!("{flag} requires --gateway")), "{error}");
+            assert!(
+                error
+                    .to_string()
+                    .starts_with(&format!("{flag} requires --gateway")),
+                "{error}"
+            );
             assert!(parse(&["--nickname", "h", flag, "20mbit", "--gateway"], None).is_ok());
         }
     }
 
     #[test]
     fn ipv6_addresses_need_ipv4_addresses() {
-        let flags = ["--nickname", "h", "--ipv6-prefix", "fd00:32::/96", "--range", "none"];
-        assert_eq!(parse(&flags[..4], None).unwrap().ipv6.unwrap().prefix.to_string(), "fd00:32::/96");
+        let flags = [
+            "--nickname",
+            "h",
+            "--ipv6-prefix",
+            "fd00:32::/96",
+            "--range",
+            "none",
+        ];
+        assert_eq!(
+            parse(&flags[..4], None)
+                .unwrap()
+                .ipv6
+                .unwrap()
+                .prefix
+                .to_string(),
+            "fd00:32::/96"
+        );
         let error = parse(&flags, None).unwrap_err();
         assert_eq!(error.exit_code(), ExitCode::Usage);
         assert!(error.to_string().contains("--range"), "{error}");
@@ -391,21 +520,38 @@ mod tests {
         let flag = ["--nickname", "h", "--secret-file", path.to_str().unwrap()];
         let [one, two] = [1, 2].map(|number| Token::Secret.write(&[number; 32]));
         fs::write(&path, format!("{one}\n")).unwrap();
-        assert_eq!(parse(&flag, Some(&two)).unwrap().secret, parse_keyring(&one).ok());
-        assert_eq!(parse(&flag[..2], Some(&format!(" {two} "))).unwrap().secret, parse_keyring(&two).ok());
+        assert_eq!(
+            parse(&flag, Some(&two)).unwrap().secret,
+            parse_keyring(&one).ok()
+        );
+        assert_eq!(
+            parse(&flag[..2], Some(&format!(" {two} "))).unwrap().secret,
+            parse_keyring(&two).ok()
+        );
         for bad in ["", "thought up"] {
             let error = parse(&flag[..2], Some(bad)).unwrap_err();
             assert_eq!(error.exit_code(), ExitCode::Usage);
-            assert!(error.to_string().contains("weft secret generate"), "{error}");
+            assert!(
+                error.to_string().contains("weft secret generate"),
+                "{error}"
+            );
         }
         for content in [&b"\n"[..], b"", b"thought up", b"\xff\xfe", &[b'x'; 5000]] {
             fs::write(&path, content).unwrap();
             let error = parse(&flag, None).unwrap_err();
             assert_eq!(error.exit_code(), ExitCode::Usage);
-            assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+            assert!(
+                error.to_string().contains(path.to_str().unwrap()),
+                "{error}"
+            );
         }
         fs::remove_file(&path).unwrap();
-        assert!(parse(&flag, None).unwrap_err().to_string().contains("No such file"));
+        assert!(
+            parse(&flag, None)
+                .unwrap_err()
+                .to_string()
+                .contains("No such file")
+        );
     }
 
     #[test]
@@ -415,7 +561,11 @@ mod tests {
             let flags = format!("--nickname h --state-dir {} {flags}", dir.path().display());
             parse(&flags.split_whitespace().collect::<Vec<_>>(), secret).unwrap()
         };
-        let refusal = |flags| protection::check(&config(flags, None)).err().map(|error| error.0);
+        let refusal = |flags| {
+            protection::check(&config(flags, None))
+                .err()
+                .map(|error| error.0)
+        };
         assert_eq!(refusal(""), None);
 
         protection::record(&config("", Some(&Token::Secret.write(&[1; 32])))).unwrap();

@@ -1,7 +1,8 @@
-//! The command line. `weft launch` runs the router; every other command sends a request to a running router.
+//! The command line. `weft launch` runs the router; every other command sends a request to a
+//! running router.
 //!
-//! Each command has its own module. Results go to stdout. An error is one line on stderr that begins with
-//! `weft: `, and the [`ExitCode`] says what kind of error it was.
+//! Each command has its own module. Results go to stdout. An error is one line on stderr that
+//! begins with `weft: `, and the [`ExitCode`] says what kind of error it was.
 //!
 //! # Example
 //!
@@ -11,7 +12,10 @@
 //! let code: std::process::ExitCode = weft_cli::main().into();
 //! ```
 
-#[allow(rustdoc::broken_intra_doc_links, reason = "the help shows optional parts in brackets")]
+#[allow(
+    rustdoc::broken_intra_doc_links,
+    reason = "the help shows optional parts in brackets"
+)]
 mod args;
 mod attach;
 mod capture;
@@ -98,30 +102,34 @@ impl Context<'_> {
     /// Prints a response as text or JSON.
     fn show(&mut self, response: Response) -> Result<ExitCode, CliError> {
         match response {
-            Response::Done(lines) if self.json => self.output.json(&serde_json::json!({ "messages": lines })),
-            Response::Addresses(addresses) if self.json => {
-                self.output.json(&serde_json::json!({ "addresses": addresses }))
+            Response::Done(lines) if self.json => {
+                self.output.json(&serde_json::json!({ "messages": lines }))
             }
+            Response::Addresses(addresses) if self.json => self
+                .output
+                .json(&serde_json::json!({ "addresses": addresses })),
             Response::Founded(founded) if self.json => self.output.json(&founded),
             Response::Founded(founded) => self.output.lines(&founded.messages),
-            Response::Authorized(hosts) if self.json => {
-                self.output.json(&serde_json::json!({ "authorized": hosts }))
-            }
-            Response::Authorized(hosts) if hosts.is_empty() => {
-                self.output.text("nothing to do: no host waits for its authorization\n")
-            }
+            Response::Authorized(hosts) if self.json => self
+                .output
+                .json(&serde_json::json!({ "authorized": hosts })),
+            Response::Authorized(hosts) if hosts.is_empty() => self
+                .output
+                .text("nothing to do: no host waits for its authorization\n"),
             Response::Authorized(hosts) => {
-                let lines = hosts.iter().map(|host| format!("authorized {} ({})", host.nickname, host.name));
+                let lines = hosts
+                    .iter()
+                    .map(|host| format!("authorized {} ({})", host.nickname, host.name));
                 self.output.lines(&Vec::from_iter(lines))
             }
-            Response::Written { changed, messages } if self.json => {
-                self.output.json(&serde_json::json!({ "changed": changed, "messages": messages }))
-            }
+            Response::Written { changed, messages } if self.json => self
+                .output
+                .json(&serde_json::json!({ "changed": changed, "messages": messages })),
             Response::Written { messages, .. } => self.output.lines(&messages),
             Response::Plan(lines) if self.json => self.output.json(&lines),
-            Response::Plan(lines) if lines.is_empty() => {
-                self.output.text("nothing to change: the kernel matches the desired state\n")
-            }
+            Response::Plan(lines) if lines.is_empty() => self
+                .output
+                .text("nothing to change: the kernel matches the desired state\n"),
             Response::Done(lines) | Response::Addresses(lines) | Response::Plan(lines) => {
                 self.output.lines(&lines)
             }
@@ -152,22 +160,36 @@ impl Context<'_> {
     }
 }
 
-/// The arguments of `weft launch` for which an empty environment variable counts as unset. A Kubernetes manifest may
-/// leave these variables empty, either because the cluster has one node or to let the config file set them.
+/// The arguments of `weft launch` for which an empty environment variable counts as unset. A
+/// Kubernetes manifest may leave these variables empty, either because the cluster has one node or
+/// to let the config file set them.
 const EMPTY_IS_UNSET: [&str; 2] = ["peers", "site"];
 
-/// Builds the clap command. The help omits environment variables, because their names follow from the flags.
+/// Builds the clap command. The help omits environment variables, because their names follow from
+/// the flags.
 fn command() -> Command {
     fn without_environment(command: Command) -> Command {
-        command.mut_args(|arg| arg.hide_env(true)).mut_subcommands(without_environment)
+        command
+            .mut_args(|arg| arg.hide_env(true))
+            .mut_subcommands(without_environment)
     }
     help::grouped(without_environment(Args::command()))
 }
 
 /// Builds the clap command whose defaults are the values in the config file.
 fn configured_command(settings: &ConfigFile) -> Command {
-    let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    let unset = |arg: Arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg };
+    let is_empty = |arg: &Arg| {
+        arg.get_env()
+            .and_then(std::env::var_os)
+            .is_some_and(|value| value.is_empty())
+    };
+    let unset = |arg: Arg| {
+        if is_empty(&arg) {
+            arg.env(Resettable::Reset)
+        } else {
+            arg
+        }
+    };
     let mut command = settings.apply(command());
     if table::terminal_width().is_none() {
         command = command.term_width(0); // Help is not wrapped in a pipe.
@@ -179,7 +201,10 @@ fn configured_command(settings: &ConfigFile) -> Command {
 }
 
 /// Parses the arguments.
-fn parse(arguments: impl IntoIterator<Item = OsString>, settings: &ConfigFile) -> Result<Args, clap::Error> {
+fn parse(
+    arguments: impl IntoIterator<Item = OsString>,
+    settings: &ConfigFile,
+) -> Result<Args, clap::Error> {
     let mut command = configured_command(settings);
     let mut matches = command.try_get_matches_from_mut(arguments)?;
     Args::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
@@ -198,7 +223,10 @@ fn named_command(arguments: &[OsString]) -> Command {
 }
 
 /// Parses the arguments and runs the command.
-fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Result<ExitCode, CliError> {
+fn run(
+    arguments: impl IntoIterator<Item = OsString>,
+    output: &mut Output,
+) -> Result<ExitCode, CliError> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let mut settings = ConfigFile::default();
     let mut parsed = parse(arguments.iter().cloned(), &settings);
@@ -211,7 +239,11 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             args.command,
             args::Command::Init(_) | args::Command::Join { .. } | args::Command::Launch { .. }
         );
-        let reader = if starts_router { Reader::Router } else { Reader::Client };
+        let reader = if starts_router {
+            Reader::Router
+        } else {
+            Reader::Client
+        };
         if !may_be_missing || args.config.as_ref().is_none_or(|path| path.exists()) {
             settings = ConfigFile::read(args.config.as_deref(), reader)?;
         }
@@ -225,7 +257,9 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
     }
     let args = match parsed {
         Ok(args) => args,
-        Err(error) if !error.use_stderr() => return output.text(&error.to_string()).map(|()| ExitCode::Done),
+        Err(error) if !error.use_stderr() => {
+            return output.text(&error.to_string()).map(|()| ExitCode::Done);
+        }
         Err(error)
             if matches!(
                 error.kind(),
@@ -236,11 +270,15 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             return Ok(ExitCode::Usage);
         }
         Err(error) => {
-            // Ignore everything from the unknown command on, so that `weft get policy` is not taken for `weft policy`.
-            let unknown =
-                error.get(ContextKind::InvalidSubcommand).map(|word| OsString::from(word.to_string()));
-            let known: Vec<_> =
-                arguments.into_iter().take_while(|word| Some(word) != unknown.as_ref()).collect();
+            // Ignore everything from the unknown command on, so that `weft get policy` is not taken
+            // for `weft policy`.
+            let unknown = error
+                .get(ContextKind::InvalidSubcommand)
+                .map(|word| OsString::from(word.to_string()));
+            let known: Vec<_> = arguments
+                .into_iter()
+                .take_while(|word| Some(word) != unknown.as_ref())
+                .collect();
             let hint = hints::explain(&named_command(&known), &error);
             return Err(hint.map_or_else(|| CliError::usage(&error), CliError::Usage));
         }
@@ -255,24 +293,47 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
     };
     let config = args.config.as_deref();
     match args.command {
-        args::Command::Init(flags) => setup::run(&mut context, config, None, &arguments, &flags.router),
-        args::Command::Join { token, flags } => {
-            setup::run(&mut context, config, Some(&token), &arguments, &flags.router)
+        args::Command::Init(flags) => {
+            setup::run(&mut context, config, None, &arguments, &flags.router)
         }
+        args::Command::Join { token, flags } => setup::run(
+            &mut context,
+            config,
+            Some(&token),
+            &arguments,
+            &flags.router,
+        ),
         args::Command::Token { command, new } => setup::token(&mut context, command, &new),
         args::Command::Uninstall { consent, router } => {
             setup::uninstall(&mut context, config, consent, &router)
         }
         args::Command::Launch { flags, check: true } => launch::check(&mut context, *flags),
-        args::Command::Launch { flags, check: false } => {
-            let invocation = launch::Invocation { arguments, config_path: args.config, file: settings };
+        args::Command::Launch {
+            flags,
+            check: false,
+        } => {
+            let invocation = launch::Invocation {
+                arguments,
+                config_path: args.config,
+                file: settings,
+            };
             launch::run(flags, context.socket, invocation)
         }
-        args::Command::Status { section, wait: Some(limit), .. } => {
-            status::wait(&mut context, section, limit)
-        }
-        args::Command::Status { section, watch: true, .. } => status::watch(&mut context, section),
-        args::Command::Status { section, watch: false, .. } => status::run(&mut context, section),
+        args::Command::Status {
+            section,
+            wait: Some(limit),
+            ..
+        } => status::wait(&mut context, section, limit),
+        args::Command::Status {
+            section,
+            watch: true,
+            ..
+        } => status::watch(&mut context, section),
+        args::Command::Status {
+            section,
+            watch: false,
+            ..
+        } => status::run(&mut context, section),
         args::Command::Map { no_open } => map::run(&mut context, !no_open),
         args::Command::Report => report::run(&mut context),
         args::Command::Ping { to, count } => ping::run(&mut context, &to, count),
@@ -284,7 +345,9 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         args::Command::Rmpeer(remove) => peer::remove(&mut context, &remove),
         args::Command::Attach(attach) => attach::attach(&mut context, attach),
         args::Command::Detach(detach) => attach::detach(&mut context, detach),
-        args::Command::Expose { cidr } => expose::run(&mut context, cidr.map(|cidr| cidr.to_string())),
+        args::Command::Expose { cidr } => {
+            expose::run(&mut context, cidr.map(|cidr| cidr.to_string()))
+        }
         args::Command::Hide => {
             let response = context.call(&Request::Hide)?;
             context.show(response)
@@ -300,24 +363,35 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             context.show(response)
         }
         args::Command::Prime(wait) => {
-            let response = context.call(&Request::Prime { timeout_ms: wait.timeout.as_millis() })?;
+            let response = context.call(&Request::Prime {
+                timeout_ms: wait.timeout.as_millis(),
+            })?;
             context.show(response)
         }
         args::Command::Doctor { plan: true, .. } => {
             let response = context.call(&Request::Plan)?;
             context.show(response)
         }
-        args::Command::Doctor { plan: false, outside, router } => doctor::run(&mut context, &router, outside),
+        args::Command::Doctor {
+            plan: false,
+            outside,
+            router,
+        } => doctor::run(&mut context, &router, outside),
         args::Command::ConnectivityTest { arguments } => connectivity::run(json, &arguments),
         args::Command::Reset { consent, router } => reset::run(&mut context, consent, &router),
         args::Command::Secret(args::SecretCommand::Generate) => secret::generate(&mut context),
         args::Command::Secret(args::SecretCommand::Rotate) => setup::rotate(&mut context),
-        args::Command::Secret(args::SecretCommand::Retire { force }) => setup::retire(&mut context, force),
+        args::Command::Secret(args::SecretCommand::Retire { force }) => {
+            setup::retire(&mut context, force)
+        }
         args::Command::Entries { command } => entries::run(&mut context, command),
         args::Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command(), "weft", &mut script);
-            context.output.text(&String::from_utf8_lossy(&script)).map(|()| ExitCode::Done)
+            context
+                .output
+                .text(&String::from_utf8_lossy(&script))
+                .map(|()| ExitCode::Done)
         }
         args::Command::Man { directory } => {
             let written = clap_mangen::generate_to(command(), &directory);
@@ -328,7 +402,9 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
         args::Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             if json {
-                context.output.json(&serde_json::json!({ "version": version }))?;
+                context
+                    .output
+                    .json(&serde_json::json!({ "version": version }))?;
             } else {
                 context.output.text(&format!("weft {version}\n"))?;
             }

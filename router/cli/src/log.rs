@@ -17,15 +17,22 @@ use weft_router::status::io::journal::Journal;
 /// # Errors
 /// Fails if `text` is not a valid filter.
 pub(super) fn filter(text: &str) -> Result<Targets, ConfigError> {
-    let invalid =
-        |error: String| ConfigError(format!("invalid value '{text}' for '--log <FILTER>': {error}"));
+    let invalid = |error: String| {
+        ConfigError(format!(
+            "invalid value '{text}' for '--log <FILTER>': {error}"
+        ))
+    };
     // `Targets` treats a bare word as a module name, so a misspelt level would disable all logging.
     for word in text.split(',').filter(|part| !part.contains('=')) {
         if word.trim().parse::<LevelFilter>().is_err() {
-            return Err(invalid(format!("'{word}' is not one of error, warn, info, debug, trace and off")));
+            return Err(invalid(format!(
+                "'{word}' is not one of error, warn, info, debug, trace and off"
+            )));
         }
     }
-    text.replace(' ', "").parse().map_err(|error: ParseError| invalid(error.to_string()))
+    text.replace(' ', "")
+        .parse()
+        .map_err(|error: ParseError| invalid(error.to_string()))
 }
 
 /// The filter of the global subscriber.
@@ -44,7 +51,9 @@ pub(super) fn start(filter: Targets, format: LogFormat) -> LogFilter {
     let lines = fmt::layer().with_writer(|| Journal);
     let _ = match format {
         // The module path is of use only to developers, so text logs omit it.
-        LogFormat::Text => log.with(lines.with_target(false).with_ansi(stderr().is_terminal())).try_init(),
+        LogFormat::Text => log
+            .with(lines.with_target(false).with_ansi(stderr().is_terminal()))
+            .try_init(),
         LogFormat::Json => log.with(lines.json().flatten_event(true)).try_init(),
     };
     LogFilter(handle)

@@ -1,8 +1,9 @@
 //! `weft map`: a live topology map in the browser.
 //!
-//! The router itself serves no web UI. This command serves the page on loopback until it is stopped, and queries the
-//! router's API socket like any other command. The URL contains a random token, new for each run, so that other local
-//! users and other pages in the browser cannot guess it.
+//! The router itself serves no web UI. This command serves the page on loopback until it is
+//! stopped, and queries the router's API socket like any other command. The URL contains a random
+//! token, new for each run, so that other local users and other pages in the browser cannot guess
+//! it.
 
 mod browser;
 mod server;
@@ -17,20 +18,30 @@ use weft_router::io::signals::Signals;
 /// Serves the page until SIGINT or SIGTERM.
 pub(super) fn run(context: &mut Context<'_>, open: bool) -> Result<ExitCode, CliError> {
     let host = status::get(context)?.peer.nickname; // Fail early if no router is running.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let runtime = runtime.context("cannot start the map's HTTP server")?;
     let served = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot install signal handlers")?;
         let server = Server::bind(context.client.clone()).await?;
         let address = server.address();
         if context.json {
-            context.output.json(&serde_json::json!({ "address": address }))?;
+            context
+                .output
+                .json(&serde_json::json!({ "address": address }))?;
         } else {
-            context.output.progress("Serving the map at this URL; press Ctrl-C to stop:");
+            context
+                .output
+                .progress("Serving the map at this URL; press Ctrl-C to stop:");
             context.output.text(&format!("{address}\n"))?;
             let port = server.port();
-            context.output.progress("To view it from another machine, first run this on that machine:");
-            context.output.progress(&format!("ssh -N -L {port}:127.0.0.1:{port} {host}"));
+            context
+                .output
+                .progress("To view it from another machine, first run this on that machine:");
+            context
+                .output
+                .progress(&format!("ssh -N -L {port}:127.0.0.1:{port} {host}"));
         }
         let _redirect = open.then(|| browser::open(&address));
         tokio::select! {

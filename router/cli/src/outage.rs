@@ -46,7 +46,10 @@ pub(super) fn obstacles(context: &Context<'_>) -> Vec<Problem> {
     {
         let message = format!("the router refuses to start: {refusal}");
         let remedy = "correct that, and confirm it with `weft launch --check`";
-        problems.insert(0, Problem::error(Code::LaunchHindered, path.display(), message, remedy));
+        problems.insert(
+            0,
+            Problem::error(Code::LaunchHindered, path.display(), message, remedy),
+        );
     }
     problems
 }
@@ -57,15 +60,26 @@ fn refusal(file: Option<&Path>, config: Result<Config, CliError>) -> Option<CliE
         // This user cannot read the secret or the state, although the router can.
         return ConfigFile::read(file, Reader::Router).err();
     }
-    let Ok(config) = config else { return config.err() };
-    let refusal = daemon::check(&config).err().and_then(|error| error.downcast::<ConfigError>().ok());
-    refusal.or_else(|| setup::check_service_can_read(file).err()).map(CliError::from)
+    let Ok(config) = config else {
+        return config.err();
+    };
+    let refusal = daemon::check(&config)
+        .err()
+        .and_then(|error| error.downcast::<ConfigError>().ok());
+    refusal
+        .or_else(|| setup::check_service_can_read(file).err())
+        .map(CliError::from)
 }
 
-/// Returns the problem that no router runs. Unless there are `obstacles`, it says how the last one failed.
+/// Returns the problem that no router runs. Unless there are `obstacles`, it says how the last one
+/// failed.
 pub(super) fn stopped(context: &Context<'_>, error: &ApiError, obstacles: &[Problem]) -> Problem {
-    let mut problem =
-        Problem::error(Code::NoRouter, context.socket.display(), &error.message, setup::start_advice());
+    let mut problem = Problem::error(
+        Code::NoRouter,
+        context.socket.display(),
+        &error.message,
+        setup::start_advice(),
+    );
     if !obstacles.is_empty() {
         problem.remedy.text = format!("correct the other errors, and then {}", problem.remedy.text);
     } else if let Some(failure) = setup::last_failure(context) {
@@ -77,8 +91,9 @@ pub(super) fn stopped(context: &Context<'_>, error: &ApiError, obstacles: &[Prob
 
 /// Returns the problem that the router has its socket open, but has not answered in time.
 pub(super) fn hung(context: &Context<'_>, error: &ApiError) -> Problem {
-    let problem =
-        |message: String, remedy| Problem::error(Code::NoRouter, context.socket.display(), message, remedy);
+    let problem = |message: String, remedy| {
+        Problem::error(Code::NoRouter, context.socket.display(), message, remedy)
+    };
     let Ok(Some(pid)) = setup::listener("the router", &context.socket) else {
         return problem(
             error.message.clone(),
@@ -87,19 +102,30 @@ pub(super) fn hung(context: &Context<'_>, error: &ApiError) -> Problem {
     };
     let kill = |signal: &str| Command::local(["kill", signal, &pid.to_string()]);
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let state = status.lines().find_map(|line| line.strip_prefix("State:")?.trim().chars().next());
+    let state = status
+        .lines()
+        .find_map(|line| line.strip_prefix("State:")?.trim().chars().next());
     let (cause, remedy) = match state {
-        Some('T') => ("was stopped by a signal", Remedy::new("let it continue").with(kill("-CONT"))),
-        Some('D') => {
-            ("is blocked in the kernel", Remedy::new("check the disk of its state, and see `dmesg`"))
-        }
+        Some('T') => (
+            "was stopped by a signal",
+            Remedy::new("let it continue").with(kill("-CONT")),
+        ),
+        Some('D') => (
+            "is blocked in the kernel",
+            Remedy::new("check the disk of its state, and see `dmesg`"),
+        ),
         Some(_) | None => {
             let mut remedy = setup::start_advice();
-            remedy.text =
-                format!("if that lasts, kill it, which leaves containers attached; then {}", remedy.text);
+            remedy.text = format!(
+                "if that lasts, kill it, which leaves containers attached; then {}",
+                remedy.text
+            );
             remedy.commands.insert(0, kill("-KILL"));
             ("hangs or is overloaded", remedy)
         }
     };
-    problem(format!("{error}, because its process (pid {pid}) {cause}"), remedy)
+    problem(
+        format!("{error}, because its process (pid {pid}) {cause}"),
+        remedy,
+    )
 }

@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use super::{error::CliError, table};
 
-/// The stdout and stderr streams, which tests can replace. Colours are used only if stdout is a terminal and `NO_COLOR`
-/// is not set.
+/// The stdout and stderr streams, which tests can replace. Colours are used only if stdout is a
+/// terminal and `NO_COLOR` is not set.
 pub(super) struct Output {
     out: Box<dyn Write>,
     err: Box<dyn Write>,
@@ -18,17 +18,28 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn new() -> Self {
-        Self { out: Box::new(anstream::stdout()), err: Box::new(io::stderr()), closed: false }
+        Self {
+            out: Box::new(anstream::stdout()),
+            err: Box::new(io::stderr()),
+            closed: false,
+        }
     }
 
     #[cfg(test)]
     pub(super) fn into(out: impl Write + 'static, err: impl Write + 'static) -> Self {
-        Self { out: Box::new(out), err: Box::new(err), closed: false }
+        Self {
+            out: Box::new(out),
+            err: Box::new(err),
+            closed: false,
+        }
     }
 
     /// Prints text verbatim.
     pub(super) fn text(&mut self, text: &str) -> Result<(), CliError> {
-        let written = self.out.write_all(text.as_bytes()).and_then(|()| self.out.flush());
+        let written = self
+            .out
+            .write_all(text.as_bytes())
+            .and_then(|()| self.out.flush());
         match written {
             // The reader has closed the pipe, as in `weft status | head`.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => {
@@ -41,8 +52,11 @@ impl Output {
 
     /// Clears the terminal.
     pub(super) fn clear(&self) -> Result<(), CliError> {
-        // Cursor home, then erase to the end of the screen. Bypasses `self.out`, which may strip escape sequences.
-        Ok(io::stdout().write_all(b"\x1b[H\x1b[J").context("cannot write to the terminal")?)
+        // Cursor home, then erase to the end of the screen. Bypasses `self.out`, which may strip
+        // escape sequences.
+        Ok(io::stdout()
+            .write_all(b"\x1b[H\x1b[J")
+            .context("cannot write to the terminal")?)
     }
 
     /// Whether the reader of stdout has closed the pipe. Streaming commands then exit.
@@ -61,7 +75,8 @@ impl Output {
 
     /// Prints a value as JSON.
     pub(super) fn json(&mut self, document: &impl Serialize) -> Result<(), CliError> {
-        let mut text = serde_json::to_string_pretty(document).context("cannot encode the output as JSON")?;
+        let mut text =
+            serde_json::to_string_pretty(document).context("cannot encode the output as JSON")?;
         text.push('\n');
         self.text(&text)
     }
@@ -75,9 +90,13 @@ impl Output {
     /// Prints an error to stderr as one line. On a terminal, a long line is word-wrapped.
     pub(super) fn error(&mut self, message: &str) {
         // A token in the wrong place is quoted like any other invalid argument.
-        let line = weft_api::Token::redact(message).split_whitespace().collect::<Vec<_>>().join(" ");
+        let line = weft_api::Token::redact(message)
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         let mut text = format!("weft: {line}");
-        if let Some(width) = table::terminal_width().filter(|width| *width > 0 && io::stderr().is_terminal())
+        if let Some(width) =
+            table::terminal_width().filter(|width| *width > 0 && io::stderr().is_terminal())
         {
             text = wrap(&text, "", "      ", width.into());
         }
@@ -96,8 +115,8 @@ impl Output {
     }
 }
 
-/// Wraps a text to `width` columns. The first line begins with `first`, and the others with `indent`. A command in
-/// backticks is never split, so that it can be copied.
+/// Wraps a text to `width` columns. The first line begins with `first`, and the others with
+/// `indent`. A command in backticks is never split, so that it can be copied.
 pub(super) fn wrap(text: &str, first: &str, indent: &str, width: usize) -> String {
     let mut quoted = false;
     let words = text.split(|letter| {
@@ -108,7 +127,9 @@ pub(super) fn wrap(text: &str, first: &str, indent: &str, width: usize) -> Strin
     for word in words {
         match lines.last_mut() {
             None => lines.push(format!("{first}{word}")),
-            Some(line) if line.chars().count() + word.chars().count() < width => line.extend([" ", word]),
+            Some(line) if line.chars().count() + word.chars().count() < width => {
+                line.extend([" ", word])
+            }
             Some(_) => lines.push(format!("{indent}{word}")),
         }
     }
@@ -123,6 +144,9 @@ mod tests {
     fn an_error_is_broken_neither_in_a_word_nor_in_a_command() {
         let error = "weft: start it with `weft launch`";
         assert_eq!(wrap(error, "", "      ", error.len()), error);
-        assert_eq!(wrap(error, "", "      ", error.len() - 1), "weft: start it with\n      `weft launch`");
+        assert_eq!(
+            wrap(error, "", "      ", error.len() - 1),
+            "weft: start it with\n      `weft launch`"
+        );
     }
 }

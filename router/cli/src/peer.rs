@@ -35,30 +35,59 @@ pub(super) fn run(context: &mut Context<'_>, command: PeerCommand) -> Result<Exi
     }
 }
 
-/// Adds peer addresses to dial, and waits for each result. Addresses that lead to another cluster are removed again.
+/// Adds peer addresses to dial, and waits for each result. Addresses that lead to another cluster
+/// are removed again.
 pub(super) fn add(context: &mut Context<'_>, arguments: &PeerAdd) -> Result<ExitCode, CliError> {
     let targets = addresses(&arguments.peers);
     let before = status(context)?.targets;
-    let request = Request::PeerAdd { peers: targets.clone(), replace: arguments.replace };
+    let request = Request::PeerAdd {
+        peers: targets.clone(),
+        replace: arguments.replace,
+    };
     context.call(&request)?;
     let (status, mut results) = wait(context, &targets)?;
     let is_foreign = |target: &String| dial_error(&status, target) == Some(DialError::OtherCluster);
     if targets.iter().any(is_foreign) {
-        let added = targets.iter().filter(|target| !arguments.replace && !is_foreign(target)).cloned();
+        let added = targets
+            .iter()
+            .filter(|target| !arguments.replace && !is_foreign(target))
+            .cloned();
         let peers = before.into_iter().chain(added).collect();
-        context.call(&Request::PeerAdd { peers, replace: true })?;
-        for (target, result) in targets.iter().zip(&mut results).filter(|(target, _)| is_foreign(target)) {
+        context.call(&Request::PeerAdd {
+            peers,
+            replace: true,
+        })?;
+        for (target, result) in targets
+            .iter()
+            .zip(&mut results)
+            .filter(|(target, _)| is_foreign(target))
+        {
             *result = Err(other_cluster(&status, target));
         }
     }
-    let connected = results.iter().filter_map(|result| result.as_ref().ok()).cloned();
+    let connected = results
+        .iter()
+        .filter_map(|result| result.as_ref().ok())
+        .cloned();
     context.show(Response::Done(connected.collect()))?;
     let errors: Vec<ApiError> = results.into_iter().filter_map(Result::err).collect();
-    let Some(worst) = errors.iter().map(|error| error.code).min_by_key(|code| *code as u8) else {
+    let Some(worst) = errors
+        .iter()
+        .map(|error| error.code)
+        .min_by_key(|code| *code as u8)
+    else {
         return Ok(ExitCode::Done);
     };
-    let message = errors.into_iter().map(|error| error.message).collect::<Vec<_>>().join("; ");
-    Err(ApiError { code: worst, message }.into())
+    let message = errors
+        .into_iter()
+        .map(|error| error.message)
+        .collect::<Vec<_>>()
+        .join("; ");
+    Err(ApiError {
+        code: worst,
+        message,
+    }
+    .into())
 }
 
 pub(super) fn tokens(context: &Context<'_>) -> Result<Vec<weft_api::ListedToken>, CliError> {
@@ -69,12 +98,14 @@ pub(super) fn tokens(context: &Context<'_>) -> Result<Vec<weft_api::ListedToken>
 }
 
 pub(super) fn status(context: &Context<'_>) -> Result<Status, CliError> {
-    let Response::Status(status) = context.call(&Request::Status)? else { return Err(CliError::Unexpected) };
+    let Response::Status(status) = context.call(&Request::Status)? else {
+        return Err(CliError::Unexpected);
+    };
     Ok(*status)
 }
 
-/// A success message, or the reason why a dial has not connected. The error code is `Failed` if the peer refuses the
-/// session, and `NotNow` if it does not respond.
+/// A success message, or the reason why a dial has not connected. The error code is `Failed` if the
+/// peer refuses the session, and `NotNow` if it does not respond.
 type DialResult = Result<String, ApiError>;
 
 /// Waits for the results of all dials. Returns them with the status that shows them.
@@ -82,8 +113,12 @@ fn wait(context: &Context<'_>, targets: &[String]) -> Result<(Status, Vec<DialRe
     let deadline = clock::now() + ANSWER_TIMEOUT;
     loop {
         let status = status(context)?;
-        let results: Vec<_> = targets.iter().map(|target| result(&status, target)).collect();
-        let open = |result: &DialResult| matches!(result, Err(error) if error.code == ErrorCode::NotNow);
+        let results: Vec<_> = targets
+            .iter()
+            .map(|target| result(&status, target))
+            .collect();
+        let open =
+            |result: &DialResult| matches!(result, Err(error) if error.code == ErrorCode::NotNow);
         if clock::now() >= deadline || !results.iter().any(open) {
             return Ok((status, results));
         }
@@ -93,7 +128,10 @@ fn wait(context: &Context<'_>, targets: &[String]) -> Result<(Status, Vec<DialRe
 
 /// Returns the dial to a target; `None` if the target's peer was already connected.
 pub(super) fn dial<'a>(status: &'a Status, target: &str) -> Option<&'a Connection> {
-    status.connections.iter().find(|connection| connection.address == target)
+    status
+        .connections
+        .iter()
+        .find(|connection| connection.address == target)
 }
 
 pub(super) fn dial_error(status: &Status, target: &str) -> Option<DialError> {
@@ -103,12 +141,18 @@ pub(super) fn dial_error(status: &Status, target: &str) -> Option<DialError> {
 /// Returns the current result of a dial.
 pub(super) fn result(status: &Status, target: &str) -> DialResult {
     let dialled = dial(status, target);
-    let error = dialled.and_then(|connection| connection.error.as_deref()).unwrap_or_default();
+    let error = dialled
+        .and_then(|connection| connection.error.as_deref())
+        .unwrap_or_default();
     match dialled.map(|connection| connection.state) {
-        Some(ConnectionState::Connecting | ConnectionState::Retrying | ConnectionState::Unknown) => {
+        Some(
+            ConnectionState::Connecting | ConnectionState::Retrying | ConnectionState::Unknown,
+        ) => {
             let text = format!("{target}: {error}; the router keeps trying");
             Err(match dial_error(status, target) {
-                None => ApiError::not_now(format!("{target} has not responded yet; the router keeps trying")),
+                None => ApiError::not_now(format!(
+                    "{target} has not responded yet; the router keeps trying"
+                )),
                 Some(code) if code.is_refusal() => ApiError::failed(text),
                 Some(_) => ApiError::not_now(text),
             })
@@ -126,18 +170,31 @@ pub(super) fn result(status: &Status, target: &str) -> DialResult {
 
 /// The error for a dial that has reached another cluster, which cannot be merged with this one.
 fn other_cluster(status: &Status, target: &str) -> ApiError {
-    let error = dial(status, target).and_then(|connection| connection.error.as_deref()).unwrap_or_default();
-    let split = status.problems.iter().find(|one| matches!(one.code, Code::StrayHost | Code::OtherCluster));
+    let error = dial(status, target)
+        .and_then(|connection| connection.error.as_deref())
+        .unwrap_or_default();
+    let split = status
+        .problems
+        .iter()
+        .find(|one| matches!(one.code, Code::StrayHost | Code::OtherCluster));
     let remedy = split.map_or_else(String::new, |split| format!("; {}", split.remedy));
     ApiError::failed(format!("{target}: {error}. Nothing was changed{remedy}"))
 }
 
-pub(super) fn forget(context: &mut Context<'_>, arguments: &PeerForget) -> Result<ExitCode, CliError> {
-    let response = context.call(&Request::PeerForget { peers: addresses(&arguments.peers) })?;
+pub(super) fn forget(
+    context: &mut Context<'_>,
+    arguments: &PeerForget,
+) -> Result<ExitCode, CliError> {
+    let response = context.call(&Request::PeerForget {
+        peers: addresses(&arguments.peers),
+    })?;
     context.show(response)
 }
 
-pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Result<ExitCode, CliError> {
+pub(super) fn remove(
+    context: &mut Context<'_>,
+    arguments: &PeerRemove,
+) -> Result<ExitCode, CliError> {
     let key_file = arguments.signing.read()?;
     let mut names: Vec<String> = arguments.names.iter().map(ToString::to_string).collect();
     let named = names.len();
@@ -145,45 +202,62 @@ pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Resul
         names.extend(unreachable(context)?);
     }
     if names.is_empty() {
-        return Err(ApiError::failed("no peer was removed: all peers of this site are reachable").into());
+        return Err(
+            ApiError::failed("no peer was removed: all peers of this site are reachable").into(),
+        );
     }
     let mut lines = Vec::new();
     let mut removed = Vec::new();
     // A later failure must not hide which hosts are locked out already.
-    let result = names.into_iter().enumerate().try_for_each(|(position, name)| {
-        let request = key_file.wrap(Request::PeerRemove {
-            name,
-            force: arguments.force,
-            may_return: position >= named,
+    let result = names
+        .into_iter()
+        .enumerate()
+        .try_for_each(|(position, name)| {
+            let request = key_file.wrap(Request::PeerRemove {
+                name,
+                force: arguments.force,
+                may_return: position >= named,
+            });
+            let Response::Removed { peer, messages } = context.call(&request)? else {
+                return Err(CliError::Unexpected);
+            };
+            removed.push(peer);
+            lines.extend(messages);
+            Ok(())
         });
-        let Response::Removed { peer, messages } = context.call(&request)? else {
-            return Err(CliError::Unexpected);
-        };
-        removed.push(peer);
-        lines.extend(messages);
-        Ok(())
-    });
     if !context.json {
         context.output.lines(&lines)?;
     } else if !removed.is_empty() {
-        context.output.json(&serde_json::json!({ "removed": removed, "messages": lines }))?;
+        context
+            .output
+            .json(&serde_json::json!({ "removed": removed, "messages": lines }))?;
     }
     result.map(|()| ExitCode::Done)
 }
 
 /// Returns the unreachable peers of this site, and the hosts without a record that own addresses.
 fn unreachable(context: &Context<'_>) -> Result<BTreeSet<String>, CliError> {
-    let Status { peer: me, peers, ipam, problems, .. } = status(context)?;
+    let Status {
+        peer: me,
+        peers,
+        ipam,
+        problems,
+        ..
+    } = status(context)?;
     let mut names: BTreeSet<String> = ipam.owners.into_iter().map(|owner| owner.peer).collect();
     names.retain(|name| *name != me.name && peers.iter().all(|peer| peer.name != *name));
     // A suspended host may be running, in any site.
-    for problem in
-        problems.iter().filter(|problem| matches!(problem.code, Code::SecretMismatch | Code::NotAuthorized))
+    for problem in problems
+        .iter()
+        .filter(|problem| matches!(problem.code, Code::SecretMismatch | Code::NotAuthorized))
     {
         names.retain(|name| !problem.peers.contains(name));
     }
     names.extend(
-        peers.into_iter().filter(|peer| !peer.reachable && peer.site == me.site).map(|peer| peer.name),
+        peers
+            .into_iter()
+            .filter(|peer| !peer.reachable && peer.site == me.site)
+            .map(|peer| peer.name),
     );
     Ok(names)
 }

@@ -1,7 +1,9 @@
-//! `weft ping`: tests the reachability of a peer or container, and reports the datapath, relays and RTT.
+//! `weft ping`: tests the reachability of a peer or container, and reports the datapath, relays and
+//! RTT.
 //!
-//! To ping a peer, the router sends probes over the same path as container traffic. To ping a container, the CLI sends
-//! ICMP echo requests from a temporary network namespace that is attached like any other container.
+//! To ping a peer, the router sends probes over the same path as container traffic. To ping a
+//! container, the CLI sends ICMP echo requests from a temporary network namespace that is attached
+//! like any other container.
 
 use std::{
     collections::BTreeSet,
@@ -26,8 +28,8 @@ use weft_router::io::clock;
 const TIMEOUT_MS: u64 = 1_000;
 /// The interval between requests.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of warm-up pings to a container, which are not counted in the result. They are needed because peers
-/// initially have no return path to the temporary namespace.
+/// Maximum number of warm-up pings to a container, which are not counted in the result. They are
+/// needed because peers initially have no return path to the temporary namespace.
 const WARM_UP_PINGS: u32 = 5;
 
 /// The summary of all requests of one `weft ping` run.
@@ -65,14 +67,19 @@ pub(super) fn run(context: &mut Context<'_>, to: &str, count: u32) -> Result<Exi
         context.output.text(&summary.text())?;
     }
     if let Some(denial) = &summary.denial {
-        let text = format!("no reply from {to}: pings are {denial}; `weft policy test` checks other traffic");
+        let text = format!(
+            "no reply from {to}: pings are {denial}; `weft policy test` checks other traffic"
+        );
         return Err(ApiError::failed(text).into());
     }
     if summary.received == 0 {
         let path_text = match summary.datapath {
             Some(_) => format!(" over {}", summary.path_text()),
             None if summary.is_remote => {
-                format!(": no working datapath to {}; see `weft status`", summary.peer)
+                format!(
+                    ": no working datapath to {}; see `weft status`",
+                    summary.peer
+                )
             }
             None => String::new(),
         };
@@ -81,27 +88,39 @@ pub(super) fn run(context: &mut Context<'_>, to: &str, count: u32) -> Result<Exi
     Ok(ExitCode::Done)
 }
 
-/// Resolves a container name to its IPv4 address. Returns `None` if `name` is also a peer's nickname.
+/// Resolves a container name to its IPv4 address. Returns `None` if `name` is also a peer's
+/// nickname.
 fn named(context: &Context<'_>, name: &str) -> Result<Option<IpAddr>, CliError> {
     let status = status::get(context)?;
     if status.peer.nickname == name || status.peers.iter().any(|peer| peer.nickname == name) {
         return Ok(None);
     }
-    let Some(name) = parse_full_name(name) else { return Ok(None) };
+    let Some(name) = parse_full_name(name) else {
+        return Ok(None);
+    };
     let endpoints = endpoints(context)?;
-    let found = endpoints.iter().filter(|endpoint| endpoint.names.contains(&name));
+    let found = endpoints
+        .iter()
+        .filter(|endpoint| endpoint.names.contains(&name));
     let mut addresses = found.flat_map(|endpoint| &endpoint.addresses).copied();
     if let Some(address) = addresses.find(IpAddr::is_ipv4) {
         return Ok(Some(address));
     }
-    let names = endpoints.iter().flat_map(|endpoint| &endpoint.names).map(String::as_str);
-    let in_namespaces: BTreeSet<&str> =
-        names.filter(|full| matches!(split_name(full), (own, Some(_)) if own == name)).collect();
+    let names = endpoints
+        .iter()
+        .flat_map(|endpoint| &endpoint.names)
+        .map(String::as_str);
+    let in_namespaces: BTreeSet<&str> = names
+        .filter(|full| matches!(split_name(full), (own, Some(_)) if own == name))
+        .collect();
     if in_namespaces.is_empty() {
         return Ok(None);
     }
     let offered = printable(&Vec::from_iter(in_namespaces).join(" or "));
-    Err(ApiError::failed(format!("no peer or container is called {name}; did you mean {offered}?")).into())
+    Err(ApiError::failed(format!(
+        "no peer or container is called {name}; did you mean {offered}?"
+    ))
+    .into())
 }
 
 fn endpoints(context: &Context<'_>) -> Result<Vec<Endpoint>, CliError> {
@@ -114,7 +133,10 @@ fn endpoints(context: &Context<'_>) -> Result<Vec<Endpoint>, CliError> {
 /// Pings a peer through the router.
 fn peer(context: &Context<'_>, name: &str, count: u32) -> Result<Summary, CliError> {
     let mut summary = Summary::new(name, name);
-    let request = Request::Ping { peer: name.to_owned(), timeout_ms: TIMEOUT_MS };
+    let request = Request::Ping {
+        peer: name.to_owned(),
+        timeout_ms: TIMEOUT_MS,
+    };
     let mut round_trips = Vec::new();
     for number in 0..count {
         if number > 0 {
@@ -137,7 +159,9 @@ fn peer(context: &Context<'_>, name: &str, count: u32) -> Result<Summary, CliErr
 /// Pings a container from a temporary container.
 fn container(context: &Context<'_>, address: IpAddr, count: u32) -> Result<Summary, CliError> {
     let IpAddr::V4(address) = address else {
-        return Err(CliError::Usage(format!("{address}: only IPv4 addresses are supported")));
+        return Err(CliError::Usage(format!(
+            "{address}: only IPv4 addresses are supported"
+        )));
     };
     let endpoint = find(context, address)?;
     let status = status::get(context)?;
@@ -148,28 +172,44 @@ fn container(context: &Context<'_>, address: IpAddr, count: u32) -> Result<Summa
             relay.map_or_else(|| name.clone(), |relay| relay.nickname.clone())
         };
         summary.is_remote = true;
-        (summary.datapath, summary.path) = (peer.datapath, peer.path.iter().map(nickname).collect());
+        (summary.datapath, summary.path) =
+            (peer.datapath, peer.path.iter().map(nickname).collect());
     }
     let id = format!("ping-{}", std::process::id());
     let client = &context.client;
     let (round_trips, denial) = temp_container::run(client, &id, Vec::new(), |_| {
         let round_trips = measure(address, count);
         let is_silent = round_trips.as_ref().is_ok_and(Vec::is_empty);
-        (round_trips, is_silent.then(|| denial(client, &id, address)).flatten())
+        (
+            round_trips,
+            is_silent.then(|| denial(client, &id, address)).flatten(),
+        )
     })?;
     summary.denial = denial;
-    Ok(summary.with(count, &round_trips.context("cannot send ICMP echo requests")?))
+    Ok(summary.with(
+        count,
+        &round_trips.context("cannot send ICMP echo requests")?,
+    ))
 }
 
-/// Returns the verdict of the network policies if they deny pings from the container with the id `from`.
+/// Returns the verdict of the network policies if they deny pings from the container with the id
+/// `from`.
 fn denial(client: &Client, from: &str, to: Ipv4Addr) -> Option<String> {
-    let request = Request::PolicyTest { from: from.to_owned(), to: to.to_string(), port: "icmp".to_owned() };
-    let Ok(Response::PolicyVerdict(verdict)) = client.call(&request) else { return None };
+    let request = Request::PolicyTest {
+        from: from.to_owned(),
+        to: to.to_string(),
+        port: "icmp".to_owned(),
+    };
+    let Ok(Response::PolicyVerdict(verdict)) = client.call(&request) else {
+        return None;
+    };
     (!verdict.allowed && verdict.lagging.is_empty()).then_some(verdict.reason)
 }
 
 fn find(context: &Context<'_>, address: Ipv4Addr) -> Result<Endpoint, CliError> {
-    let found = endpoints(context)?.into_iter().find(|endpoint| endpoint.addresses.contains(&address.into()));
+    let found = endpoints(context)?
+        .into_iter()
+        .find(|endpoint| endpoint.addresses.contains(&address.into()));
     found.ok_or_else(|| ApiError::failed(format!("no container has the address {address}")).into())
 }
 
@@ -210,7 +250,12 @@ impl Summary {
     fn with(self, sent: u32, round_trips: &[u64]) -> Self {
         let received = u32::try_from(round_trips.len()).unwrap_or(u32::MAX);
         let rtt_us = round_trips.iter().sum::<u64>().checked_div(received.into());
-        Self { sent, received, rtt_us, ..self }
+        Self {
+            sent,
+            received,
+            rtt_us,
+            ..self
+        }
     }
 
     /// Describes the path: `fastpath`, `sleeve via host2`, or the local bridge.
@@ -224,15 +269,28 @@ impl Summary {
 
     /// Formats the result, such as `host2: 3 replies over fastpath, 0.20 ms`.
     fn text(&self) -> String {
-        let replies =
-            if self.received == 1 { "1 reply".to_owned() } else { format!("{} replies", self.received) };
-        let time = self.rtt_us.map_or_else(String::new, |time| format!(", {}", status::round_trip(time)));
+        let replies = if self.received == 1 {
+            "1 reply".to_owned()
+        } else {
+            format!("{} replies", self.received)
+        };
+        let time = self.rtt_us.map_or_else(String::new, |time| {
+            format!(", {}", status::round_trip(time))
+        });
         let lost = match self.sent - self.received {
             0 => String::new(),
             lost => format!("; {lost} lost"),
         };
-        let place = if self.peer == self.to { String::new() } else { format!(" on {}", self.peer) };
-        format!("{}{place}: {replies} over {}{time}{lost}\n", self.to, self.path_text())
+        let place = if self.peer == self.to {
+            String::new()
+        } else {
+            format!(" on {}", self.peer)
+        };
+        format!(
+            "{}{place}: {replies} over {}{time}{lost}\n",
+            self.to,
+            self.path_text()
+        )
     }
 }
 
@@ -242,16 +300,30 @@ mod tests {
 
     #[test]
     fn the_answer_names_the_datapath_the_relays_and_the_time() {
-        let summary = Summary { datapath: Some(Datapath::Fastpath), ..Summary::new("host2", "host2") };
-        assert_eq!(summary.with(12, &[200; 12]).text(), "host2: 12 replies over fastpath, 0.20 ms\n");
+        let summary = Summary {
+            datapath: Some(Datapath::Fastpath),
+            ..Summary::new("host2", "host2")
+        };
+        assert_eq!(
+            summary.with(12, &[200; 12]).text(),
+            "host2: 12 replies over fastpath, 0.20 ms\n"
+        );
         let path = vec!["gate1".to_owned(), "gate2".to_owned()];
-        let summary =
-            Summary { datapath: Some(Datapath::Sleeve), path, ..Summary::new("10.32.0.5", "tokyo1") };
+        let summary = Summary {
+            datapath: Some(Datapath::Sleeve),
+            path,
+            ..Summary::new("10.32.0.5", "tokyo1")
+        };
         assert_eq!(
             summary.with(3, &[180_000]).text(),
             "10.32.0.5 on tokyo1: 1 reply over sleeve via gate1, gate2, 180 ms; 2 lost\n"
         );
-        let here = Summary::new("10.32.0.5", "host1").with(2, &[90, 110]).text();
-        assert_eq!(here, "10.32.0.5 on host1: 2 replies over the local bridge, 0.10 ms\n");
+        let here = Summary::new("10.32.0.5", "host1")
+            .with(2, &[90, 110])
+            .text();
+        assert_eq!(
+            here,
+            "10.32.0.5 on host1: 2 replies over the local bridge, 0.10 ms\n"
+        );
     }
 }

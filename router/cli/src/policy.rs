@@ -15,11 +15,22 @@ use weft_router::policy::entries::AppliedPolicy;
 
 pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<ExitCode, CliError> {
     match command {
-        PolicyCommand::Apply { file, namespace, prune, signing, .. } => {
+        PolicyCommand::Apply {
+            file,
+            namespace,
+            prune,
+            signing,
+            ..
+        } => {
             let manifest = file::read(&file, namespace.map(String::from).as_deref())?;
             apply(context, &manifest, prune, &signing)
         }
-        PolicyCommand::Remove { names, all, namespace, signing } => {
+        PolicyCommand::Remove {
+            names,
+            all,
+            namespace,
+            signing,
+        } => {
             let namespace = namespace.map(String::from);
             let applied = Applied::fetch(context)?;
             let change = match all {
@@ -55,7 +66,8 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
             Ok(ExitCode::Done)
         }
         PolicyCommand::Test { from, to, port } => {
-            let Response::PolicyVerdict(verdict) = context.call(&Request::PolicyTest { from, to, port })?
+            let Response::PolicyVerdict(verdict) =
+                context.call(&Request::PolicyTest { from, to, port })?
             else {
                 return Err(CliError::Unexpected);
             };
@@ -63,7 +75,11 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
                 true => context.output.json(&verdict)?,
                 false => context.output.text(&format!("{}\n", verdict.reason))?,
             }
-            Ok(if verdict.allowed { ExitCode::Done } else { ExitCode::Failed })
+            Ok(if verdict.allowed {
+                ExitCode::Done
+            } else {
+                ExitCode::Failed
+            })
         }
     }
 }
@@ -79,7 +95,8 @@ struct Applied {
 
 impl Applied {
     fn fetch(context: &Context<'_>) -> Result<Self, CliError> {
-        let Response::AppliedPolicies { policies, are_lost } = context.call(&Request::AppliedPolicies)?
+        let Response::AppliedPolicies { policies, are_lost } =
+            context.call(&Request::AppliedPolicies)?
         else {
             return Err(CliError::Unexpected);
         };
@@ -90,7 +107,9 @@ impl Applied {
     fn remove(&self, names: &[String], namespace: Option<&str>) -> anyhow::Result<Change> {
         let mut change = Change::new();
         for name in names {
-            let (own, bare) = name.split_once('/').unwrap_or((namespace_name(namespace.unwrap_or("")), name));
+            let (own, bare) = name
+                .split_once('/')
+                .unwrap_or((namespace_name(namespace.unwrap_or("")), name));
             anyhow::ensure!(
                 namespace.is_none_or(|given| given == own),
                 "{name} is not in the given --namespace"
@@ -110,15 +129,26 @@ impl Applied {
         if self.are_lost && namespace.is_none() {
             return Change::from([(AppliedPolicy::NONE.to_owned(), None)]);
         }
-        let prefix = namespace.map(|namespace| AppliedPolicy::id_of(namespace, "")).unwrap_or_default();
-        self.policies.keys().filter(|id| id.starts_with(&prefix)).map(|id| (id.clone(), None)).collect()
+        let prefix = namespace
+            .map(|namespace| AppliedPolicy::id_of(namespace, ""))
+            .unwrap_or_default();
+        self.policies
+            .keys()
+            .filter(|id| id.starts_with(&prefix))
+            .map(|id| (id.clone(), None))
+            .collect()
     }
 
-    /// Returns all policies or an error, because a cluster that is restored from a part would be open.
+    /// Returns all policies or an error, because a cluster that is restored from a part would be
+    /// open.
     fn into_complete(self) -> anyhow::Result<Vec<Object>> {
-        anyhow::ensure!(!self.are_lost, "this host has lost its policies; see `weft status`");
+        anyhow::ensure!(
+            !self.are_lost,
+            "this host has lost its policies; see `weft status`"
+        );
         let readable = |(id, policy): (String, Option<Object>)| {
-            policy.with_context(|| format!("cannot read the policy {id}: upgrade Weft on this host"))
+            policy
+                .with_context(|| format!("cannot read the policy {id}: upgrade Weft on this host"))
         };
         self.policies.into_iter().map(readable).collect()
     }
@@ -134,11 +164,22 @@ fn apply(
     let mut change = Change::new();
     if prunes {
         let applied = Applied::fetch(context)?;
-        let namespaces: BTreeSet<&str> = manifest.policies.iter().map(|policy| &*policy.namespace).collect();
-        change.extend(namespaces.into_iter().flat_map(|namespace| applied.remove_all(Some(namespace))));
+        let namespaces: BTreeSet<&str> = manifest
+            .policies
+            .iter()
+            .map(|policy| &*policy.namespace)
+            .collect();
+        change.extend(
+            namespaces
+                .into_iter()
+                .flat_map(|namespace| applied.remove_all(Some(namespace))),
+        );
     }
     for policy in &manifest.policies {
-        change.insert(AppliedPolicy::id_of(&policy.namespace, &policy.name), Some(policy.into()));
+        change.insert(
+            AppliedPolicy::id_of(&policy.namespace, &policy.name),
+            Some(policy.into()),
+        );
     }
     submit(context, change, manifest.notes(), signing)
 }
@@ -152,9 +193,17 @@ fn submit(
 ) -> Result<ExitCode, CliError> {
     let change = Vec::from_iter(change);
     let submitted = cluster_entry::submit(context, signing, &change)?;
-    let removed = change.iter().filter(|(id, policy)| policy.is_none() && id != AppliedPolicy::NONE);
-    let mut lines: Vec<String> = removed.map(|(id, _)| format!("deleted policy {id}")).collect();
-    let result = if submitted.changed { "applied to the cluster" } else { "unchanged" };
+    let removed = change
+        .iter()
+        .filter(|(id, policy)| policy.is_none() && id != AppliedPolicy::NONE);
+    let mut lines: Vec<String> = removed
+        .map(|(id, _)| format!("deleted policy {id}"))
+        .collect();
+    let result = if submitted.changed {
+        "applied to the cluster"
+    } else {
+        "unchanged"
+    };
     match change.iter().filter(|(_, policy)| policy.is_some()).count() {
         0 if lines.is_empty() => lines.push("no policies to change".to_owned()),
         0 => {}
@@ -180,8 +229,24 @@ fn drops(refused: &[DeniedConnection]) -> String {
         return "no connections denied since the routers started\n".to_owned();
     }
     let mut table = Table::new(["TIME (UTC)", "FROM", "TO", "PORT", "POLICY", "DIRECTION"]);
-    for DeniedConnection { time, from, to, port, policy, direction, .. } in refused.iter().cloned() {
-        table.row([time.get(5..19).unwrap_or(&time).replace('T', " "), from, to, port, policy, direction]);
+    for DeniedConnection {
+        time,
+        from,
+        to,
+        port,
+        policy,
+        direction,
+        ..
+    } in refused.iter().cloned()
+    {
+        table.row([
+            time.get(5..19).unwrap_or(&time).replace('T', " "),
+            from,
+            to,
+            port,
+            policy,
+            direction,
+        ]);
     }
     table.render(&[])
 }
@@ -199,15 +264,27 @@ fn text(policies: &[PolicyView]) -> String {
             Some(rules) => rules.join("; "),
         };
         let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
-        policy.here.iter().chain(&policy.elsewhere).for_each(|name| *counts.entry(name).or_default() += 1);
+        policy
+            .here
+            .iter()
+            .chain(&policy.elsewhere)
+            .for_each(|name| *counts.entry(name).or_default() += 1);
         let counted = |(name, count): (&String, usize)| {
-            if count == 1 { name.clone() } else { format!("{count}×{name}") }
+            if count == 1 {
+                name.clone()
+            } else {
+                format!("{count}×{name}")
+            }
         };
         let names: Vec<String> = counts.into_iter().map(counted).collect();
         table.row([
             policy.name.clone(),
             policy.selects.clone(),
-            if names.is_empty() { "-".to_owned() } else { names.join(" ") },
+            if names.is_empty() {
+                "-".to_owned()
+            } else {
+                names.join(" ")
+            },
             rules(&policy.ingress),
             rules(&policy.egress),
         ]);
@@ -221,22 +298,45 @@ mod tests {
 
     #[test]
     fn a_removal_takes_only_what_it_names() {
-        let policies = ["default/db", "shop/db", "shop2/db"].map(|id| (id.to_owned(), None)).into();
-        let applied = Applied { policies, are_lost: false };
+        let policies = ["default/db", "shop/db", "shop2/db"]
+            .map(|id| (id.to_owned(), None))
+            .into();
+        let applied = Applied {
+            policies,
+            are_lost: false,
+        };
         let remove = |name: &str, namespace| applied.remove(&[name.to_owned()], namespace);
         assert!(remove("db", None).unwrap().keys().eq(["default/db"]));
         assert!(remove("db", Some("shop")).unwrap().keys().eq(["shop/db"]));
         assert!(remove("shop/db", Some("shop2")).is_err());
-        assert!(["", "/db", "shop", "shop/"].iter().all(|name| remove(name, None).is_err()));
+        assert!(
+            ["", "/db", "shop", "shop/"]
+                .iter()
+                .all(|name| remove(name, None).is_err())
+        );
         assert!(applied.remove_all(Some("shop")).keys().eq(["shop/db"]));
         assert_eq!(applied.remove_all(None).len(), 3);
     }
 
     #[test]
     fn lost_or_unreadable_policies_are_not_exported() {
-        assert!(Applied { policies: BTreeMap::new(), are_lost: true }.into_complete().is_err());
+        assert!(
+            Applied {
+                policies: BTreeMap::new(),
+                are_lost: true
+            }
+            .into_complete()
+            .is_err()
+        );
         let policies = [("shop/db".to_owned(), None)].into();
-        assert!(Applied { policies, are_lost: false }.into_complete().is_err());
+        assert!(
+            Applied {
+                policies,
+                are_lost: false
+            }
+            .into_complete()
+            .is_err()
+        );
     }
 
     #[test]
@@ -247,10 +347,20 @@ mod tests {
             selects: "containers name=web".into(),
             here: vec!["web".into()],
             elsewhere: vec!["web".into()],
-            ingress: Some(vec!["containers name=front: TCP 80".into(), "10.0.0.0/8".into()]),
+            ingress: Some(vec![
+                "containers name=front: TCP 80".into(),
+                "10.0.0.0/8".into(),
+            ]),
             egress: None,
         };
-        let shown = text(&[view.clone(), PolicyView { ingress: Some(Vec::new()), here: Vec::new(), ..view }]);
+        let shown = text(&[
+            view.clone(),
+            PolicyView {
+                ingress: Some(Vec::new()),
+                here: Vec::new(),
+                ..view
+            },
+        ]);
         assert!(
             shown.contains("name=front: TCP")
                 && shown.contains("10.0.0.0/8")

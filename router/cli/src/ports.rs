@@ -1,4 +1,5 @@
-//! Names the process that holds a port. The client does this, because the router may not look into other processes.
+//! Names the process that holds a port. The client does this, because the router may not look into
+//! other processes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::{fmt, fs};
@@ -8,7 +9,8 @@ use weft_router::config::Config;
 
 /// The name of Weave Net's router, which has the same default ports.
 const WEAVE_ROUTER: &str = "weaver";
-const WEAVE_ADVICE: &str = "give Weft other ports while both run, as docs/migrate-from-weave.md shows";
+const WEAVE_ADVICE: &str =
+    "give Weft other ports while both run, as docs/migrate-from-weave.md shows";
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
 
@@ -32,14 +34,20 @@ enum Holder {
     WeaveDevice(String),
 }
 
-/// Returns a problem for each port that a first launch with `config` needs, and that another program holds. It binds
-/// nothing, so it cannot disturb a router that is starting.
+/// Returns a problem for each port that a first launch with `config` needs, and that another
+/// program holds. It binds nothing, so it cannot disturb a router that is starting.
 pub(super) fn in_use(config: &Config) -> Vec<Problem> {
-    let mesh = SocketAddr::new(config.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), config.ports.mesh);
+    let mesh = SocketAddr::new(
+        config.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+        config.ports.mesh,
+    );
     let needed = [
         ("port", Some(Port(Protocol::Tcp, mesh))),
         ("port", config.sleeve.then_some(Port(Protocol::Udp, mesh))),
-        ("metrics", config.metrics.map(|address| Port(Protocol::Tcp, address))),
+        (
+            "metrics",
+            config.metrics.map(|address| Port(Protocol::Tcp, address)),
+        ),
     ];
     let problem = |(setting, port): (&str, Option<Port>)| {
         let port = port?;
@@ -49,7 +57,12 @@ pub(super) fn in_use(config: &Config) -> Vec<Problem> {
         } else {
             format!("stop that process, or change the setting `{setting}`")
         };
-        Some(Problem::error(Code::PortUnavailable, port, format!("{port} is in use by {holder}"), remedy))
+        Some(Problem::error(
+            Code::PortUnavailable,
+            port,
+            format!("{port} is in use by {holder}"),
+            remedy,
+        ))
     };
     needed.into_iter().filter_map(problem).collect()
 }
@@ -57,7 +70,9 @@ pub(super) fn in_use(config: &Config) -> Vec<Problem> {
 /// Adds the holder to each problem about a port, if this user can see it.
 pub(super) fn name_holders(problems: &mut [Problem]) {
     for problem in problems {
-        let Some(holder) = Port::of(problem).into_iter().find_map(Port::holder) else { continue };
+        let Some(holder) = Port::of(problem).into_iter().find_map(Port::holder) else {
+            continue;
+        };
         problem.message = format!("{}; {holder} holds the port", problem.message);
         if holder.is_weave() {
             problem.remedy = WEAVE_ADVICE.into();
@@ -69,7 +84,9 @@ impl Port {
     /// Returns the ports that a problem is about.
     fn of(problem: &Problem) -> Vec<Self> {
         if problem.code == Code::DnsServerFailed {
-            [Protocol::Udp, Protocol::Tcp].map(|protocol| Self(protocol, (DNS_ADDRESS, 53).into())).into()
+            [Protocol::Udp, Protocol::Tcp]
+                .map(|protocol| Self(protocol, (DNS_ADDRESS, 53).into()))
+                .into()
         } else if matches!(problem.code, Code::PortUnavailable | Code::VxlanFailed) {
             Self::parse(&problem.subject).into_iter().collect()
         } else {
@@ -84,7 +101,10 @@ impl Port {
             ("UDP", number) => (Protocol::Udp, number),
             _ => return None,
         };
-        Some(Self(protocol, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), number.parse().ok()?)))
+        Some(Self(
+            protocol,
+            SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), number.parse().ok()?),
+        ))
     }
 
     fn holder(self) -> Option<Holder> {
@@ -92,37 +112,55 @@ impl Port {
             Protocol::Tcp => ["tcp", "tcp6"],
             Protocol::Udp => ["udp", "udp6"],
         };
-        let tables = tables
-            .map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default());
-        let mut inodes =
-            tables.iter().flat_map(|table| table.lines()).filter_map(|line| self.conflicting_inode(line));
-        inodes.find_map(|inode| Holder::process(inode).or_else(|| Holder::weave_device(self.1.port())))
+        let tables = tables.map(|table| {
+            fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default()
+        });
+        let mut inodes = tables
+            .iter()
+            .flat_map(|table| table.lines())
+            .filter_map(|line| self.conflicting_inode(line));
+        inodes.find_map(|inode| {
+            Holder::process(inode).or_else(|| Holder::weave_device(self.1.port()))
+        })
     }
 
-    /// Returns the inode of the socket in a line of `/proc/net/tcp` or its like, if it keeps this port from being bound.
+    /// Returns the inode of the socket in a line of `/proc/net/tcp` or its like, if it keeps this
+    /// port from being bound.
     fn conflicting_inode(self, line: &str) -> Option<&str> {
         let Self(protocol, wanted) = self;
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let [_, local, _, state, _, _, _, _, _, inode, ..] = columns[..] else { return None };
+        let [_, local, _, state, _, _, _, _, _, inode, ..] = columns[..] else {
+            return None;
+        };
         let bound = parse_address(local)?;
-        let overlaps =
-            bound.ip() == wanted.ip() || bound.ip().is_unspecified() || wanted.ip().is_unspecified();
+        let overlaps = bound.ip() == wanted.ip()
+            || bound.ip().is_unspecified()
+            || wanted.ip().is_unspecified();
         let is_server = protocol == Protocol::Udp || state == LISTEN;
         (bound.port() == wanted.port() && overlaps && is_server).then_some(inode)
     }
 }
 
-/// Parses `ADDRESS:PORT` in hexadecimal, where the address consists of 32-bit words in the host's byte order.
+/// Parses `ADDRESS:PORT` in hexadecimal, where the address consists of 32-bit words in the host's
+/// byte order.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
-    let word =
-        |at: usize| u32::from_str_radix(address.get(8 * at..8 * at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let word = |at: usize| {
+        u32::from_str_radix(address.get(8 * at..8 * at + 8)?, 16)
+            .ok()
+            .map(u32::to_ne_bytes)
+    };
     let address = if address.len() == 8 {
         IpAddr::from(word(0)?)
     } else {
-        IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(1)?, word(2)?, word(3)?].as_flattened()).ok()?)
+        IpAddr::from(
+            <[u8; 16]>::try_from([word(0)?, word(1)?, word(2)?, word(3)?].as_flattened()).ok()?,
+        )
     };
-    Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+    Some(SocketAddr::new(
+        address.to_canonical(),
+        u16::from_str_radix(port, 16).ok()?,
+    ))
 }
 
 impl Holder {
@@ -130,21 +168,32 @@ impl Holder {
     fn process(inode: &str) -> Option<Self> {
         let socket = format!("socket:[{inode}]");
         let has_socket = |pid: &u32| {
-            let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
+                .into_iter()
+                .flatten()
+                .flatten();
             descriptors.any(|descriptor| {
                 fs::read_link(descriptor.path()).is_ok_and(|link| link.as_os_str() == &*socket)
             })
         };
         let entries = fs::read_dir("/proc").ok()?.flatten();
-        let pid = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find(has_socket)?;
+        let pid = entries
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .find(has_socket)?;
         // A process chooses its own name, which may contain control characters.
-        let name = fs::read(format!("/proc/{pid}/comm")).ok()?.trim_ascii_end().escape_ascii().to_string();
+        let name = fs::read(format!("/proc/{pid}/comm"))
+            .ok()?
+            .trim_ascii_end()
+            .escape_ascii()
+            .to_string();
         Some(Self::Process { name, pid })
     }
 
     fn weave_device(port: u16) -> Option<Self> {
         let name = format!("vxlan-{port}");
-        nix::net::if_::if_nametoindex(name.as_str()).is_ok().then_some(Self::WeaveDevice(name))
+        nix::net::if_::if_nametoindex(name.as_str())
+            .is_ok()
+            .then_some(Self::WeaveDevice(name))
     }
 
     fn is_weave(&self) -> bool {
@@ -167,7 +216,9 @@ impl fmt::Display for Port {
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Process { name, pid } if self.is_weave() => write!(f, "Weave Net ({name}, pid {pid})"),
+            Self::Process { name, pid } if self.is_weave() => {
+                write!(f, "Weave Net ({name}, pid {pid})")
+            }
             Self::Process { name, pid } => write!(f, "{name} (pid {pid})"),
             Self::WeaveDevice(name) => write!(f, "Weave Net (the interface {name})"),
         }

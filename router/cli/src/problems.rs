@@ -18,20 +18,38 @@ pub(super) const MARGIN: &str = "           ";
 
 /// Formats the problems of this host, to the width of the terminal if there is one.
 pub(super) fn text(problems: &[Problem]) -> String {
-    let width = terminal_width().filter(|width| *width > 0).map_or(usize::MAX, usize::from);
-    problems.iter().flat_map(|problem| lines(problem, width)).map(|line| line + "\n").collect()
+    let width = terminal_width()
+        .filter(|width| *width > 0)
+        .map_or(usize::MAX, usize::from);
+    problems
+        .iter()
+        .flat_map(|problem| lines(problem, width))
+        .map(|line| line + "\n")
+        .collect()
 }
 
 /// A command has a line of its own and is never wrapped, so that it can be pasted.
 fn lines(problem: &Problem, width: usize) -> Vec<String> {
     let inner = format!("{MARGIN}  ");
     let paragraph = |text: &str, indent: &str| wrap(&printable(text), MARGIN, indent, width);
-    let colour = if problem.is_error() { AnsiColor::Red } else { AnsiColor::Yellow };
+    let colour = if problem.is_error() {
+        AnsiColor::Red
+    } else {
+        AnsiColor::Yellow
+    };
     let style = Style::new().fg_color(Some(colour.into()));
     let message = paragraph(&format!("{} [{}]", problem.message, problem.code), MARGIN);
-    let colon = if problem.remedy.commands.is_empty() { "" } else { ":" };
+    let colon = if problem.remedy.commands.is_empty() {
+        ""
+    } else {
+        ":"
+    };
     let mut lines = vec![
-        format!("  {style}{:<7}{style:#}  {}", problem.severity.as_str(), message.trim_start()),
+        format!(
+            "  {style}{:<7}{style:#}  {}",
+            problem.severity.as_str(),
+            message.trim_start()
+        ),
         paragraph(&format!("→ {}{colon}", problem.remedy.text), &inner),
     ];
     for command in &problem.remedy.commands {
@@ -54,7 +72,10 @@ mod tests {
         let text = anstream::adapter::strip_str(&lines(&problem, 80).join("\n")).to_string();
         let all: Vec<&str> = text.lines().collect();
         let (prose, commands) = all.split_at(all.len() - 1);
-        assert!(prose.iter().all(|line| line.chars().count() <= 80), "{text}");
+        assert!(
+            prose.iter().all(|line| line.chars().count() <= 80),
+            "{text}"
+        );
         assert_eq!(text.matches("`weft status peers`").count(), 9, "{text}");
         assert!(text.contains("[vip-in-use]\n           → see"), "{text}");
         let commands: Vec<&str> = commands.iter().map(|line| line.trim()).collect();

@@ -1,4 +1,5 @@
-//! `weft reference`: generates the pages in `docs/reference` from the definitions that the binary runs with.
+//! `weft reference`: generates the pages in `docs/reference` from the definitions that the binary
+//! runs with.
 
 mod host;
 
@@ -36,15 +37,22 @@ pub(super) fn write(directory: &Path) -> Result<ExitCode, CliError> {
     let pages = [
         ("commands.md", "Commands", commands(&weft)),
         ("settings.md", "Settings", settings(&weft)),
-        ("metrics.md", "Metrics", metrics(&launch::idle_metrics()?) + &drop_reasons()),
+        (
+            "metrics.md",
+            "Metrics",
+            metrics(&launch::idle_metrics()?) + &drop_reasons(),
+        ),
         ("problems.md", "Problems", problems()),
         ("host.md", "What Weft puts on a host", host::page()),
         ("exit-codes.md", "Exit codes", exit_codes()),
     ];
-    std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    std::fs::create_dir_all(directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
     for (name, title, body) in pages {
         let page = format!(
-            "# {title}\n\n<!-- Generated from the source by `make reference`. Do not edit. -->\n{body}"
+            "# {title}\n\n\
+             <!-- Generated from the source by `make reference`. Do not edit. -->\n\
+             {body}"
         );
         let path = directory.join(name);
         std::fs::write(&path, page).with_context(|| format!("cannot write {}", path.display()))?;
@@ -56,49 +64,95 @@ fn commands(command: &Command) -> String {
     let name = command.get_bin_name().unwrap_or(command.get_name());
     let help = command.clone().term_width(100).render_help().to_string();
     let help: Vec<&str> = help.lines().map(str::trim_end).collect();
-    let listed = command.get_subcommands().filter(|one| !one.is_hide_set() && one.get_name() != "help");
-    format!("\n## {name}\n\n```text\n{}\n```\n{}", help.join("\n"), listed.map(commands).collect::<String>())
+    let listed = command
+        .get_subcommands()
+        .filter(|one| !one.is_hide_set() && one.get_name() != "help");
+    format!(
+        "\n## {name}\n\n```text\n{}\n```\n{}",
+        help.join("\n"),
+        listed.map(commands).collect::<String>()
+    )
 }
 
 fn settings(weft: &Command) -> String {
-    let arguments = || weft.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
+    let arguments = || {
+        weft.find_subcommand("launch")
+            .into_iter()
+            .flat_map(Command::get_arguments)
+    };
     let row = |arg: &Arg| {
         let key = arg.get_long().unwrap_or(arg.get_id().as_str());
-        let variable = arg.get_env().filter(|_| !arg.is_hide_set() && !CLI_ONLY_FLAGS.contains(&key))?;
-        let default =
-            arg.get_default_values().iter().map(|value| format!(" Default: `{}`.", value.display()));
-        let (help, default) = (cell(&arg.get_help()?.to_string()), default.collect::<String>());
-        let applied = if RELOADABLE.contains(&key) { "reload" } else { "restart" };
-        Some(format!("| `{key}`<br>`{}` | {help}.{default} | {applied} |\n", variable.display()))
+        let variable = arg
+            .get_env()
+            .filter(|_| !arg.is_hide_set() && !CLI_ONLY_FLAGS.contains(&key))?;
+        let default = arg
+            .get_default_values()
+            .iter()
+            .map(|value| format!(" Default: `{}`.", value.display()));
+        let (help, default) = (
+            cell(&arg.get_help()?.to_string()),
+            default.collect::<String>(),
+        );
+        let applied = if RELOADABLE.contains(&key) {
+            "reload"
+        } else {
+            "restart"
+        };
+        Some(format!(
+            "| `{key}`<br>`{}` | {help}.{default} | {applied} |\n",
+            variable.display()
+        ))
     };
     let table = |heading: Option<&str>| {
-        let rows: String =
-            arguments().filter(|arg| arg.get_help_heading() == heading).filter_map(row).collect();
+        let rows: String = arguments()
+            .filter(|arg| arg.get_help_heading() == heading)
+            .filter_map(row)
+            .collect();
         format!("| Key and variable | Description | Applied by |\n|---|---|---|\n{rows}")
     };
     format!(
-        "\nEach key of the [config file](../configuration.md) is also a flag of `weft launch`.\n\n{}{}",
+        "\n\
+         Each key of the [config file](../configuration.md) is also a flag of `weft launch`.\n\n\
+         {}{}",
         table(None),
-        SETTINGS.map(|(heading, _)| format!("\n## {heading}\n\n{}", table(Some(heading)))).concat()
+        SETTINGS
+            .map(|(heading, _)| format!("\n## {heading}\n\n{}", table(Some(heading))))
+            .concat()
     )
 }
 
 /// Lists the metrics of a page in the OpenMetrics text format.
 fn metrics(page: &str) -> String {
     let described = |prefix: &'static str| {
-        page.lines().filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))
+        page.lines()
+            .filter_map(move |line| line.strip_prefix(prefix)?.split_once(' '))
     };
     let help: BTreeMap<&str, &str> = described("# HELP ").collect();
     let row = |(name, kind): (&str, &str)| {
-        let sample = if kind == "counter" { format!("{name}_total") } else { name.to_owned() };
-        let sets = page.lines().filter_map(|line| line.strip_prefix(&sample)?.strip_prefix('{'));
-        let mut labels: BTreeSet<&str> =
-            sets.flat_map(|set| set.split(',')).filter_map(|pair| Some(pair.split_once('=')?.0)).collect();
+        let sample = if kind == "counter" {
+            format!("{name}_total")
+        } else {
+            name.to_owned()
+        };
+        let sets = page
+            .lines()
+            .filter_map(|line| line.strip_prefix(&sample)?.strip_prefix('{'));
+        let mut labels: BTreeSet<&str> = sets
+            .flat_map(|set| set.split(','))
+            .filter_map(|pair| Some(pair.split_once('=')?.0))
+            .collect();
         labels.extend(
-            SPARSE_LABELS.iter().filter(|(sparse, _)| *sparse == name).flat_map(|(_, labels)| *labels),
+            SPARSE_LABELS
+                .iter()
+                .filter(|(sparse, _)| *sparse == name)
+                .flat_map(|(_, labels)| *labels),
         );
         let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
-        format!("| `{sample}` | {kind} | {} | {} |\n", labels.join(", "), cell(help.get(name).unwrap_or(&"")))
+        format!(
+            "| `{sample}` | {kind} | {} | {} |\n",
+            labels.join(", "),
+            cell(help.get(name).unwrap_or(&""))
+        )
     };
     let rows: BTreeSet<String> = described("# TYPE ").map(row).collect();
     format!(
@@ -111,8 +165,12 @@ fn metrics(page: &str) -> String {
 fn drop_reasons() -> String {
     let row = |reason: &DropReason| format!("| `{reason}` | {} |\n", reason.meaning());
     format!(
-        "\n## Drop reasons\n\nThe label `reason` of dropped frames and `weft status` use these codes.\n\n\
-         | Code | Meaning |\n|---|---|\n{}",
+        "\n\
+         ## Drop reasons\n\n\
+         The label `reason` of dropped frames and `weft status` use these codes.\n\n\
+         | Code | Meaning |\n\
+         |---|---|\n\
+         {}",
         DropReason::ALL.iter().map(row).collect::<String>()
     )
 }
@@ -123,23 +181,40 @@ fn problems() -> String {
             (code.makes_unready(), " The router is not ready."),
             (code.needs_doctor(), " Only `weft doctor` reports it."),
         ];
-        let notes: String = marks.iter().filter(|(applies, _)| *applies).map(|(_, note)| *note).collect();
+        let notes: String = marks
+            .iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, note)| *note)
+            .collect();
         format!("| `{code}` | {}{notes} |\n", cell(code.meaning()))
     };
     format!(
-        "\n`weft status`, `weft doctor`, the map and the metric `weft_problems` name each problem by one of these codes.\n\
-         Causes come before their consequences. See also [Troubleshooting](../troubleshooting.md).\n\n\
-         | Code | Meaning |\n|---|---|\n{}",
+        "\n\
+         `weft status`, `weft doctor`, the map and the metric `weft_problems` name each problem by \
+         one of these codes.\n\
+         Causes come before their consequences. See also \
+         [Troubleshooting](../troubleshooting.md).\n\n\
+         | Code | Meaning |\n\
+         |---|---|\n\
+         {}",
         Code::ALL.iter().map(row).collect::<String>()
     )
 }
 
 fn exit_codes() -> String {
-    let row =
-        |code: &ExitCode| Some(format!("| {} | {} |\n", *code as u8, code.to_possible_value()?.get_help()?));
+    let row = |code: &ExitCode| {
+        Some(format!(
+            "| {} | {} |\n",
+            *code as u8,
+            code.to_possible_value()?.get_help()?
+        ))
+    };
     format!(
         "\n| Code | Meaning |\n|--:|---|\n{}",
-        ExitCode::value_variants().iter().filter_map(row).collect::<String>()
+        ExitCode::value_variants()
+            .iter()
+            .filter_map(row)
+            .collect::<String>()
     )
 }
 

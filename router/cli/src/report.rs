@@ -1,5 +1,5 @@
-//! `weft report`: a JSON dump for bug reports. The dump is hundreds of lines long, so it is printed to a terminal only
-//! with `-o json`.
+//! `weft report`: a JSON dump for bug reports. The dump is hundreds of lines long, so it is printed
+//! to a terminal only with `-o json`.
 
 use weft_api::{Request, Response};
 
@@ -12,7 +12,9 @@ const ON_A_TERMINAL: &str = "The report is a long JSON document. It contains no 
 ";
 
 pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
-    let Response::Report(report) = context.call(&Request::Report)? else { return Err(CliError::Unexpected) };
+    let Response::Report(report) = context.call(&Request::Report)? else {
+        return Err(CliError::Unexpected);
+    };
     if context.json || table::terminal_width().is_none() {
         context.output.json(&report)?;
     } else {

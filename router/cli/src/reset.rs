@@ -1,7 +1,8 @@
-//! `weft reset`: makes the router leave the cluster and remove its state. If the router is not running, `--force` makes
-//! the CLI clean up the host itself.
+//! `weft reset`: makes the router leave the cluster and remove its state. If the router is not
+//! running, `--force` makes the CLI clean up the host itself.
 //!
-//! Running containers lose their interface, so the command asks for confirmation. No terminal means no.
+//! Running containers lose their interface, so the command asks for confirmation. No terminal means
+//! no.
 
 use std::{
     io::{self, IsTerminal},
@@ -24,8 +25,9 @@ use weft_router::daemon;
 /// Maximum time for the router to exit after leaving the cluster.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-const LAST_ADMIN: &str = "warning: this is the last admin. Without one, hosts, policies and VIPs cannot be changed. \
-    Make another first, with `weft token --admin`, or run `weft secret rotate` on a member afterwards.";
+const LAST_ADMIN: &str = "warning: this is the last admin. Without one, hosts, policies and VIPs \
+                          cannot be changed. Make another first, with `weft token --admin`, or run \
+                          `weft secret rotate` on a member afterwards.";
 
 pub(super) fn run(
     context: &mut Context<'_>,
@@ -49,10 +51,13 @@ pub(super) fn leave(
 ) -> Result<Response, CliError> {
     match context.client.call(&Request::Reset { force }) {
         Ok(response) => {
-            // Wait for the router to exit, so that an immediately following `weft launch` does not find it still
-            // running.
+            // Wait for the router to exit, so that an immediately following `weft launch` does not
+            // find it still running.
             if !context.client.wait_for_end(EXIT_TIMEOUT) {
-                return Err(anyhow::anyhow!("the router has left the cluster but is still running").into());
+                return Err(anyhow::anyhow!(
+                    "the router has left the cluster but is still running"
+                )
+                .into());
             }
             resolver::remove_unused();
             Ok(response)
@@ -62,19 +67,28 @@ pub(super) fn leave(
             resolver::remove_unused();
             Ok(Response::Done(lines))
         }
-        Err(error) if error.code == ErrorCode::NoRouter => Err(CliError::Api(ApiError::no_router(format!(
-            "{}; `weft {command} --force` cleans up this host without it",
-            error.message
-        )))),
-        Err(error) if error.code == ErrorCode::NotNow && !force => Err(CliError::Api(ApiError::not_now(
-            format!("{error}; `weft {command} --force` leaves without telling the cluster"),
-        ))),
+        Err(error) if error.code == ErrorCode::NoRouter => {
+            Err(CliError::Api(ApiError::no_router(format!(
+                "{}; `weft {command} --force` cleans up this host without it",
+                error.message
+            ))))
+        }
+        Err(error) if error.code == ErrorCode::NotNow && !force => {
+            Err(CliError::Api(ApiError::not_now(format!(
+                "{error}; `weft {command} --force` leaves without telling the cluster"
+            ))))
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Lists the containers that would be detached, and asks for confirmation, unless a flag of `command` has given it.
-pub(super) fn confirm(context: &mut Context<'_>, consent: Consent, command: &str) -> Result<bool, CliError> {
+/// Lists the containers that would be detached, and asks for confirmation, unless a flag of
+/// `command` has given it.
+pub(super) fn confirm(
+    context: &mut Context<'_>,
+    consent: Consent,
+    command: &str,
+) -> Result<bool, CliError> {
     let status = context.client.call(&Request::Status);
     if matches!(&status, Ok(Response::Status(status)) if is_last_admin(status)) {
         context.output.error(LAST_ADMIN);
@@ -84,19 +98,22 @@ pub(super) fn confirm(context: &mut Context<'_>, consent: Consent, command: &str
     }
     if !io::stdin().is_terminal() {
         return Err(CliError::Usage(format!(
-            "this removes the host from the cluster, and there is no terminal to ask on; confirm with \
-             `weft {command} --yes`"
+            "this removes the host from the cluster, and there is no terminal to ask on; confirm \
+             with `weft {command} --yes`"
         )));
     }
     let question = match status {
         Ok(Response::Status(status)) => prompt(&status.peer.nickname, &status.attachments),
-        // Without a router, the command refuses to touch a host that has state, and tells the user what to do.
+        // Without a router, the command refuses to touch a host that has state, and tells the user
+        // what to do.
         Err(error) if error.code == ErrorCode::NoRouter => return Ok(true),
         Ok(_) | Err(_) => prompt("this host", &[]),
     };
     context.output.text(&question)?;
     let mut answer = String::new();
-    io::stdin().read_line(&mut answer).context("cannot read the confirmation from stdin")?;
+    io::stdin()
+        .read_line(&mut answer)
+        .context("cannot read the confirmation from stdin")?;
     Ok(matches!(answer.trim(), "y" | "yes"))
 }
 
@@ -104,7 +121,10 @@ pub(super) fn confirm(context: &mut Context<'_>, consent: Consent, command: &str
 fn is_last_admin(status: &Status) -> bool {
     status.peer.role == Role::Admin
         && status.peers.iter().any(|peer| peer.role == Role::Member)
-        && !status.peers.iter().any(|peer| peer.role == Role::Admin && peer.reachable)
+        && !status
+            .peers
+            .iter()
+            .any(|peer| peer.role == Role::Admin && peer.reachable)
 }
 
 fn prompt(host: &str, attachments: &[Attachment]) -> String {
@@ -112,14 +132,24 @@ fn prompt(host: &str, attachments: &[Attachment]) -> String {
         .iter()
         .map(|one| {
             let name = one.display_name();
-            printable(&format!("  {name} {} {}", one.interface, spaced(&one.addresses))) + "\n"
+            printable(&format!(
+                "  {name} {} {}",
+                one.interface,
+                spaced(&one.addresses)
+            )) + "\n"
         })
         .collect();
     let lost = match containers.len() {
         0 => String::new(),
-        _ => format!("These containers will lose their interface and IP address:\n{}", containers.concat()),
+        _ => format!(
+            "These containers will lose their interface and IP address:\n{}",
+            containers.concat()
+        ),
     };
-    format!("{lost}Remove {} from the cluster permanently? [y/N] ", printable(host))
+    format!(
+        "{lost}Remove {} from the cluster permanently? [y/N] ",
+        printable(host)
+    )
 }
 
 #[cfg(test)]
@@ -146,12 +176,19 @@ mod tests {
             network: None,
         };
         let names = vec!["web.shop".to_owned(), "0c97fabc4ac4.shop".to_owned()];
-        let in_docker = Attachment { netns: "docker/78c48b79aea2".to_owned(), names, ..attachment.clone() };
+        let in_docker = Attachment {
+            netns: "docker/78c48b79aea2".to_owned(),
+            names,
+            ..attachment.clone()
+        };
         let expected = "These containers will lose their interface and IP address:
   /run/netns/c1 eth0 10.32.0.1/12
   web.shop eth0 10.32.0.1/12
 Remove host1 from the cluster permanently? [y/N] ";
         assert_eq!(prompt("host1", &[attachment, in_docker]), expected);
-        assert_eq!(prompt("host1", &[]), "Remove host1 from the cluster permanently? [y/N] ");
+        assert_eq!(
+            prompt("host1", &[]),
+            "Remove host1 from the cluster permanently? [y/N] "
+        );
     }
 }

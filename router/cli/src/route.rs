@@ -12,7 +12,11 @@ use crate::exit_code::ExitCode;
 pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCode, CliError> {
     let Some((subnet, host)) = arguments.subnet.zip(arguments.peer.as_deref()) else {
         let status = status::get(context)?;
-        return vip::list(context, &serde_json::json!({ "routes": status.routes }), &text(&status));
+        return vip::list(
+            context,
+            &serde_json::json!({ "routes": status.routes }),
+            &text(&status),
+        );
     };
     let subnet = subnet.trunc();
     let id = (peer_name(context, host)?, id_of(subnet));
@@ -21,7 +25,11 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCo
         ClusterEntry::new(&id, arguments.remove.then_some(&RouteWithdrawal)),
     ];
     let submitted = cluster_entry::submit_all(context, &arguments.signing, entries.into_iter())?;
-    let verb = if arguments.remove { "may no longer" } else { "may" };
+    let verb = if arguments.remove {
+        "may no longer"
+    } else {
+        "may"
+    };
     let lines = vec![format!("{host} {verb} announce {subnet}")];
     submitted.finish(context, lines)
 }
@@ -31,7 +39,10 @@ fn peer_name(context: &Context<'_>, host: &str) -> Result<PeerName, CliError> {
     if let Ok(name) = host.parse() {
         return Ok(name);
     }
-    let Response::PeerName(name) = context.call(&Request::PeerResolve { name: host.to_owned() })? else {
+    let Response::PeerName(name) = context.call(&Request::PeerResolve {
+        name: host.to_owned(),
+    })?
+    else {
         return Err(CliError::Unexpected);
     };
     name.parse().map_err(|_| CliError::Unexpected)

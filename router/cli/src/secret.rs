@@ -20,7 +20,9 @@ const KEY_FILE_LIMIT: u64 = 4096;
 pub(super) fn generate(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
     let secret = Token::Secret.write(&random::<32>()?);
     if context.json {
-        context.output.json(&serde_json::json!({ "secret": secret }))?;
+        context
+            .output
+            .json(&serde_json::json!({ "secret": secret }))?;
     } else {
         context.output.text(&format!("{secret}\n"))?;
     }
@@ -33,13 +35,17 @@ pub(super) struct KeyFile(pub(super) Option<String>);
 impl Signing {
     /// Reads the key file; `-` is stdin.
     pub(super) fn read(&self) -> Result<KeyFile, CliError> {
-        let Some(file) = &self.key_file else { return Ok(KeyFile(None)) };
+        let Some(file) = &self.key_file else {
+            return Ok(KeyFile(None));
+        };
         let text = if file == Path::new("-") {
             io::read_to_string(io::stdin().take(KEY_FILE_LIMIT))
         } else {
             File::open(file).and_then(|file| io::read_to_string(file.take(KEY_FILE_LIMIT)))
         };
-        Ok(KeyFile(Some(text.with_context(|| format!("cannot read the secret from {}", file.display()))?)))
+        Ok(KeyFile(Some(text.with_context(|| {
+            format!("cannot read the secret from {}", file.display())
+        })?)))
     }
 }
 
@@ -47,9 +53,10 @@ impl KeyFile {
     /// Adds the secret to a request that needs an admin.
     pub(super) fn wrap(&self, request: Request) -> Request {
         match &self.0 {
-            Some(secret) => {
-                Request::WithSecret { secret: Sensitive(secret.clone()), request: Box::new(request) }
-            }
+            Some(secret) => Request::WithSecret {
+                secret: Sensitive(secret.clone()),
+                request: Box::new(request),
+            },
             None => request,
         }
     }
@@ -57,6 +64,8 @@ impl KeyFile {
 
 pub(super) fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     let mut bytes = [0; N];
-    SysRng.try_fill_bytes(&mut bytes).context("cannot get random bytes from the kernel")?;
+    SysRng
+        .try_fill_bytes(&mut bytes)
+        .context("cannot get random bytes from the kernel")?;
     Ok(bytes)
 }

@@ -1,11 +1,13 @@
-//! `weft init`, `weft join`, `weft token` and `weft uninstall`: make a host a member of a cluster, and undo that.
+//! `weft init`, `weft join`, `weft token` and `weft uninstall`: make a host a member of a cluster,
+//! and undo that.
 //!
 //! ```text
 //!  flags, token ──► secret and config file ──► binaries and units ──► start the router ──► found or join ──► Docker, Podman
 //! ```
 //!
-//! Every step converges: it changes only what differs from this build and these flags, and a failed call takes its
-//! changes back. Only the call that has generated a cluster ID founds a cluster alone. With peers, `weft init` generates none.
+//! Every step converges: it changes only what differs from this build and these flags, and a failed
+//! call takes its changes back. Only the call that has generated a cluster ID founds a cluster
+//! alone. With peers, `weft init` generates none.
 
 mod cluster;
 mod docker;
@@ -32,7 +34,8 @@ use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
 use super::{
-    Context, args::RouterFlags, config_file, error::CliError, exit_code::ExitCode, launch::NONE, peer,
+    Context, args::RouterFlags, config_file, error::CliError, exit_code::ExitCode, launch::NONE,
+    peer,
 };
 use cluster::Answer;
 use config_file::{ConfigFile, Reader};
@@ -52,11 +55,13 @@ pub(super) use uninstall::run as uninstall;
 
 /// The text of a new config file, which explains the common settings and sets none.
 const TEMPLATE: &str = include_str!("../../../packages/weft.toml");
-/// An empty file that says that Docker had no gateway bridge before Weft, so that `weft uninstall` may remove it.
+/// An empty file that says that Docker had no gateway bridge before Weft, so that `weft uninstall`
+/// may remove it.
 const OWNS_GATEWAY_BRIDGE: &str = "/etc/weft/owns-docker_gwbridge";
 /// The CNI configuration that the DaemonSet installs on its nodes.
 const DAEMONSET_CONFLIST: &str = "/etc/cni/net.d/10-weft.conflist";
-/// What `weft init` prints last. It omits the token, because the output of provisioning tools ends up in logs.
+/// What `weft init` prints last. It omits the token, because the output of provisioning tools ends
+/// up in logs.
 const HOW_TO_JOIN: [&str; 4] = [
     "",
     "To add a host, paste the output of `weft token` into `weft join -` there, or run there:",
@@ -84,10 +89,16 @@ impl Host {
         } else {
             ConfigFile::default()
         };
-        Ok(Self { path, config, flags: Settings::default(), secret: None })
+        Ok(Self {
+            path,
+            config,
+            flags: Settings::default(),
+            secret: None,
+        })
     }
 
-    /// Reads the config file for a command that changes the host. No other such command runs until it ends.
+    /// Reads the config file for a command that changes the host. No other such command runs until
+    /// it ends.
     fn lock(given: Option<&Path>) -> Result<(Self, Installed), CliError> {
         if !nix::unistd::geteuid().is_root() {
             return Err(anyhow!("this command changes the host; run it as root").into());
@@ -97,14 +108,20 @@ impl Host {
         Ok((Self::read(given)?, installed))
     }
 
-    /// Whether this is the router of the host. One with another config file gets no binaries, units or Docker plugin.
+    /// Whether this is the router of the host. One with another config file gets no binaries, units
+    /// or Docker plugin.
     fn is_default(&self) -> bool {
         self.path == Path::new(config_file::DEFAULT_PATH)
     }
 
-    /// Whether the settings of the router are known, from the config file or from the running router.
+    /// Whether the settings of the router are known, from the config file or from the running
+    /// router.
     fn is_configured(&self) -> bool {
-        self.secret.is_some() || self.setting("secret-file").or(self.setting("cluster-id")).is_some()
+        self.secret.is_some()
+            || self
+                .setting("secret-file")
+                .or(self.setting("cluster-id"))
+                .is_some()
     }
 
     fn directory(&self) -> &Path {
@@ -116,7 +133,8 @@ impl Host {
     }
 
     fn secret_file(&self) -> PathBuf {
-        self.setting("secret-file").map_or_else(|| self.directory().join("secret"), PathBuf::from)
+        self.setting("secret-file")
+            .map_or_else(|| self.directory().join("secret"), PathBuf::from)
     }
 
     /// Returns where a secret goes, also if the host has none so far.
@@ -142,10 +160,12 @@ impl Host {
 
     /// Returns the text of the config file or of the template, with the flags of a running router.
     fn text(&self) -> anyhow::Result<String> {
-        self.flags.edit(&files::read(&self.path)?.unwrap_or_else(|| TEMPLATE.to_owned()))
+        self.flags
+            .edit(&files::read(&self.path)?.unwrap_or_else(|| TEMPLATE.to_owned()))
     }
 
-    /// Returns the settings of the running router, however it was launched; or those of the config file.
+    /// Returns the settings of the running router, however it was launched; or those of the config
+    /// file.
     fn running(context: &Context<'_>) -> Result<Self, CliError> {
         let config = context.config.as_deref();
         let launched = match context.client.call(&Request::Settings) {
@@ -163,8 +183,8 @@ impl Host {
                 host.flags.set("secret-file", NONE.to_owned());
             }
         }
-        host.config =
-            ConfigFile::parse(&host.text()?, Reader::Client).map_err(|(_, error)| anyhow!(error))?;
+        host.config = ConfigFile::parse(&host.text()?, Reader::Client)
+            .map_err(|(_, error)| anyhow!(error))?;
         Ok(host)
     }
 
@@ -206,25 +226,33 @@ impl Host {
     }
 }
 
-/// Says how to start the router of this host. It never suggests a bare `weft launch`, which may lack settings.
+/// Says how to start the router of this host. It never suggests a bare `weft launch`, which may
+/// lack settings.
 pub(super) fn start_advice() -> Remedy {
     let is_set_up = |key| Host::read(None).is_ok_and(|host| host.setting(key).is_some());
-    if let (Ok(namespace), Ok(pod)) = (std::env::var("WEFT_POD_NAMESPACE"), std::env::var("WEFT_POD_NAME")) {
+    if let (Ok(namespace), Ok(pod)) = (
+        std::env::var("WEFT_POD_NAMESPACE"),
+        std::env::var("WEFT_POD_NAME"),
+    ) {
         Remedy::new(format!(
-            "`kubectl -n {namespace} logs {pod} -c kube` shows why it has never started, and `-c weft` why it has ended"
+            "`kubectl -n {namespace} logs {pod} -c kube` shows why it has never started, and `-c \
+             weft` why it has ended"
         ))
     } else if systemd::is_running() && systemd::has_unit("weft") && is_set_up("secret-file") {
         Remedy::new("start it").with(Command::local(["systemctl", "start", "weft"]))
     } else if is_set_up("cluster-id") || is_set_up("secret-file") {
         Remedy::new("start it again").with(Command::local(["weft", "init"]))
     } else if Path::new(DAEMONSET_CONFLIST).exists() {
-        Remedy::new("look at Weft's pod on this Kubernetes node; without one, start the router as before")
+        Remedy::new(
+            "look at Weft's pod on this Kubernetes node; without one, start the router as before",
+        )
     } else {
         Remedy::new("start it as before, or set this host up with `weft init` or `weft join`")
     }
 }
 
-/// Returns why the last run of the router has failed; `None` if it has not, or was not the service of this host.
+/// Returns why the last run of the router has failed; `None` if it has not, or was not the service
+/// of this host.
 pub(super) fn last_failure(context: &Context<'_>) -> Option<String> {
     let host = Host::read(context.config.as_deref()).ok()?;
     if context.socket != Path::new(host.setting("socket").unwrap_or(weft_api::DEFAULT_SOCKET)) {
@@ -233,26 +261,35 @@ pub(super) fn last_failure(context: &Context<'_>) -> Option<String> {
     Service::new(&host, &context.socket).ok()?.last_failure()
 }
 
-/// Notes a Docker that was installed after `weft init` or `weft join`. The router hears of Docker only by the plugin.
+/// Notes a Docker that was installed after `weft init` or `weft join`. The router hears of Docker
+/// only by the plugin.
 pub(super) fn docker_without_plugin(context: &Context<'_>) -> Option<Finding> {
     let host = Host::read(context.config.as_deref())
         .ok()
         .filter(|host| host.is_default() && host.is_configured())?;
     Docker::find()?;
-    let is_running = Service::new(&host, &context.socket).ok()?.is_plugin_running();
+    let is_running = Service::new(&host, &context.socket)
+        .ok()?
+        .is_plugin_running();
     let reason = "Docker runs without Weft's plugin; `weft init` sets it up";
     (!is_running).then(|| Finding::skipped("docker", reason))
 }
 
 /// Checks that the user of the systemd service can read the files that root can.
 pub(super) fn check_service_can_read(config: Option<&Path>) -> Result<(), ConfigError> {
-    let Some(host) = Host::read(config).ok().filter(Host::is_default) else { return Ok(()) };
+    let Some(host) = Host::read(config).ok().filter(Host::is_default) else {
+        return Ok(());
+    };
     // The unit makes the default secret file readable before each start.
     let secret = Some(host.secret_file()).filter(|file| *file != host.directory().join("secret"));
-    match [host.path].into_iter().chain(secret).find(|file| file.exists() && systemd::is_denied(file)) {
+    match [host.path]
+        .into_iter()
+        .chain(secret)
+        .find(|file| file.exists() && systemd::is_denied(file))
+    {
         Some(file) => Err(ConfigError(format!(
-            "the service runs as the user `weft`, which cannot read {}: give it group weft and mode 640, in a \
-             directory that this user can enter",
+            "the service runs as the user `weft`, which cannot read {}: give it group weft and \
+             mode 640, in a directory that this user can enter",
             file.display()
         ))),
         None => Ok(()),
@@ -267,7 +304,9 @@ pub(super) fn run(
     arguments: &[OsString],
     router: &RouterFlags,
 ) -> Result<ExitCode, CliError> {
-    let token = token.map(|token| JoinToken::read(token, context.output)).transpose()?;
+    let token = token
+        .map(|token| JoinToken::read(token, context.output))
+        .transpose()?;
     let (mut host, mut installed) = Host::lock(config)?;
     if host.setting("cluster-id").is_none() {
         let running = Host::running(context)?;
@@ -291,14 +330,17 @@ pub(super) fn run(
     let service = Service::new(host, &context.socket)?;
     let had_its_ports = cluster::check_ports(context).is_ok();
     let mut rollout = Rollout::new(&service);
-    let answer = rollout.apply(host, &plan, &mut installed).map_err(CliError::from);
+    let answer = rollout
+        .apply(host, &plan, &mut installed)
+        .map_err(CliError::from);
     let answer = answer.and_then(|()| match &token {
         None => cluster::found(context, &plan),
         Some(token) => cluster::join(context, &plan, token),
     });
     let answer = answer.and_then(|answer| match answer {
         Answer::Pending(_) if token.is_some() && plan.offer == Offer::Unrelated => Err(anyhow!(
-            "no peer answers that has the token's secret; repeat this when one runs, unless {STALE_TOKEN}"
+            "no peer answers that has the token's secret; repeat this when one runs, unless \
+             {STALE_TOKEN}"
         )
         .into()),
         Answer::Pending(_) | Answer::Member(_) if had_its_ports => {
@@ -310,13 +352,19 @@ pub(super) fn run(
         Ok(answer) => answer,
         Err(error) => {
             let outcome = if plan.is_first {
-                if !has_bridge && peer::status(context).is_ok_and(|status| cluster::is_connected(&status)) {
+                if !has_bridge
+                    && peer::status(context).is_ok_and(|status| cluster::is_connected(&status))
+                {
                     let _ = context.call(&Request::Reset { force: true }); // The peers would wait for it.
                 }
                 let undone = undo(&service, installed, router, has_bridge);
-                undone.map(|()| "this host is unchanged").context("run `weft uninstall --force`")
+                undone
+                    .map(|()| "this host is unchanged")
+                    .context("run `weft uninstall --force`")
             } else {
-                rollout.go_back(&mut installed).context("going back has failed too")
+                rollout
+                    .go_back(&mut installed)
+                    .context("going back has failed too")
             };
             let outcome = outcome.map_or_else(|left| format!("{left:#}"), str::to_owned);
             return Err(anyhow!("{error}; {outcome}").into());
@@ -334,16 +382,26 @@ pub(super) fn run(
         Answer::Pending(error) => Some(error),
     };
     if plan.offer == Offer::Earlier {
-        lines.push(format!("kept the secrets of this host, because {STALE_TOKEN}"));
+        lines.push(format!(
+            "kept the secrets of this host, because {STALE_TOKEN}"
+        ));
     }
     lines.extend(service.describe());
     lines.extend(service.describe_shadows());
     let docker = Docker::find().filter(|_| host.is_default());
-    let docker = docker.map(|docker| set_up_docker(context, &docker, &service, &mut installed, &mut changes));
+    let docker = docker
+        .map(|docker| set_up_docker(context, &docker, &service, &mut installed, &mut changes));
     let docker = docker.transpose();
     lines.extend(docker.iter().flatten().cloned());
     let podman = (host.is_default() && podman::is_installed())
-        .then(|| podman::set_up(&service.cni_plugin(), service.socket(), &mut installed, &mut changes))
+        .then(|| {
+            podman::set_up(
+                &service.cni_plugin(),
+                service.socket(),
+                &mut installed,
+                &mut changes,
+            )
+        })
         .transpose();
     lines.extend(podman.iter().flatten().cloned());
     let is_changed = !changes.is_empty();
@@ -353,7 +411,10 @@ pub(super) fn run(
         lines.extend(changes);
     } else if token.is_none() && pending.is_none() && !context.json {
         if let Some((file, _)) = &plan.secret {
-            lines.push(format!("this host is an admin; back up its secret, {}", file.display()));
+            lines.push(format!(
+                "this host is an admin; back up its secret, {}",
+                file.display()
+            ));
         }
         lines.extend(HOW_TO_JOIN.map(str::to_owned));
     }
@@ -368,7 +429,11 @@ pub(super) fn run(
 }
 
 /// Prints the result for a script. The cluster ID is null while the host waits for its first peers.
-fn print_json(context: &mut Context<'_>, is_changed: bool, messages: &[String]) -> Result<(), CliError> {
+fn print_json(
+    context: &mut Context<'_>,
+    is_changed: bool,
+    messages: &[String],
+) -> Result<(), CliError> {
     let status = peer::status(context)?;
     context.output.json(&serde_json::json!({
         "changed": is_changed,
@@ -387,24 +452,35 @@ fn history(
 ) -> anyhow::Result<History> {
     let dir = host.setting("state-dir").map_or(state_dir, Path::new);
     if store::inspect(dir)? == Condition::Empty {
-        return Ok(History { state: None, is_connected: false });
+        return Ok(History {
+            state: None,
+            is_connected: false,
+        });
     }
     ensure!(
         service::is_listening(&context.socket)
             || host.is_configured()
             || brings_keys && host.secret_file().exists(),
-        "{} holds the state of a router whose settings are unknown; start that router and repeat this with its \
-         --socket; if only its config file is lost, give its former flags to `weft join` with a new token, or to \
-         `weft init --secret-file BACKUP`; or discard the state with `weft reset --force`",
+        "{} holds the state of a router whose settings are unknown; start that router and repeat \
+         this with its --socket; if only its config file is lost, give its former flags to `weft \
+         join` with a new token, or to `weft init --secret-file BACKUP`; or discard the state with \
+         `weft reset --force`",
         dir.display()
     );
     // The router itself reports a state that it cannot read.
-    let state = store::load(dir).ok().and_then(|loaded| loaded.state(dir).ok()).unwrap_or_default();
+    let state = store::load(dir)
+        .ok()
+        .and_then(|loaded| loaded.state(dir).ok())
+        .unwrap_or_default();
     let is_connected = peer::status(context).is_ok_and(|status| cluster::is_connected(&status));
-    Ok(History { state: Some(state), is_connected })
+    Ok(History {
+        state: Some(state),
+        is_connected,
+    })
 }
 
-/// Takes a failed first call back. A bridge that existed before stays, because containers may be using it.
+/// Takes a failed first call back. A bridge that existed before stays, because containers may be
+/// using it.
 fn undo(
     service: &Service,
     mut installed: Installed,
@@ -421,7 +497,8 @@ fn undo(
     service.uninstall(installed)
 }
 
-/// Starts the plugin and creates the network, and adds a line to `changes` for each that was missing.
+/// Starts the plugin and creates the network, and adds a line to `changes` for each that was
+/// missing.
 fn set_up_docker(
     context: &Context<'_>,
     docker: &Docker,

@@ -25,14 +25,20 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 const COUNTERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Prints the status or one section of it.
-pub(super) fn run(context: &mut Context<'_>, section: Option<Section>) -> Result<ExitCode, CliError> {
+pub(super) fn run(
+    context: &mut Context<'_>,
+    section: Option<Section>,
+) -> Result<ExitCode, CliError> {
     let status = get(context)?;
     show(context, &status, section)?;
     Ok(ExitCode::Done)
 }
 
 /// Prints the status every second until stdout is closed.
-pub(super) fn watch(context: &mut Context<'_>, section: Option<Section>) -> Result<ExitCode, CliError> {
+pub(super) fn watch(
+    context: &mut Context<'_>,
+    section: Option<Section>,
+) -> Result<ExitCode, CliError> {
     let mut status: Result<Status, CliError> = Ok(get(context)?);
     while !context.output.is_closed() {
         if !context.json && table::terminal_width().is_some() {
@@ -49,7 +55,8 @@ pub(super) fn watch(context: &mut Context<'_>, section: Option<Section>) -> Resu
     Ok(ExitCode::Done)
 }
 
-/// Waits until the cluster is healthy, also across a restart of the router, and prints the last status.
+/// Waits until the cluster is healthy, also across a restart of the router, and prints the last
+/// status.
 pub(super) fn wait(
     context: &mut Context<'_>,
     section: Option<Section>,
@@ -58,16 +65,19 @@ pub(super) fn wait(
     let deadline = clock::now() + Duration::from_millis(limit.as_millis());
     loop {
         let client = context.client.clone().within(COUNTERS_TIMEOUT);
-        let answer = client.call(&Request::Status).map_err(CliError::from).and_then(read);
+        let answer = client
+            .call(&Request::Status)
+            .map_err(CliError::from)
+            .and_then(read);
         let is_late = deadline <= clock::now();
         match answer {
             Ok(status) => match health::obstacle(&status) {
                 None => return show(context, &status, section).map(|()| ExitCode::Done),
                 Some(obstacle) if is_late => {
                     show(context, &status, section)?;
-                    context
-                        .output
-                        .error(&table::printable(&format!("the cluster is not healthy: {obstacle}")));
+                    context.output.error(&table::printable(&format!(
+                        "the cluster is not healthy: {obstacle}"
+                    )));
                     return Ok(ExitCode::Failed);
                 }
                 Some(_) => {}
@@ -93,7 +103,11 @@ pub(super) fn fetch(client: &Client) -> Result<Status, CliError> {
 
 /// Asks for the status. Falls back to stale counters if the data plane is too busy to respond.
 fn request(client: &Client) -> Result<Response, ApiError> {
-    match client.clone().within(COUNTERS_TIMEOUT).call(&Request::Metrics) {
+    match client
+        .clone()
+        .within(COUNTERS_TIMEOUT)
+        .call(&Request::Metrics)
+    {
         Err(error) if error.code == ErrorCode::NotNow => client.call(&Request::Status),
         answer => answer,
     }
@@ -117,11 +131,16 @@ fn named(client: &Client) -> Result<Vec<Endpoint>, CliError> {
         return Err(CliError::Unexpected);
     };
     endpoints.retain(|endpoint| !endpoint.names.is_empty());
-    endpoints.sort_by(|one, other| (&one.names, &one.nickname).cmp(&(&other.names, &other.nickname)));
+    endpoints
+        .sort_by(|one, other| (&one.names, &one.nickname).cmp(&(&other.names, &other.nickname)));
     Ok(endpoints)
 }
 
-fn show(context: &mut Context<'_>, status: &Status, section: Option<Section>) -> Result<(), CliError> {
+fn show(
+    context: &mut Context<'_>,
+    status: &Status,
+    section: Option<Section>,
+) -> Result<(), CliError> {
     let output = &mut context.output;
     if context.json {
         return match section {

@@ -1,4 +1,5 @@
-//! Borderless text tables that fit the terminal's width. In a pipe or a file, each row is one line, as `grep` needs.
+//! Borderless text tables that fit the terminal's width. In a pipe or a file, each row is one line,
+//! as `grep` needs.
 
 use comfy_table::{Cell, CellAlignment, Color, ColumnConstraint, ContentArrangement, presets};
 
@@ -15,7 +16,9 @@ impl Table {
     /// Creates a table without a header.
     pub(super) fn list() -> Self {
         let mut table = comfy_table::Table::new();
-        table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+        table
+            .load_style(presets::NOTHING)
+            .set_content_arrangement(ContentArrangement::Dynamic);
         // A terminal that does not know its width, as under `script`, says 0.
         if table.width() == Some(0) {
             table.set_width(80);
@@ -49,15 +52,23 @@ impl Table {
     /// Hides the columns with these titles.
     pub(super) fn hide(&mut self, titles: &[&str]) {
         let shown: Vec<String> = self.titles();
-        for (column, _) in
-            self.0.column_iter_mut().zip(shown).filter(|(_, title)| titles.contains(&title.as_str()))
+        for (column, _) in self
+            .0
+            .column_iter_mut()
+            .zip(shown)
+            .filter(|(_, title)| titles.contains(&title.as_str()))
         {
             column.set_constraint(ColumnConstraint::Hidden);
         }
     }
 
     fn titles(&self) -> Vec<String> {
-        self.0.header().into_iter().flat_map(|row| row.cell_iter()).map(Cell::content).collect()
+        self.0
+            .header()
+            .into_iter()
+            .flat_map(|row| row.cell_iter())
+            .map(Cell::content)
+            .collect()
     }
 
     /// Renders the table. The columns whose titles are in `numbers` are right-aligned.
@@ -66,21 +77,39 @@ impl Table {
         self.wrap_widest_column();
         for (index, column) in self.0.column_iter_mut().enumerate() {
             column.set_padding((PADDING, 0));
-            if titles.get(index).is_some_and(|title| numbers.contains(&title.as_str())) {
+            if titles
+                .get(index)
+                .is_some_and(|title| numbers.contains(&title.as_str()))
+            {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
         self.0.trim_fmt() + "\n"
     }
 
-    /// Restricts wrapping to the widest column, so that addresses in the other columns stay on one line and can be
-    /// copied. Does nothing if wrapping that column alone cannot make the table fit.
+    /// Restricts wrapping to the widest column, so that addresses in the other columns stay on one
+    /// line and can be copied. Does nothing if wrapping that column alone cannot make the table
+    /// fit.
     fn wrap_widest_column(&mut self) {
-        let widths: Vec<usize> = self.0.column_max_content_widths().into_iter().map(usize::from).collect();
-        let Some(widest) = (0..widths.len()).max_by_key(|column| widths[*column]) else { return };
-        let all: usize = widths.iter().map(|width| width + usize::from(PADDING)).sum();
+        let widths: Vec<usize> = self
+            .0
+            .column_max_content_widths()
+            .into_iter()
+            .map(usize::from)
+            .collect();
+        let Some(widest) = (0..widths.len()).max_by_key(|column| widths[*column]) else {
+            return;
+        };
+        let all: usize = widths
+            .iter()
+            .map(|width| width + usize::from(PADDING))
+            .sum();
         let needed = all - widths[widest] + MIN_WRAPPED_WIDTH;
-        if self.0.width().is_none_or(|width| needed > usize::from(width)) {
+        if self
+            .0
+            .width()
+            .is_none_or(|width| needed > usize::from(width))
+        {
             return;
         }
         for (index, column) in self.0.column_iter_mut().enumerate() {
@@ -106,9 +135,12 @@ fn colour(text: &str) -> Option<Color> {
     }
 }
 
-/// Replaces control characters, so that names from other hosts cannot inject terminal escape sequences.
+/// Replaces control characters, so that names from other hosts cannot inject terminal escape
+/// sequences.
 pub(super) fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
+    text.chars()
+        .map(|c| if c.is_control() { '?' } else { c })
+        .collect()
 }
 
 /// Joins values, such as addresses, with spaces.
@@ -125,7 +157,10 @@ mod tests {
         let mut table = Table::new(["NAME", "MTU"]);
         table.row(["host1".to_owned(), "1424".to_owned()]);
         table.row(["küche".to_owned(), "9".to_owned()]);
-        assert_eq!(table.render(&["MTU"]), "  NAME    MTU\n  host1  1424\n  küche     9\n");
+        assert_eq!(
+            table.render(&["MTU"]),
+            "  NAME    MTU\n  host1  1424\n  küche     9\n"
+        );
     }
 
     #[test]
@@ -149,7 +184,10 @@ mod tests {
         list.row(["a".to_owned(), "word ".repeat(40)]);
         list.row(["long".to_owned(), "y".to_owned()]);
         let text = list.render(&[]);
-        assert!(text.starts_with("  a     word word") && text.ends_with("\n  long  y\n"), "{text}");
+        assert!(
+            text.starts_with("  a     word word") && text.ends_with("\n  long  y\n"),
+            "{text}"
+        );
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
         assert_eq!(text.matches("word").count(), 40);
     }

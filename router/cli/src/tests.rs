@@ -32,7 +32,12 @@ impl Write for Printed {
 fn weft(line: &str) -> (ExitCode, String) {
     let printed = Printed::default();
     let mut output = Output::into(printed.clone(), io::sink());
-    match run(std::iter::once("weft").chain(line.split_whitespace()).map(OsString::from), &mut output) {
+    match run(
+        std::iter::once("weft")
+            .chain(line.split_whitespace())
+            .map(OsString::from),
+        &mut output,
+    ) {
         Ok(code) => (code, printed.text()),
         Err(error) => (error.exit_code(), error.to_string()),
     }
@@ -88,20 +93,41 @@ fn malformed_arguments_are_usage_errors_in_one_line() {
     ] {
         let (code, message) = weft(line);
         assert_eq!(code, ExitCode::Usage, "weft {line}: {message}");
-        assert!(!message.is_empty() && !message.contains('\n'), "weft {line}: {message:?}");
+        assert!(
+            !message.is_empty() && !message.contains('\n'),
+            "weft {line}: {message:?}"
+        );
     }
 }
 
 #[test]
 fn a_command_line_without_a_command_prints_the_usage() {
     // A flag before the command, or its environment variable, changes nothing.
-    for line in ["", "peer", "ipam", "secret", "cni", "-o json", "--socket /x peer"] {
+    for line in [
+        "",
+        "peer",
+        "ipam",
+        "secret",
+        "cni",
+        "-o json",
+        "--socket /x peer",
+    ] {
         let (stdout, stderr) = (Printed::default(), Printed::default());
         let mut output = Output::into(stdout.clone(), stderr.clone());
-        let arguments = std::iter::once("weft").chain(line.split_whitespace()).map(OsString::from);
-        assert_eq!(run(arguments, &mut output).unwrap(), ExitCode::Usage, "weft {line}");
+        let arguments = std::iter::once("weft")
+            .chain(line.split_whitespace())
+            .map(OsString::from);
+        assert_eq!(
+            run(arguments, &mut output).unwrap(),
+            ExitCode::Usage,
+            "weft {line}"
+        );
         assert!(stderr.text().contains("Usage: weft") && stderr.text().contains("Commands:"));
-        assert_eq!(stderr.text().contains("Lock a host out"), line.contains("peer"), "weft {line}");
+        assert_eq!(
+            stderr.text().contains("Lock a host out"),
+            line.contains("peer"),
+            "weft {line}"
+        );
         assert_eq!(stdout.text(), "");
     }
 }
@@ -155,7 +181,10 @@ fn without_a_router_every_request_exits_with_3() {
         for line in [format!("{NO_ROUTER} {line}"), format!("{line} {NO_ROUTER}")] {
             let (code, message) = weft(&line);
             assert_eq!(code, ExitCode::NoRouter, "weft {line}: {message}");
-            assert!(message.contains("/no/such/dir/weft.sock"), "weft {line}: {message}");
+            assert!(
+                message.contains("/no/such/dir/weft.sock"),
+                "weft {line}: {message}"
+            );
         }
     }
 }
@@ -164,13 +193,25 @@ fn without_a_router_every_request_exits_with_3() {
 fn a_missing_namespace_is_reported_without_a_router() {
     let (code, message) = weft(&format!("{NO_ROUTER} attach no-such-namespace"));
     assert_eq!(code, ExitCode::Failed);
-    assert!(message.starts_with("no network namespace at /run/netns/no-such-namespace; "), "{message}");
-    assert!(message.contains("pid:$(docker inspect -f '{{.State.Pid}}' no-such-namespace)"), "{message}");
+    assert!(
+        message.starts_with("no network namespace at /run/netns/no-such-namespace; "),
+        "{message}"
+    );
+    assert!(
+        message.contains("pid:$(docker inspect -f '{{.State.Pid}}' no-such-namespace)"),
+        "{message}"
+    );
     let (code, message) = weft(&format!("{NO_ROUTER} attach /proc/self/ns/net"));
     assert_eq!(code, ExitCode::Failed);
-    assert!(message.contains("the host's own network namespace"), "{message}");
+    assert!(
+        message.contains("the host's own network namespace"),
+        "{message}"
+    );
     let (code, message) = weft(&format!("{NO_ROUTER} attach /etc/passwd"));
-    assert_eq!((code, message.as_str()), (ExitCode::Failed, "/etc/passwd is not a network namespace"));
+    assert_eq!(
+        (code, message.as_str()),
+        (ExitCode::Failed, "/etc/passwd is not a network namespace")
+    );
 }
 
 #[test]
@@ -179,10 +220,20 @@ fn the_config_file_applies_to_every_command_and_its_errors_are_usage_errors() {
     let file = dir.path().join("weft.toml");
     let given = format!("--config {}", file.display());
     let (code, text) = weft(&format!("{given} status"));
-    assert!(code == ExitCode::Usage && text.contains("No such file"), "{text}");
-    std::fs::write(&file, "socket = \"/no/such/dir/other.sock\"\npeers = [\"quic://far\"]\n").unwrap();
+    assert!(
+        code == ExitCode::Usage && text.contains("No such file"),
+        "{text}"
+    );
+    std::fs::write(
+        &file,
+        "socket = \"/no/such/dir/other.sock\"\npeers = [\"quic://far\"]\n",
+    )
+    .unwrap();
     let (code, text) = weft(&format!("{given} status"));
-    assert!(code == ExitCode::NoRouter && text.contains("/no/such/dir/other.sock"), "{text}");
+    assert!(
+        code == ExitCode::NoRouter && text.contains("/no/such/dir/other.sock"),
+        "{text}"
+    );
     let (code, text) = weft(&format!("launch --nickname h {given}"));
     assert!(
         code == ExitCode::Usage && text.contains("quic://far:6783: QUIC links require --gateway"),
@@ -190,14 +241,20 @@ fn the_config_file_applies_to_every_command_and_its_errors_are_usage_errors() {
     );
     std::fs::write(&file, "mtu = 1400\nnick-name = \"h\"\n").unwrap();
     let expected = format!(
-        "{}, line 2: unknown setting 'nick-name'; did you mean 'nickname'? If it is from a newer version of Weft, \
-         remove it or install that version",
+        "{}, line 2: unknown setting 'nick-name'; did you mean 'nickname'? If it is from a newer \
+         version of Weft, remove it or install that version",
         file.display()
     );
     for command in ["launch", "init"] {
-        assert_eq!(weft(&format!("{command} {given}")), (ExitCode::Usage, expected.clone()));
+        assert_eq!(
+            weft(&format!("{command} {given}")),
+            (ExitCode::Usage, expected.clone())
+        );
     }
-    assert_eq!(weft(&format!("status {NO_ROUTER} {given}")).0, ExitCode::NoRouter);
+    assert_eq!(
+        weft(&format!("status {NO_ROUTER} {given}")).0,
+        ExitCode::NoRouter
+    );
 }
 
 #[test]
@@ -206,9 +263,14 @@ fn every_command_has_a_man_page() {
     let (code, text) = weft(&format!("man {}", dir.path().display()));
     assert_eq!(code, ExitCode::Done, "{text}");
     let page = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
-    assert!(page("weft.1").contains("weft\\-launch(1)"), "{}", page("weft.1"));
     assert!(
-        page("weft-launch.1").contains("trusted\\-subnets") && page("weft-peer-add.1").contains("replace")
+        page("weft.1").contains("weft\\-launch(1)"),
+        "{}",
+        page("weft.1")
+    );
+    assert!(
+        page("weft-launch.1").contains("trusted\\-subnets")
+            && page("weft-peer-add.1").contains("replace")
     );
 }
 
@@ -216,31 +278,55 @@ fn every_command_has_a_man_page() {
 fn doctor_works_without_a_router() {
     let (code, text) = weft(&format!("{NO_ROUTER} doctor --state-dir /no/such/state"));
     assert_eq!(code, ExitCode::Failed);
-    assert!(text.contains("no router answers on /no/such/dir/weft.sock"), "{text}");
+    assert!(
+        text.contains("no router answers on /no/such/dir/weft.sock"),
+        "{text}"
+    );
     assert!(text.contains("/no/such/state holds no state yet"), "{text}");
     assert!(text.contains("UDP 6784"), "{text}");
     let (code, text) = weft(&format!("{NO_ROUTER} doctor -o json"));
     assert_eq!(code, ExitCode::Failed);
     assert_problem(&text, weft_api::Code::NoRouter);
     let (_, text) = weft("--socket /dev/null doctor -o json --state-dir /no/such/state");
-    assert_eq!(assert_problem(&text, weft_api::Code::LaunchHindered).subject, "/dev/null");
+    assert_eq!(
+        assert_problem(&text, weft_api::Code::LaunchHindered).subject,
+        "/dev/null"
+    );
 }
 
 /// Returns the first error with this code in the JSON of `weft doctor`.
 fn assert_problem(json: &str, code: weft_api::Code) -> weft_api::Problem {
-    let problems = serde_json::from_str::<weft_api::Diagnosis>(json).unwrap().problems;
-    problems.into_iter().find(|problem| problem.code == code && problem.is_error()).expect(json)
+    let problems = serde_json::from_str::<weft_api::Diagnosis>(json)
+        .unwrap()
+        .problems;
+    problems
+        .into_iter()
+        .find(|problem| problem.code == code && problem.is_error())
+        .expect(json)
 }
 
 #[test]
 fn some_commands_need_no_router() {
-    assert_eq!(weft("version"), (ExitCode::Done, format!("weft {}\n", env!("CARGO_PKG_VERSION"))));
+    assert_eq!(
+        weft("version"),
+        (
+            ExitCode::Done,
+            format!("weft {}\n", env!("CARGO_PKG_VERSION"))
+        )
+    );
     assert_eq!(
         weft("version -o json").1,
         format!("{{\n  \"version\": \"{}\"\n}}\n", env!("CARGO_PKG_VERSION"))
     );
     assert_eq!(weft("--version"), weft("version"));
-    for line in ["help", "--help", "help peer", "launch --help", "peer --help", "ipam allocate --help"] {
+    for line in [
+        "help",
+        "--help",
+        "help peer",
+        "launch --help",
+        "peer --help",
+        "ipam allocate --help",
+    ] {
         let (code, text) = weft(line);
         assert_eq!(code, ExitCode::Done, "weft {line}");
         assert!(text.contains("Usage: weft"), "{text}");
@@ -257,18 +343,25 @@ fn each_secret_has_256_new_random_bits() {
     let (code, first) = weft("secret generate");
     let (_, second) = weft("secret generate");
     assert_eq!(code, ExitCode::Done);
-    assert!(weft_api::Token::Secret.read_key(first.trim_end()).is_ok(), "{first}");
+    assert!(
+        weft_api::Token::Secret.read_key(first.trim_end()).is_ok(),
+        "{first}"
+    );
     assert_ne!(first, second);
 }
 
 #[test]
 fn a_usage_error_is_one_line_with_the_tip() {
     let (_, message) = weft("staus");
-    assert_eq!(message, "unknown command 'staus'; did you mean `weft status`?");
+    assert_eq!(
+        message,
+        "unknown command 'staus'; did you mean `weft status`?"
+    );
     let (_, message) = weft("ipam claim --id a 10.32.0.300/12");
     assert_eq!(
         message,
-        "invalid value '10.32.0.300/12' for '<CIDR>': expected an IPv4 address with an optional prefix length, such as 10.32.0.5/12"
+        "invalid value '10.32.0.300/12' for '<CIDR>': expected an IPv4 address with an optional \
+         prefix length, such as 10.32.0.5/12"
     );
 }
 
@@ -322,10 +415,19 @@ fn the_command_lines_of_weave_get_a_hint() {
         ("launch --host 192.0.2.1", "use --listen"),
         ("env --restore", "docker run --network weft"),
         ("run 10.32.1.5/24 -ti ubuntu", "docker run --network weft"),
-        ("attach 10.32.1.5/24 web", "`weft attach --address 10.32.1.5/24 NETNS`"),
-        ("attach ip:10.32.1.5/24 net:default web", "--address 10.32.1.5/24 "),
+        (
+            "attach 10.32.1.5/24 web",
+            "`weft attach --address 10.32.1.5/24 NETNS`",
+        ),
+        (
+            "attach ip:10.32.1.5/24 net:default web",
+            "--address 10.32.1.5/24 ",
+        ),
         ("attach net:10.32.2.0/24 web", "whole range"),
-        ("attach --address 10.32.1.5/24 web db", "one container at a time"),
+        (
+            "attach --address 10.32.1.5/24 web db",
+            "one container at a time",
+        ),
         ("detach 10.32.1.5/24 web", "removes all addresses"),
         ("expose -h host1.weave.local", "no DNS name"),
         ("expose 10.32.1.1/24 -h host1.weave.local", "no DNS name"),
@@ -333,7 +435,10 @@ fn the_command_lines_of_weave_get_a_hint() {
         ("status dns", "`weft status names`"),
     ] {
         let (code, message) = weft(line);
-        assert!(code == ExitCode::Usage && message.contains(hint), "weft {line}: {message}");
+        assert!(
+            code == ExitCode::Usage && message.contains(hint),
+            "weft {line}: {message}"
+        );
     }
     assert_eq!(weft("expose -h").0, ExitCode::Done);
 }

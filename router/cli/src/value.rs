@@ -1,5 +1,5 @@
-//! Command-line argument types. Parsing validates the syntax, so a malformed value is a usage error and never reaches
-//! the router.
+//! Command-line argument types. Parsing validates the syntax, so a malformed value is a usage error
+//! and never reaches the router.
 
 pub(super) mod vip;
 
@@ -29,14 +29,21 @@ impl FromStr for AddressArgument {
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let malformed = || {
             ConfigError(
-                "expected an IPv4 address with an optional prefix length, such as 10.32.0.5/12".to_owned(),
+                "expected an IPv4 address with an optional prefix length, such as 10.32.0.5/12"
+                    .to_owned(),
             )
         };
         if text.contains('/') {
             let net: Ipv4Net = text.parse().map_err(|_| malformed())?;
-            return Ok(Self { address: net.addr(), prefix: Some(net.prefix_len()) });
+            return Ok(Self {
+                address: net.addr(),
+                prefix: Some(net.prefix_len()),
+            });
         }
-        Ok(Self { address: text.parse().map_err(|_| malformed())?, prefix: None })
+        Ok(Self {
+            address: text.parse().map_err(|_| malformed())?,
+            prefix: None,
+        })
     }
 }
 
@@ -54,11 +61,14 @@ impl FromStr for Subnet {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let net: Ipv4Net = text
-            .parse()
-            .map_err(|_| ConfigError("expected an IPv4 network, such as 10.32.4.0/24".to_owned()))?;
+        let net: Ipv4Net = text.parse().map_err(|_| {
+            ConfigError("expected an IPv4 network, such as 10.32.4.0/24".to_owned())
+        })?;
         if net.trunc() != net {
-            return Err(ConfigError(format!("host bits are set; did you mean {}?", net.trunc())));
+            return Err(ConfigError(format!(
+                "host bits are set; did you mean {}?",
+                net.trunc()
+            )));
         }
         Ok(Self(net))
     }
@@ -78,7 +88,10 @@ impl FromStr for Label {
         let malformed = || ConfigError("expected KEY=VALUE, such as app=db".to_owned());
         let (key, value) = text.split_once('=').ok_or_else(malformed)?;
         weft_policy::check_label(key, value).map_err(|error| ConfigError(error.to_string()))?;
-        Ok(Self { key: key.to_owned(), value: value.to_owned() })
+        Ok(Self {
+            key: key.to_owned(),
+            value: value.to_owned(),
+        })
     }
 }
 
@@ -96,9 +109,13 @@ impl FromStr for Id {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        if text.is_empty() || text.len() > 255 || text.contains(|c: char| c.is_whitespace() || c.is_control())
+        if text.is_empty()
+            || text.len() > 255
+            || text.contains(|c: char| c.is_whitespace() || c.is_control())
         {
-            return Err(ConfigError("an ID must be 1 to 255 bytes without whitespace".to_owned()));
+            return Err(ConfigError(
+                "an ID must be 1 to 255 bytes without whitespace".to_owned(),
+            ));
         }
         Ok(Self(text.to_owned()))
     }
@@ -118,9 +135,12 @@ impl FromStr for ContainerName {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let malformed =
-            || ConfigError("a name must be 1 to 63 letters, digits, hyphens or underscores".to_owned());
-        weft_api::container_name(text).map(Self).ok_or_else(malformed)
+        let malformed = || {
+            ConfigError("a name must be 1 to 63 letters, digits, hyphens or underscores".to_owned())
+        };
+        weft_api::container_name(text)
+            .map(Self)
+            .ok_or_else(malformed)
     }
 }
 
@@ -139,13 +159,17 @@ impl FromStr for Timeout {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        duration(text).filter(|time| *time <= Duration::from_secs(3_600)).map(Self).ok_or_else(|| {
-            ConfigError("expected a duration such as 500ms, 10s or 2m, at most 60m".to_owned())
-        })
+        duration(text)
+            .filter(|time| *time <= Duration::from_secs(3_600))
+            .map(Self)
+            .ok_or_else(|| {
+                ConfigError("expected a duration such as 500ms, 10s or 2m, at most 60m".to_owned())
+            })
     }
 }
 
-/// The value of `--remove-after` or `--ttl`, from one second to one year: `90s`, `30m`, `12h` or `7d`.
+/// The value of `--remove-after` or `--ttl`, from one second to one year: `90s`, `30m`, `12h` or
+/// `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Lifetime(pub(crate) Duration);
 
@@ -154,13 +178,19 @@ impl FromStr for Lifetime {
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let allowed = Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
-        duration(text).filter(|time| allowed.contains(time)).map(Self).ok_or_else(|| {
-            ConfigError("expected a duration such as 30m, 12h or 7d, from 1s to 365d".to_owned())
-        })
+        duration(text)
+            .filter(|time| allowed.contains(time))
+            .map(Self)
+            .ok_or_else(|| {
+                ConfigError(
+                    "expected a duration such as 30m, 12h or 7d, from 1s to 365d".to_owned(),
+                )
+            })
     }
 }
 
-/// Parses an integer with one of the units `ms`, `s`, `m`, `h` and `d`. The default unit is seconds.
+/// Parses an integer with one of the units `ms`, `s`, `m`, `h` and `d`. The default unit is
+/// seconds.
 fn duration(text: &str) -> Option<Duration> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = match &text[digits.len()..] {
@@ -206,14 +236,25 @@ mod tests {
         for text in ["10.32.0.5/12", "10.32.0.5", "10.32.0.5/32"] {
             assert_eq!(text.parse::<AddressArgument>().unwrap().to_string(), text);
         }
-        for text in ["", "10.32.0.5/", "10.32.0.5/33", "10.32.0.256", "10.32.0", "fd00::1/64", "x"] {
+        for text in [
+            "",
+            "10.32.0.5/",
+            "10.32.0.5/33",
+            "10.32.0.256",
+            "10.32.0",
+            "fd00::1/64",
+            "x",
+        ] {
             assert!(text.parse::<AddressArgument>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn a_subnet_has_no_host_bits() {
-        assert_eq!("10.32.4.0/24".parse::<Subnet>().unwrap().to_string(), "10.32.4.0/24");
+        assert_eq!(
+            "10.32.4.0/24".parse::<Subnet>().unwrap().to_string(),
+            "10.32.4.0/24"
+        );
         for text in ["10.32.4.1/24", "10.32.4.0", "10.32.4.0/99", ""] {
             assert!(text.parse::<Subnet>().is_err(), "{text}");
         }
@@ -221,17 +262,38 @@ mod tests {
 
     #[test]
     fn timeouts_have_units() {
-        for (text, millis) in [("500ms", 500), ("10s", 10_000), ("10", 10_000), ("2m", 120_000), ("0", 0)] {
+        for (text, millis) in [
+            ("500ms", 500),
+            ("10s", 10_000),
+            ("10", 10_000),
+            ("2m", 120_000),
+            ("0", 0),
+        ] {
             assert_eq!(text.parse::<Timeout>().unwrap().as_millis(), millis);
         }
-        for text in ["", "s", "-1s", "1.5s", "61m", "10h", "18446744073709551615m", "1 s", "ü"] {
+        for text in [
+            "",
+            "s",
+            "-1s",
+            "1.5s",
+            "61m",
+            "10h",
+            "18446744073709551615m",
+            "1 s",
+            "ü",
+        ] {
             assert!(text.parse::<Timeout>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn remove_after_accepts_days() {
-        for (text, seconds) in [("90s", 90), ("30m", 1_800), ("12h", 43_200), ("7d", 604_800)] {
+        for (text, seconds) in [
+            ("90s", 90),
+            ("30m", 1_800),
+            ("12h", 43_200),
+            ("7d", 604_800),
+        ] {
             assert_eq!(text.parse::<Lifetime>().unwrap().0.as_secs(), seconds);
         }
         for text in ["", "0", "500ms", "366d", "1w", "1.5h"] {

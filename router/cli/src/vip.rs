@@ -1,4 +1,5 @@
-//! `weft publish` and `weft egress`: ingress and egress through virtual IPs (VIPs) in the hosts' LAN.
+//! `weft publish` and `weft egress`: ingress and egress through virtual IPs (VIPs) in the hosts'
+//! LAN.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,13 +21,19 @@ const INTERVAL: Duration = Duration::from_millis(50);
 pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<ExitCode, CliError> {
     let Some(VipPort(at, protocol)) = arguments.at else {
         let status = status::get(context)?;
-        return list(context, &serde_json::json!({ "published": status.published }), &published(&status));
+        return list(
+            context,
+            &serde_json::json!({ "published": status.published }),
+            &published(&status),
+        );
     };
     let to = match (arguments.to, arguments.remove) {
         (_, true) => None,
-        (Some(NamedPort(name, port)), false) => {
-            Some(entries::Published { name, port, is_local: arguments.local })
-        }
+        (Some(NamedPort(name, port)), false) => Some(entries::Published {
+            name,
+            port,
+            is_local: arguments.local,
+        }),
         (None, false) => {
             return Err(CliError::Usage(format!(
                 "missing backend NAME:PORT, as in `weft publish {at} web:8443`"
@@ -34,54 +41,87 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
         }
     };
     let is_it = |line: &weft_api::Published| {
-        SocketAddr::new(line.address, line.port) == at && line.protocol.eq_ignore_ascii_case(protocol.name())
+        SocketAddr::new(line.address, line.port) == at
+            && line.protocol.eq_ignore_ascii_case(protocol.name())
     };
     let shown = port(at, &protocol.name().to_lowercase());
     let is_unknown = to.is_none() && !status::get(context)?.published.iter().any(is_it);
-    let submitted = cluster_entry::submit(context, &arguments.signing, &[((at, protocol), to.clone())])?;
+    let submitted =
+        cluster_entry::submit(context, &arguments.signing, &[((at, protocol), to.clone())])?;
     let mut lines = Vec::new();
-    if let Some(entries::Published { name, port, is_local }) = to {
-        let host = wait_for(context, |status| status.published.into_iter().find(is_it)?.host)?;
+    if let Some(entries::Published {
+        name,
+        port,
+        is_local,
+    }) = to
+    {
+        let host = wait_for(context, |status| {
+            status.published.into_iter().find(is_it)?.host
+        })?;
         lines.push(format!(
             "{shown} forwards to {name}:{port}{}, {}",
             local_mark(is_local),
             owner_text(host)
         ));
     }
-    lines.extend(
-        is_unknown
-            .then(|| format!("nothing was published at {shown}; `weft publish` lists published services")),
-    );
+    lines.extend(is_unknown.then(|| {
+        format!("nothing was published at {shown}; `weft publish` lists published services")
+    }));
     submitted.finish(context, lines)
 }
 
 pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<ExitCode, CliError> {
     let Some(FullName(name)) = arguments.name else {
         let status = status::get(context)?;
-        return list(context, &serde_json::json!({ "egress": status.egress }), &egress_text(&status));
+        return list(
+            context,
+            &serde_json::json!({ "egress": status.egress }),
+            &egress_text(&status),
+        );
     };
     let address = arguments.address.map(|VipAddress(address)| address);
     let new = address.filter(|_| !arguments.remove);
     if new.is_none() && !arguments.remove {
-        return Err(CliError::Usage(format!("missing egress IP, as in `weft egress {name} 192.0.2.51`")));
+        return Err(CliError::Usage(format!(
+            "missing egress IP, as in `weft egress {name} 192.0.2.51`"
+        )));
     }
-    let is_unknown = new.is_none() && status::get(context)?.egress.iter().all(|line| line.name != name);
+    let is_unknown = new.is_none()
+        && status::get(context)?
+            .egress
+            .iter()
+            .all(|line| line.name != name);
     let versions = address.map_or(vec![false, true], |address| vec![address.is_ipv6()]);
-    let values: Vec<_> =
-        versions.into_iter().map(|is_ipv6| ((name.clone(), is_ipv6), new.map(entries::Egress))).collect();
+    let values: Vec<_> = versions
+        .into_iter()
+        .map(|is_ipv6| ((name.clone(), is_ipv6), new.map(entries::Egress)))
+        .collect();
     let submitted = cluster_entry::submit(context, &arguments.signing, &values)?;
     let mut lines = Vec::new();
     if let Some(address) = new {
-        let host =
-            wait_for(context, |status| status.egress.into_iter().find(|line| line.address == address)?.host)?;
-        lines.push(format!("{name} uses egress IP {address}, {}", owner_text(host)));
+        let host = wait_for(context, |status| {
+            status
+                .egress
+                .into_iter()
+                .find(|line| line.address == address)?
+                .host
+        })?;
+        lines.push(format!(
+            "{name} uses egress IP {address}, {}",
+            owner_text(host)
+        ));
     }
-    lines.extend(is_unknown.then(|| format!("{name} had no egress IP; `weft egress` lists egress IPs")));
+    lines.extend(
+        is_unknown.then(|| format!("{name} had no egress IP; `weft egress` lists egress IPs")),
+    );
     submitted.finish(context, lines)
 }
 
 /// Polls the status until `found` returns a value or the timeout expires.
-fn wait_for<T>(context: &Context<'_>, found: impl Fn(Status) -> Option<T>) -> Result<Option<T>, CliError> {
+fn wait_for<T>(
+    context: &Context<'_>,
+    found: impl Fn(Status) -> Option<T>,
+) -> Result<Option<T>, CliError> {
     let deadline = clock::now() + TIMEOUT;
     loop {
         let result = found(status::get(context)?);
@@ -109,18 +149,27 @@ pub(super) fn list(
     json: &serde_json::Value,
     text: &str,
 ) -> Result<ExitCode, CliError> {
-    if context.json { context.output.json(json) } else { context.output.text(text) }?;
+    if context.json {
+        context.output.json(json)
+    } else {
+        context.output.text(text)
+    }?;
     Ok(ExitCode::Done)
 }
 
 /// Formats an address and port in command-line syntax, where TCP is implied.
 pub(super) fn port(at: SocketAddr, protocol: &str) -> String {
-    if protocol == "tcp" { at.to_string() } else { format!("{at}/{protocol}") }
+    if protocol == "tcp" {
+        at.to_string()
+    } else {
+        format!("{at}/{protocol}")
+    }
 }
 
 fn published(status: &Status) -> String {
     if status.published.is_empty() {
-        return "no published services; add one with `weft publish ADDRESS:PORT NAME:PORT`\n".to_owned();
+        return "no published services; add one with `weft publish ADDRESS:PORT NAME:PORT`\n"
+            .to_owned();
     }
     let mut table = Table::new(["ADDRESS", "TO", "HOST", "SERVING", "OUT OF ROTATION"]);
     for line in &status.published {
@@ -137,7 +186,11 @@ fn published(status: &Status) -> String {
             Vec::from_iter(idle).join(", "),
         ]);
     }
-    if status.published.iter().all(|line| line.out_of_rotation.is_empty()) {
+    if status
+        .published
+        .iter()
+        .all(|line| line.out_of_rotation.is_empty())
+    {
         table.hide(&["SERVING", "OUT OF ROTATION"]);
     }
     table.render(&[])
@@ -149,7 +202,11 @@ fn egress_text(status: &Status) -> String {
     }
     let mut table = Table::new(["NAME", "ADDRESS", "HOST"]);
     for line in &status.egress {
-        table.row([line.name.clone(), line.address.to_string(), status::or_nothing(line.host.as_ref())]);
+        table.row([
+            line.name.clone(),
+            line.address.to_string(),
+            status::or_nothing(line.host.as_ref()),
+        ]);
     }
     table.render(&[])
 }

@@ -1,7 +1,8 @@
-//! Builds the response to a DNS query, or decides that the query must be forwarded to the host's resolvers.
+//! Builds the response to a DNS query, or decides that the query must be forwarded to the host's
+//! resolvers.
 //!
-//! The server runs on the same host as its clients, so caching gains nothing. The TTL is zero, and the name of a
-//! stopped container disappears at once.
+//! The server runs on the same host as its clients, so caching gains nothing. The TTL is zero, and
+//! the name of a stopped container disappears at once.
 
 use std::net::IpAddr;
 
@@ -47,7 +48,9 @@ type Data = ZoneRecordData<Vec<u8>, Name<Vec<u8>>>;
 /// Answers a wire-format query from the zone, for a client in `scope`.
 #[must_use]
 pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) -> Reply {
-    let Ok(query) = Message::from_octets(query) else { return Reply::Ignore };
+    let Ok(query) = Message::from_octets(query) else {
+        return Reply::Ignore;
+    };
     if query.header().qr() {
         return Reply::Ignore;
     }
@@ -58,58 +61,87 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
         return Reply::Answer(error(&query, OptRcode::FORMERR));
     };
     let name = asked.qname().to_string().to_ascii_lowercase();
-    let Some(found) = zone.find_nearest(&name, scope) else { return Reply::Forward };
+    let Some(found) = zone.find_nearest(&name, scope) else {
+        return Reply::Forward;
+    };
     if query.opt().is_some_and(|opt| opt.version() != 0) {
         return Reply::Answer(error(&query, OptRcode::BADVERS));
     }
     let kind = asked.qtype();
-    if matches!(kind, Rtype::AXFR | Rtype::IXFR) || !matches!(asked.qclass(), Class::IN | Class::ANY) {
+    if matches!(kind, Rtype::AXFR | Rtype::IXFR)
+        || !matches!(asked.qclass(), Class::IN | Class::ANY)
+    {
         return Reply::Answer(error(&query, OptRcode::REFUSED));
     }
-    let rcode = if found.exists { OptRcode::NOERROR } else { OptRcode::NXDOMAIN };
+    let rcode = if found.exists {
+        OptRcode::NOERROR
+    } else {
+        OptRcode::NXDOMAIN
+    };
     let answer = records(&name, &found).and_then(|mut records| {
         records.retain(|record| kind == Rtype::ANY || kind == record.rtype());
         if matches!(kind, Rtype::A | Rtype::AAAA) {
-            // Most clients use the first address. Query IDs are random, so rotating by the ID spreads the load evenly.
+            // Most clients use the first address. Query IDs are random, so rotating by the ID
+            // spreads the load evenly.
             let first = usize::from(query.header().id()) % records.len().max(1);
             records.rotate_left(first);
         }
-        compose(&query, rcode, &records, Some(found.zone), max_size(&query, transport))
+        compose(
+            &query,
+            rcode,
+            &records,
+            Some(found.zone),
+            max_size(&query, transport),
+        )
     });
     Reply::Answer(answer.unwrap_or_else(|_| error(&query, OptRcode::SERVFAIL)))
 }
 
-/// Builds the SERVFAIL response for a query that could not be forwarded or got no upstream response.
+/// Builds the SERVFAIL response for a query that could not be forwarded or got no upstream
+/// response.
 #[must_use]
 pub fn failure(query: &[u8]) -> Vec<u8> {
-    Message::from_octets(query).map(|query| error(&query, OptRcode::SERVFAIL)).unwrap_or_default()
+    Message::from_octets(query)
+        .map(|query| error(&query, OptRcode::SERVFAIL))
+        .unwrap_or_default()
 }
 
-/// Builds the REFUSED response for a client whose network policies deny access to the host's resolvers.
+/// Builds the REFUSED response for a client whose network policies deny access to the host's
+/// resolvers.
 #[must_use]
 pub(crate) fn refusal(query: &[u8]) -> Vec<u8> {
-    Message::from_octets(query).map(|query| error(&query, OptRcode::REFUSED)).unwrap_or_default()
+    Message::from_octets(query)
+        .map(|query| error(&query, OptRcode::REFUSED))
+        .unwrap_or_default()
 }
 
 /// Whether a message from an upstream resolver is the response to this query.
 #[must_use]
 pub(crate) fn is_answer(message: &[u8], query: &[u8]) -> bool {
-    let messages = Message::from_octets(message).ok().zip(Message::from_octets(query).ok());
+    let messages = Message::from_octets(message)
+        .ok()
+        .zip(Message::from_octets(query).ok());
     messages.is_some_and(|(message, query)| {
         // Some error responses omit the question section.
-        let blank = message.header_counts().qdcount() == 0 && message.header().id() == query.header().id();
+        let blank =
+            message.header_counts().qdcount() == 0 && message.header().id() == query.header().id();
         message.is_answer(&query) || blank && message.header().qr()
     })
 }
 
-/// Whether an upstream response ends the lookup. Like glibc, the server tries the next resolver after SERVFAIL, NOTIMP
-/// or REFUSED, and after an empty response from a server that is neither recursive nor authoritative.
+/// Whether an upstream response ends the lookup. Like glibc, the server tries the next resolver
+/// after SERVFAIL, NOTIMP or REFUSED, and after an empty response from a server that is neither
+/// recursive nor authoritative.
 pub(crate) fn is_conclusive(response: &[u8]) -> bool {
-    let Ok(response) = Message::from_octets(response) else { return false };
+    let Ok(response) = Message::from_octets(response) else {
+        return false;
+    };
     let header = response.header();
     match header.rcode() {
         Rcode::SERVFAIL | Rcode::NOTIMP | Rcode::REFUSED => false,
-        Rcode::NOERROR => header.ra() || header.aa() || header.tc() || response.header_counts().ancount() > 0,
+        Rcode::NOERROR => {
+            header.ra() || header.aa() || header.tc() || response.header_counts().ancount() > 0
+        }
         _ => true,
     }
 }
@@ -119,9 +151,13 @@ pub(crate) fn is_truncated(response: &[u8]) -> bool {
     Message::from_octets(response).is_ok_and(|response| response.header().tc())
 }
 
-/// Truncates a complete response to the answer records that fit the UDP size of `query`; `None` if either is malformed.
+/// Truncates a complete response to the answer records that fit the UDP size of `query`; `None` if
+/// either is malformed.
 pub(crate) fn truncate(response: &[u8], query: &[u8]) -> Option<Vec<u8>> {
-    let (whole, query) = (Message::from_octets(response).ok()?, Message::from_octets(query).ok()?);
+    let (whole, query) = (
+        Message::from_octets(response).ok()?,
+        Message::from_octets(query).ok()?,
+    );
     let builder = MessageBuilder::from_target(StaticCompressor::new(Vec::new())).ok()?;
     let mut answer = builder.start_answer(&query, whole.header().rcode()).ok()?;
     *answer.header_mut() = whole.header();
@@ -157,7 +193,10 @@ fn records(name: &str, found: &Found<'_>) -> Result<Vec<Data>, EncodeError> {
         records.push(Ptr::new(parse(target)?).into());
     }
     if name == found.zone {
-        records.extend([start_of_authority(found.zone)?, Ns::new(parse(found.zone)?).into()]);
+        records.extend([
+            start_of_authority(found.zone)?,
+            Ns::new(parse(found.zone)?).into(),
+        ]);
     }
     Ok(records)
 }
@@ -166,7 +205,16 @@ fn records(name: &str, found: &Found<'_>) -> Result<Vec<Data>, EncodeError> {
 fn start_of_authority(zone: &str) -> Result<Data, EncodeError> {
     let seconds = Ttl::from_secs;
     let (refresh, retry, expire) = (seconds(3600), seconds(1200), seconds(604_800));
-    Ok(Soa::new(parse(zone)?, parse("nobody.invalid")?, Serial(1), refresh, retry, expire, TTL).into())
+    Ok(Soa::new(
+        parse(zone)?,
+        parse("nobody.invalid")?,
+        Serial(1),
+        refresh,
+        retry,
+        expire,
+        TTL,
+    )
+    .into())
 }
 
 fn parse(name: &str) -> Result<Name<Vec<u8>>, EncodeError> {
@@ -189,9 +237,9 @@ fn error(query: &Message<&[u8]>, rcode: OptRcode) -> Vec<u8> {
     compose(query, rcode, &[], None, MIN_UDP_SIZE.into()).unwrap_or_default()
 }
 
-/// Encodes a response. Without records, it carries the zone's SOA in the authority section (RFC 2308). If the records
-/// exceed `max_size` bytes, it has those that fit and the TC bit. Most clients then retry over TCP, but musl before
-/// 1.2.4 uses what it got.
+/// Encodes a response. Without records, it carries the zone's SOA in the authority section (RFC
+/// 2308). If the records exceed `max_size` bytes, it has those that fit and the TC bit. Most
+/// clients then retry over TCP, but musl before 1.2.4 uses what it got.
 fn compose(
     query: &Message<&[u8]>,
     rcode: OptRcode,
@@ -210,7 +258,8 @@ fn compose(
     header.set_aa(zone.is_some());
     header.set_rcode(rcode.rcode());
     let mut questions = message.question();
-    // Echo the question only if there is exactly one. Several questions could exceed the maximum response size.
+    // Echo the question only if there is exactly one. Several questions could exceed the maximum
+    // response size.
     let asked = query.sole_question().ok();
     if let Some(asked) = &asked {
         questions.push(asked)?;

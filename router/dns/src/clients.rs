@@ -1,7 +1,9 @@
-//! The DNS clients: the namespace of each local container, and the resolvers to which its queries may be forwarded.
+//! The DNS clients: the namespace of each local container, and the resolvers to which its queries
+//! may be forwarded.
 //!
-//! Queries and responses can tunnel arbitrary data to and from external hosts. The router therefore forwards a query
-//! only if the network policies would allow the container to reach that resolver itself.
+//! Queries and responses can tunnel arbitrary data to and from external hosts. The router therefore
+//! forwards a query only if the network policies would allow the container to reach that resolver
+//! itself.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,18 +21,19 @@ pub struct Client {
     pub addresses: Vec<IpAddr>,
     /// Whether anti-spoofing restricts the container to the source addresses in `addresses`.
     pub spoof_check: bool,
-    /// The container's namespace (such as its Compose project), in which queried names are looked up first.
+    /// The container's namespace (such as its Compose project), in which queried names are looked
+    /// up first.
     pub namespace: Option<String>,
     /// The name of the container's Docker or Podman network.
     pub network: Option<String>,
-    /// Whether the container's names are still pending from Docker. Until they arrive, the container's namespace is
-    /// unknown.
+    /// Whether the container's names are still pending from Docker. Until they arrive, the
+    /// container's namespace is unknown.
     pub awaits_names: bool,
-    /// Whether the container's policies are still pending from Kubernetes. Until they arrive, its queries are not
-    /// forwarded.
+    /// Whether the container's policies are still pending from Kubernetes. Until they arrive, its
+    /// queries are not forwarded.
     pub awaits_policies: bool,
-    /// Whether the container may have no external access, as on an `--internal` network of Docker. Its queries are not
-    /// forwarded.
+    /// Whether the container may have no external access, as on an `--internal` network of Docker.
+    /// Its queries are not forwarded.
     pub is_internal: bool,
 }
 
@@ -39,7 +42,8 @@ pub struct Client {
 pub struct Clients {
     by_address: BTreeMap<IpAddr, Arc<Client>>,
     policies: Arc<Policies>,
-    /// Cached policy verdicts, keyed by [`Self::account`], resolver and protocol. Large policies are slow to evaluate.
+    /// Cached policy verdicts, keyed by [`Self::account`], resolver and protocol. Large policies
+    /// are slow to evaluate.
     verdicts: BTreeMap<(Option<IpAddr>, SocketAddr, Protocol), bool>,
 }
 
@@ -48,9 +52,18 @@ impl Clients {
     pub fn new(clients: impl IntoIterator<Item = Client>, policies: Arc<Policies>) -> Self {
         let mut by_address = BTreeMap::new();
         for client in clients.into_iter().map(Arc::new) {
-            by_address.extend(client.addresses.iter().map(|address| (*address, Arc::clone(&client))));
+            by_address.extend(
+                client
+                    .addresses
+                    .iter()
+                    .map(|address| (*address, Arc::clone(&client))),
+            );
         }
-        Self { by_address, policies, verdicts: BTreeMap::new() }
+        Self {
+            by_address,
+            policies,
+            verdicts: BTreeMap::new(),
+        }
     }
 
     /// Returns the container with this address.
@@ -58,14 +71,20 @@ impl Clients {
         self.by_address.get(&sender).map(Arc::as_ref)
     }
 
-    /// Returns the key for a sender's per-client limits, which is the container's first address. All unknown senders
-    /// share the key `None`, so a client cannot evade the limits by spoofing source addresses.
+    /// Returns the key for a sender's per-client limits, which is the container's first address.
+    /// All unknown senders share the key `None`, so a client cannot evade the limits by spoofing
+    /// source addresses.
     pub fn account(&self, sender: IpAddr) -> Option<IpAddr> {
         self.get(sender)?.addresses.first().copied()
     }
 
     /// Whether a query from this sender may be forwarded to this resolver.
-    pub fn may_forward(&mut self, sender: IpAddr, resolver: SocketAddr, transport: Transport) -> bool {
+    pub fn may_forward(
+        &mut self,
+        sender: IpAddr,
+        resolver: SocketAddr,
+        transport: Transport,
+    ) -> bool {
         let protocol = match transport {
             Transport::Udp => Protocol::Udp,
             Transport::Tcp => Protocol::Tcp,
@@ -73,14 +92,28 @@ impl Clients {
         let key = (self.account(sender), resolver, protocol);
         let allows = |(address, client): (&IpAddr, &Arc<Client>)| {
             let port = Some((protocol, resolver.port()));
-            let connection = Connection { client: *address, server: resolver.ip(), port };
-            !client.awaits_policies && !client.is_internal && connection.evaluate(&self.policies).is_ok()
+            let connection = Connection {
+                client: *address,
+                server: resolver.ip(),
+                port,
+            };
+            !client.awaits_policies
+                && !client.is_internal
+                && connection.evaluate(&self.policies).is_ok()
         };
-        *self.verdicts.entry(key).or_insert_with(|| match self.by_address.get_key_value(&sender) {
-            Some(client) => allows(client),
-            // The source address is unknown, so any container without anti-spoofing could have sent the query.
-            // Forward it only if the policies allow every such container to reach the resolver.
-            None => self.by_address.iter().filter(|(_, client)| !client.spoof_check).all(allows),
-        })
+        *self
+            .verdicts
+            .entry(key)
+            .or_insert_with(|| match self.by_address.get_key_value(&sender) {
+                Some(client) => allows(client),
+                // The source address is unknown, so any container without anti-spoofing could have
+                // sent the query. Forward it only if the policies allow every such container to
+                // reach the resolver.
+                None => self
+                    .by_address
+                    .iter()
+                    .filter(|(_, client)| !client.spoof_check)
+                    .all(allows),
+            })
     }
 }

@@ -1,7 +1,9 @@
-//! The DNS server's sockets. They run on their own thread, so query load cannot delay the control plane.
+//! The DNS server's sockets. They run on their own thread, so query load cannot delay the control
+//! plane.
 //!
-//! Both sockets are bound to the bridge (`SO_BINDTODEVICE`). They receive only traffic from the bridge, and the kernel
-//! treats every container as on-link, whether or not the host has an address in the container's subnet.
+//! Both sockets are bound to the bridge (`SO_BINDTODEVICE`). They receive only traffic from the
+//! bridge, and the kernel treats every container as on-link, whether or not the host has an address
+//! in the container's subnet.
 
 mod serve;
 mod upstream;
@@ -18,7 +20,8 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{
-    AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, listen, setsockopt, socket, sockopt,
+    AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, listen, setsockopt, socket,
+    sockopt,
 };
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -34,21 +37,22 @@ const PORT: u16 = 53;
 const PAUSE: Duration = Duration::from_secs(1);
 /// How many connections may wait to be accepted.
 const BACKLOG: i32 = 1024;
-/// The size of the UDP socket's send and receive buffers, in bytes. One container cannot fill the receive buffer,
-/// because its bridge port rate-limits queries. It cannot fill the send buffer by ignoring ARP either, because the
-/// kernel queues only 208 kB per unresolved address.
+/// The size of the UDP socket's send and receive buffers, in bytes. One container cannot fill the
+/// receive buffer, because its bridge port rate-limits queries. It cannot fill the send buffer by
+/// ignoring ARP either, because the kernel queues only 208 kB per unresolved address.
 const BUFFER: usize = 4 << 20;
 
 /// The state that the control plane shares with the server thread.
 #[derive(Debug, Default)]
 struct Shared {
-    /// The maximum number of pending UDP queries, each of which needs 64 kB per resolver. A query beyond it gets
-    /// SERVFAIL. Half as many TCP connections are allowed.
+    /// The maximum number of pending UDP queries, each of which needs 64 kB per resolver. A query
+    /// beyond it gets SERVFAIL. Half as many TCP connections are allowed.
     slots: usize,
     zone: RwLock<Zone>,
     clients: Mutex<Clients>,
     clients_changed: Notify,
-    /// Starts the server once the clients are set. An earlier start would forward queries that policies deny.
+    /// Starts the server once the clients are set. An earlier start would forward queries that
+    /// policies deny.
     clients_set: Notify,
     forwarder: Arc<upstream::Forwarder>,
 }
@@ -64,7 +68,8 @@ impl Shared {
 pub enum Event {
     /// The server has started to listen, or cannot bind its sockets for this reason.
     State(Result<(), Errno>),
-    /// How many queries or connections have found no free slot, by container. `None` stands for unknown senders.
+    /// How many queries or connections have found no free slot, by container. `None` stands for
+    /// unknown senders.
     Refused(Vec<(Option<IpAddr>, u64)>),
 }
 
@@ -77,13 +82,17 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// Spawns the server for the containers on this bridge. It starts to listen after [`Self::set_clients`].
-    /// At most `slots` queries wait for a resolver at a time.
+    /// Spawns the server for the containers on this bridge. It starts to listen after
+    /// [`Self::set_clients`]. At most `slots` queries wait for a resolver at a time.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn spawn(bridge: String, zone: Zone, slots: usize) -> io::Result<Self> {
-        let shared = Arc::new(Shared { slots, zone: RwLock::new(zone), ..Shared::default() });
+        let shared = Arc::new(Shared {
+            slots,
+            zone: RwLock::new(zone),
+            ..Shared::default()
+        });
         let (report, events) = mpsc::channel(1);
         let (_running, ended) = oneshot::channel::<Infallible>();
         let for_thread = Arc::clone(&shared);
@@ -93,28 +102,49 @@ impl NameServer {
                 _ = ended => {}
             }
         };
-        thread::Builder::new().name("weft-dns".to_owned()).spawn(move || {
-            match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-                Ok(runtime) => runtime.block_on(supervise("the DNS server", serve)),
-                Err(error) => tracing::error!(%error, "cannot start the DNS server"),
-            }
-        })?;
-        Ok(Self { shared, events, _running })
+        thread::Builder::new()
+            .name("weft-dns".to_owned())
+            .spawn(move || {
+                match tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                {
+                    Ok(runtime) => runtime.block_on(supervise("the DNS server", serve)),
+                    Err(error) => tracing::error!(%error, "cannot start the DNS server"),
+                }
+            })?;
+        Ok(Self {
+            shared,
+            events,
+            _running,
+        })
     }
 
     /// Replaces the named containers of a peer, which may be this host.
     pub fn update(&self, peer: PeerName, containers: Vec<Arc<Named>>) {
-        self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).replace(peer, containers);
+        self.shared
+            .zone
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .replace(peer, containers);
     }
 
     /// Sets whether frames reach the containers of a peer.
     pub fn set_reachable(&self, peer: PeerName, is_reachable: bool) {
-        self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).set_reachable(peer, is_reachable);
+        self.shared
+            .zone
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .set_reachable(peer, is_reachable);
     }
 
     /// Sets the order of the sites, nearest first.
     pub fn set_sites(&self, sites: Vec<SiteId>) {
-        self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).set_sites(sites);
+        self.shared
+            .zone
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .set_sites(sites);
     }
 
     /// Replaces the set of local clients.
@@ -130,22 +160,29 @@ impl NameServer {
     }
 }
 
-/// Serves queries until the router stops. Reports whenever the server starts listening or fails to bind.
+/// Serves queries until the router stops. Reports whenever the server starts listening or fails to
+/// bind.
 async fn run(bridge: &str, shared: &Arc<Shared>, report: &mpsc::Sender<Event>) {
     shared.clients_set.notified().await;
     let mut last = None;
     loop {
         let sockets = Sockets::bind(bridge);
-        let state =
-            sockets.as_ref().map(drop).map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)));
+        let state = sockets
+            .as_ref()
+            .map(drop)
+            .map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)));
         if last.as_ref() != Some(&state) && report.send(Event::State(state)).await.is_err() {
             return;
         }
         last = Some(state);
         if let Ok(sockets) = sockets {
-            // The sockets are bound to an ifindex, so they must be reopened when the bridge is recreated.
+            // The sockets are bound to an ifindex, so they must be reopened when the bridge is
+            // recreated.
             let index = sockets.index;
-            serve::serve(sockets, shared, report, || if_nametoindex(bridge) == Ok(index)).await;
+            serve::serve(sockets, shared, report, || {
+                if_nametoindex(bridge) == Ok(index)
+            })
+            .await;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -173,19 +210,29 @@ impl Sockets {
 
 /// Opens a socket that receives only from the bridge.
 fn bound(kind: SockType, bridge: &str) -> io::Result<OwnedFd> {
-    let socket = socket(AddressFamily::Inet, kind, SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC, None)?;
+    let socket = socket(
+        AddressFamily::Inet,
+        kind,
+        SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC,
+        None,
+    )?;
     if kind == SockType::Stream {
         setsockopt(&socket, sockopt::ReuseAddr, &true)?; // Earlier connections may still be closing.
     } else {
-        // The rate limit counts a GSO frame once, so it must stay one query instead of becoming 128.
+        // The rate limit counts a GSO frame once, so it must stay one query instead of
+        // becoming 128.
         setsockopt(&socket, sockopt::UdpGroSegment, &true)?;
-        // `SO_RCVBUFFORCE` and `SO_SNDBUFFORCE` fail in a user namespace. Fall back to the host's buffer limits.
+        // `SO_RCVBUFFORCE` and `SO_SNDBUFFORCE` fail in a user namespace. Fall back to the host's
+        // buffer limits.
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
             .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &BUFFER))?;
         setsockopt(&socket, sockopt::SndBufForce, &BUFFER)
             .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &BUFFER))?;
     }
     setsockopt(&socket, sockopt::BindToDevice, &OsString::from(bridge))?;
-    bind(socket.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(DNS_ADDRESS, PORT)))?;
+    bind(
+        socket.as_raw_fd(),
+        &SockaddrIn::from(SocketAddrV4::new(DNS_ADDRESS, PORT)),
+    )?;
     Ok(socket)
 }

@@ -1,11 +1,11 @@
 //! The DNS server that resolves the names of containers.
 //!
-//! It is authoritative for `weft.internal` and for the reverse zones of container addresses (`in-addr.arpa`,
-//! `ip6.arpa`). It forwards all other queries to the host's resolvers, if the network policies of the client
-//! ([`Clients`]) allow that.
+//! It is authoritative for `weft.internal` and for the reverse zones of container addresses
+//! (`in-addr.arpa`, `ip6.arpa`). It forwards all other queries to the host's resolvers, if the
+//! network policies of the client ([`Clients`]) allow that.
 //!
-//! [`reply`] answers a query from a [`Zone`] without I/O. [`NameServer`] owns the sockets on the bridge, and their
-//! thread.
+//! [`reply`] answers a query from a [`Zone`] without I/O. [`NameServer`] owns the sockets on the
+//! bridge, and their thread.
 //!
 //! # Example
 //!

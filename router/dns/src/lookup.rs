@@ -1,8 +1,9 @@
 //! Decides which of the host's resolvers to ask for one query, and which response to return.
 //!
-//! Every lookup tries the resolvers in the configured order, because the first may know names that the others do not.
-//! Each resolver gets a head start before the next is asked as well, and the first conclusive response wins. A resolver
-//! that a later one has overtaken counts as silent, and has only a short head start until it responds again.
+//! Every lookup tries the resolvers in the configured order, because the first may know names that
+//! the others do not. Each resolver gets a head start before the next is asked as well, and the
+//! first conclusive response wins. A resolver that a later one has overtaken counts as silent, and
+//! has only a short head start until it responds again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -25,7 +26,8 @@ pub(crate) enum Step {
     Ask(SocketAddr, Duration),
     /// Wait for the result of any pending query.
     Wait,
-    /// Return the conclusive response, or else the last error response; `None` if no resolver has responded.
+    /// Return the conclusive response, or else the last error response; `None` if no resolver has
+    /// responded.
     Done(Option<Vec<u8>>),
 }
 
@@ -38,7 +40,11 @@ pub(crate) struct Lookup {
 
 impl Lookup {
     pub(crate) fn new(resolvers: &[SocketAddr]) -> Self {
-        Self { remaining: resolvers.iter().copied().collect(), pending: Vec::new(), response: None }
+        Self {
+            remaining: resolvers.iter().copied().collect(),
+            pending: Vec::new(),
+            response: None,
+        }
     }
 
     /// Returns the next step, at the start and after each wait.
@@ -50,11 +56,19 @@ impl Lookup {
             self.pending.push(resolver);
             return Step::Ask(
                 resolver,
-                if silent.contains(&resolver) { SILENT_HEAD_START } else { HEAD_START },
+                if silent.contains(&resolver) {
+                    SILENT_HEAD_START
+                } else {
+                    HEAD_START
+                },
             );
         }
         let is_awaited = |resolver| self.response.is_none() || !silent.contains(resolver);
-        if self.pending.iter().any(is_awaited) { Step::Wait } else { Step::Done(self.response.take()) }
+        if self.pending.iter().any(is_awaited) {
+            Step::Wait
+        } else {
+            Step::Done(self.response.take())
+        }
     }
 
     /// Handles the response of a resolver, which is `None` after a timeout or a socket error.
@@ -65,7 +79,11 @@ impl Lookup {
         silent: &mut Silent,
     ) {
         if response.as_deref().is_some_and(is_conclusive) {
-            silent.extend(self.pending.iter().take_while(|earlier| **earlier != resolver));
+            silent.extend(
+                self.pending
+                    .iter()
+                    .take_while(|earlier| **earlier != resolver),
+            );
         }
         self.pending.retain(|other| *other != resolver);
         self.response = response.or(self.response.take());
@@ -85,10 +103,15 @@ mod tests {
     const REFERRAL: Option<u8> = Some(0);
     const DEAD: (u128, Option<u8>) = (5000, None);
 
-    /// Asks resolvers that each have a result after some milliseconds. Returns the client's result and its time.
+    /// Asks resolvers that each have a result after some milliseconds. Returns the client's result
+    /// and its time.
     fn run(silent: &mut Silent, resolvers: &[(u128, Option<u8>)]) -> (u128, Option<u8>) {
         let addresses = [0, 1, 2].map(|port| SocketAddr::from(([192, 0, 2, 1], port)));
-        let (mut lookup, mut now, mut due) = (Lookup::new(&addresses[..resolvers.len()]), 0, BTreeSet::new());
+        let (mut lookup, mut now, mut due) = (
+            Lookup::new(&addresses[..resolvers.len()]),
+            0,
+            BTreeSet::new(),
+        );
         loop {
             now = match lookup.poll_step(silent) {
                 Step::Ask(resolver, head_start) => {
@@ -128,7 +151,10 @@ mod tests {
         for code in [FOUND, NXDOMAIN, SERVFAIL] {
             assert_eq!(run(silent, &[DEAD, DEAD, (1, code)]), (101, code));
         }
-        assert_eq!(run(silent, &[(10, FOUND), DEAD, (1, NXDOMAIN)]), (10, FOUND));
+        assert_eq!(
+            run(silent, &[(10, FOUND), DEAD, (1, NXDOMAIN)]),
+            (10, FOUND)
+        );
     }
 
     #[test]
@@ -136,6 +162,9 @@ mod tests {
         let silent = &mut Silent::new();
         assert_eq!(run(silent, &[(4500, FOUND), (1, REFUSED)]), (4500, FOUND));
         assert_eq!(run(silent, &[DEAD, DEAD]), (7000, None));
-        assert!(silent.is_empty(), "a name that no resolver answers says nothing about them");
+        assert!(
+            silent.is_empty(),
+            "a name that no resolver answers says nothing about them"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the host's resolvers and search domains from `/etc/resolv.conf`, as `resolv.conf(5)` describes it.
+//! Reads the host's resolvers and search domains from `/etc/resolv.conf`, as `resolv.conf(5)`
+//! describes it.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::str::SplitWhitespace;
@@ -9,8 +10,8 @@ use weft_api::{DNS_ADDRESS, DNS_DOMAIN};
 const LIMIT: usize = 3;
 const PORT: u16 = 53;
 
-/// Returns the configured resolvers in order, or localhost if there are none. `index_of` looks up the ifindex of the
-/// interface in a scoped address such as `fe80::1%eth0`.
+/// Returns the configured resolvers in order, or localhost if there are none. `index_of` looks up
+/// the ifindex of the interface in a scoped address such as `fe80::1%eth0`.
 #[must_use]
 pub(crate) fn resolvers(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Vec<SocketAddr> {
     let parse = |word: &str| match word.split_once('%') {
@@ -29,18 +30,34 @@ pub(crate) fn resolvers(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> V
     found
 }
 
-/// Returns the `resolv.conf` for a container, with the search domains and `ndots` of the host's file (`text`). The last
-/// `search` or `domain` line counts, and the default is the domain of `hostname`.
+/// Returns the `resolv.conf` for a container, with the search domains and `ndots` of the host's
+/// file (`text`). The last `search` or `domain` line counts, and the default is the domain of
+/// `hostname`.
 pub(crate) fn for_container(text: &str, hostname: &str) -> String {
     let domains: Vec<&str> = match values(text, &["search", "domain"]).last() {
         Some(listed) => listed.collect(),
-        None => hostname.split_once('.').map(|(_, domain)| domain).into_iter().collect(),
+        None => hostname
+            .split_once('.')
+            .map(|(_, domain)| domain)
+            .into_iter()
+            .collect(),
     };
     // systemd-resolved writes `search .` for an empty list.
-    let domains = domains.into_iter().filter(|domain| ![".", DNS_DOMAIN].contains(domain));
-    let search = [DNS_DOMAIN].into_iter().chain(domains).collect::<Vec<_>>().join(" ");
-    let ndots = values(text, &["options"]).flatten().filter(|option| option.starts_with("ndots:")).last();
-    let options = ndots.map(|ndots| format!("options {ndots}\n")).unwrap_or_default();
+    let domains = domains
+        .into_iter()
+        .filter(|domain| ![".", DNS_DOMAIN].contains(domain));
+    let search = [DNS_DOMAIN]
+        .into_iter()
+        .chain(domains)
+        .collect::<Vec<_>>()
+        .join(" ");
+    let ndots = values(text, &["options"])
+        .flatten()
+        .filter(|option| option.starts_with("ndots:"))
+        .last();
+    let options = ndots
+        .map(|ndots| format!("options {ndots}\n"))
+        .unwrap_or_default();
     format!("nameserver {DNS_ADDRESS}\nsearch {search}\n{options}")
 }
 
@@ -57,7 +74,10 @@ mod tests {
     use super::*;
 
     fn found(text: &str) -> Vec<String> {
-        resolvers(text, |name| (name == "eth0").then_some(2)).iter().map(ToString::to_string).collect()
+        resolvers(text, |name| (name == "eth0").then_some(2))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -72,7 +92,11 @@ mod tests {
                 "host",
                 " a.example b.example",
             ),
-            ("options ndots:3\noptions rotate ndots:2", "host", "\noptions ndots:2"),
+            (
+                "options ndots:3\noptions rotate ndots:2",
+                "host",
+                "\noptions ndots:2",
+            ),
         ] {
             let expected = format!("nameserver 169.254.32.53\nsearch weft.internal{inherited}\n");
             assert_eq!(for_container(text, hostname), expected, "{text}");
@@ -87,7 +111,11 @@ mod tests {
 
     #[test]
     fn the_first_three_resolvers_count() {
-        let text = "# one\nsearch example.com\nnameserver 192.0.2.1\n nameserver\t2001:db8::1 # two\n; three\noptions edns0\n";
+        let text = "# one\n\
+             search example.com\n\
+             nameserver 192.0.2.1\n nameserver\t2001:db8::1 # two\n\
+             ; three\n\
+             options edns0\n";
         assert_eq!(found(text), ["192.0.2.1:53", "[2001:db8::1]:53"]);
         assert_eq!(found(&"nameserver 192.0.2.1\n".repeat(5)).len(), 3);
     }

@@ -1,4 +1,5 @@
-//! Reverse DNS names: `7.0.32.10.in-addr.arpa` for 10.32.0.7, and `ip6.arpa` with one label per hex digit.
+//! Reverse DNS names: `7.0.32.10.in-addr.arpa` for 10.32.0.7, and `ip6.arpa` with one label per hex
+//! digit.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -10,15 +11,18 @@ const V6: (usize, u32, usize) = (4, 16, 128);
 
 /// Parses a lowercase reverse name into an address, or into a network if the name has fewer labels.
 pub(super) fn network(name: &str) -> Option<IpNet> {
-    let four = name.strip_suffix(".in-addr.arpa").map(|labels| (labels, V4));
-    let (labels, (bits, base, all)) = four.or_else(|| Some((name.strip_suffix(".ip6.arpa")?, V6)))?;
+    let four = name
+        .strip_suffix(".in-addr.arpa")
+        .map(|labels| (labels, V4));
+    let (labels, (bits, base, all)) =
+        four.or_else(|| Some((name.strip_suffix(".ip6.arpa")?, V6)))?;
     let mut address = 0_u128;
     let mut length = 0;
     for label in labels.rsplit('.') {
         let number = u128::from_str_radix(label, base).ok()?;
         // Accept only canonical numbers: reject forms such as `07` and `+7`.
-        let usual =
-            label == "0" || label.starts_with(|first: char| first.is_ascii_alphanumeric() && first != '0');
+        let usual = label == "0"
+            || label.starts_with(|first: char| first.is_ascii_alphanumeric() && first != '0');
         length += bits;
         if length > all || number >> bits != 0 || !usual {
             return None;
@@ -33,13 +37,14 @@ pub(super) fn network(name: &str) -> Option<IpNet> {
     }
 }
 
-/// Returns the reverse zone that contains `name`. The zone is the network prefix of `range`, rounded up to whole
-/// labels.
+/// Returns the reverse zone that contains `name`. The zone is the network prefix of `range`,
+/// rounded up to whole labels.
 pub(super) fn zone(name: &str, range: IpNet) -> &str {
     let bits = if range.addr().is_ipv4() { V4.0 } else { V6.0 };
     let labels = usize::from(range.prefix_len()).div_ceil(bits) + 2; // `in-addr.arpa` adds two labels.
     let dots: Vec<usize> = name.rmatch_indices('.').map(|(at, _)| at).collect();
-    dots.get(labels.saturating_sub(1)).map_or(name, |dot| &name[dot + 1..])
+    dots.get(labels.saturating_sub(1))
+        .map_or(name, |dot| &name[dot + 1..])
 }
 
 #[cfg(test)]
@@ -78,6 +83,9 @@ mod tests {
         let range = "10.32.0.0/12".parse().unwrap();
         assert_eq!(zone("7.0.33.10.in-addr.arpa", range), "33.10.in-addr.arpa");
         assert_eq!(zone("33.10.in-addr.arpa", range), "33.10.in-addr.arpa");
-        assert_eq!(zone("7.0.32.10.in-addr.arpa", "10.32.0.0/24".parse().unwrap()), "0.32.10.in-addr.arpa");
+        assert_eq!(
+            zone("7.0.32.10.in-addr.arpa", "10.32.0.0/24".parse().unwrap()),
+            "0.32.10.in-addr.arpa"
+        );
     }
 }

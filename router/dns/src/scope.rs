@@ -1,14 +1,16 @@
 //! The rule that says which containers a client means by a name. `docs/dns.md` has it as a table.
 //!
-//! A lookup has three results: `None` if the name is no container's, the containers, or an empty list if it is ambiguous.
+//! A lookup has three results: `None` if the name is no container's, the containers, or an empty
+//! list if it is ambiguous.
 
 use super::Named;
 
-/// The top-level domains that no namespace may shadow for other namespaces, besides the two-letter country codes: those of
-/// RFC 1591, `arpa`, and those that private networks use (RFC 6762, appendix G).
+/// The top-level domains that no namespace may shadow for other namespaces, besides the two-letter
+/// country codes: those of RFC 1591, `arpa`, and those that private networks use (RFC 6762,
+/// appendix G).
 const PROTECTED_DOMAINS: [&str; 15] = [
-    "com", "edu", "gov", "int", "mil", "net", "org", "arpa", "local", "intranet", "internal", "private",
-    "corp", "home", "lan",
+    "com", "edu", "gov", "int", "mil", "net", "org", "arpa", "local", "intranet", "internal",
+    "private", "corp", "home", "lan",
 ];
 
 /// The containers among which names are looked up.
@@ -33,36 +35,51 @@ impl Scope<'_> {
     /// Looks up a lowercase name that lacks the domain.
     pub fn resolve<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let Some(owner) = self.owner(name, directory) else {
-            return self.short(name, directory).or_else(|| self.with_network(name, directory));
+            return self
+                .short(name, directory)
+                .or_else(|| self.with_network(name, directory));
         };
         let is_owners_alias =
             |holder: &Named| holder.namespace() == Some(owner) && self.shares_network(holder);
-        self.resolve_in_domain(name, directory).or_else(|| self.select(name, directory, is_owners_alias))
+        self.resolve_in_domain(name, directory)
+            .or_else(|| self.select(name, directory, is_owners_alias))
     }
 
-    /// Looks up the part of a lowercase name before `weft.internal`, which is `NAME` or `NAME.NAMESPACE`.
-    pub fn resolve_in_domain<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
-        let Some((name, namespace)) = name.rsplit_once('.') else { return self.short(name, directory) };
-        self.select(name, directory, |holder| holder.namespace() == Some(namespace))
+    /// Looks up the part of a lowercase name before `weft.internal`, which is `NAME` or
+    /// `NAME.NAMESPACE`.
+    pub fn resolve_in_domain<'d>(
+        self,
+        name: &str,
+        directory: &'d impl Directory,
+    ) -> Option<Vec<&'d Named>> {
+        let Some((name, namespace)) = name.rsplit_once('.') else {
+            return self.short(name, directory);
+        };
+        self.select(name, directory, |holder| {
+            holder.namespace() == Some(namespace)
+        })
     }
 
-    /// Returns the namespace to which a name without the domain belongs, if it is `NAME.NAMESPACE`. A namespace called
-    /// `com` must not capture the external names of other namespaces.
+    /// Returns the namespace to which a name without the domain belongs, if it is `NAME.NAMESPACE`.
+    /// A namespace called `com` must not capture the external names of other namespaces.
     pub fn owner<'n>(self, name: &'n str, directory: &impl Directory) -> Option<&'n str> {
         let (_, suffix) = name.split_once('.')?;
         let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
         let is_protected = is_country || PROTECTED_DOMAINS.contains(&suffix);
-        (self.namespace == Some(suffix) || !is_protected && directory.has_namespace(suffix)).then_some(suffix)
+        (self.namespace == Some(suffix) || !is_protected && directory.has_namespace(suffix))
+            .then_some(suffix)
     }
 
-    /// Looks in the client's namespace, then on its network, and last among the containers without a namespace.
+    /// Looks in the client's namespace, then on its network, and last among the containers without
+    /// a namespace.
     fn short<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let in_namespace = |holder: &Named| {
             let is_visible =
                 || self.network.is_none() || self.shares_network(holder) || holder.is_called(name);
             self.namespace.is_some() && holder.namespace() == self.namespace && is_visible()
         };
-        let without_namespace = |holder: &Named| holder.namespace().is_none() && holder.is_called(name);
+        let without_namespace =
+            |holder: &Named| holder.namespace().is_none() && holder.is_called(name);
         self.select(name, directory, in_namespace)
             .or_else(|| self.select(name, directory, |holder| self.shares_network(holder)))
             .or_else(|| self.select(name, directory, without_namespace))
@@ -78,14 +95,18 @@ impl Scope<'_> {
         self.network.is_some() && holder.network() == self.network
     }
 
-    /// Returns the matching holders of a name, but never those of two namespaces or of two networks.
+    /// Returns the matching holders of a name, but never those of two namespaces or of two
+    /// networks.
     fn select<'d>(
         self,
         name: &str,
         directory: &'d impl Directory,
         matches: impl Fn(&Named) -> bool,
     ) -> Option<Vec<&'d Named>> {
-        let mut found: Vec<&Named> = directory.holders(name).filter(|holder| matches(holder)).collect();
+        let mut found: Vec<&Named> = directory
+            .holders(name)
+            .filter(|holder| matches(holder))
+            .collect();
         if found.is_empty() {
             return None;
         }
@@ -93,8 +114,9 @@ impl Scope<'_> {
             found.retain(|holder| !holder.is_host);
         }
         if differ(found.iter().map(|holder| holder.namespace())) {
-            let kept =
-                self.namespace.filter(|own| found.iter().any(|holder| holder.namespace() == Some(own)));
+            let kept = self
+                .namespace
+                .filter(|own| found.iter().any(|holder| holder.namespace() == Some(own)));
             found.retain(|holder| holder.namespace() == kept);
         }
         if differ(found.iter().filter_map(|holder| holder.network())) {
@@ -105,7 +127,9 @@ impl Scope<'_> {
 }
 
 fn differ<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
-    values.next().is_some_and(|first| values.any(|value| value != first))
+    values
+        .next()
+        .is_some_and(|first| values.any(|value| value != first))
 }
 
 #[cfg(test)]
@@ -118,20 +142,38 @@ mod tests {
 
     /// Parses `NAMESPACE/NETWORK`, of which either may be empty.
     fn scope(text: &str) -> Scope<'_> {
-        let mut parts = text.split('/').map(|part| Some(part).filter(|part| !part.is_empty()));
-        Scope { namespace: parts.next().flatten(), network: parts.next().flatten() }
+        let mut parts = text
+            .split('/')
+            .map(|part| Some(part).filter(|part| !part.is_empty()));
+        Scope {
+            namespace: parts.next().flatten(),
+            network: parts.next().flatten(),
+        }
     }
 
     /// Parses `NAMESPACE/NETWORK NAME ALIAS...`.
     fn container(text: &str) -> Named {
         let words = Vec::from_iter(text.split(' '));
         let Scope { namespace, network } = scope(words[0]);
-        let RuntimeNames { full, aliases, network_only, .. } =
-            RuntimeNames::new([words[1]], words[2..].iter().copied(), namespace)
-                .confine_except(&[Some(words[1])]);
+        let RuntimeNames {
+            full,
+            aliases,
+            network_only,
+            ..
+        } = RuntimeNames::new([words[1]], words[2..].iter().copied(), namespace)
+            .confine_except(&[Some(words[1])]);
         let network = network.map(str::to_owned);
-        let registration = Registration { aliases, network, network_only, ..Registration::default() };
-        Named { names: full.into_iter().collect(), registration, ..Named::default() }
+        let registration = Registration {
+            aliases,
+            network,
+            network_only,
+            ..Registration::default()
+        };
+        Named {
+            names: full.into_iter().collect(),
+            registration,
+            ..Named::default()
+        }
     }
 
     /// Each query has a client, a name, and the positions of the containers in its answer.
@@ -144,7 +186,8 @@ mod tests {
                 Some(name) => scope(client).resolve_in_domain(name, &zone),
                 None => scope(client).resolve(name, &zone),
             };
-            let expected = expected.map(|all| Vec::from_iter(all.iter().map(|at| &containers[*at])));
+            let expected =
+                expected.map(|all| Vec::from_iter(all.iter().map(|at| &containers[*at])));
             assert_eq!(found, expected, "{name} for {client}");
         }
     }
@@ -166,7 +209,12 @@ mod tests {
     #[test]
     fn aliases_and_names_with_dots_stay_inside_their_network() {
         check(
-            &["/prod a db", "/staging b db cache example.com", "/staging c.example c", "shop/staging d api"],
+            &[
+                "/prod a db",
+                "/staging b db cache example.com",
+                "/staging c.example c",
+                "shop/staging d api",
+            ],
             &[
                 ("/prod", "db", Some(&[0])),
                 ("/prod", "b", Some(&[1])),
@@ -183,7 +231,13 @@ mod tests {
     #[test]
     fn an_answer_never_merges_two_namespaces_or_two_networks() {
         check(
-            &["shop/prod db", "shop/staging db", "blog/prod db", "/prod web", "/staging web"],
+            &[
+                "shop/prod db",
+                "shop/staging db",
+                "blog/prod db",
+                "/prod web",
+                "/staging web",
+            ],
             &[
                 ("shop/staging", "db", Some(&[1])),
                 ("blog/prod", "db.prod", Some(&[2])),
@@ -198,7 +252,11 @@ mod tests {
     #[test]
     fn no_alias_takes_a_qualified_name_even_while_its_container_is_stopped() {
         check(
-            &["bank/net db www.bank", "/net a db.bank api.bank api.gone", "/bank api"],
+            &[
+                "bank/net db www.bank",
+                "/net a db.bank api.bank api.gone",
+                "/bank api",
+            ],
             &[
                 ("/net", "db.bank", Some(&[0])),
                 ("/net", "www.bank", Some(&[0])),

@@ -40,7 +40,11 @@ impl Named {
     #[must_use]
     pub fn short_names(&self) -> BTreeSet<&str> {
         let aliases = self.registration.aliases.iter().map(String::as_str);
-        self.names.iter().map(|full| split_name(full).0).chain(aliases).collect()
+        self.names
+            .iter()
+            .map(|full| split_name(full).0)
+            .chain(aliases)
+            .collect()
     }
 
     /// Returns a name that no other container has, such as `ip-10-32-0-7`.
@@ -57,14 +61,21 @@ impl Named {
     /// Returns the scope of the container's own queries.
     #[must_use]
     pub fn scope(&self) -> Scope<'_> {
-        Scope { namespace: self.namespace(), network: self.network() }
+        Scope {
+            namespace: self.namespace(),
+            network: self.network(),
+        }
     }
 
     /// Whether the container has this name outside its network too.
     #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
         self.names.iter().any(|full| split_name(full).0 == name)
-            && self.registration.network_only.iter().all(|alias| alias != name)
+            && self
+                .registration
+                .network_only
+                .iter()
+                .all(|alias| alias != name)
     }
 }
 
@@ -97,7 +108,8 @@ pub(super) struct Found<'a> {
     pub(super) exists: bool,
     /// The addresses of the containers with this name.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// For a reverse name: a domain name that resolves to the container with that address, and to no other.
+    /// For a reverse name: a domain name that resolves to the container with that address, and to
+    /// no other.
     pub(super) name: Option<String>,
 }
 
@@ -105,25 +117,41 @@ impl Zone {
     /// Creates an empty zone for containers with addresses in these ranges.
     #[must_use]
     pub fn new(ranges: Vec<IpNet>) -> Self {
-        Self { ranges, ..Self::default() }
+        Self {
+            ranges,
+            ..Self::default()
+        }
     }
 
-    /// Replaces all containers of a peer. Those that the zone already shares with the caller are not indexed again.
+    /// Replaces all containers of a peer. Those that the zone already shares with the caller are
+    /// not indexed again.
     pub fn replace(&mut self, peer: PeerName, containers: Vec<impl Into<Arc<Named>>>) {
         let containers: Vec<Arc<Named>> = containers.into_iter().map(Into::into).collect();
         let before = self.of_peer.remove(&peer).into_iter().flatten();
         let mut gone: BTreeMap<_, _> = before.map(|old| (Arc::as_ptr(&old), old)).collect();
         for new in &containers {
             if gone.remove(&Arc::as_ptr(new)).is_none() {
-                new.short_names().into_iter().for_each(|name| insert(&mut self.by_name, name.into(), new));
-                new.namespace().into_iter().for_each(|name| insert(&mut self.by_namespace, name.into(), new));
-                new.addresses.iter().for_each(|address| insert(&mut self.by_address, *address, new));
+                new.short_names()
+                    .into_iter()
+                    .for_each(|name| insert(&mut self.by_name, name.into(), new));
+                new.namespace()
+                    .into_iter()
+                    .for_each(|name| insert(&mut self.by_namespace, name.into(), new));
+                new.addresses
+                    .iter()
+                    .for_each(|address| insert(&mut self.by_address, *address, new));
             }
         }
         for old in gone.values() {
-            old.short_names().into_iter().for_each(|name| remove(&mut self.by_name, &name.into(), old));
-            old.namespace().into_iter().for_each(|name| remove(&mut self.by_namespace, &name.into(), old));
-            old.addresses.iter().for_each(|address| remove(&mut self.by_address, address, old));
+            old.short_names()
+                .into_iter()
+                .for_each(|name| remove(&mut self.by_name, &name.into(), old));
+            old.namespace()
+                .into_iter()
+                .for_each(|name| remove(&mut self.by_namespace, &name.into(), old));
+            old.addresses
+                .iter()
+                .for_each(|address| remove(&mut self.by_address, address, old));
         }
         if !containers.is_empty() {
             self.of_peer.insert(peer, containers);
@@ -140,57 +168,94 @@ impl Zone {
     }
 
     fn at(&self, address: IpAddr) -> impl Iterator<Item = &Named> {
-        self.by_address.get(&address).into_iter().flatten().map(Arc::as_ref)
+        self.by_address
+            .get(&address)
+            .into_iter()
+            .flatten()
+            .map(Arc::as_ref)
     }
 
     /// Looks up a name such as `ip-10-32-0-7`.
     fn by_address_name(&self, name: &str) -> Option<Vec<&Named>> {
         let holders = self.at(address_in(name)?);
-        let found: Vec<&Named> =
-            holders.filter(|holder| holder.address_name().as_deref() == Some(name)).collect();
+        let found: Vec<&Named> = holders
+            .filter(|holder| holder.address_name().as_deref() == Some(name))
+            .collect();
         (!found.is_empty()).then_some(found)
     }
 
     /// Looks up the part of a name before [`DNS_DOMAIN`].
     fn in_domain(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
-        self.by_address_name(name).or_else(|| scope.resolve_in_domain(name, self))
+        self.by_address_name(name)
+            .or_else(|| scope.resolve_in_domain(name, self))
     }
 
     /// Looks up a name that lacks the domain.
     fn without_domain(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
-        self.by_address_name(name).or_else(|| scope.resolve(name, self))
+        self.by_address_name(name)
+            .or_else(|| scope.resolve(name, self))
     }
 
     /// Returns the first of a container's names that leads the client back to that container alone.
     fn reverse_name(&self, container: &Named, scope: Scope<'_>) -> Option<String> {
-        let aliases =
-            container.registration.aliases.iter().map(|alias| full_name(alias, container.namespace()));
-        let mut names = aliases.chain(best_name_first(&container.names)).chain(container.address_name());
+        let aliases = container
+            .registration
+            .aliases
+            .iter()
+            .map(|alias| full_name(alias, container.namespace()));
+        let mut names = aliases
+            .chain(best_name_first(&container.names))
+            .chain(container.address_name());
         let leads_back = |found: Vec<&Named>| {
-            !found.is_empty() && found.iter().all(|holder| holder.addresses == container.addresses)
+            !found.is_empty()
+                && found
+                    .iter()
+                    .all(|holder| holder.addresses == container.addresses)
         };
         names.find_map(|name| {
             if self.in_domain(&name, scope).is_some_and(leads_back) {
                 return dns_name(&format!("{name}.{DNS_DOMAIN}"));
             }
             // Without a namespace, a name with dots has no form under the domain.
-            self.without_domain(&name, scope).is_some_and(leads_back).then_some(name)
+            self.without_domain(&name, scope)
+                .is_some_and(leads_back)
+                .then_some(name)
         })
     }
 
     /// Looks up a lowercase name for a client; `None` if this server is not authoritative for it.
     pub(super) fn find<'a>(&self, name: &'a str, scope: Scope<'_>) -> Option<Found<'a>> {
         if name == DNS_DOMAIN {
-            return Some(Found { zone: DNS_DOMAIN, exists: true, addresses: BTreeSet::new(), name: None });
+            return Some(Found {
+                zone: DNS_DOMAIN,
+                exists: true,
+                addresses: BTreeSet::new(),
+                name: None,
+            });
         }
-        if let Some(name) = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')) {
-            let addresses =
-                best_addresses(&self.in_domain(name, scope).unwrap_or_default(), &self.unreachable);
-            return Some(Found { zone: DNS_DOMAIN, exists: !addresses.is_empty(), addresses, name: None });
+        if let Some(name) = name
+            .strip_suffix(DNS_DOMAIN)
+            .and_then(|name| name.strip_suffix('.'))
+        {
+            let addresses = best_addresses(
+                &self.in_domain(name, scope).unwrap_or_default(),
+                &self.unreachable,
+            );
+            return Some(Found {
+                zone: DNS_DOMAIN,
+                exists: !addresses.is_empty(),
+                addresses,
+                name: None,
+            });
         }
         let Some(network) = reverse::network(name) else {
             let addresses = best_addresses(&self.without_domain(name, scope)?, &self.unreachable);
-            return Some(Found { zone: name, exists: !addresses.is_empty(), addresses, name: None });
+            return Some(Found {
+                zone: name,
+                exists: !addresses.is_empty(),
+                addresses,
+                name: None,
+            });
         };
         let whole = network.prefix_len() == network.max_prefix_len();
         let mut containers = self.at(network.addr()).filter(|_| whole);
@@ -200,13 +265,22 @@ impl Zone {
             None if target.is_none() => return None,
             None => name, // a container with an address of another range
         };
-        Some(Found { zone, exists: !whole || target.is_some(), addresses: BTreeSet::new(), name: target })
+        Some(Found {
+            zone,
+            exists: !whole || target.is_some(),
+            addresses: BTreeSet::new(),
+            name: target,
+        })
     }
 }
 
 impl Directory for Zone {
     fn holders(&self, name: &str) -> impl Iterator<Item = &Named> {
-        self.by_name.get(name).into_iter().flatten().map(Arc::as_ref)
+        self.by_name
+            .get(name)
+            .into_iter()
+            .flatten()
+            .map(Arc::as_ref)
     }
 
     fn has_namespace(&self, namespace: &str) -> bool {
@@ -214,11 +288,17 @@ impl Directory for Zone {
     }
 }
 
-/// Returns the addresses of containers that share a name. Those on unreachable hosts, and then those that are not ready,
-/// are omitted unless no others exist: clients cope better with a timeout than with NXDOMAIN, and the members of a
-/// cluster must find each other before they become healthy.
+/// Returns the addresses of containers that share a name. Those on unreachable hosts, and then
+/// those that are not ready, are omitted unless no others exist: clients cope better with a timeout
+/// than with NXDOMAIN, and the members of a cluster must find each other before they become
+/// healthy.
 fn best_addresses(containers: &[&Named], unreachable: &BTreeSet<PeerName>) -> BTreeSet<IpAddr> {
-    let rank = |one: &Named| (!unreachable.contains(&one.peer), one.registration.health.is_ready());
+    let rank = |one: &Named| {
+        (
+            !unreachable.contains(&one.peer),
+            one.registration.health.is_ready(),
+        )
+    };
     let best = containers.iter().map(|one| rank(one)).max();
     let chosen = containers.iter().filter(|one| Some(rank(one)) == best);
     chosen.flat_map(|one| &one.addresses).copied().collect()
@@ -227,11 +307,16 @@ fn best_addresses(containers: &[&Named], unreachable: &BTreeSet<PeerName>) -> BT
 /// The inverse of [`Named::address_name`].
 fn address_in(name: &str) -> Option<IpAddr> {
     let digits = name.strip_prefix("ip-")?;
-    [".", ":"].into_iter().find_map(|separator| digits.replace('-', separator).parse().ok())
+    [".", ":"]
+        .into_iter()
+        .find_map(|separator| digits.replace('-', separator).parse().ok())
 }
 
 fn insert<K: Ord>(index: &mut BTreeMap<K, Holders>, key: K, container: &Arc<Named>) {
-    index.entry(key).or_insert_with(|| Vec::with_capacity(1)).push(Arc::clone(container));
+    index
+        .entry(key)
+        .or_insert_with(|| Vec::with_capacity(1))
+        .push(Arc::clone(container));
 }
 
 fn remove<K: Ord>(index: &mut BTreeMap<K, Holders>, key: &K, container: &Arc<Named>) {
@@ -261,20 +346,33 @@ mod tests {
     }
 
     fn within(namespace: Option<&str>) -> Scope<'_> {
-        Scope { namespace, network: None }
+        Scope {
+            namespace,
+            network: None,
+        }
     }
 
     fn in_docker(names: &[&str], aliases: &[&str], health: Health, address: &str) -> Named {
         let aliases = aliases.iter().map(ToString::to_string).collect();
-        let registration =
-            Registration { aliases, network: Some("front".to_owned()), health, ..Registration::default() };
-        Named { registration, ..container(names, address) }
+        let registration = Registration {
+            aliases,
+            network: Some("front".to_owned()),
+            health,
+            ..Registration::default()
+        };
+        Named {
+            registration,
+            ..container(names, address)
+        }
     }
 
     #[test]
     fn a_container_that_is_not_ready_keeps_only_the_names_that_no_ready_one_has() {
         let mut zone = Zone::default();
-        zone.replace(ONE, vec![in_docker(&["web", "a"], &[], Health::Starting, "10.32.0.1")]);
+        zone.replace(
+            ONE,
+            vec![in_docker(&["web", "a"], &[], Health::Starting, "10.32.0.1")],
+        );
         assert_eq!(addresses(&zone, "web"), ["10.32.0.1"]);
         zone.replace(TWO, vec![container(&["web"], "10.40.0.1")]);
         assert_eq!(addresses(&zone, "web"), ["10.40.0.1"]);
@@ -285,54 +383,117 @@ mod tests {
     fn an_alias_resolves_in_its_namespace_and_on_its_network_and_captures_nothing_elsewhere() {
         let mut zone = Zone::default();
         let aliases = ["example.com", "db.bank"];
-        zone.replace(ONE, vec![in_docker(&["web.shop"], &aliases, Health::Ready, "10.32.0.1")]);
+        zone.replace(
+            ONE,
+            vec![in_docker(
+                &["web.shop"],
+                &aliases,
+                Health::Ready,
+                "10.32.0.1",
+            )],
+        );
         zone.replace(TWO, vec![container(&["db.bank"], "10.40.0.1")]);
-        let found = |name, scope| zone.find(name, scope).map(|found| format!("{:?}", found.addresses));
-        let neighbour = Scope { namespace: Some("blog"), network: Some("front") };
+        let found = |name, scope| {
+            zone.find(name, scope)
+                .map(|found| format!("{:?}", found.addresses))
+        };
+        let neighbour = Scope {
+            namespace: Some("blog"),
+            network: Some("front"),
+        };
         for name in ["example.com", "web", "web.front", "example.com.front"] {
             assert_eq!(found(name, neighbour).unwrap(), "{10.32.0.1}", "{name}");
             assert_eq!(found(name, within(Some("blog"))), None, "{name}");
         }
-        assert_eq!(found("example.com", within(Some("shop"))).unwrap(), "{10.32.0.1}");
-        assert_eq!(found("example.com.shop.weft.internal", within(None)).unwrap(), "{10.32.0.1}");
+        assert_eq!(
+            found("example.com", within(Some("shop"))).unwrap(),
+            "{10.32.0.1}"
+        );
+        assert_eq!(
+            found("example.com.shop.weft.internal", within(None)).unwrap(),
+            "{10.32.0.1}"
+        );
         assert_eq!(found("db.bank", neighbour).unwrap(), "{10.40.0.1}");
     }
 
     #[test]
     fn a_reverse_name_leads_back_to_its_container_alone() {
         let mut zone = Zone::default();
-        let node = |own, address| in_docker(&["node.shop", own], &["twin"], Health::Starting, address);
+        let node =
+            |own, address| in_docker(&["node.shop", own], &["twin"], Health::Starting, address);
         let master = in_docker(&["m.shop"], &["master.example"], Health::Ready, "10.32.0.3");
-        zone.replace(ONE, vec![node("first.shop", "10.32.0.1"), container(&["web"], "10.32.0.2"), master]);
-        zone.replace(TWO, vec![node("second.shop", "10.40.0.1"), container(&["web"], "10.40.0.2")]);
-        for (last, expected) in [(1, "first.shop"), (2, "ip-10-32-0-2"), (3, "master.example.shop")] {
-            let name =
-                zone.find(&format!("{last}.0.32.10.in-addr.arpa"), within(None)).unwrap().name.unwrap();
+        zone.replace(
+            ONE,
+            vec![
+                node("first.shop", "10.32.0.1"),
+                container(&["web"], "10.32.0.2"),
+                master,
+            ],
+        );
+        zone.replace(
+            TWO,
+            vec![
+                node("second.shop", "10.40.0.1"),
+                container(&["web"], "10.40.0.2"),
+            ],
+        );
+        for (last, expected) in [
+            (1, "first.shop"),
+            (2, "ip-10-32-0-2"),
+            (3, "master.example.shop"),
+        ] {
+            let name = zone
+                .find(&format!("{last}.0.32.10.in-addr.arpa"), within(None))
+                .unwrap()
+                .name
+                .unwrap();
             assert_eq!(name, format!("{expected}.weft.internal"));
             assert_eq!(addresses(&zone, &name), [format!("10.32.0.{last}")]);
         }
     }
 
     fn addresses(zone: &Zone, name: &str) -> Vec<String> {
-        zone.find(name, within(None)).unwrap().addresses.iter().map(ToString::to_string).collect()
+        zone.find(name, within(None))
+            .unwrap()
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn containers_of_several_hosts_share_a_name_until_they_are_gone() {
         let mut zone = Zone::new(vec!["10.32.0.0/12".parse().unwrap()]);
-        zone.replace(ONE, vec![container(&["web", "a"], "10.32.0.1"), container(&["web"], "10.32.0.2")]);
+        zone.replace(
+            ONE,
+            vec![
+                container(&["web", "a"], "10.32.0.1"),
+                container(&["web"], "10.32.0.2"),
+            ],
+        );
         zone.replace(TWO, vec![container(&["web"], "10.40.0.1")]);
-        assert_eq!(addresses(&zone, "web.weft.internal"), ["10.32.0.1", "10.32.0.2", "10.40.0.1"]);
+        assert_eq!(
+            addresses(&zone, "web.weft.internal"),
+            ["10.32.0.1", "10.32.0.2", "10.40.0.1"]
+        );
         assert_eq!(addresses(&zone, "a"), ["10.32.0.1"], "without the domain");
         assert_eq!(
-            zone.find("1.0.32.10.in-addr.arpa", within(None)).unwrap().name.unwrap(),
+            zone.find("1.0.32.10.in-addr.arpa", within(None))
+                .unwrap()
+                .name
+                .unwrap(),
             "a.weft.internal"
         );
         zone.replace(ONE, vec![container(&["a"], "10.32.0.1")]);
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.40.0.1"]);
         zone.replace(TWO, Vec::<Named>::new());
         assert!(!zone.find("web.weft.internal", within(None)).unwrap().exists);
-        assert!(!zone.find("1.0.40.10.in-addr.arpa", within(None)).unwrap().exists);
+        assert!(
+            !zone
+                .find("1.0.40.10.in-addr.arpa", within(None))
+                .unwrap()
+                .exists
+        );
     }
 
     #[test]
@@ -342,19 +503,37 @@ mod tests {
         zone.replace(TWO, vec![container(&["web"], "10.32.0.1")]);
         zone.replace(ONE, Vec::<Named>::new());
         assert_eq!(addresses(&zone, "web.weft.internal"), ["10.32.0.1"]);
-        assert_eq!(zone.find("1.0.32.10.in-addr.arpa", within(None)).unwrap().zone, "1.0.32.10.in-addr.arpa");
+        assert_eq!(
+            zone.find("1.0.32.10.in-addr.arpa", within(None))
+                .unwrap()
+                .zone,
+            "1.0.32.10.in-addr.arpa"
+        );
     }
 
     #[test]
     fn a_namespace_cannot_shadow_other_namespaces_or_external_names() {
         let mut zone = Zone::default();
-        zone.replace(ONE, vec![container(&["db.shop"], "10.32.0.1"), container(&["db"], "10.32.0.2")]);
-        zone.replace(TWO, vec![container(&["db.com", "example.com"], "10.40.0.1")]);
+        zone.replace(
+            ONE,
+            vec![
+                container(&["db.shop"], "10.32.0.1"),
+                container(&["db"], "10.32.0.2"),
+            ],
+        );
+        zone.replace(
+            TWO,
+            vec![container(&["db.com", "example.com"], "10.40.0.1")],
+        );
         let found = |name, namespace| {
-            zone.find(name, within(namespace)).map(|found| format!("{:?}", found.addresses))
+            zone.find(name, within(namespace))
+                .map(|found| format!("{:?}", found.addresses))
         };
         assert_eq!(found("db", Some("shop")).unwrap(), "{10.32.0.1}");
-        assert_eq!(found("db.shop.weft.internal", Some("com")).unwrap(), "{10.32.0.1}");
+        assert_eq!(
+            found("db.shop.weft.internal", Some("com")).unwrap(),
+            "{10.32.0.1}"
+        );
         assert_eq!(found("db", None).unwrap(), "{10.32.0.2}");
         assert_eq!(found("example", Some("shop")), None);
         assert_eq!(found("example.com", Some("shop")), None);
@@ -364,27 +543,49 @@ mod tests {
     fn a_name_with_its_namespace_resolves_without_the_domain() {
         let mut zone = Zone::default();
         let names = ["web.shop", "docker.io", "vault.internal"];
-        zone.replace(ONE, names.map(|name| container(&[name], "10.32.0.1")).to_vec());
+        zone.replace(
+            ONE,
+            names.map(|name| container(&[name], "10.32.0.1")).to_vec(),
+        );
         let finds = |name, namespace| {
-            zone.find(name, within(namespace)).is_some_and(|found| found.addresses.len() == 1)
+            zone.find(name, within(namespace))
+                .is_some_and(|found| found.addresses.len() == 1)
         };
-        assert!([None, Some("shop"), Some("blog")].into_iter().all(|namespace| finds("web.shop", namespace)));
+        assert!(
+            [None, Some("shop"), Some("blog")]
+                .into_iter()
+                .all(|namespace| finds("web.shop", namespace))
+        );
         assert!(finds("docker.io", Some("io")));
         for external in ["other.shop", "www.web.shop", "docker.io", "vault.internal"] {
-            assert_eq!(zone.find(external, within(Some("shop"))), None, "{external}");
+            assert_eq!(
+                zone.find(external, within(Some("shop"))),
+                None,
+                "{external}"
+            );
         }
     }
 
     #[test]
     fn the_zone_is_not_authoritative_for_other_names() {
         let zone = Zone::new(vec!["10.32.0.0/12".parse().unwrap()]);
-        for other in
-            ["example.com", "web", "myweft.internal", "internal", "10.in-addr.arpa", "1.0.0.127.in-addr.arpa"]
-        {
+        for other in [
+            "example.com",
+            "web",
+            "myweft.internal",
+            "internal",
+            "10.in-addr.arpa",
+            "1.0.0.127.in-addr.arpa",
+        ] {
             assert_eq!(zone.find(other, within(None)), None, "{other}");
         }
         assert!(zone.find("weft.internal", within(None)).unwrap().exists);
-        assert!(zone.find("32.10.in-addr.arpa", within(None)).unwrap().exists, "there are names below it");
+        assert!(
+            zone.find("32.10.in-addr.arpa", within(None))
+                .unwrap()
+                .exists,
+            "there are names below it"
+        );
         assert!(!zone.find("a.b.weft.internal", within(None)).unwrap().exists);
     }
 }

@@ -1,4 +1,5 @@
-//! Inclusive ranges of IPv4 addresses. The bounds are inclusive so that even 0.0.0.0/0 fits into two `u32` values.
+//! Inclusive ranges of IPv4 addresses. The bounds are inclusive so that even 0.0.0.0/0 fits into
+//! two `u32` values.
 
 use std::{fmt, net::Ipv4Addr, ops::RangeInclusive};
 
@@ -14,7 +15,10 @@ pub struct Span {
 
 impl Span {
     /// The entire IPv4 address space.
-    pub const ALL: Self = Self { first: 0, last: u32::MAX };
+    pub const ALL: Self = Self {
+        first: 0,
+        last: u32::MAX,
+    };
 
     /// Creates the span `first..=last`; `None` if it would be empty.
     pub fn new(first: u32, last: u32) -> Option<Self> {
@@ -23,7 +27,10 @@ impl Span {
 
     /// Creates a span with one address.
     pub fn single(address: u32) -> Self {
-        Self { first: address, last: address }
+        Self {
+            first: address,
+            last: address,
+        }
     }
 
     /// The lowest address.
@@ -56,28 +63,38 @@ impl Span {
         Self::new(self.first.max(other.first), self.last.min(other.last))
     }
 
-    /// The span without its first and last address, which are the network and broadcast addresses of a subnet.
+    /// The span without its first and last address, which are the network and broadcast addresses
+    /// of a subnet.
     pub fn interior(self) -> Option<Self> {
         Self::new(self.first.checked_add(1)?, self.last.checked_sub(1)?)
     }
 
-    /// The highest aligned CIDR block of `size` addresses inside the span, if any. `size` must be a power of two.
+    /// The highest aligned CIDR block of `size` addresses inside the span, if any. `size` must be a
+    /// power of two.
     pub fn highest_block(self, size: u64) -> Option<Self> {
         let end = (u64::from(self.last) + 1) / size * size;
-        let first = end.checked_sub(size).filter(|first| *first >= u64::from(self.first))?;
+        let first = end
+            .checked_sub(size)
+            .filter(|first| *first >= u64::from(self.first))?;
         Self::new(u32::try_from(first).ok()?, u32::try_from(end - 1).ok()?)
     }
 
     /// The lower and the upper half; `None` if there is only one address.
     pub fn halves(self) -> Option<(Self, Self)> {
         let middle = self.first + (self.last - self.first) / 2;
-        Some((Self::new(self.first, middle)?, Self::new(middle.checked_add(1)?, self.last)?))
+        Some((
+            Self::new(self.first, middle)?,
+            Self::new(middle.checked_add(1)?, self.last)?,
+        ))
     }
 }
 
 impl From<Ipv4Net> for Span {
     fn from(net: Ipv4Net) -> Self {
-        Self { first: net.network().into(), last: net.broadcast().into() }
+        Self {
+            first: net.network().into(),
+            last: net.broadcast().into(),
+        }
     }
 }
 
@@ -92,7 +109,12 @@ impl fmt::Display for Span {
         if self.first == self.last {
             return write!(f, "{}", Ipv4Addr::from(self.first));
         }
-        write!(f, "{}-{}", Ipv4Addr::from(self.first), Ipv4Addr::from(self.last))
+        write!(
+            f,
+            "{}-{}",
+            Ipv4Addr::from(self.first),
+            Ipv4Addr::from(self.last)
+        )
     }
 }
 
@@ -111,7 +133,10 @@ mod tests {
         assert_eq!(span(1, 62).highest_block(16), Some(span(32, 47)));
         assert_eq!(span(5, 5).highest_block(1), Some(span(5, 5)));
         assert_eq!(span(5, 5).highest_block(2), None);
-        assert_eq!(span(0, u32::MAX).highest_block(1 << 32), Some(span(0, u32::MAX)));
+        assert_eq!(
+            span(0, u32::MAX).highest_block(1 << 32),
+            Some(span(0, u32::MAX))
+        );
         assert_eq!(span(1, u32::MAX).highest_block(1 << 32), None);
         assert_eq!(span(7, 8).highest_block(2), None);
     }

@@ -1,9 +1,9 @@
-//! The allocator: leases addresses to container IDs on this host, and requests more from other routers when it runs
-//! out.
+//! The allocator: leases addresses to container IDs on this host, and requests more from other
+//! routers when it runs out.
 //!
-//! No method blocks. A call that cannot succeed yet starts the necessary work and returns a transient error, and the
-//! caller retries it. After each round of calls, and whenever a member changes, the caller runs
-//! [`Allocator::advance`].
+//! No method blocks. A call that cannot succeed yet starts the necessary work and returns a
+//! transient error, and the caller retries it. After each round of calls, and whenever a member
+//! changes, the caller runs [`Allocator::advance`].
 
 mod departures;
 mod founding;
@@ -31,25 +31,29 @@ use super::{
     sharing::{self, Sharing},
 };
 
-/// Intervals of the periodic check for proactive grants. The short interval applies after a change, the long one
-/// otherwise.
+/// Intervals of the periodic check for proactive grants. The short interval applies after a change,
+/// the long one otherwise.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 const LONG_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum length of a container ID, in bytes.
 const ID_LIMIT: usize = 1024;
-/// The maximum number of leases on one host, all of which must fit into its record. A bridge has at most 1,023 ports.
+/// The maximum number of leases on one host, all of which must fit into its record. A bridge has at
+/// most 1,023 ports.
 const LEASE_LIMIT: usize = 10_000;
 
 /// What has changed since [`Allocator::take_changes`] was last called.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
-    /// The snapshot must be on disk before the caller replies to a request or publishes the record entries.
+    /// The snapshot must be on disk before the caller replies to a request or publishes the record
+    /// entries.
     pub must_save: bool,
-    /// The snapshot has changed, but saving it is optional: the peers' records would restore the change after a crash.
+    /// The snapshot has changed, but saving it is optional: the peers' records would restore the
+    /// change after a crash.
     pub may_save: bool,
 }
 
-/// The IPAM state machine of one router. It tracks address ownership and leases addresses to containers.
+/// The IPAM state machine of one router. It tracks address ownership and leases addresses to
+/// containers.
 #[derive(Clone, Debug)]
 pub struct Allocator {
     config: AllocatorConfig,
@@ -58,7 +62,8 @@ pub struct Allocator {
     rng: Xoshiro256PlusPlus,
     members: Members,
     election: Election,
-    /// When to stop attempting the ring bootstrap. Each call that fails for lack of a ring postpones this deadline.
+    /// When to stop attempting the ring bootstrap. Each call that fails for lack of a ring
+    /// postpones this deadline.
     needed_until: Option<Instant>,
     /// The ring and this router's published segments; `None` before ring bootstrap.
     ownership: Option<Ownership>,
@@ -78,7 +83,13 @@ pub struct Allocator {
 
 impl Allocator {
     /// Creates an allocator without a ring or leases. `seed` seeds its random number generator.
-    pub fn new(config: AllocatorConfig, me: PeerName, nickname: String, seed: u64, now: Instant) -> Self {
+    pub fn new(
+        config: AllocatorConfig,
+        me: PeerName,
+        nickname: String,
+        seed: u64,
+        now: Instant,
+    ) -> Self {
         Self {
             me,
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
@@ -108,20 +119,35 @@ impl Allocator {
         if saved.me != self.me {
             return Err(RestoreError::OtherPeer(saved.me));
         }
-        saved.leases.iter().for_each(|(address, id)| self.pool.lease(id, *address));
+        saved
+            .leases
+            .iter()
+            .for_each(|(address, id)| self.pool.lease(id, *address));
         (self.election.cluster, self.election.range_changed) = (saved.cluster, saved.range_changed);
-        saved.abandoned.iter().for_each(|address| self.pool.abandon((*address).into()));
+        saved
+            .abandoned
+            .iter()
+            .for_each(|address| self.pool.abandon((*address).into()));
         let is_widened = saved.range != self.config.range;
         if !self.config.range.contains(&saved.range) || is_widened && saved.cluster.is_none() {
             self.election.range_changed |= saved.cluster.is_some();
-            return Err(RestoreError::OtherRange { saved: saved.range, configured: self.config.range });
+            return Err(RestoreError::OtherRange {
+                saved: saved.range,
+                configured: self.config.range,
+            });
         }
-        if !saved.ring.iter().chain(&saved.declaration).all(|segment| segment.is_valid(self.range())) {
+        if !saved
+            .ring
+            .iter()
+            .chain(&saved.declaration)
+            .all(|segment| segment.is_valid(self.range()))
+        {
             return Err(RestoreError::Damaged);
         }
         (self.election.vote, self.election.voters) = (saved.vote, saved.voters);
-        self.ownership =
-            saved.cluster.map(|cluster| Ownership::new(self.me, cluster, &saved.ring, &saved.declaration));
+        self.ownership = saved
+            .cluster
+            .map(|cluster| Ownership::new(self.me, cluster, &saved.ring, &saved.declaration));
         if let Some(ownership) = self.ownership.as_mut().filter(|_| is_widened) {
             ownership.widen(saved.range.into(), self.config.range.into());
             self.changes.must_save = true;
@@ -138,16 +164,30 @@ impl Allocator {
             range: self.config.range,
             cluster: self.cluster(),
             range_changed: self.election.range_changed,
-            ring: ownership.map(|ownership| ownership.ring().segments()).unwrap_or_default(),
+            ring: ownership
+                .map(|ownership| ownership.ring().segments())
+                .unwrap_or_default(),
             declaration: ownership.map(Ownership::declaration).unwrap_or_default(),
-            leases: self.pool.leases.iter().map(|(id, address)| (address, id.to_owned())).collect(),
-            abandoned: self.pool.abandoned.iter().copied().map(Ipv4Addr::from).collect(),
+            leases: self
+                .pool
+                .leases
+                .iter()
+                .map(|(id, address)| (address, id.to_owned()))
+                .collect(),
+            abandoned: self
+                .pool
+                .abandoned
+                .iter()
+                .copied()
+                .map(Ipv4Addr::from)
+                .collect(),
             vote: self.election.vote.clone(),
             voters: self.election.voters.clone(),
         }
     }
 
-    /// The entries for this router's gossip record. Publish them only after the matching snapshot is on disk.
+    /// The entries for this router's gossip record. Publish them only after the matching snapshot
+    /// is on disk.
     pub fn published(&self) -> AllocatorEntries {
         let summary = AllocatorSummary {
             range: self.config.range,
@@ -156,7 +196,11 @@ impl Allocator {
             vote: self.is_voter().then(|| self.election.vote.clone()),
             awaited: self.election.awaited.clone(),
         };
-        let segments = self.ownership.as_ref().map(Ownership::published).unwrap_or_default();
+        let segments = self
+            .ownership
+            .as_ref()
+            .map(Ownership::published)
+            .unwrap_or_default();
         AllocatorEntries {
             summary,
             segments,
@@ -181,10 +225,14 @@ impl Allocator {
         }
     }
 
-    /// Learns from a record of an earlier run what this router has granted. After its state was lost or rolled back, it
-    /// would not believe the member that has received the addresses.
+    /// Learns from a record of an earlier run what this router has granted. After its state was
+    /// lost or rolled back, it would not believe the member that has received the addresses.
     pub fn recall(&mut self, former: AllocatorEntries, now: Instant) {
-        let AllocatorEntries { summary, mut segments, .. } = former;
+        let AllocatorEntries {
+            summary,
+            mut segments,
+            ..
+        } = former;
         if summary.range == self.config.range {
             segments.retain(|segment| segment.assignment.owner != self.me);
             self.recalled.merge(&segments);
@@ -192,23 +240,23 @@ impl Allocator {
         }
     }
 
-    /// Sets how far the router has started. While it waits for its peers, it gives out no address: it may have been
-    /// removed while it was down, and may lack records that list addresses.
+    /// Sets how far the router has started. While it waits for its peers, it gives out no address:
+    /// it may have been removed while it was down, and may lack records that list addresses.
     pub fn set_startup(&mut self, startup: Startup, now: Instant) {
         if std::mem::replace(&mut self.startup, startup) != startup {
             self.due = now;
         }
     }
 
-    /// Allocates an address in the subnet `within`, by default the whole range. Returns the address that `id` already
-    /// has there, or else the lowest free one outside the [static block](crate::static_block).
-    /// Recently released addresses come after the others, and those that a
-    /// removed host used come after those of all reachable owners.
+    /// Allocates an address in the subnet `within`, by default the whole range. Returns the address
+    /// that `id` already has there, or else the lowest free one outside the
+    /// [static block](crate::static_block). Recently released addresses come after the others, and
+    /// those that a removed host used come after those of all reachable owners.
     ///
     /// # Errors
-    /// [`IpamError::NotReady`] and [`IpamError::Waiting`] are transient, and the caller should retry.
-    /// [`IpamError::Exhausted`] if no owner has a free address in the subnet. [`IpamError::Refused`] if the ID or the
-    /// subnet is invalid.
+    /// [`IpamError::NotReady`] and [`IpamError::Waiting`] are transient, and the caller should
+    /// retry. [`IpamError::Exhausted`] if no owner has a free address in the subnet.
+    /// [`IpamError::Refused`] if the ID or the subnet is invalid.
     pub fn allocate(
         &mut self,
         id: &str,
@@ -229,14 +277,19 @@ impl Allocator {
         Ok(address.into())
     }
 
-    /// Leases specific addresses to `id`, either all or none. Addresses outside the range are recorded without
-    /// consulting the ring.
+    /// Leases specific addresses to `id`, either all or none. Addresses outside the range are
+    /// recorded without consulting the ring.
     ///
     /// # Errors
-    /// [`IpamError::NotReady`] and [`IpamError::Waiting`] are transient, and the caller should retry.
-    /// [`IpamError::InUseHere`] if another local ID has an address. [`IpamError::Refused`] if an address is in use on
-    /// another host, or an argument is invalid.
-    pub fn claim(&mut self, id: &str, addresses: &[Ipv4Addr], now: Instant) -> Result<(), IpamError> {
+    /// [`IpamError::NotReady`] and [`IpamError::Waiting`] are transient, and the caller should
+    /// retry. [`IpamError::InUseHere`] if another local ID has an address. [`IpamError::Refused`]
+    /// if an address is in use on another host, or an argument is invalid.
+    pub fn claim(
+        &mut self,
+        id: &str,
+        addresses: &[Ipv4Addr],
+        now: Instant,
+    ) -> Result<(), IpamError> {
         check_id(id)?;
         let range = self.config.range;
         for address in addresses.iter().copied() {
@@ -246,7 +299,9 @@ impl Allocator {
                 )));
             }
             match self.pool.leases.lessee(address) {
-                Some(lessee) if lessee != id => return Err(IpamError::InUseHere(address, lessee.to_owned())),
+                Some(lessee) if lessee != id => {
+                    return Err(IpamError::InUseHere(address, lessee.to_owned()));
+                }
                 Some(_) => continue,
                 None => self.check_room()?,
             }
@@ -256,12 +311,14 @@ impl Allocator {
                 self.obtain(address, now)?;
             }
         }
-        addresses.iter().for_each(|address| self.adopt(id, *address, now));
+        addresses
+            .iter()
+            .for_each(|address| self.adopt(id, *address, now));
         Ok(())
     }
 
-    /// Records that a running container uses an address. If another router owns the address, the allocator claims it
-    /// from that router, unless an older lease keeps it.
+    /// Records that a running container uses an address. If another router owns the address, the
+    /// allocator claims it from that router, unless an older lease keeps it.
     pub fn adopt(&mut self, id: &str, address: Ipv4Addr, now: Instant) {
         if self.pool.leases.lessee(address) == Some(id) {
             return;
@@ -282,9 +339,14 @@ impl Allocator {
         self.pool.reserved.len()
     }
 
-    /// Releases one address of an ID, or all its addresses if `address` is `None`. An unknown ID is ignored.
+    /// Releases one address of an ID, or all its addresses if `address` is `None`. An unknown ID is
+    /// ignored.
     pub fn release(&mut self, id: &str, address: Option<Ipv4Addr>, now: Instant) {
-        let held = self.pool.leases.of(id).filter(|held| address.is_none_or(|address| address == *held));
+        let held = self
+            .pool
+            .leases
+            .of(id)
+            .filter(|held| address.is_none_or(|address| address == *held));
         for address in held.collect::<Vec<_>>() {
             self.pool.release(address);
             self.changed(now);
@@ -302,7 +364,8 @@ impl Allocator {
         self.due = now;
     }
 
-    /// Checks that addresses can be allocated, and requests a ring bootstrap if there is no ring yet.
+    /// Checks that addresses can be allocated, and requests a ring bootstrap if there is no ring
+    /// yet.
     ///
     /// # Errors
     /// [`IpamError::NotReady`] if there is no ring.
@@ -315,25 +378,39 @@ impl Allocator {
 
     fn check_caught_up(&self) -> Result<(), IpamError> {
         if self.startup.catch_up.is_waiting() {
-            return Err(IpamError::Waiting("IPAM to synchronise with its peers".to_owned()));
+            return Err(IpamError::Waiting(
+                "IPAM to synchronise with its peers".to_owned(),
+            ));
         }
         Ok(())
     }
 
-    /// Requests addresses from the routers that own them. Returns an error that describes the progress of the query.
+    /// Requests addresses from the routers that own them. Returns an error that describes the
+    /// progress of the query.
     fn ask(&mut self, goal: Goal, now: Instant) -> IpamError {
         let waiting = |text: &str| IpamError::Waiting(text.to_owned());
-        let Some(ownership) = &self.ownership else { return self.request_bootstrap(now) };
+        let Some(ownership) = &self.ownership else {
+            return self.request_bootstrap(now);
+        };
         let before = self.queries.published();
-        let progress = self.queries.ask(self.me, goal, (ownership, &self.members), &mut self.rng, now);
+        let progress = self.queries.ask(
+            self.me,
+            goal,
+            (ownership, &self.members),
+            &mut self.rng,
+            now,
+        );
         if matches!(progress, Progress::Denied) || self.queries.published() != before {
             self.due = now;
         }
         match (progress, goal) {
             (Progress::Denied, Goal::Within(subnet)) => IpamError::Exhausted(subnet),
-            (Progress::Denied, Goal::Exactly(number)) => {
-                self.in_use(number, self.pool.keeper(number).or(ownership.ring().owner_of(number)))
-            }
+            (Progress::Denied, Goal::Exactly(number)) => self.in_use(
+                number,
+                self.pool
+                    .keeper(number)
+                    .or(ownership.ring().owner_of(number)),
+            ),
             (Progress::Waiting { unreachable, asked }, _) => {
                 let awaited = Vec::from_iter(self.awaited_in(goal.span()));
                 if !awaited.is_empty() {
@@ -344,19 +421,29 @@ impl Allocator {
                 }
                 if let (Goal::Exactly(number), [_]) = (goal, &unreachable[..]) {
                     return waiting(&format!(
-                        "{} (unreachable, owns {}): start that host, or run `weft peer remove` if it is gone for good",
+                        "{} (unreachable, owns {}): start that host, or run `weft peer remove` if \
+                         it is gone for good",
                         self.names(&unreachable),
                         Ipv4Addr::from(number)
                     ));
                 }
-                let verb = if unreachable.len() == 1 { "owns" } else { "own" };
-                let silent =
-                    format!("{} (unreachable, {verb} addresses that may be free)", self.names(&unreachable));
+                let verb = if unreachable.len() == 1 {
+                    "owns"
+                } else {
+                    "own"
+                };
+                let silent = format!(
+                    "{} (unreachable, {verb} addresses that may be free)",
+                    self.names(&unreachable)
+                );
                 match (unreachable.is_empty(), asked.is_empty()) {
                     (true, true) => waiting("the ring segments of the other peers"),
                     (true, false) => waiting(&format!("an answer from {}", self.names(&asked))),
                     (false, true) => waiting(&silent),
-                    (false, false) => waiting(&format!("{silent}, or an answer from {}", self.names(&asked))),
+                    (false, false) => waiting(&format!(
+                        "{silent}, or an answer from {}",
+                        self.names(&asked)
+                    )),
                 }
             }
         }
@@ -365,7 +452,9 @@ impl Allocator {
     /// Formats the nicknames of routers as a comma-separated list, for error messages.
     fn names(&self, routers: &[PeerName]) -> String {
         let name = |router: &PeerName| {
-            self.members.nickname(*router).map_or_else(|| router.to_string(), str::to_owned)
+            self.members
+                .nickname(*router)
+                .map_or_else(|| router.to_string(), str::to_owned)
         };
         routers.iter().map(name).collect::<Vec<_>>().join(", ")
     }
@@ -375,7 +464,8 @@ impl Allocator {
         self.due
     }
 
-    /// Runs the state machine if it is due. Returns whether it ran, in which case pending calls should be retried.
+    /// Runs the state machine if it is due. Returns whether it ran, in which case pending calls
+    /// should be retried.
     pub fn advance(&mut self, now: Instant) -> bool {
         if now < self.due {
             return false;
@@ -398,8 +488,8 @@ impl Allocator {
         self.claim_unowned(now);
         self.request_block(now);
         self.queries.close(&self.pool, now);
-        // Pending local calls get new addresses first. Otherwise two routers that want the same address would pass it
-        // back and forth for ever.
+        // Pending local calls get new addresses first. Otherwise two routers that want the same
+        // address would pass it back and forth for ever.
         if has_gained {
             self.answers.denied.clear();
         } else {
@@ -407,21 +497,32 @@ impl Allocator {
         }
         self.changes.must_save |= promises(self) != before;
         let timers = [self.needed_until].into_iter();
-        let timers = timers.chain(self.election.timers()).chain(self.queries.timers());
-        let next = timers.flatten().filter(|at| *at > now).fold(self.next_check, Instant::min);
+        let timers = timers
+            .chain(self.election.timers())
+            .chain(self.queries.timers());
+        let next = timers
+            .flatten()
+            .filter(|at| *at > now)
+            .fold(self.next_check, Instant::min);
         self.due = if has_gained { now } else { next };
         true
     }
 
-    /// Merges the peers' published segments into the ring, and republishes those that no record lists.
+    /// Merges the peers' published segments into the ring, and republishes those that no record
+    /// lists.
     fn follow_records(&mut self) {
-        let Some(ownership) = &mut self.ownership else { return };
+        let Some(ownership) = &mut self.ownership else {
+            return;
+        };
         self.changes.may_save |= ownership.follow(&self.members, &self.recalled.segments());
         ownership.update_reminders(&self.members);
     }
 
     fn owned(&self) -> Vec<Span> {
-        self.ownership.as_ref().map(|ownership| ownership.ring().owned(self.me)).unwrap_or_default()
+        self.ownership
+            .as_ref()
+            .map(|ownership| ownership.ring().owned(self.me))
+            .unwrap_or_default()
     }
 
     fn refresh_pool(&mut self) {
@@ -430,26 +531,46 @@ impl Allocator {
 
     /// Requests a block in advance if this router has no free address, as after joining.
     fn request_block(&mut self, now: Instant) {
-        let Some(ownership) = &self.ownership else { return };
+        let Some(ownership) = &self.ownership else {
+            return;
+        };
         if sharing::needs_block(ownership, &self.members, &self.pool) {
             let goal = Goal::Within(self.config.range);
-            self.queries.ask(self.me, goal, (ownership, &self.members), &mut self.rng, now);
+            self.queries.ask(
+                self.me,
+                goal,
+                (ownership, &self.members),
+                &mut self.rng,
+                now,
+            );
         }
     }
 
-    /// Answers other routers' address queries, and runs the periodic maintenance (proactive grants).
+    /// Answers other routers' address queries, and runs the periodic maintenance (proactive
+    /// grants).
     fn give(&mut self, gives_blocks: bool, now: Instant) {
         let is_time = self.next_check <= now;
         if is_time {
             self.next_check = now + LONG_INTERVAL;
         }
-        let Some(ownership) = &mut self.ownership else { return };
-        self.answers.update(self.me, &self.members, (ownership, &mut self.pool), gives_blocks);
+        let Some(ownership) = &mut self.ownership else {
+            return;
+        };
+        self.answers.update(
+            self.me,
+            &self.members,
+            (ownership, &mut self.pool),
+            gives_blocks,
+        );
         if !is_time {
             return;
         }
-        let share =
-            gives_blocks.then(|| self.sharing.reserve(ownership, &self.members, &self.pool, now)).flatten();
+        let share = gives_blocks
+            .then(|| {
+                self.sharing
+                    .reserve(ownership, &self.members, &self.pool, now)
+            })
+            .flatten();
         if let Some((span, to)) = share {
             ownership.grant(span, self.me, to);
             self.pool.give_away(span);
@@ -467,20 +588,26 @@ impl Allocator {
 /// Checks that a requested subnet lies inside the range and has usable addresses.
 fn checked_subnet(subnet: Ipv4Net, range: Ipv4Net) -> Result<Ipv4Net, IpamError> {
     if !range.contains(&subnet) {
-        return Err(IpamError::Refused(format!("{subnet} is not inside the range {range}")));
+        return Err(IpamError::Refused(format!(
+            "{subnet} is not inside the range {range}"
+        )));
     }
     if Span::from(subnet).interior().is_none() {
-        return Err(IpamError::Refused(format!("subnet {subnet} has no usable host addresses")));
+        return Err(IpamError::Refused(format!(
+            "subnet {subnet} has no usable host addresses"
+        )));
     }
     Ok(subnet)
 }
 
 fn check_id(id: &str) -> Result<(), IpamError> {
     match id.len() {
-        0 => Err(IpamError::Refused("the container ID must not be empty".to_owned())),
+        0 => Err(IpamError::Refused(
+            "the container ID must not be empty".to_owned(),
+        )),
         1..=ID_LIMIT => Ok(()),
-        length => {
-            Err(IpamError::Refused(format!("container ID too long: {length} bytes, limit is {ID_LIMIT}")))
-        }
+        length => Err(IpamError::Refused(format!(
+            "container ID too long: {length} bytes, limit is {ID_LIMIT}"
+        ))),
     }
 }

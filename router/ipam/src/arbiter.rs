@@ -2,18 +2,20 @@
 //!
 //! Every router lists each address in use on its host as a [`Lease`]. Of the leases of one address:
 //!
-//! 1. The lease of a reachable router beats that of a silent one, which may belong to a host that no longer exists.
+//! 1. The lease of a reachable router beats that of a silent one, which may belong to a host that
+//!    no longer exists.
 //! 2. The older lease wins.
 //! 3. The lower peer name wins.
 //!
-//! The first rule has one exception. A lease that has yielded stays beaten while the older one is merely silent,
-//! because containers keep running when their router stops.
+//! The first rule has one exception. A lease that has yielded stays beaten while the older one is
+//! merely silent, because containers keep running when their router stops.
 //!
-//! A record from the directory file may be older than this router's own state, and may list leases that have ended.
-//! It counts as silent until its router is heard, and reserves no address.
+//! A record from the directory file may be older than this router's own state, and may list leases
+//! that have ended. It counts as silent until its router is heard, and reserves no address.
 //!
-//! The verdict compares only what the records say, never the local clock. Routers that have the same records and reach
-//! the same peers therefore agree, and a wrong clock can only change which lease loses.
+//! The verdict compares only what the records say, never the local clock. Routers that have the
+//! same records and reach the same peers therefore agree, and a wrong clock can only change which
+//! lease loses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -31,8 +33,9 @@ pub enum Lessee {
     Container,
     /// The host itself, on the bridge.
     Bridge,
-    /// Something that the router has not connected, such as a container of another CNI plugin. The kernel has no trace
-    /// of it, so the record holds its ID for a router that loses its state, unless the record has no room for it.
+    /// Something that the router has not connected, such as a container of another CNI plugin. The
+    /// kernel has no trace of it, so the record holds its ID for a router that loses its state,
+    /// unless the record has no room for it.
     External(Option<String>),
 }
 
@@ -65,7 +68,11 @@ pub enum Presence {
 impl Presence {
     /// The presence of a router whose record is not cached.
     pub fn of(is_reachable: bool) -> Self {
-        if is_reachable { Self::Reachable } else { Self::Silent }
+        if is_reachable {
+            Self::Reachable
+        } else {
+            Self::Silent
+        }
     }
 }
 
@@ -109,8 +116,14 @@ pub struct Arbiter {
 }
 
 impl Arbiter {
-    /// Replaces the leases of a router. Returns the other routers that have won or lost an address as a result.
-    pub fn set(&mut self, peer: PeerName, presence: Presence, leases: LeaseList) -> BTreeSet<PeerName> {
+    /// Replaces the leases of a router. Returns the other routers that have won or lost an address
+    /// as a result.
+    pub fn set(
+        &mut self,
+        peer: PeerName,
+        presence: Presence,
+        leases: LeaseList,
+    ) -> BTreeSet<PeerName> {
         let none = Listing::default();
         let before = self.listings.get(&peer).unwrap_or(&none);
         if before.presence == presence && before.leases == leases {
@@ -120,7 +133,9 @@ impl Arbiter {
             before.presence != presence || before.leases.get(address) != leases.get(address)
         };
         let changed = before.leases.keys().chain(leases.keys()).filter(differs);
-        let winners: BTreeMap<_, _> = changed.map(|address| (*address, self.winner(*address))).collect();
+        let winners: BTreeMap<_, _> = changed
+            .map(|address| (*address, self.winner(*address)))
+            .collect();
         for address in winners.keys().copied() {
             if leases.contains_key(&address) {
                 self.by_address.insert((address, peer));
@@ -137,8 +152,8 @@ impl Arbiter {
         for (address, former) in winners {
             self.changed.insert(address);
             let was_contested = self.contested.contains(&address);
-            let is_contested =
-                self.claims(address).count() > 1 || self.claims(address).any(|claim| claim.lease.has_yielded);
+            let is_contested = self.claims(address).count() > 1
+                || self.claims(address).any(|claim| claim.lease.has_yielded);
             if is_contested {
                 self.contested.insert(address);
             } else {
@@ -151,7 +166,12 @@ impl Arbiter {
                 tracing::debug!(%address, winner = winner.map(tracing::field::display), claims, "lease verdict");
             }
             if winner != former {
-                affected.extend(former.into_iter().chain(winner).filter(|other| *other != peer));
+                affected.extend(
+                    former
+                        .into_iter()
+                        .chain(winner)
+                        .filter(|other| *other != peer),
+                );
             }
         }
         affected
@@ -160,40 +180,63 @@ impl Arbiter {
     /// The leases of an address.
     pub fn claims(&self, address: Ipv4Addr) -> impl Iterator<Item = Claim<'_>> + Clone {
         let listed = self.by_address.range((address, PeerName::from_u64(0))..);
-        listed.take_while(move |(other, _)| *other == address).filter_map(move |(_, peer)| {
-            let Listing { presence, leases } = self.listings.get(peer)?;
-            Some(Claim { peer: *peer, presence: *presence, lease: leases.get(&address)? })
-        })
+        listed
+            .take_while(move |(other, _)| *other == address)
+            .filter_map(move |(_, peer)| {
+                let Listing { presence, leases } = self.listings.get(peer)?;
+                Some(Claim {
+                    peer: *peer,
+                    presence: *presence,
+                    lease: leases.get(&address)?,
+                })
+            })
     }
 
     /// The router that keeps an address; `None` if no record lists it.
     pub fn winner(&self, address: Ipv4Addr) -> Option<PeerName> {
         let claims = self.claims(address);
-        let first = claims.clone().min_by_key(|claim| (!claim.is_reachable(), claim.seniority()))?;
+        let first = claims
+            .clone()
+            .min_by_key(|claim| (!claim.is_reachable(), claim.seniority()))?;
         let has_won_before = |claim: &Claim<'_>| {
-            first.lease.has_yielded && !claim.lease.has_yielded && claim.lease.since < first.lease.since
+            first.lease.has_yielded
+                && !claim.lease.has_yielded
+                && claim.lease.since < first.lease.since
         };
-        Some(claims.filter(has_won_before).min_by_key(Claim::seniority).unwrap_or(first).peer)
+        Some(
+            claims
+                .filter(has_won_before)
+                .min_by_key(Claim::seniority)
+                .unwrap_or(first)
+                .peer,
+        )
     }
 
     /// Whether a router other than `peer` keeps an address.
     pub fn is_won_by_another(&self, address: Ipv4Addr, peer: PeerName) -> bool {
         // The usual case needs no search among the leases of the whole cluster.
-        let is_listed = self.listings.get(&peer).is_some_and(|listing| listing.leases.contains_key(&address));
+        let is_listed = self
+            .listings
+            .get(&peer)
+            .is_some_and(|listing| listing.leases.contains_key(&address));
         if is_listed && !self.contested.contains(&address) {
             return false;
         }
         self.winner(address).is_some_and(|winner| winner != peer)
     }
 
-    /// The addresses that have several leases, or a lease that has yielded to one that has since ended.
+    /// The addresses that have several leases, or a lease that has yielded to one that has since
+    /// ended.
     pub fn contested(&self) -> impl Iterator<Item = Ipv4Addr> + '_ {
         self.contested.iter().copied()
     }
 
     /// The addresses that a router's record lists.
     pub fn listed_by(&self, peer: PeerName) -> impl Iterator<Item = Ipv4Addr> + '_ {
-        self.listings.get(&peer).into_iter().flat_map(|listing| listing.leases.keys().copied())
+        self.listings
+            .get(&peer)
+            .into_iter()
+            .flat_map(|listing| listing.leases.keys().copied())
     }
 
     /// Returns the addresses whose leases have changed since the last call.
@@ -215,16 +258,30 @@ mod tests {
     }
 
     fn lease(since: u64, has_yielded: bool) -> LeaseList {
-        [(ADDRESS, Lease { since: Timestamp(since), lessee: Lessee::Container, has_yielded })].into()
+        [(
+            ADDRESS,
+            Lease {
+                since: Timestamp(since),
+                lessee: Lessee::Container,
+                has_yielded,
+            },
+        )]
+        .into()
     }
 
     #[test]
     fn the_older_lease_wins_and_then_the_lower_name() {
         let mut arbiter = Arbiter::default();
         arbiter.set(peer(1), Presence::Reachable, lease(20, false));
-        assert_eq!(arbiter.set(peer(3), Presence::Reachable, lease(10, false)), [peer(1)].into());
+        assert_eq!(
+            arbiter.set(peer(3), Presence::Reachable, lease(10, false)),
+            [peer(1)].into()
+        );
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(3)));
-        assert_eq!(arbiter.set(peer(2), Presence::Reachable, lease(10, false)), [peer(3)].into());
+        assert_eq!(
+            arbiter.set(peer(2), Presence::Reachable, lease(10, false)),
+            [peer(3)].into()
+        );
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(2)));
     }
 
@@ -234,7 +291,10 @@ mod tests {
         arbiter.set(peer(1), Presence::Silent, lease(10, false));
         arbiter.set(peer(2), Presence::Reachable, lease(20, false));
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(2)));
-        assert_eq!(arbiter.set(peer(1), Presence::Reachable, lease(10, false)), [peer(2)].into());
+        assert_eq!(
+            arbiter.set(peer(1), Presence::Reachable, lease(10, false)),
+            [peer(2)].into()
+        );
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(1)));
     }
 
@@ -244,8 +304,14 @@ mod tests {
         arbiter.set(peer(1), Presence::Silent, lease(10, false));
         arbiter.set(peer(2), Presence::Reachable, lease(20, true));
         assert_eq!(arbiter.winner(ADDRESS), Some(peer(1)));
-        assert_eq!(arbiter.set(peer(1), Presence::Silent, LeaseList::new()), [peer(2)].into());
-        assert_eq!((arbiter.winner(ADDRESS), arbiter.contested().count()), (Some(peer(2)), 1));
+        assert_eq!(
+            arbiter.set(peer(1), Presence::Silent, LeaseList::new()),
+            [peer(2)].into()
+        );
+        assert_eq!(
+            (arbiter.winner(ADDRESS), arbiter.contested().count()),
+            (Some(peer(2)), 1)
+        );
         arbiter.set(peer(2), Presence::Reachable, lease(20, false));
         assert_eq!(arbiter.contested().count(), 0);
     }

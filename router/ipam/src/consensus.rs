@@ -1,7 +1,8 @@
-//! Single-decree Paxos (Lamport, "Paxos Made Simple"), which decides the peers that share the initial ring.
+//! Single-decree Paxos (Lamport, "Paxos Made Simple"), which decides the peers that share the
+//! initial ring.
 //!
-//! Every voter saves and publishes one *vote*: the ballot that it has promised and the proposal that it has accepted.
-//! Votes are monotonic, so they can be read late, repeatedly or out of order.
+//! Every voter saves and publishes one *vote*: the ballot that it has promised and the proposal
+//! that it has accepted. Votes are monotonic, so they can be read late, repeatedly or out of order.
 //!
 //! ```text
 //! proposer                          voters
@@ -14,7 +15,8 @@
 use serde::Serialize;
 use weft_gossip::{ClusterId, PeerName};
 
-/// The maximum number of peers with a share of the initial ring. Other peers request addresses on demand.
+/// The maximum number of peers with a share of the initial ring. Other peers request addresses on
+/// demand.
 pub(crate) const SHARE_LIMIT: usize = 256;
 
 /// A Paxos proposal number. No two proposers have the same ballot.
@@ -38,7 +40,8 @@ pub struct Decree {
 /// What a voter has promised and accepted.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize)]
 pub struct Vote {
-    /// The highest ballot that the voter has promised. The voter accepts no proposal with a lower ballot.
+    /// The highest ballot that the voter has promised. The voter accepts no proposal with a lower
+    /// ballot.
     pub promised: Option<Ballot>,
     /// The last accepted proposal and its ballot.
     pub accepted: Option<(Ballot, Decree)>,
@@ -47,12 +50,17 @@ pub struct Vote {
 impl Vote {
     /// Opens a ballot higher than the last promised one.
     pub fn propose(&mut self, me: PeerName) {
-        let round = self.promised.map_or(1, |ballot| ballot.round.saturating_add(1));
-        self.promised = Some(Ballot { round, proposer: me });
+        let round = self
+            .promised
+            .map_or(1, |ballot| ballot.round.saturating_add(1));
+        self.promised = Some(Ballot {
+            round,
+            proposer: me,
+        });
     }
 
-    /// Acts as a Paxos acceptor: promises the ballot in another voter's vote and accepts its proposal, unless this
-    /// voter has already promised a higher ballot.
+    /// Acts as a Paxos acceptor: promises the ballot in another voter's vote and accepts its
+    /// proposal, unless this voter has already promised a higher ballot.
     pub fn follow(&mut self, other: &Self) {
         self.promised = self.promised.max(other.promised);
         let is_acceptable = |(ballot, decree): &&(Ballot, Decree)| {
@@ -65,14 +73,22 @@ impl Vote {
 
     /// The value that this voter has accepted in `ballot`, if any.
     pub fn accepted_in(&self, ballot: Ballot) -> Option<&Decree> {
-        self.accepted.as_ref().filter(|(accepted, _)| *accepted == ballot).map(|(_, decree)| decree)
+        self.accepted
+            .as_ref()
+            .filter(|(accepted, _)| *accepted == ballot)
+            .map(|(_, decree)| decree)
     }
 
-    /// Chooses the value to propose once a quorum has sent `promises`. As Paxos requires, it reuses the value accepted
-    /// in the highest ballot, including by this voter. If no value was accepted yet, it proposes `ours`.
+    /// Chooses the value to propose once a quorum has sent `promises`. As Paxos requires, it reuses
+    /// the value accepted in the highest ballot, including by this voter. If no value was accepted
+    /// yet, it proposes `ours`.
     pub fn fill<'a>(&mut self, promises: impl Iterator<Item = &'a Self>, ours: Decree) {
-        let earlier = promises.filter_map(|vote| vote.accepted.clone()).chain(self.accepted.take());
-        let decree = earlier.max_by_key(|(ballot, _)| *ballot).map_or(ours, |(_, decree)| decree);
+        let earlier = promises
+            .filter_map(|vote| vote.accepted.clone())
+            .chain(self.accepted.take());
+        let decree = earlier
+            .max_by_key(|(ballot, _)| *ballot)
+            .map_or(ours, |(_, decree)| decree);
         self.accepted = self.promised.map(|ballot| (ballot, decree));
     }
 }

@@ -14,8 +14,8 @@ use super::{consensus::Vote, ring::Segment};
 pub struct AllocatorConfig {
     /// The range of all container addresses.
     pub range: Ipv4Net,
-    /// The number of routers, including this one, of which a majority founds a cluster. `None` counts this router and
-    /// its configured peers, or all known routers if there are more.
+    /// The number of routers, including this one, of which a majority founds a cluster. `None`
+    /// counts this router and its configured peers, or all known routers if there are more.
     pub voters: Option<usize>,
 }
 
@@ -81,7 +81,9 @@ pub enum RestoreError {
     #[error("the saved IPAM state belongs to peer {0}")]
     OtherPeer(PeerName),
     /// The ring is for another range. The leases are restored.
-    #[error("the saved ring is for the range {saved}, not {configured}; addresses in use were kept")]
+    #[error(
+        "the saved ring is for the range {saved}, not {configured}; addresses in use were kept"
+    )]
     OtherRange {
         /// The range in the snapshot.
         saved: Ipv4Net,
@@ -111,7 +113,8 @@ pub struct IpamStatus {
     pub used: u64,
     /// The number of addresses that each router owns.
     pub owners: BTreeMap<PeerName, u64>,
-    /// The number of free addresses on this router and all reachable peers. The peers' counts are approximate.
+    /// The number of free addresses on this router and all reachable peers. The peers' counts are
+    /// approximate.
     pub free: u64,
     /// The number of addresses that the ring gives to no router, or to one that has no record.
     pub unowned: u64,
@@ -130,7 +133,8 @@ pub struct Snapshot {
     pub range_changed: bool,
     /// The ring segments, which give the owner of each address.
     pub ring: Vec<Segment>,
-    /// This router's declaration: the segments that it owns, and the new owners of those that it has granted.
+    /// This router's declaration: the segments that it owns, and the new owners of those that it
+    /// has granted.
     pub declaration: Vec<Segment>,
     /// The addresses in use on this host, with their IDs.
     pub leases: Vec<(Ipv4Addr, String)>,

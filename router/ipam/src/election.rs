@@ -1,8 +1,9 @@
 //! Ring bootstrap: founds a cluster by consensus when the first address is requested.
 //!
-//! A cluster is founded once. A router with any trace of a cluster neither proposes nor votes, because the cluster may
-//! still exist where the router cannot see it. It still counts when the others compute their majority. The only
-//! exception is a change of the address range, after which the members elect a new ring for their cluster.
+//! A cluster is founded once. A router with any trace of a cluster neither proposes nor votes,
+//! because the cluster may still exist where the router cannot see it. It still counts when the
+//! others compute their majority. The only exception is a change of the address range, after which
+//! the members elect a new ring for their cluster.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,13 +19,14 @@ use super::{
     ring::Ring,
 };
 
-/// How long a proposer with a quorum waits for the remaining voters' promises, so that they also get a share.
+/// How long a proposer with a quorum waits for the remaining voters' promises, so that they also
+/// get a share.
 const GATHERING_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long a ballot may stall before a higher one is opened, in milliseconds. A ballot needs two round trips and four
-/// disk writes, which can take seconds on busy hosts.
+/// How long a ballot may stall before a higher one is opened, in milliseconds. A ballot needs two
+/// round trips and four disk writes, which can take seconds on busy hosts.
 const BALLOT_TIMEOUT: std::ops::Range<u64> = 4_000..8_000;
-/// How long a router without configured peers listens after its start before it votes. It may be the reinstalled first
-/// host of a cluster, whose members dial it every second.
+/// How long a router without configured peers listens after its start before it votes. It may be
+/// the reinstalled first host of a cluster, whose members dial it every second.
 const LISTEN_TIME: Duration = Duration::from_millis(1_500);
 /// The maximum number of voters.
 const VOTER_LIMIT: usize = 4096;
@@ -39,12 +41,14 @@ pub(super) struct Election {
     given_voters: Option<usize>,
     /// The ID of the cluster that this router belongs to, whether or not it has the ring.
     pub(super) cluster: Option<ClusterId>,
-    /// Whether this router had a ring for another address range, and has none for the configured range yet.
+    /// Whether this router had a ring for another address range, and has none for the configured
+    /// range yet.
     pub(super) range_changed: bool,
     listens_until: Instant,
     /// This router's Paxos vote. It must be saved to disk before it is published.
     pub(super) vote: Vote,
-    /// The other voters. Unreachable voters stay in the set; otherwise both sides of a partition could have a quorum.
+    /// The other voters. Unreachable voters stay in the set; otherwise both sides of a partition
+    /// could have a quorum.
     pub(super) voters: BTreeSet<PeerName>,
     /// The number of peers configured at launch, a lower bound for the number of other voters.
     pub(super) expected: usize,
@@ -57,7 +61,12 @@ pub(super) struct Election {
 }
 
 impl Election {
-    pub(super) fn new(me: PeerName, nickname: String, config: &AllocatorConfig, now: Instant) -> Self {
+    pub(super) fn new(
+        me: PeerName,
+        nickname: String,
+        config: &AllocatorConfig,
+        now: Instant,
+    ) -> Self {
         let (vote, voters, awaited) = (Vote::default(), BTreeSet::new(), Vec::new());
         Self {
             me,
@@ -85,7 +94,11 @@ impl Election {
     }
 
     pub(super) fn timers(&self) -> [Option<Instant>; 3] {
-        [self.stuck_at, self.gathering_until, Some(self.listens_until)]
+        [
+            self.stuck_at,
+            self.gathering_until,
+            Some(self.listens_until),
+        ]
     }
 
     /// The members that have the ring that this router needs, each with its cluster.
@@ -94,12 +107,14 @@ impl Election {
         members: &'a Members,
     ) -> impl Iterator<Item = (&'a Member, ClusterId)> {
         let ours = self.cluster;
-        let rings = members.iter().filter_map(|(_, member)| Some((member, member.entries.summary.cluster?)));
+        let rings = members
+            .iter()
+            .filter_map(|(_, member)| Some((member, member.entries.summary.cluster?)));
         rings.filter(move |(_, theirs)| ours.is_none_or(|ours| ours == *theirs))
     }
 
-    /// Advances the ring bootstrap, and returns the initial ring if this router has created it. The router proposes a
-    /// ring only if it needs addresses (`is_needed`). Otherwise it only votes.
+    /// Advances the ring bootstrap, and returns the initial ring if this router has created it. The
+    /// router proposes a ring only if it needs addresses (`is_needed`). Otherwise it only votes.
     pub(super) fn advance(
         &mut self,
         members: &Members,
@@ -107,7 +122,8 @@ impl Election {
         rng: &mut Xoshiro256PlusPlus,
         now: Instant,
     ) -> Option<(ClusterId, Ring)> {
-        let is_listening = self.given_voters.is_none() && self.expected == 0 && now < self.listens_until;
+        let is_listening =
+            self.given_voters.is_none() && self.expected == 0 && now < self.listens_until;
         if is_listening || self.pending_join(members).is_some() {
             return None;
         }
@@ -116,7 +132,10 @@ impl Election {
         let is_stuck = self.vote == before && self.stuck_at.is_none_or(|at| at <= now);
         let may_propose = is_needed && self.state(members) == IpamState::Ready;
         let has_proposer = self.vote.promised.is_some_and(|Ballot { proposer, .. }| {
-            proposer == self.me || members.get(proposer).is_some_and(|member| member.is_reachable())
+            proposer == self.me
+                || members
+                    .get(proposer)
+                    .is_some_and(|member| member.is_reachable())
         });
         if may_propose && (is_stuck || !has_proposer) {
             self.vote.propose(self.me);
@@ -125,12 +144,17 @@ impl Election {
             self.stuck_at = Some(now + Duration::from_millis(rng.random_range(BALLOT_TIMEOUT)));
             self.gathering_until = None;
         }
-        let ballot = self.vote.promised.filter(|ballot| may_propose && ballot.proposer == self.me)?;
+        let ballot = self
+            .vote
+            .promised
+            .filter(|ballot| may_propose && ballot.proposer == self.me)?;
         if self.vote.accepted_in(ballot).is_none() {
             self.fill(ballot, members, rng, now);
         }
         let decree = self.vote.accepted_in(ballot)?;
-        let accepted = votes(members).filter(|(_, vote)| vote.accepted_in(ballot).is_some()).count();
+        let accepted = votes(members)
+            .filter(|(_, vote)| vote.accepted_in(ballot).is_some())
+            .count();
         let ring = Ring::divided(self.range.into(), &decree.members)?;
         is_majority(1 + accepted, self.voter_count())
             .then_some((self.cluster.unwrap_or(decree.cluster_id), ring))
@@ -142,11 +166,19 @@ impl Election {
                 self.voters.insert(name);
             }
         }
-        members.with_other_range().for_each(|(name, _)| _ = self.voters.remove(&name));
+        members
+            .with_other_range()
+            .for_each(|(name, _)| _ = self.voters.remove(&name));
     }
 
     /// Proposes a ring shared by the voters that have promised our ballot, once they form a quorum.
-    fn fill(&mut self, ballot: Ballot, members: &Members, rng: &mut Xoshiro256PlusPlus, now: Instant) {
+    fn fill(
+        &mut self,
+        ballot: Ballot,
+        members: &Members,
+        rng: &mut Xoshiro256PlusPlus,
+        now: Instant,
+    ) {
         let promises = votes(members).filter(|(_, vote)| vote.promised == Some(ballot));
         let promised = promises.clone().count();
         if !is_majority(1 + promised, self.voter_count()) {
@@ -156,16 +188,31 @@ impl Election {
         if now < until && promised < votes(members).count() {
             return;
         }
-        let mut shares: Vec<_> = promises.clone().map(|(name, _)| name).take(SHARE_LIMIT - 1).collect();
+        let mut shares: Vec<_> = promises
+            .clone()
+            .map(|(name, _)| name)
+            .take(SHARE_LIMIT - 1)
+            .collect();
         shares.push(self.me);
         shares.sort_unstable();
-        let cluster_id = self.cluster.unwrap_or_else(|| ClusterId::from_bytes(rng.random()));
-        self.vote.fill(promises.map(|(_, vote)| vote), Decree { cluster_id, members: shares });
+        let cluster_id = self
+            .cluster
+            .unwrap_or_else(|| ClusterId::from_bytes(rng.random()));
+        self.vote.fill(
+            promises.map(|(_, vote)| vote),
+            Decree {
+                cluster_id,
+                members: shares,
+            },
+        );
     }
 
     /// The number of routers of which the ring bootstrap needs a majority, including this one.
     fn voter_count(&self) -> usize {
-        self.given_voters.map_or(1 + self.voters.len().max(self.expected), |given| given.max(1))
+        self.given_voters
+            .map_or(1 + self.voters.len().max(self.expected), |given| {
+                given.max(1)
+            })
     }
 
     /// The state of a router that has no ring and does not vote.
@@ -184,7 +231,10 @@ impl Election {
             return IpamState::Ready;
         }
         IpamState::Waiting(
-            match members.reachable().find(|(_, member)| member.entries.summary.vote.is_none()) {
+            match members
+                .reachable()
+                .find(|(_, member)| member.entries.summary.vote.is_none())
+            {
                 Some((_, member)) => Obstacle::PeerHasNoRing(member.nickname.clone()),
                 None => Obstacle::NoQuorum { reachable, voters },
             },
@@ -192,14 +242,16 @@ impl Election {
     }
 
     fn existing_ring(&self, members: &Members) -> Option<Obstacle> {
-        self.with_ring(members).next().map(|(member, _)| Obstacle::AwaitsRing(member.nickname.clone()))
+        self.with_ring(members)
+            .next()
+            .map(|(member, _)| Obstacle::AwaitsRing(member.nickname.clone()))
     }
 
-    /// Returns an obstacle if the ring bootstrap must wait for this router to join an existing ring, or for any router
-    /// to reach its configured targets.
+    /// Returns an obstacle if the ring bootstrap must wait for this router to join an existing
+    /// ring, or for any router to reach its configured targets.
     ///
-    /// Without the second check, the hosts of a new site would form a quorum among themselves and found a second
-    /// cluster. It is skipped if the number of voters is configured explicitly.
+    /// Without the second check, the hosts of a new site would form a quorum among themselves and
+    /// found a second cluster. It is skipped if the number of voters is configured explicitly.
     fn pending_join(&self, members: &Members) -> Option<Obstacle> {
         if let Some(obstacle) = self.existing_ring(members) {
             return Some(obstacle);
@@ -207,15 +259,24 @@ impl Election {
         if self.given_voters.is_some() {
             return None;
         }
-        let others =
-            members.iter().map(|(name, member)| (name, &member.nickname, &member.entries.summary.awaited));
-        let mut all = [(self.me, &self.nickname, &self.awaited)].into_iter().chain(others);
+        let others = members
+            .iter()
+            .map(|(name, member)| (name, &member.nickname, &member.entries.summary.awaited));
+        let mut all = [(self.me, &self.nickname, &self.awaited)]
+            .into_iter()
+            .chain(others);
         let (router, nickname, targets) = all.find(|(.., targets)| !targets.is_empty())?;
-        Some(Obstacle::AwaitsTargets { router, nickname: nickname.clone(), targets: targets.clone() })
+        Some(Obstacle::AwaitsTargets {
+            router,
+            nickname: nickname.clone(),
+            targets: targets.clone(),
+        })
     }
 }
 
 /// The votes of the reachable peers.
 fn votes(members: &Members) -> impl Iterator<Item = (PeerName, &Vote)> + Clone {
-    members.reachable().filter_map(|(name, member)| Some((name, member.entries.summary.vote.as_ref()?)))
+    members
+        .reachable()
+        .filter_map(|(name, member)| Some((name, member.entries.summary.vote.as_ref()?)))
 }

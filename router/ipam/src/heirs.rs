@@ -1,12 +1,12 @@
 //! Finds the router that inherits the addresses of a departed one.
 //!
-//! A tombstone names one heir, who inherits whatever the ring gives the departed router, now or later. If the heir has
-//! departed too, its own heir inherits. Such a chain can end without a living router: two routers that are reset at
-//! the same time name each other, and a revoked router has no heir. The reachable router with the lowest name then
-//! inherits.
+//! A tombstone names one heir, who inherits whatever the ring gives the departed router, now or
+//! later. If the heir has departed too, its own heir inherits. Such a chain can end without a
+//! living router: two routers that are reset at the same time name each other, and a revoked router
+//! has no heir. The reachable router with the lowest name then inherits.
 //!
-//! Routers that know different tombstones may choose different heirs. That is safe, because an heir uses an address
-//! only after all routers have acknowledged its claim (see `ownership`).
+//! Routers that know different tombstones may choose different heirs. That is safe, because an heir
+//! uses an address only after all routers have acknowledged its claim (see `ownership`).
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,10 @@ impl Heirs {
     ) -> bool {
         let chain = std::iter::successors(Some(departed), |router| self.0.get(router).copied());
         // A chain with more links than there are tombstones is a cycle.
-        match chain.take(self.0.len() + 1).find(|router| !self.has_departed(*router)) {
+        match chain
+            .take(self.0.len() + 1)
+            .find(|router| !self.has_departed(*router))
+        {
             Some(heir) if heir == me => true,
             Some(heir) if members.get(heir).is_some_and(|heir| heir.is_of(cluster)) => false,
             Some(_) | None => members.reachable_in(cluster).all(|(name, _)| me < name),

@@ -7,7 +7,8 @@ use std::{
 
 use super::address::Span;
 
-/// The addresses in use on this host, each leased to a container ID. Some may be outside the IPAM range.
+/// The addresses in use on this host, each leased to a container ID. Some may be outside the IPAM
+/// range.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Leases {
     by_address: BTreeMap<Ipv4Addr, String>,
@@ -55,12 +56,16 @@ impl Leases {
 
     /// All leases, in address order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
-        self.by_address.iter().map(|(address, id)| (id.as_str(), *address))
+        self.by_address
+            .iter()
+            .map(|(address, id)| (id.as_str(), *address))
     }
 
     /// The addresses in use inside a span.
     pub(super) fn addresses_in(&self, span: Span) -> impl Iterator<Item = u32> + '_ {
         let bounds = Ipv4Addr::from(span.first())..=Ipv4Addr::from(span.last());
-        self.by_address.range(bounds).map(|(address, _)| u32::from(*address))
+        self.by_address
+            .range(bounds)
+            .map(|(address, _)| u32::from(*address))
     }
 }

@@ -2,21 +2,23 @@
 //!
 //! # Guarantee
 //!
-//! A router allocates only addresses that it owns and that no record it knows lists, so crashes and partitions alone
-//! never cause a duplicate. A duplicate needs a host that was removed while it ran, or one whose state was lost, rolled
-//! back or cloned. As soon as the two hosts hear each other, the older lease keeps the address, the younger is
-//! disconnected, and both hosts report it.
+//! A router allocates only addresses that it owns and that no record it knows lists, so crashes and
+//! partitions alone never cause a duplicate. A duplicate needs a host that was removed while it
+//! ran, or one whose state was lost, rolled back or cloned. As soon as the two hosts hear each
+//! other, the older lease keeps the address, the younger is disconnected, and both hosts report it.
 //!
-//! A removed host that starts again counts as one that ran. So does a removed host that has granted addresses to a
-//! router of which no other has heard. `tests/model.rs` checks the guarantee.
+//! A removed host that starts again counts as one that ran. So does a removed host that has granted
+//! addresses to a router of which no other has heard. `tests/model.rs` checks the guarantee.
 //!
 //! # Design
 //!
-//! The [`ring`] divides the address range among the routers. A router allocates only addresses that it owns, and only
-//! an owner grants addresses to another router, so both sides of a partition can keep allocating.
+//! The [`ring`] divides the address range among the routers. A router allocates only addresses that
+//! it owns, and only an owner grants addresses to another router, so both sides of a partition can
+//! keep allocating.
 //!
-//! [`Allocator`] is a sans-IO state machine that sends no messages. The caller saves its [`Snapshot`], then publishes
-//! its entries in the router's gossip record, and passes in the entries of the other routers.
+//! [`Allocator`] is a sans-IO state machine that sends no messages. The caller saves its
+//! [`Snapshot`], then publishes its entries in the router's gossip record, and passes in the
+//! entries of the other routers.
 //!
 //! | file | content |
 //! |---|---|
@@ -80,7 +82,9 @@ pub mod space;
 mod tests;
 
 pub use allocator::Allocator;
-pub use contract::{AllocatorConfig, IpamError, IpamState, IpamStatus, Obstacle, RestoreError, Snapshot};
+pub use contract::{
+    AllocatorConfig, IpamError, IpamState, IpamStatus, Obstacle, RestoreError, Snapshot,
+};
 pub use members::Member;
 pub use pool::static_block;
 pub use published::AllocatorEntries;

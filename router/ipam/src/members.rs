@@ -28,8 +28,9 @@ impl Member {
 
     /// Whether the router's record has exactly this assignment for all addresses of the segment.
     pub(super) fn publishes(&self, segment: &Segment) -> bool {
-        let agrees =
-            |theirs: &Segment| theirs.assignment == segment.assignment && theirs.span.covers(segment.span);
+        let agrees = |theirs: &Segment| {
+            theirs.assignment == segment.assignment && theirs.span.covers(segment.span)
+        };
         self.entries.segments.iter().any(agrees)
     }
 
@@ -47,29 +48,40 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(range: Ipv4Net) -> Self {
-        Self { range, all: BTreeMap::new() }
+        Self {
+            range,
+            all: BTreeMap::new(),
+        }
     }
 
     /// Replaces the state of a router. Returns whether it changed.
     pub(super) fn set(&mut self, name: PeerName, mut member: Option<Member>) -> bool {
         let before = self.all.remove(&name);
         if let Some(member) = member.as_mut().filter(|member| member.is_reachable()) {
-            member.reachable_since =
-                before.as_ref().and_then(|before| before.reachable_since).or(member.reachable_since);
+            member.reachable_since = before
+                .as_ref()
+                .and_then(|before| before.reachable_since)
+                .or(member.reachable_since);
         }
         let changed = before != member;
         self.all.extend(member.map(|member| (name, member)));
         changed
     }
 
-    /// Looks up a member by name; `None` if it is unknown or is configured with a different address range.
+    /// Looks up a member by name; `None` if it is unknown or is configured with a different address
+    /// range.
     pub(super) fn get(&self, name: PeerName) -> Option<&Member> {
-        self.all.get(&name).filter(|member| member.entries.summary.range == self.range)
+        self.all
+            .get(&name)
+            .filter(|member| member.entries.summary.range == self.range)
     }
 
     /// All members that are configured with the same address range as this router.
     pub(super) fn iter(&self) -> impl Iterator<Item = (PeerName, &Member)> + Clone {
-        let ours = self.all.iter().filter(|(_, member)| member.entries.summary.range == self.range);
+        let ours = self
+            .all
+            .iter()
+            .filter(|(_, member)| member.entries.summary.range == self.range);
         ours.map(|(name, member)| (*name, member))
     }
 
@@ -82,24 +94,29 @@ impl Members {
         &self,
         cluster: ClusterId,
     ) -> impl Iterator<Item = (PeerName, &Member)> + Clone {
-        self.reachable().filter(move |(_, member)| member.is_of(cluster))
+        self.reachable()
+            .filter(move |(_, member)| member.is_of(cluster))
     }
 
     /// The members that are configured with a different address range than this router.
     pub(super) fn with_other_range(&self) -> impl Iterator<Item = (PeerName, &Member)> {
-        let others = self.all.iter().filter(|(_, member)| member.entries.summary.range != self.range);
+        let others = self
+            .all
+            .iter()
+            .filter(|(_, member)| member.entries.summary.range != self.range);
         others.map(|(name, member)| (*name, member))
     }
 
-    /// Whether a router is known to have another address range or another cluster, so that it does not use our ring.
-    /// While a range is being widened, both ranges share the ring.
+    /// Whether a router is known to have another address range or another cluster, so that it does
+    /// not use our ring. While a range is being widened, both ranges share the ring.
     pub(super) fn is_foreign(&self, name: PeerName, cluster: ClusterId) -> bool {
         self.all.get(&name).is_some_and(|member| {
             let summary = &member.entries.summary;
             if summary.cluster.is_none() {
                 return summary.range != self.range;
             }
-            let is_nested = summary.range.contains(&self.range) || self.range.contains(&summary.range);
+            let is_nested =
+                summary.range.contains(&self.range) || self.range.contains(&summary.range);
             !is_nested || !member.is_of(cluster)
         })
     }

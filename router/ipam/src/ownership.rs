@@ -1,18 +1,21 @@
 //! The owner of every address, computed from the segments that the routers of a cluster publish.
 //!
-//! Each router publishes a *declaration*: the segments that it owns, and the new owners of those that it has granted.
-//! The ring is the merge of all declarations. It is saved to disk, so it also covers routers whose records are lost.
-//! A segment that is in the ring but in no router's record is published as a *reminder*, from which a router that
-//! has lost its state recovers its addresses.
+//! Each router publishes a *declaration*: the segments that it owns, and the new owners of those
+//! that it has granted. The ring is the merge of all declarations. It is saved to disk, so it also
+//! covers routers whose records are lost. A segment that is in the ring but in no router's record
+//! is published as a *reminder*, from which a router that has lost its state recovers its
+//! addresses.
 //!
-//! A router that has departed may have granted addresses that its heir has not heard of, and two routers may both
-//! believe that they are the heir. An inherited segment is therefore *pending* at first. Every router *acknowledges*
-//! the pending segments of its ring by saving and publishing them. A router that knows of a later grant or of a
-//! stronger heir does not acknowledge, and the heir learns that assignment instead. The heir uses a segment only when
-//! all routers that have not departed, reachable or not, have acknowledged it.
+//! A router that has departed may have granted addresses that its heir has not heard of, and two
+//! routers may both believe that they are the heir. An inherited segment is therefore *pending* at
+//! first. Every router *acknowledges* the pending segments of its ring by saving and publishing
+//! them. A router that knows of a later grant or of a stronger heir does not acknowledge, and the
+//! heir learns that assignment instead. The heir uses a segment only when all routers that have not
+//! departed, reachable or not, have acknowledged it.
 //!
-//! One member must not be able to steal addresses, so an address changes owner only if its owner or a majority of the
-//! cluster declares the change. An admin's word is enough, except in favour of another member, which may have misled it.
+//! One member must not be able to steal addresses, so an address changes owner only if its owner or
+//! a majority of the cluster declares the change. An admin's word is enough, except in favour of
+//! another member, which may have misled it.
 
 use std::collections::BTreeSet;
 
@@ -41,9 +44,21 @@ pub(super) struct Ownership {
 }
 
 impl Ownership {
-    pub(super) fn new(me: PeerName, cluster: ClusterId, ring: &[Segment], declaration: &[Segment]) -> Self {
+    pub(super) fn new(
+        me: PeerName,
+        cluster: ClusterId,
+        ring: &[Segment],
+        declaration: &[Segment],
+    ) -> Self {
         let (ring, declaration) = (Ring::from(ring), Ring::from(declaration));
-        Self { me, cluster, ring, declaration, reminders: Vec::new(), corrections: Vec::new() }
+        Self {
+            me,
+            cluster,
+            ring,
+            declaration,
+            reminders: Vec::new(),
+            corrections: Vec::new(),
+        }
     }
 
     pub(super) fn ring(&self) -> &Ring {
@@ -54,7 +69,8 @@ impl Ownership {
         self.declaration.segments()
     }
 
-    /// The segments to publish in this router's record: its declaration, acknowledgements, reminders and corrections.
+    /// The segments to publish in this router's record: its declaration, acknowledgements,
+    /// reminders and corrections.
     pub(super) fn published(&self) -> Vec<Segment> {
         let mut all = self.declaration.clone();
         all.merge(&self.ring.pending_in(Span::ALL));
@@ -63,22 +79,31 @@ impl Ownership {
         all.segments()
     }
 
-    /// Merges the segments that the members of our cluster publish, and those that this router has `recalled`.
-    /// Returns whether the ring changed.
+    /// Merges the segments that the members of our cluster publish, and those that this router has
+    /// `recalled`. Returns whether the ring changed.
     pub(super) fn follow(&mut self, members: &Members, recalled: &[Segment]) -> bool {
         let mut updates: Vec<_> = recalled.iter().map(|segment| (self.me, segment)).collect();
-        for (author, member) in members.iter().filter(|(_, member)| member.is_of(self.cluster)) {
-            let newer =
-                member.entries.segments.iter().filter(|segment| !self.ring.newer_in(segment).is_empty());
+        for (author, member) in members
+            .iter()
+            .filter(|(_, member)| member.is_of(self.cluster))
+        {
+            let newer = member
+                .entries
+                .segments
+                .iter()
+                .filter(|segment| !self.ring.newer_in(segment).is_empty());
             updates.extend(newer.map(|segment| (author, segment)));
         }
-        // Apply grants in epoch order, so that each grantor is already known as the owner when its grant is checked.
+        // Apply grants in epoch order, so that each grantor is already known as the owner when its
+        // grant is checked.
         updates.sort_by_key(|(_, segment)| segment.assignment.epoch);
         let mut changed = false;
         for (author, segment) in updates {
             for part in self.ring.newer_in(segment) {
                 let current = self.ring.segments_in(part.span).pop();
-                let owner = current.filter(|ours| !ours.is_pending()).map(|ours| ours.assignment.owner);
+                let owner = current
+                    .filter(|ours| !ours.is_pending())
+                    .map(|ours| ours.assignment.owner);
                 let is_protected =
                     owner.is_some_and(|owner| owner == self.me || members.get(owner).is_some());
                 let is_admin = |router| members.get(router).is_some_and(|member| member.is_admin);
@@ -103,10 +128,13 @@ impl Ownership {
         changed
     }
 
-    /// Declares the recalled grants again, because a router that has missed one may believe only the grantor.
+    /// Declares the recalled grants again, because a router that has missed one may believe only
+    /// the grantor.
     fn declare_again(&mut self, recalled: &[Segment], members: &Members) {
         for grant in recalled.iter().filter(|segment| !segment.is_pending()) {
-            let Some(owner) = members.get(grant.assignment.owner) else { continue };
+            let Some(owner) = members.get(grant.assignment.owner) else {
+                continue;
+            };
             let is_vouched = owner.is_admin && self.is_confirmed(grant, members);
             if !is_vouched && self.ring.newer_in(grant).is_empty() {
                 self.declaration.merge(&[*grant]);
@@ -121,34 +149,45 @@ impl Ownership {
         if is_ours(&part) || current.as_ref().is_some_and(is_ours) {
             self.declaration.merge(&[part]);
         }
-        // A departed router's grant has arrived after we acknowledged its heir, who may already use the addresses.
+        // A departed router's grant has arrived after we acknowledged its heir, who may already use
+        // the addresses.
         let is_late = current.is_some_and(|acknowledged| {
-            acknowledged.is_pending() && acknowledged.assignment.epoch.fence == part.assignment.epoch.fence
+            acknowledged.is_pending()
+                && acknowledged.assignment.epoch.fence == part.assignment.epoch.fence
         });
         if is_late && is_ours(&part) && !part.is_pending() {
-            self.declaration.merge(&self.ring.inherit(vec![part], self.me));
+            self.declaration
+                .merge(&self.ring.inherit(vec![part], self.me));
         }
     }
 
-    /// Finds outdated ownership claims in the peers' records, and collects the newer segments for publication. A router
-    /// that was removed while offline gives up its addresses to a member only if a majority publishes that.
+    /// Finds outdated ownership claims in the peers' records, and collects the newer segments for
+    /// publication. A router that was removed while offline gives up its addresses to a member only
+    /// if a majority publishes that.
     fn update_corrections(&mut self, members: &Members) {
         self.corrections.clear();
         for (name, member) in members.reachable_in(self.cluster) {
-            for claimed in member.entries.segments.iter().filter(|segment| segment.assignment.owner == name) {
+            for claimed in member
+                .entries
+                .segments
+                .iter()
+                .filter(|segment| segment.assignment.owner == name)
+            {
                 let ours = self.ring.segments_in(claimed.span).into_iter();
                 let newer = ours.filter(|ours| ours.assignment.beats(&claimed.assignment));
-                self.corrections.extend(
-                    newer.filter(|ours| {
-                        members.get(ours.assignment.owner).is_none_or(|owner| !owner.is_admin)
-                    }),
-                );
+                self.corrections.extend(newer.filter(|ours| {
+                    members
+                        .get(ours.assignment.owner)
+                        .is_none_or(|owner| !owner.is_admin)
+                }));
             }
         }
     }
 
     fn majority_declares(&self, part: &Segment, members: &Members) -> bool {
-        let all = members.iter().filter(|(_, member)| member.is_of(self.cluster));
+        let all = members
+            .iter()
+            .filter(|(_, member)| member.is_of(self.cluster));
         let agreeing = all.clone().filter(|(_, member)| member.publishes(part));
         is_majority(agreeing.count(), 1 + all.count())
     }
@@ -160,9 +199,11 @@ impl Ownership {
         changed
     }
 
-    /// Claims all addresses of a departed router. They are pending until [`Self::confirm`] finds them acknowledged.
+    /// Claims all addresses of a departed router. They are pending until [`Self::confirm`] finds
+    /// them acknowledged.
     pub(super) fn inherit(&mut self, departed: PeerName) {
-        self.declaration.merge(&self.ring.inherit(self.ring.segments_of(departed), self.me));
+        self.declaration
+            .merge(&self.ring.inherit(self.ring.segments_of(departed), self.me));
     }
 
     /// Makes this router's pending segments usable if all routers have acknowledged them.
@@ -174,48 +215,73 @@ impl Ownership {
         self.declaration.merge(&self.ring.confirm(ready, self.me));
     }
 
-    /// The other routers that have yet to acknowledge a pending segment. Owners count even if their records are not
-    /// known, because a router that has crashed may have the ring but no records.
-    pub(super) fn awaited(&self, pending: &Segment, members: &Members, heirs: &Heirs) -> BTreeSet<PeerName> {
+    /// The other routers that have yet to acknowledge a pending segment. Owners count even if their
+    /// records are not known, because a router that has crashed may have the ring but no records.
+    pub(super) fn awaited(
+        &self,
+        pending: &Segment,
+        members: &Members,
+        heirs: &Heirs,
+    ) -> BTreeSet<PeerName> {
         let owners = self.ring.owners_in(Span::ALL).into_keys();
         let routers = members.iter().map(|(name, _)| name).chain(owners);
         let is_awaited = |name: &PeerName| {
             *name != self.me
                 && !heirs.has_departed(*name)
                 && !members.is_foreign(*name, self.cluster)
-                && !members.get(*name).is_some_and(|member| member.publishes(pending))
+                && !members
+                    .get(*name)
+                    .is_some_and(|member| member.publishes(pending))
         };
         routers.filter(is_awaited).collect()
     }
 
-    /// Makes this router the owner of every address in `range` that has none. Returns the number of addresses.
+    /// Makes this router the owner of every address in `range` that has none. Returns the number of
+    /// addresses.
     pub(super) fn take_unowned(&mut self, range: Span) -> u64 {
-        let assignment = Assignment { owner: self.me, epoch: Epoch::FIRST };
-        let taken: Vec<_> =
-            self.ring.gaps_in(range).into_iter().map(|span| Segment { span, assignment }).collect();
+        let assignment = Assignment {
+            owner: self.me,
+            epoch: Epoch::FIRST,
+        };
+        let taken: Vec<_> = self
+            .ring
+            .gaps_in(range)
+            .into_iter()
+            .map(|span| Segment { span, assignment })
+            .collect();
         self.ring.merge(&taken);
         self.declaration.merge(&taken);
         taken.iter().map(|segment| segment.span.size()).sum()
     }
 
-    /// Takes the addresses that a wider range adds, if this router owns the first address of the old one. At most
-    /// one router finds that in its saved ring, because a grant is saved before it is published.
+    /// Takes the addresses that a wider range adds, if this router owns the first address of the
+    /// old one. At most one router finds that in its saved ring, because a grant is saved before it
+    /// is published.
     pub(super) fn widen(&mut self, old: Span, new: Span) {
         if self.ring.owner_of(old.first()) != Some(self.me) {
             return;
         }
-        let below = old.first().checked_sub(1).and_then(|last| Span::new(new.first(), last));
-        let above = old.last().checked_add(1).and_then(|first| Span::new(first, new.last()));
+        let below = old
+            .first()
+            .checked_sub(1)
+            .and_then(|last| Span::new(new.first(), last));
+        let above = old
+            .last()
+            .checked_add(1)
+            .and_then(|first| Span::new(first, new.last()));
         for added in below.into_iter().chain(above) {
             self.take_unowned(added);
         }
     }
 
-    /// Updates the reminders. A segment becomes one as soon as no record lists it, because the routers that still
-    /// remember it may lose their state next. It stays one until its owner confirms it.
+    /// Updates the reminders. A segment becomes one as soon as no record lists it, because the
+    /// routers that still remember it may lose their state next. It stays one until its owner
+    /// confirms it.
     pub(super) fn update_reminders(&mut self, members: &Members) {
         let is_listed = |segment: &Segment| {
-            members.iter().any(|(_, member)| member.is_of(self.cluster) && member.publishes(segment))
+            members
+                .iter()
+                .any(|(_, member)| member.is_of(self.cluster) && member.publishes(segment))
         };
         let mut reminders = self.ring.segments();
         reminders.retain(|segment| {
@@ -226,23 +292,32 @@ impl Ownership {
         self.reminders = reminders;
     }
 
-    /// Whether the other owners of `span` know all that they own of it. If not, a grant is still in flight.
+    /// Whether the other owners of `span` know all that they own of it. If not, a grant is still in
+    /// flight.
     pub(super) fn is_known_to_owners(&self, span: Span, members: &Members) -> bool {
-        let is_known =
-            |segment: &Segment| segment.assignment.owner == self.me || self.is_confirmed(segment, members);
+        let is_known = |segment: &Segment| {
+            segment.assignment.owner == self.me || self.is_confirmed(segment, members)
+        };
         self.ring.segments_in(span).iter().all(is_known)
     }
 
     /// Whether the owner's record shows that the owner has saved this segment.
     fn is_confirmed(&self, segment: &Segment, members: &Members) -> bool {
-        let Some(owner) = members.get(segment.assignment.owner).filter(|owner| owner.is_of(self.cluster))
+        let Some(owner) = members
+            .get(segment.assignment.owner)
+            .filter(|owner| owner.is_of(self.cluster))
         else {
             return false;
         };
-        let known =
-            owner.entries.segments.iter().filter(|theirs| !segment.assignment.beats(&theirs.assignment));
-        let covered: u64 =
-            known.filter_map(|theirs| theirs.span.intersection(segment.span)).map(Span::size).sum();
+        let known = owner
+            .entries
+            .segments
+            .iter()
+            .filter(|theirs| !segment.assignment.beats(&theirs.assignment));
+        let covered: u64 = known
+            .filter_map(|theirs| theirs.span.intersection(segment.span))
+            .map(Span::size)
+            .sum();
         covered >= segment.span.size()
     }
 }

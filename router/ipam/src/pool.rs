@@ -15,18 +15,23 @@ const ABANDONED_LIMIT: usize = 4096;
 const STATIC_LENGTH: u8 = 24;
 const SMALLEST_WITH_STATIC: u8 = 20;
 
-/// Returns the part of a range that is left for static addresses: its first /24, or `None` for a range smaller than a
-/// /20. Its addresses can be claimed, but are allocated only from a subnet that lies wholly inside it.
+/// Returns the part of a range that is left for static addresses: its first /24, or `None` for a
+/// range smaller than a /20. Its addresses can be claimed, but are allocated only from a subnet
+/// that lies wholly inside it.
 #[must_use]
 pub fn static_block(range: Ipv4Net) -> Option<Ipv4Net> {
-    Ipv4Net::new(range.network(), STATIC_LENGTH).ok().filter(|_| range.prefix_len() <= SMALLEST_WITH_STATIC)
+    Ipv4Net::new(range.network(), STATIC_LENGTH)
+        .ok()
+        .filter(|_| range.prefix_len() <= SMALLEST_WITH_STATIC)
 }
 
-/// The addresses that this router owns, the leases on this host, and the free addresses derived from both.
+/// The addresses that this router owns, the leases on this host, and the free addresses derived
+/// from both.
 #[derive(Clone, Debug)]
 pub(super) struct Pool {
     range: Span,
-    /// The [`static_block`] and the address after it, which ends in `.0` and would be the first one allocated.
+    /// The [`static_block`] and the address after it, which ends in `.0` and would be the first one
+    /// allocated.
     static_span: Option<Span>,
     owned: Space,
     /// The addresses in use on this host.
@@ -35,9 +40,11 @@ pub(super) struct Pool {
     pub(super) free: Space,
     /// The free addresses, without the abandoned and the doubtful ones.
     pub(super) preferred: Space,
-    /// The addresses that the records of other routers list, each with the router that keeps it, which may be this one.
+    /// The addresses that the records of other routers list, each with the router that keeps it,
+    /// which may be this one.
     listed: BTreeMap<u32, PeerName>,
-    /// The addresses that were in use on hosts when those were removed, oldest first. Such a host may still be running.
+    /// The addresses that were in use on hosts when those were removed, oldest first. Such a host
+    /// may still be running.
     pub(super) abandoned: VecDeque<u32>,
     /// The addresses that only cached records list. Those leases may have ended.
     doubtful: BTreeSet<u32>,
@@ -76,12 +83,20 @@ impl Pool {
     /// Recomputes the free addresses from `owned`, in time linear in the number of leases.
     pub(super) fn refresh(&mut self, owned: &[Span]) {
         self.owned = Space::new(owned, [].into_iter());
-        let listed = owned.iter().flat_map(|span| self.listed.range(span.first()..=span.last()));
+        let listed = owned
+            .iter()
+            .flat_map(|span| self.listed.range(span.first()..=span.last()));
         let listed = listed.map(|(address, _)| *address);
-        let taken = self.leases.addresses_in(self.range).chain(listed).chain(self.reserved.iter().copied());
+        let taken = self
+            .leases
+            .addresses_in(self.range)
+            .chain(listed)
+            .chain(self.reserved.iter().copied());
         self.free = Space::new(owned, taken.map(Span::single));
         self.preferred.clone_from(&self.free);
-        let doubtful = owned.iter().flat_map(|span| self.doubtful.range(span.first()..=span.last()));
+        let doubtful = owned
+            .iter()
+            .flat_map(|span| self.doubtful.range(span.first()..=span.last()));
         for address in doubtful.chain(&self.abandoned) {
             self.preferred.remove(Span::single(*address));
         }
@@ -90,7 +105,10 @@ impl Pool {
     /// Returns the addresses of `space` that an allocation from `subnet` may take.
     pub(super) fn dynamic(&self, space: &Space, subnet: Span) -> Space {
         let mut dynamic = space.clone();
-        if let Some(span) = self.static_span.filter(|span| !span.contains(subnet.last())) {
+        if let Some(span) = self
+            .static_span
+            .filter(|span| !span.contains(subnet.last()))
+        {
             dynamic.remove(span);
         }
         dynamic
@@ -98,12 +116,19 @@ impl Pool {
 
     /// The number of free addresses that a container can be allocated.
     pub(super) fn free_count(&self) -> u64 {
-        self.range.interior().map_or(0, |usable| self.dynamic(&self.free, self.range).count_in(usable))
+        self.range.interior().map_or(0, |usable| {
+            self.dynamic(&self.free, self.range).count_in(usable)
+        })
     }
 
-    /// The addresses that this router, `me`, keeps but does not own. They must be claimed from their owners.
+    /// The addresses that this router, `me`, keeps but does not own. They must be claimed from
+    /// their owners.
     pub(super) fn unowned(&self, me: PeerName) -> impl Iterator<Item = u32> {
-        let leased = self.owned.gaps_in(self.range).into_iter().flat_map(|gap| self.leases.addresses_in(gap));
+        let leased = self
+            .owned
+            .gaps_in(self.range)
+            .into_iter()
+            .flat_map(|gap| self.leases.addresses_in(gap));
         leased.filter(move |address| self.keeper(*address).is_none_or(|keeper| keeper == me))
     }
 
@@ -112,7 +137,8 @@ impl Pool {
         self.listed.get(&address).copied()
     }
 
-    /// Sets the result of [`Self::keeper`]. Returns whether it has changed for an address owned or leased here.
+    /// Sets the result of [`Self::keeper`]. Returns whether it has changed for an address owned or
+    /// leased here.
     pub(super) fn set_keeper(&mut self, address: u32, keeper: Option<PeerName>) -> bool {
         let before = match keeper {
             Some(keeper) => self.listed.insert(address, keeper),
@@ -124,10 +150,14 @@ impl Pool {
         before != keeper && (self.owns(address) || self.leases.lessee(address.into()).is_some())
     }
 
-    /// Sets whether only cached records list an address. Returns whether that has changed for an address owned here.
+    /// Sets whether only cached records list an address. Returns whether that has changed for an
+    /// address owned here.
     pub(super) fn set_doubtful(&mut self, address: u32, is_doubtful: bool) -> bool {
-        let has_changed =
-            if is_doubtful { self.doubtful.insert(address) } else { self.doubtful.remove(&address) };
+        let has_changed = if is_doubtful {
+            self.doubtful.insert(address)
+        } else {
+            self.doubtful.remove(&address)
+        };
         has_changed && self.owns(address)
     }
 
@@ -135,7 +165,8 @@ impl Pool {
     pub(super) fn abandon(&mut self, address: u32) {
         if self.range.contains(address) && !self.abandoned.contains(&address) {
             self.abandoned.push_back(address);
-            self.abandoned.drain(..self.abandoned.len().saturating_sub(ABANDONED_LIMIT));
+            self.abandoned
+                .drain(..self.abandoned.len().saturating_sub(ABANDONED_LIMIT));
         }
     }
 
@@ -146,7 +177,9 @@ impl Pool {
     /// Whether a router may have this specific address: it is unused, or that router keeps it.
     pub(super) fn can_give(&self, address: u32, to: PeerName) -> bool {
         let is_unused = || self.leases.lessee(address.into()).is_none();
-        let is_available = self.keeper(address).map_or_else(is_unused, |keeper| keeper == to);
+        let is_available = self
+            .keeper(address)
+            .map_or_else(is_unused, |keeper| keeper == to);
         self.owns(address) && is_available
     }
 
@@ -162,9 +195,11 @@ impl Pool {
         self.leases.addresses_in(self.range).next().is_some()
     }
 
-    /// The free address of a subnet to allocate next, unless only those of [`Self::last_resort`] are left.
+    /// The free address of a subnet to allocate next, unless only those of [`Self::last_resort`]
+    /// are left.
     pub(super) fn next_free(&self, subnet: Span) -> Option<u32> {
-        self.released.choose(&self.dynamic(&self.preferred, subnet), subnet)
+        self.released
+            .choose(&self.dynamic(&self.preferred, subnet), subnet)
     }
 
     /// A free address of a subnet that is doubtful, or else the one that was abandoned first.
@@ -183,7 +218,8 @@ impl Pool {
         self.leases.insert(id, address);
         self.free.remove(Span::single(address.into()));
         self.preferred.remove(Span::single(address.into()));
-        self.abandoned.retain(|abandoned| *abandoned != u32::from(address));
+        self.abandoned
+            .retain(|abandoned| *abandoned != u32::from(address));
     }
 
     /// Ends the lease of an address. The address becomes free at the next [`Self::refresh`].
@@ -227,7 +263,11 @@ mod tests {
         pool.abandon(address);
         pool.refresh(&[net("10.32.0.0/24").into()]);
         assert_eq!(
-            (pool.free_count(), pool.next_free(range.into()), pool.last_resort(range.into())),
+            (
+                pool.free_count(),
+                pool.next_free(range.into()),
+                pool.last_resort(range.into())
+            ),
             (0, None, None)
         );
         assert!(pool.can_give(address, PeerName::from_u64(1)));

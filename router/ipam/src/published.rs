@@ -1,4 +1,5 @@
-//! The entries that an allocator publishes in its router's gossip record. They are the whole IPAM protocol.
+//! The entries that an allocator publishes in its router's gossip record. They are the whole IPAM
+//! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -18,11 +19,13 @@ pub struct AllocatorSummary {
     pub range: Ipv4Net,
     /// The cluster whose ring the allocator has; `None` while it has no ring.
     pub cluster: Option<ClusterId>,
-    /// The number of free addresses, which peers use to choose an owner to query. It is approximate unless it is zero.
+    /// The number of free addresses, which peers use to choose an owner to query. It is approximate
+    /// unless it is zero.
     pub free: u64,
     /// The allocator's vote in the ring bootstrap; `None` if it has a ring, or only joins one.
     pub vote: Option<Vote>,
-    /// The configured targets that the router has not reached yet. They block a ring bootstrap by consensus.
+    /// The configured targets that the router has not reached yet. They block a ring bootstrap by
+    /// consensus.
     pub awaited: Vec<String>,
 }
 
@@ -45,7 +48,8 @@ impl Goal {
     }
 }
 
-/// A request for addresses from other owners. An owner grants it by publishing a segment owned by the requester.
+/// A request for addresses from other owners. An owner grants it by publishing a segment owned by
+/// the requester.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Query {
     /// The requested addresses.
@@ -81,7 +85,8 @@ impl RecordEntry for Denial {
     type Id = QueryId;
 }
 
-// Leases are not among the `AllocatorEntries`: a router lists them without an allocator too, and before they are saved.
+// Leases are not among the `AllocatorEntries`: a router lists them without an allocator too, and
+// before they are saved.
 impl RecordEntry for Lease {
     const KIND: u16 = Kind::Lease as u16;
     type Id = Ipv4Addr;
@@ -101,20 +106,30 @@ pub struct AllocatorEntries {
 }
 
 impl AllocatorEntries {
-    /// Reads the entries from a router's record; `None` if the router has no allocator, or one whose summary is
-    /// unreadable, which is ignored like one with another range. Skips invalid segments.
+    /// Reads the entries from a router's record; `None` if the router has no allocator, or one
+    /// whose summary is unreadable, which is ignored like one with another range. Skips invalid
+    /// segments.
     pub fn read(entries: &RecordEntries) -> Option<Self> {
         let summary: AllocatorSummary = entries.get(&()).readable()?;
         let segments = entries.readable::<Segment>().map(|(_, segment)| segment);
-        let mut segments: Vec<_> =
-            segments.filter(|segment| segment.is_valid(summary.range.into())).collect();
+        let mut segments: Vec<_> = segments
+            .filter(|segment| segment.is_valid(summary.range.into()))
+            .collect();
         segments.sort_by_key(|segment| segment.span);
-        let denials = entries.readable::<Denial>().map(|(query, _)| query).collect();
-        Some(Self { summary, segments, queries: entries.readable().collect(), denials })
+        let denials = entries
+            .readable::<Denial>()
+            .map(|(query, _)| query)
+            .collect();
+        Some(Self {
+            summary,
+            segments,
+            queries: entries.readable().collect(),
+            denials,
+        })
     }
 
-    /// Whether the difference from `other` is too small to gossip: only the number of free addresses differs, by at
-    /// most a factor of two.
+    /// Whether the difference from `other` is too small to gossip: only the number of free
+    /// addresses differs, by at most a factor of two.
     pub fn is_similar_to(&self, other: &Self) -> bool {
         let (one, two) = (self.summary.free, other.summary.free);
         let mut same_free = self.clone();
@@ -125,7 +140,12 @@ impl AllocatorEntries {
     /// Publishes these entries in this router's record, replacing the previous ones.
     pub fn write(self, mesh: &mut Mesh, now: Instant) {
         mesh.set(&(), Some(&self.summary), now);
-        mesh.set_all(self.segments.into_iter().map(|segment| (segment.span.first(), segment)), now);
+        mesh.set_all(
+            self.segments
+                .into_iter()
+                .map(|segment| (segment.span.first(), segment)),
+            now,
+        );
         mesh.set_all(self.queries, now);
         mesh.set_all(self.denials.into_iter().map(|query| (query, Denial)), now);
     }

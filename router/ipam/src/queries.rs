@@ -6,8 +6,9 @@
 //!  merges the segment ◄─────────┘
 //! ```
 //!
-//! If an owner denies the query or does not answer in time, the next owner is asked as well. The caller has to wait
-//! for unreachable owners, because the range is exhausted only when every owner has denied the query.
+//! If an owner denies the query or does not answer in time, the next owner is asked as well. The
+//! caller has to wait for unreachable owners, because the range is exhausted only when every owner
+//! has denied the query.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +25,9 @@ use super::{
     published::{Goal, Query, QueryId},
 };
 
-/// The maximum number of addresses in the first grant to a router; enough for most hosts. Each later grant can double
-/// what the router owns. Starting small limits the addresses that are stranded if the host fails.
+/// The maximum number of addresses in the first grant to a router; enough for most hosts. Each
+/// later grant can double what the router owns. Starting small limits the addresses that are
+/// stranded if the host fails.
 const FIRST_GRANT: u64 = 256;
 /// How long to wait for an owner to answer an address query before another owner is also asked.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(600);
@@ -47,8 +49,12 @@ struct OpenQuery {
 
 /// The state of a query.
 pub(super) enum Progress {
-    /// These owners may still grant the query: the unreachable ones, and those that have yet to answer.
-    Waiting { unreachable: Vec<PeerName>, asked: Vec<PeerName> },
+    /// These owners may still grant the query: the unreachable ones, and those that have yet to
+    /// answer.
+    Waiting {
+        unreachable: Vec<PeerName>,
+        asked: Vec<PeerName>,
+    },
     /// All owners have denied the query.
     Denied,
 }
@@ -68,7 +74,10 @@ impl Queries {
         now: Instant,
     ) -> Progress {
         if self.0.len() >= QUERY_LIMIT && !self.0.contains_key(&goal) {
-            return Progress::Waiting { unreachable: Vec::new(), asked: Vec::new() };
+            return Progress::Waiting {
+                unreachable: Vec::new(),
+                asked: Vec::new(),
+            };
         }
         let new = || OpenQuery {
             number: rng.random(),
@@ -81,7 +90,9 @@ impl Queries {
         let owners = ownership.ring().owners_in(goal.span());
         let (mut unreachable, mut willing) = (Vec::new(), Vec::new());
         for owner in owners.keys().copied().filter(|owner| *owner != me) {
-            match members.get(owner).filter(|member| member.is_reachable() && member.is_of(ownership.cluster))
+            match members
+                .get(owner)
+                .filter(|member| member.is_reachable() && member.is_of(ownership.cluster))
             {
                 Some(member) if member.entries.denials.contains(&(me, query.number)) => {}
                 Some(member) => willing.push((Reverse(member.entries.summary.free), owner)),
@@ -97,23 +108,30 @@ impl Queries {
             && is_settled
             && ownership.is_known_to_owners(goal.span(), members)
         {
-            // An owner grants only once for each query, so one that still reports free addresses is asked anew.
+            // An owner grants only once for each query, so one that still reports free addresses is
+            // asked anew.
             let is_whole_range = ownership.ring().owners_in(Span::ALL) == owners;
-            let has_free =
-                |owner: &PeerName| members.get(*owner).is_some_and(|member| member.entries.summary.free > 0);
+            let has_free = |owner: &PeerName| {
+                members
+                    .get(*owner)
+                    .is_some_and(|member| member.entries.summary.free > 0)
+            };
             if !(is_whole_range && owners.keys().any(has_free)) {
                 query.needed_until = now;
                 return Progress::Denied;
             }
-            (query.number, query.asked) = (rng.random(), owners.into_keys().filter(has_free).collect());
+            (query.number, query.asked) =
+                (rng.random(), owners.into_keys().filter(has_free).collect());
         }
         query.needed_until = now + DEMAND_TIMEOUT;
         willing.sort_unstable();
-        let (awaited, unasked): (Vec<_>, Vec<_>) =
-            willing.iter().partition(|(_, owner)| query.asked.contains(owner));
+        let (awaited, unasked): (Vec<_>, Vec<_>) = willing
+            .iter()
+            .partition(|(_, owner)| query.asked.contains(owner));
         match unasked.first() {
             Some(_) if !awaited.is_empty() && now < query.next_owner_at => {}
-            // None of the owners not yet asked reports free addresses. Ask them all at once to confirm exhaustion.
+            // None of the owners not yet asked reports free addresses. Ask them all at once to
+            // confirm exhaustion.
             Some((Reverse(0), _)) => query.asked.extend(unasked.iter().map(|(_, owner)| owner)),
             Some((_, richest)) => {
                 query.asked.insert(*richest);
@@ -124,7 +142,10 @@ impl Queries {
         let may_have_some = |(Reverse(free), owner): &(Reverse<u64>, PeerName)| {
             (query.asked.contains(owner) && (*free > 0 || unreachable.is_empty())).then_some(*owner)
         };
-        Progress::Waiting { asked: willing.iter().filter_map(may_have_some).collect(), unreachable }
+        Progress::Waiting {
+            asked: willing.iter().filter_map(may_have_some).collect(),
+            unreachable,
+        }
     }
 
     /// Whether no reachable owner is left to answer the query for `goal`.
@@ -134,7 +155,9 @@ impl Queries {
 
     /// Keeps a query open although it was denied, so that the owner grants it as soon as it can.
     pub(super) fn keep_open(&mut self, goal: Goal, now: Instant) {
-        self.0.entry(goal).and_modify(|query| query.needed_until = now + DEMAND_TIMEOUT);
+        self.0
+            .entry(goal)
+            .and_modify(|query| query.needed_until = now + DEMAND_TIMEOUT);
     }
 
     /// Closes the queries that have expired or are satisfied.
@@ -149,13 +172,23 @@ impl Queries {
     }
 
     pub(super) fn timers(&self) -> impl Iterator<Item = Option<Instant>> {
-        self.0.values().flat_map(|query| [Some(query.next_owner_at), Some(query.needed_until)])
+        self.0
+            .values()
+            .flat_map(|query| [Some(query.next_owner_at), Some(query.needed_until)])
     }
 
     pub(super) fn published(&self) -> BTreeMap<u64, Query> {
         self.0
             .iter()
-            .map(|(goal, open)| (open.number, Query { goal: *goal, asked: open.asked.clone() }))
+            .map(|(goal, open)| {
+                (
+                    open.number,
+                    Query {
+                        goal: *goal,
+                        asked: open.asked.clone(),
+                    },
+                )
+            })
             .collect()
     }
 }
@@ -163,14 +196,15 @@ impl Queries {
 /// This router's answers to the open queries of other routers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Answers {
-    /// The open queries that this router has already granted, tracked so that none is granted twice.
+    /// The open queries that this router has already granted, tracked so that none is granted
+    /// twice.
     granted: BTreeSet<QueryId>,
     pub(super) denied: BTreeSet<QueryId>,
 }
 
 impl Answers {
-    /// Grants or denies the address queries directed at this router. If `gives_blocks` is false, only queries for one
-    /// specific address are answered.
+    /// Grants or denies the address queries directed at this router. If `gives_blocks` is false,
+    /// only queries for one specific address are answered.
     pub(super) fn update(
         &mut self,
         me: PeerName,
@@ -185,7 +219,8 @@ impl Answers {
                 open.insert((requester, number));
                 let (query, is_block) = ((requester, number), matches!(goal, Goal::Within(_)));
                 if self.granted.contains(&query) {
-                    // The requester may regard the block as abandoned, and then needs an answer to go on.
+                    // The requester may regard the block as abandoned, and then needs an answer to
+                    // go on.
                     self.denied.extend(is_block.then_some(query));
                     continue;
                 }
@@ -207,25 +242,38 @@ impl Answers {
 }
 
 fn queries_for(me: PeerName, requester: &Member) -> impl Iterator<Item = (u64, Goal)> {
-    let ours = requester.entries.queries.iter().filter(move |(_, query)| query.asked.contains(&me));
-    ours.take(QUERY_LIMIT).map(|(number, query)| (*number, query.goal))
+    let ours = requester
+        .entries
+        .queries
+        .iter()
+        .filter(move |(_, query)| query.asked.contains(&me));
+    ours.take(QUERY_LIMIT)
+        .map(|(number, query)| (*number, query.goal))
 }
 
 /// Chooses the addresses to grant to a router for a goal.
 fn choose(goal: Goal, requester: PeerName, ownership: &Ownership, pool: &Pool) -> Option<Span> {
     match goal {
-        Goal::Exactly(address) => pool.can_give(address, requester).then_some(Span::single(address)),
+        Goal::Exactly(address) => pool
+            .can_give(address, requester)
+            .then_some(Span::single(address)),
         Goal::Within(subnet) => {
-            let owned: u64 = ownership.ring().owned(requester).into_iter().map(Span::size).sum();
+            let owned: u64 = ownership
+                .ring()
+                .owned(requester)
+                .into_iter()
+                .map(Span::size)
+                .sum();
             [&pool.preferred, &pool.free].iter().find_map(|space| {
-                pool.dynamic(space, subnet.into()).donation(subnet.into(), owned.max(FIRST_GRANT))
+                pool.dynamic(space, subnet.into())
+                    .donation(subnet.into(), owned.max(FIRST_GRANT))
             })
         }
     }
 }
 
-/// Whether to deny a query that cannot be granted now, rather than leave it unanswered. A query for a specific address
-/// is denied only if this router owns that address and it is in use.
+/// Whether to deny a query that cannot be granted now, rather than leave it unanswered. A query for
+/// a specific address is denied only if this router owns that address and it is in use.
 fn is_final(goal: Goal, pool: &Pool) -> bool {
     match goal {
         Goal::Exactly(address) => {

@@ -1,11 +1,12 @@
-//! Delays the reuse of released addresses. Clients and caches keep an address for a while after its container has
-//! stopped, and their traffic should not reach an unrelated container.
+//! Delays the reuse of released addresses. Clients and caches keep an address for a while after its
+//! container has stopped, and their traffic should not reach an unrelated container.
 
 use std::collections::VecDeque;
 
 use super::{address::Span, space::Space};
 
-/// How many recently released addresses to avoid reusing. The limit keeps the allocated addresses close together.
+/// How many recently released addresses to avoid reusing. The limit keeps the allocated addresses
+/// close together.
 const REMEMBERED: usize = 256;
 
 /// The addresses most recently released on this host, oldest first. They are not in the snapshot.
@@ -21,11 +22,13 @@ impl Released {
         self.0.push_back(address);
     }
 
-    /// Chooses the lowest free address of a subnet that was not recently released. If there is none, chooses the least
-    /// recently released one.
+    /// Chooses the lowest free address of a subnet that was not recently released. If there is
+    /// none, chooses the least recently released one.
     pub(super) fn choose(&self, free: &Space, subnet: Span) -> Option<u32> {
         let interior = subnet.interior()?;
-        let unused = free.usable_in(subnet).find(|address| !self.0.contains(address));
+        let unused = free
+            .usable_in(subnet)
+            .find(|address| !self.0.contains(address));
         let fits = |address: &u32| interior.contains(*address) && free.contains(*address);
         unused.or_else(|| self.0.iter().copied().find(fits))
     }
@@ -40,7 +43,9 @@ mod tests {
         let subnet = Span::new(0, 7).unwrap();
         let mut free = Space::new(&[subnet], std::iter::empty());
         let mut released = Released::default();
-        [1, 4, 0, 9, 2, 1].into_iter().for_each(|address| released.push(address));
+        [1, 4, 0, 9, 2, 1]
+            .into_iter()
+            .for_each(|address| released.push(address));
         let mut given = Vec::new();
         while let Some(address) = released.choose(&free, subnet) {
             given.push(address);

@@ -40,11 +40,17 @@ impl Schema for Ballot {
     type Wire = wire::Ballot;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { round: self.round, proposer: self.proposer.to_wire() }
+        Self::Wire {
+            round: self.round,
+            proposer: self.proposer.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { round: wire.round, proposer: Schema::from_wire(wire.proposer)? })
+        Ok(Self {
+            round: wire.round,
+            proposer: Schema::from_wire(wire.proposer)?,
+        })
     }
 }
 
@@ -52,21 +58,36 @@ impl Schema for Vote {
     type Wire = wire::Vote;
 
     fn to_wire(&self) -> Self::Wire {
-        let accepted = self.accepted.as_ref().map(|(ballot, decree)| wire::Proposal {
-            ballot: Some(ballot.to_wire()),
-            cluster: decree.cluster_id.to_wire(),
-            members: decree.members.to_wire(),
-        });
-        Self::Wire { promised: self.promised.to_wire(), accepted }
+        let accepted = self
+            .accepted
+            .as_ref()
+            .map(|(ballot, decree)| wire::Proposal {
+                ballot: Some(ballot.to_wire()),
+                cluster: decree.cluster_id.to_wire(),
+                members: decree.members.to_wire(),
+            });
+        Self::Wire {
+            promised: self.promised.to_wire(),
+            accepted,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         let accepted = wire.accepted.map(|proposal| {
             let cluster_id = Schema::from_wire(proposal.cluster)?;
             let members = Schema::from_wire(proposal.members)?;
-            Ok((required(proposal.ballot)?, Decree { cluster_id, members }))
+            Ok((
+                required(proposal.ballot)?,
+                Decree {
+                    cluster_id,
+                    members,
+                },
+            ))
         });
-        Ok(Self { promised: Schema::from_wire(wire.promised)?, accepted: accepted.transpose()? })
+        Ok(Self {
+            promised: Schema::from_wire(wire.promised)?,
+            accepted: accepted.transpose()?,
+        })
     }
 }
 
@@ -76,14 +97,28 @@ impl Schema for Segment {
     fn to_wire(&self) -> Self::Wire {
         let Epoch { fence, grant, bid } = self.assignment.epoch;
         let owner = self.assignment.owner.to_wire();
-        Self::Wire { first: self.span.first(), last: self.span.last(), owner, fence, grant, bid }
+        Self::Wire {
+            first: self.span.first(),
+            last: self.span.last(),
+            owner,
+            fence,
+            grant,
+            bid,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let epoch = Epoch { fence: wire.fence, grant: wire.grant, bid: wire.bid };
+        let epoch = Epoch {
+            fence: wire.fence,
+            grant: wire.grant,
+            bid: wire.bid,
+        };
         Ok(Self {
             span: Span::new(wire.first, wire.last).ok_or(Unreadable)?,
-            assignment: Assignment { owner: Schema::from_wire(wire.owner)?, epoch },
+            assignment: Assignment {
+                owner: Schema::from_wire(wire.owner)?,
+                epoch,
+            },
         })
     }
 }
@@ -96,7 +131,10 @@ impl Schema for Query {
             Goal::Within(subnet) => wire::Goal::Within(subnet.to_wire()),
             Goal::Exactly(address) => wire::Goal::Exactly(address),
         };
-        Self::Wire { goal: Some(goal), asked: self.asked.to_wire() }
+        Self::Wire {
+            goal: Some(goal),
+            asked: self.asked.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -104,7 +142,10 @@ impl Schema for Query {
             wire::Goal::Within(subnet) => Goal::Within(Schema::from_wire(subnet)?),
             wire::Goal::Exactly(address) => Goal::Exactly(address),
         };
-        Ok(Self { goal, asked: Schema::from_wire(wire.asked)? })
+        Ok(Self {
+            goal,
+            asked: Schema::from_wire(wire.asked)?,
+        })
     }
 }
 
@@ -117,7 +158,11 @@ impl Schema for Lease {
             Lessee::Bridge => wire::Lessee::Bridge(()),
             Lessee::External(id) => wire::Lessee::External(wire::External { id: id.clone() }),
         };
-        Self::Wire { since: self.since.0, lessee: Some(lessee), has_yielded: self.has_yielded }
+        Self::Wire {
+            since: self.since.0,
+            lessee: Some(lessee),
+            has_yielded: self.has_yielded,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -128,7 +173,11 @@ impl Schema for Lease {
             // The address is in use, whatever uses it.
             None => Lessee::External(None),
         };
-        Ok(Self { since: Timestamp(wire.since), lessee, has_yielded: wire.has_yielded })
+        Ok(Self {
+            since: Timestamp(wire.since),
+            lessee,
+            has_yielded: wire.has_yielded,
+        })
     }
 }
 
@@ -145,7 +194,10 @@ impl Schema for Snapshot {
             ring: self.ring.to_wire(),
             declaration: self.declaration.to_wire(),
             leases: leases
-                .map(|(address, id)| state::Allocation { address: address.to_wire(), id })
+                .map(|(address, id)| state::Allocation {
+                    address: address.to_wire(),
+                    id,
+                })
                 .collect(),
             abandoned: self.abandoned.to_wire(),
             vote: Some(self.vote.to_wire()),
@@ -154,7 +206,10 @@ impl Schema for Snapshot {
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let leases = wire.leases.into_iter().map(|lease| Ok((Schema::from_wire(lease.address)?, lease.id)));
+        let leases = wire
+            .leases
+            .into_iter()
+            .map(|lease| Ok((Schema::from_wire(lease.address)?, lease.id)));
         Ok(Self {
             me: Schema::from_wire(wire.me)?,
             range: Schema::from_wire(wire.range)?,

@@ -1,8 +1,9 @@
-//! Moves addresses before they are needed, so that a partition or a failed router does not leave others without any.
+//! Moves addresses before they are needed, so that a partition or a failed router does not leave
+//! others without any.
 //!
-//! A router without free addresses requests a block at once, so both sides of a partition can allocate. The addresses
-//! of a failed router are stranded until it is removed. Most routers therefore own few addresses, and one long-lived
-//! router gets a reserve.
+//! A router without free addresses requests a block at once, so both sides of a partition can
+//! allocate. The addresses of a failed router are stranded until it is removed. Most routers
+//! therefore own few addresses, and one long-lived router gets a reserve.
 
 use std::time::{Duration, Instant};
 
@@ -10,15 +11,17 @@ use weft_gossip::PeerName;
 
 use super::{address::Span, members::Members, ownership::Ownership, pool::Pool};
 
-/// How long a peer must have been reachable before this router first grants it a reserve (a block of spare addresses).
-/// The delay quadruples after each reserve granted, so that short-lived hosts do not drain the range.
+/// How long a peer must have been reachable before this router first grants it a reserve (a block
+/// of spare addresses). The delay quadruples after each reserve granted, so that short-lived hosts
+/// do not drain the range.
 const FIRST_RESERVE_DELAY: Duration = Duration::from_secs(60);
 /// Limits a reserve block granted to a peer to this fraction (1/N) of the grantor's free addresses.
 const RESERVE_DIVISOR: u64 = 8;
 /// The minimum reserve worth granting to a peer, in addresses.
 const SMALLEST_RESERVE: u64 = 256;
-/// A router requests a block in advance only if a peer reports this many free addresses. A report can be twice the true
-/// number, and the peer must keep one address, or the two would take the last ones from each other for ever.
+/// A router requests a block in advance only if a peer reports this many free addresses. A report
+/// can be twice the true number, and the peer must keep one address, or the two would take the last
+/// ones from each other for ever.
 const SPARE: u64 = 4;
 
 /// Whether this router should request a block although no call is waiting for an address.
@@ -36,11 +39,14 @@ pub(super) struct Sharing {
 
 impl Sharing {
     pub(super) fn new(range: Span) -> Self {
-        Self { range, reserve_delay: FIRST_RESERVE_DELAY }
+        Self {
+            range,
+            reserve_delay: FIRST_RESERVE_DELAY,
+        }
     }
 
-    /// Chooses a reserve (a block of spare addresses) for the peer that has been reachable longest. Returns `None` if
-    /// some reachable peer already owns a quarter of the reserve's size or more.
+    /// Chooses a reserve (a block of spare addresses) for the peer that has been reachable longest.
+    /// Returns `None` if some reachable peer already owns a quarter of the reserve's size or more.
     pub(super) fn reserve(
         &mut self,
         ownership: &Ownership,
@@ -48,14 +54,20 @@ impl Sharing {
         pool: &Pool,
         now: Instant,
     ) -> Option<(Span, PeerName)> {
-        let (owners, size) = (ownership.ring().owners_in(self.range), pool.free_count() / RESERVE_DIVISOR);
+        let (owners, size) = (
+            ownership.ring().owners_in(self.range),
+            pool.free_count() / RESERVE_DIVISOR,
+        );
         // Skip routers that own no addresses: they have no containers, or are about to leave.
-        let others = members.reachable_in(ownership.cluster).filter(|(name, _)| owners.contains_key(name));
+        let others = members
+            .reachable_in(ownership.cluster)
+            .filter(|(name, _)| owners.contains_key(name));
         if size < SMALLEST_RESERVE || others.clone().any(|(name, _)| owners[&name] >= size / 4) {
             return None;
         }
-        let (since, oldest) =
-            others.filter_map(|(name, member)| Some((member.reachable_since?, name))).min()?;
+        let (since, oldest) = others
+            .filter_map(|(name, member)| Some((member.reachable_since?, name)))
+            .min()?;
         let span = pool
             .dynamic(&pool.free, self.range)
             .donation(self.range, size)

@@ -1,4 +1,5 @@
-//! The addresses that this peer owns and does not use, which it can lease to containers or grant to other peers.
+//! The addresses that this peer owns and does not use, which it can lease to containers or grant to
+//! other peers.
 
 use std::{cmp::Reverse, ops::RangeInclusive};
 
@@ -34,12 +35,16 @@ impl Space {
     /// The free addresses inside a span, as contiguous runs.
     pub fn runs_in(&self, span: Span) -> Vec<Span> {
         let runs = self.free.overlapping(RangeInclusive::from(span));
-        runs.filter_map(|run| Span::new(*run.start(), *run.end())?.intersection(span)).collect()
+        runs.filter_map(|run| Span::new(*run.start(), *run.end())?.intersection(span))
+            .collect()
     }
 
     /// The addresses inside a span that are not free, as contiguous runs.
     pub fn gaps_in(&self, span: Span) -> Vec<Span> {
-        self.free.gaps(&span.into()).filter_map(|gap| Span::new(*gap.start(), *gap.end())).collect()
+        self.free
+            .gaps(&span.into())
+            .filter_map(|gap| Span::new(*gap.start(), *gap.end()))
+            .collect()
     }
 
     /// Whether the address is free.
@@ -57,17 +62,20 @@ impl Space {
         self.usable_in(subnet).next()
     }
 
-    /// The free addresses of a subnet in ascending order, excluding its network and broadcast addresses.
+    /// The free addresses of a subnet in ascending order, excluding its network and broadcast
+    /// addresses.
     pub fn usable_in(&self, subnet: Span) -> impl Iterator<Item = u32> {
         subnet.interior().into_iter().flat_map(|interior| {
             let runs = self.free.overlapping(RangeInclusive::from(interior));
-            runs.flat_map(move |run| interior.first().max(*run.start())..=interior.last().min(*run.end()))
+            runs.flat_map(move |run| {
+                interior.first().max(*run.start())..=interior.last().min(*run.end())
+            })
         })
     }
 
-    /// Chooses a CIDR block in `subnet` to grant to another peer. The block has at most `most` addresses and at most
-    /// half of the free ones, except that the last free address can be granted. At least one address in it is usable
-    /// by a container.
+    /// Chooses a CIDR block in `subnet` to grant to another peer. The block has at most `most`
+    /// addresses and at most half of the free ones, except that the last free address can be
+    /// granted. At least one address in it is usable by a container.
     pub fn donation(&self, subnet: Span, most: u64) -> Option<Span> {
         let interior = subnet.interior()?;
         let runs = self.runs_in(subnet);
@@ -77,10 +85,17 @@ impl Space {
             let block_of = |run: &Span| {
                 let block = run.highest_block(1 << bits)?;
                 let useful = block.intersection(interior).is_some();
-                if useful { Some(block) } else { run.intersection(interior)?.highest_block(1 << bits) }
+                if useful {
+                    Some(block)
+                } else {
+                    run.intersection(interior)?.highest_block(1 << bits)
+                }
             };
-            // Take the block from the smallest suitable run of free addresses, to avoid fragmenting large runs.
-            let blocks = runs.iter().filter_map(|run| Some((run.size(), Reverse(block_of(run)?))));
+            // Take the block from the smallest suitable run of free addresses, to avoid fragmenting
+            // large runs.
+            let blocks = runs
+                .iter()
+                .filter_map(|run| Some((run.size(), Reverse(block_of(run)?))));
             blocks.min().map(|(_, Reverse(block))| block)
         })
     }
@@ -108,17 +123,25 @@ mod tests {
     fn small_blocks_are_cut_from_the_same_run_and_leave_the_large_one_whole() {
         let mut space = Space::new(&[span(0, 255)], std::iter::empty());
         for first in [248, 240, 232, 224] {
-            assert_eq!(space.donation(span(0, 255), 15), Some(span(first, first + 7)));
+            assert_eq!(
+                space.donation(span(0, 255), 15),
+                Some(span(first, first + 7))
+            );
             space.remove(span(first, first + 7));
         }
         space.remove(span(200, 207));
-        assert_eq!(space.donation(span(0, 255), 8), Some(span(216, 223)), "from the smaller run");
+        assert_eq!(
+            space.donation(span(0, 255), 8),
+            Some(span(216, 223)),
+            "from the smaller run"
+        );
         assert_eq!(space.donation(span(0, 255), 64), Some(span(128, 191)));
     }
 
     #[test]
     fn the_last_address_is_given_but_never_a_useless_one() {
-        let donation = |free| Space::new(&[free], std::iter::empty()).donation(span(0, 63), u64::MAX);
+        let donation =
+            |free| Space::new(&[free], std::iter::empty()).donation(span(0, 63), u64::MAX);
         assert_eq!(donation(span(5, 5)), Some(span(5, 5)));
         assert_eq!(donation(span(0, 0)), None);
         assert_eq!(donation(span(62, 63)), Some(span(62, 62)));

@@ -49,7 +49,8 @@ drop_reasons! {
     FromVxlanMac = "from-vxlan-mac": "from the MAC address of a VXLAN device",
     ToVxlanMac = "to-vxlan-mac": "to the MAC address of a VXLAN device",
     LoopbackAddress = "loopback-address": "loopback address from a container",
-    AwaitingPermit = "awaiting-permit": "ARP for Docker's gateway, from a container that waits for its permit",
+    AwaitingPermit = "awaiting-permit": "ARP for Docker's gateway, from a container that waits for \
+                                         its permit",
 
     // Limits.
     BroadcastLimit = "broadcast-limit": "too many broadcasts",
@@ -76,22 +77,26 @@ drop_reasons! {
 
     // Subnet routes and VIPs.
     NoAnnouncer = "no-announcer": "no route to the announcer",
-    WrongInterface = "wrong-interface": "to or from a routed subnet, on an interface that does not lead there",
+    WrongInterface = "wrong-interface": "to or from a routed subnet, on an interface that does not \
+                                         lead there",
     NotARouter = "not-a-router": "between two NICs, while net.ipv4.ip_forward is 0",
     NoExternalAccess = "no-external-access": "no external access",
-    UnknownEgressClient = "unknown-egress-client": "to an egress VIP, from an unknown remote container; now counted as `not-an-exit`",
+    UnknownEgressClient = "unknown-egress-client": "to an egress VIP, from an unknown remote \
+                                                    container; now counted as `not-an-exit`",
     PortNotPublished = "port-not-published": "nothing is published at this port",
     NoBackend = "no-backend": "no backend for this name",
 
     // Network policies. Alerts rely on the common prefix.
     PolicyDenied = "policy-denied": "denied by a rule of a policy",
-    PolicyIsolated = "policy-isolated": "allowed by none of the policies that isolate the container",
+    PolicyIsolated = "policy-isolated": "allowed by none of the policies that isolate the \
+                                         container",
     PolicyPending = "policy-pending": "the container's policies are not known yet",
     PolicyBroadcast = "policy-broadcast": "a broadcast to an isolated container",
     PolicyNotIp = "policy-not-ip": "not untagged IP or ARP, on an isolated container",
     PolicyLinkLocal = "policy-link-local": "link-local ICMPv6 multicast, on an isolated container",
     PolicyLongArp = "policy-long-arp": "ARP with trailing data, on an isolated container",
-    PolicyUnknownSource = "policy-unknown-source": "unknown source address of an isolated container",
+    PolicyUnknownSource = "policy-unknown-source": "unknown source address of an isolated \
+                                                    container",
     PolicyHairpin = "policy-hairpin": "from an isolated container to its own address",
 
     // Sleeve.

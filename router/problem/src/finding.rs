@@ -27,12 +27,20 @@ pub enum Finding {
 impl Finding {
     /// A check that has passed.
     pub fn passed(check: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::Check(Check { check: check.into(), skipped: false, message: message.into() })
+        Self::Check(Check {
+            check: check.into(),
+            skipped: false,
+            message: message.into(),
+        })
     }
 
     /// A check that could not be run; the message says why.
     pub fn skipped(check: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::Check(Check { check: check.into(), skipped: true, message: message.into() })
+        Self::Check(Check {
+            check: check.into(),
+            skipped: true,
+            message: message.into(),
+        })
     }
 
     /// See [`Problem::error`].
@@ -104,7 +112,10 @@ impl Diagnosis {
                 Finding::Problem(problem) => self.problems.push(problem),
             }
         }
-        let commands = self.problems.iter_mut().flat_map(|problem| &mut problem.remedy.commands);
+        let commands = self
+            .problems
+            .iter_mut()
+            .flat_map(|problem| &mut problem.remedy.commands);
         for command in commands.filter(|command| command.host.is_empty()) {
             nickname.clone_into(&mut command.host);
         }

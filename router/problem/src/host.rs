@@ -36,19 +36,27 @@ pub struct Host {
 impl Host {
     /// Returns a command that runs a program of the host.
     pub fn run(&self, argv: impl IntoIterator<Item = impl ToString>) -> Command {
-        Command { host: self.nickname.clone(), ..Command::local(argv) }
+        Command {
+            host: self.nickname.clone(),
+            ..Command::local(argv)
+        }
     }
 
     /// Returns a command that runs `weft` with these arguments against this host's router.
     pub fn weft(&self, arguments: impl IntoIterator<Item = impl ToString>) -> Command {
         let mut command = match &self.installation {
             Installation::Service | Installation::Manual { socket: None, .. } => self.run(["weft"]),
-            Installation::Manual { socket: Some(socket), .. } => self.run(["weft", "--socket", socket]),
-            Installation::DaemonSet { namespace, pod } => {
-                self.run(["kubectl", "-n", namespace, "exec", pod, "-c", "weft", "--", "weft"])
-            }
+            Installation::Manual {
+                socket: Some(socket),
+                ..
+            } => self.run(["weft", "--socket", socket]),
+            Installation::DaemonSet { namespace, pod } => self.run([
+                "kubectl", "-n", namespace, "exec", pod, "-c", "weft", "--", "weft",
+            ]),
         };
-        command.argv.extend(arguments.into_iter().map(|word| word.to_string()));
+        command
+            .argv
+            .extend(arguments.into_iter().map(|word| word.to_string()));
         command
     }
 
@@ -68,9 +76,13 @@ impl Host {
     /// Appends to `remedy` what makes the router read its config and its secret again.
     pub fn reload(&self, remedy: impl Into<Remedy>) -> Remedy {
         match &self.installation {
-            Installation::Service => remedy.into().with(self.run(["systemctl", "reload", "weft"])),
+            Installation::Service => remedy
+                .into()
+                .with(self.run(["systemctl", "reload", "weft"])),
             Installation::Manual { pid, .. } => {
-                remedy.into().with(self.run(["kill", "-HUP", &pid.to_string()]))
+                remedy
+                    .into()
+                    .with(self.run(["kill", "-HUP", &pid.to_string()]))
             }
             Installation::DaemonSet { .. } => self.restart(remedy),
         }
@@ -82,7 +94,10 @@ impl Host {
             Installation::Service => format!("`{key}` in /etc/weft/weft.toml"),
             Installation::Manual { .. } => format!("--{key}"),
             Installation::DaemonSet { .. } => {
-                format!("WEFT_{} in the DaemonSet", key.to_uppercase().replace('-', "_"))
+                format!(
+                    "WEFT_{} in the DaemonSet",
+                    key.to_uppercase().replace('-', "_")
+                )
             }
         }
     }
@@ -90,7 +105,9 @@ impl Host {
     /// Says where the log of `weft-kube` is.
     pub fn kube_log(&self) -> String {
         match &self.installation {
-            Installation::Service | Installation::Manual { .. } => "the log of weft-kube".to_owned(),
+            Installation::Service | Installation::Manual { .. } => {
+                "the log of weft-kube".to_owned()
+            }
             Installation::DaemonSet { namespace, pod } => {
                 format!("`kubectl -n {namespace} logs {pod} -c kube`")
             }

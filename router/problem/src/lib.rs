@@ -1,7 +1,8 @@
 //! What can be wrong with a router.
 //!
-//! Each feature returns its [`Problem`]s. `weft status`, `weft doctor`, the map, `/readyz` and the metric `weft_problems`
-//! all show that one list. Programs act on a problem's [`Code`] and on the commands of its [`Remedy`], never on its text.
+//! Each feature returns its [`Problem`]s. `weft status`, `weft doctor`, the map, `/readyz` and the
+//! metric `weft_problems` all show that one list. Programs act on a problem's [`Code`] and on the
+//! commands of its [`Remedy`], never on its text.
 //!
 //! # Example
 //!
@@ -36,7 +37,8 @@ pub use remedy::{Command, Remedy};
 pub enum Severity {
     /// Something works, but is degraded or at risk.
     Warning,
-    /// Something does not work. A severity of a later version is read as this one, so that it is not overlooked.
+    /// Something does not work. A severity of a later version is read as this one, so that it is
+    /// not overlooked.
     #[serde(other)]
     Error,
 }
@@ -58,7 +60,8 @@ pub struct Problem {
     pub code: Code,
     /// How serious it is.
     pub severity: Severity,
-    /// What it concerns, such as a nickname, an address or a container. Several names are separated by `, `.
+    /// What it concerns, such as a nickname, an address or a container. Several names are separated
+    /// by `, `.
     pub subject: String,
     /// One sentence for people. Its wording may change in any release.
     pub message: String,
@@ -94,13 +97,19 @@ impl Problem {
         message: impl Into<String>,
         remedy: impl Into<Remedy>,
     ) -> Self {
-        Self { severity: Severity::Warning, ..Self::error(code, subject, message, remedy) }
+        Self {
+            severity: Severity::Warning,
+            ..Self::error(code, subject, message, remedy)
+        }
     }
 
     /// Sets the affected peers.
     #[must_use]
     pub fn about(self, peers: impl IntoIterator<Item = impl ToString>) -> Self {
-        Self { peers: peers.into_iter().map(|peer| peer.to_string()).collect(), ..self }
+        Self {
+            peers: peers.into_iter().map(|peer| peer.to_string()).collect(),
+            ..self
+        }
     }
 
     /// Whether something does not work.

@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What ends a problem. It does no more than that: a local doubt never calls for a cluster-wide write.
+/// What ends a problem. It does no more than that: a local doubt never calls for a cluster-wide
+/// write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remedy {
     /// What to do, and any condition for the commands. It does not repeat them.
@@ -16,7 +17,10 @@ pub struct Remedy {
 impl Remedy {
     /// Creates a remedy without commands.
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), commands: Vec::new() }
+        Self {
+            text: text.into(),
+            commands: Vec::new(),
+        }
     }
 
     /// Appends a command.
@@ -53,16 +57,21 @@ impl fmt::Display for Remedy {
 /// A complete command, without placeholders. It needs root, and no shell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// The nickname of the host that runs it. A `kubectl` command runs wherever `kubectl` reaches the cluster.
+    /// The nickname of the host that runs it. A `kubectl` command runs wherever `kubectl` reaches
+    /// the cluster.
     pub host: String,
     /// The program and its arguments.
     pub argv: Vec<String>,
 }
 
 impl Command {
-    /// Creates a command for the host that has the problem. [`Diagnosis::new`](crate::Diagnosis::new) names that host.
+    /// Creates a command for the host that has the problem.
+    /// [`Diagnosis::new`](crate::Diagnosis::new) names that host.
     pub fn local(argv: impl IntoIterator<Item = impl ToString>) -> Self {
-        Self { host: String::new(), argv: argv.into_iter().map(|word| word.to_string()).collect() }
+        Self {
+            host: String::new(),
+            argv: argv.into_iter().map(|word| word.to_string()).collect(),
+        }
     }
 }
 
@@ -85,6 +94,9 @@ mod tests {
     #[test]
     fn a_hostile_name_stays_one_word_in_a_shell() {
         let command = Command::local(["weft", "peer", "remove", "a'; reboot #", ""]);
-        assert_eq!(command.to_string(), r"weft peer remove 'a'\''; reboot #' ''");
+        assert_eq!(
+            command.to_string(),
+            r"weft peer remove 'a'\''; reboot #' ''"
+        );
     }
 }

@@ -1,9 +1,11 @@
 //! The formats that routers of different versions share, as Protocol Buffers messages.
 //!
-//! This crate has no logic. Each message is named after a working type, which documents the meaning of the fields and
-//! converts them in a `schema.rs` of its own crate. `weft_gossip::schema` says how addresses and durations are encoded.
+//! This crate has no logic. Each message is named after a working type, which documents the meaning
+//! of the fields and converts them in a `schema.rs` of its own crate. `weft_gossip::schema` says
+//! how addresses and durations are encoded.
 //!
-//! A format only grows: a number is never changed or reused. `docs/upgrading.md` says how to add a field or a kind.
+//! A format only grows: a number is never changed or reused. `docs/upgrading.md` says how to add a
+//! field or a kind.
 
 #![expect(missing_docs, reason = "the working types document the fields")]
 

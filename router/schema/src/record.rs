@@ -1,4 +1,5 @@
-//! The values of the router's record entries and cluster entries. A kind that is not here has no fields yet.
+//! The values of the router's record entries and cluster entries. A kind that is not here has no
+//! fields yet.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! The messages of the state file, which a router keeps across restarts, upgrades and rollbacks.
 //!
-//! An older router skips a field that it does not know, and drops it at its next write. If that would do harm, the
-//! format version in the file's header must be raised, so that the older router refuses to start.
+//! An older router skips a field that it does not know, and drops it at its next write. If that
+//! would do harm, the format version in the file's header must be raised, so that the older router
+//! refuses to start.
 
 use std::collections::BTreeMap;
 
@@ -215,7 +216,8 @@ pub struct ListedLease {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SavedPolicies {
-    /// The JSON that `weft-kube` sends. A router that cannot read it starts, and waits for `weft-kube`.
+    /// The JSON that `weft-kube` sends. A router that cannot read it starts, and waits for
+    /// `weft-kube`.
     #[prost(bytes, optional, tag = "1")]
     pub kubernetes: Option<Vec<u8>>,
     #[prost(btree_map = "string, message", tag = "2")]
@@ -224,7 +226,8 @@ pub struct SavedPolicies {
     pub had_policy: bool,
     #[prost(string, optional, tag = "4")]
     pub isolation: Option<String>,
-    /// Not part of `kubernetes`, so that a router that does not know the field can still read the policies.
+    /// Not part of `kubernetes`, so that a router that does not know the field can still read the
+    /// policies.
     #[prost(message, repeated, tag = "40")]
     pub nodes: Vec<KubernetesNode>,
 }

@@ -1,4 +1,5 @@
-//! The messages of the join token, which `weft token` prints and `weft join` reads, perhaps in another version.
+//! The messages of the join token, which `weft token` prints and `weft join` reads, perhaps in
+//! another version.
 
 use prost::{Message, Oneof};
 
@@ -44,7 +45,8 @@ pub struct Setting {
     pub key: String,
     #[prost(string, repeated, tag = "2")]
     pub words: Vec<String>,
-    /// Whether every host must have this value. A version that does not know such a key refuses the token.
+    /// Whether every host must have this value. A version that does not know such a key refuses the
+    /// token.
     #[prost(bool, tag = "3")]
     pub is_fixed: bool,
 }

@@ -1,8 +1,8 @@
 //! Repeats heartbeat acks under load, so that congestion is not mistaken for path failure.
 //!
-//! Heartbeats bypass the routers' flow queues, but a saturated link in the underlay drops them like any datagram. To
-//! compensate, the receiver repeats the ack of the last heartbeat after every 32 datagrams that arrive on that
-//! heartbeat's path, but at most once per 100 ms.
+//! Heartbeats bypass the routers' flow queues, but a saturated link in the underlay drops them like
+//! any datagram. To compensate, the receiver repeats the ack of the last heartbeat after every 32
+//! datagrams that arrive on that heartbeat's path, but at most once per 100 ms.
 
 use super::{chunk::Heartbeat, path::Path};
 use std::{
@@ -24,7 +24,8 @@ pub struct Arrival {
     pub back: Path,
 }
 
-/// The last heartbeat received, and a count of the datagrams that have arrived on the same path since its last ack.
+/// The last heartbeat received, and a count of the datagrams that have arrived on the same path
+/// since its last ack.
 #[derive(Debug)]
 pub(crate) struct LastHeartbeat {
     heartbeat: Heartbeat,
@@ -36,7 +37,12 @@ pub(crate) struct LastHeartbeat {
 impl LastHeartbeat {
     /// Records a heartbeat that the caller is about to acknowledge.
     pub(crate) fn new(heartbeat: Heartbeat, arrival: Arrival, now: Instant) -> Self {
-        Self { heartbeat, arrival, datagrams: 0, acked_at: now }
+        Self {
+            heartbeat,
+            arrival,
+            datagrams: 0,
+            acked_at: now,
+        }
     }
 
     /// Returns where the heartbeat came from.
@@ -44,7 +50,8 @@ impl LastHeartbeat {
         self.arrival
     }
 
-    /// Counts a received datagram. Returns the last heartbeat if it is time to acknowledge it again.
+    /// Counts a received datagram. Returns the last heartbeat if it is time to acknowledge it
+    /// again.
     pub(crate) fn repeat(&mut self, arrival: &Arrival, now: Instant) -> Option<Heartbeat> {
         self.datagrams += u32::from(self.arrival == *arrival);
         if self.datagrams < AFTER || now < self.acked_at + INTERVAL {

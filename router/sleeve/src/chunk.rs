@@ -17,11 +17,13 @@
 //!  padding 0:                   to the end of the datagram
 //! ```
 //!
-//! The high nibble of the first byte is the kind. Heartbeats and MTU probes carry the sender's number for their path,
-//! and acks repeat it. An ack therefore identifies the working path even if it returns over a different one.
+//! The high nibble of the first byte is the kind. Heartbeats and MTU probes carry the sender's
+//! number for their path, and acks repeat it. An ack therefore identifies the working path even if
+//! it returns over a different one.
 //!
 //! Unknown extensions are skipped: one may follow a heartbeat, for example, to add a field to it.
-//! Anything that a receiver must understand, such as a new flag of a frame, has to be agreed in the handshake.
+//! Anything that a receiver must understand, such as a new flag of a frame, has to be agreed in the
+//! handshake.
 
 use super::RejectReason;
 
@@ -63,7 +65,8 @@ pub enum Control {
     LaneProbe(u8),
     /// Acknowledges a lane probe.
     LaneAck(u8),
-    /// Limits a gateway to this many thousandths of the sender's downlink, because others use it too.
+    /// Limits a gateway to this many thousandths of the sender's downlink, because others use it
+    /// too.
     Share(u16),
 }
 
@@ -109,8 +112,8 @@ pub struct Fragment {
 
 /// A frame's checksum and GSO metadata, in the format of packet sockets (`struct virtio_net_hdr`).
 ///
-/// It lets a 64 KiB TCP packet cross user space unsegmented. Sleeve normally passes it to the receiving kernel without
-/// parsing it; `offload.rs` decodes it where necessary.
+/// It lets a 64 KiB TCP packet cross user space unsegmented. Sleeve normally passes it to the
+/// receiving kernel without parsing it; `offload.rs` decodes it where necessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VnetHeader(pub [u8; VNET_HEADER]);
 
@@ -122,7 +125,8 @@ impl VnetHeader {
     }
 }
 
-/// Converts a virtio-net header between host and network byte order. The header is two `u8` and four `u16` fields.
+/// Converts a virtio-net header between host and network byte order. The header is two `u8` and
+/// four `u16` fields.
 fn reorder(mut header: [u8; VNET_HEADER]) -> [u8; VNET_HEADER] {
     for number in header[2..].as_chunks_mut().0 {
         *number = u16::from_ne_bytes(*number).to_be_bytes();
@@ -140,8 +144,8 @@ impl FrameHeader {
 
     /// Appends the header and the frame data to a datagram under construction.
     pub fn write(&self, bytes: &[u8], out: &mut Vec<u8>) {
-        let flags =
-            if self.fragment.is_some() { FRAGMENT } else { 0 } | if self.vnet.is_some() { VNET } else { 0 };
+        let flags = if self.fragment.is_some() { FRAGMENT } else { 0 }
+            | if self.vnet.is_some() { VNET } else { 0 };
         out.push(5 << 4 | flags);
         out.extend(u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_be_bytes());
         if let Some(fragment) = self.fragment {
@@ -199,11 +203,13 @@ impl MtuProbe {
     }
 }
 
-/// Parses the chunks of a datagram. Stops at padding, at the end, or after the first malformed chunk.
+/// Parses the chunks of a datagram. Stops at padding, at the end, or after the first malformed
+/// chunk.
 pub struct Chunks<'a>(&'a [u8]);
 
 impl<'a> Chunks<'a> {
-    /// Creates a parser for the plaintext of a datagram, excluding the header and the authentication tag.
+    /// Creates a parser for the plaintext of a datagram, excluding the header and the
+    /// authentication tag.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -216,7 +222,10 @@ impl<'a> Chunks<'a> {
 
     /// Reads a big-endian number of up to four bytes.
     fn integer<const N: usize>(&mut self) -> Result<u32, RejectReason> {
-        Ok(self.take::<N>()?.into_iter().fold(0, |number, byte| number << 8 | u32::from(byte)))
+        Ok(self
+            .take::<N>()?
+            .into_iter()
+            .fold(0, |number, byte| number << 8 | u32::from(byte)))
     }
 
     fn control(&mut self, kind: u8) -> Result<Control, RejectReason> {
@@ -242,25 +251,43 @@ impl<'a> Chunks<'a> {
 
     fn heartbeat(&mut self) -> Result<Heartbeat, RejectReason> {
         let [path] = self.take()?;
-        Ok(Heartbeat { path, sequence: self.integer::<4>()? })
+        Ok(Heartbeat {
+            path,
+            sequence: self.integer::<4>()?,
+        })
     }
 
     fn mtu_probe(&mut self) -> Result<MtuProbe, RejectReason> {
         let [path] = self.take()?;
-        Ok(MtuProbe { path, round: self.integer::<4>()?, size: u16::from_be_bytes(self.take()?) })
+        Ok(MtuProbe {
+            path,
+            round: self.integer::<4>()?,
+            size: u16::from_be_bytes(self.take()?),
+        })
     }
 
     fn frame(&mut self, flags: u8) -> Result<Chunk<'a>, RejectReason> {
         let length = self.integer::<2>()? as usize;
-        let fragment = if flags & FRAGMENT != 0 { Some(self.fragment(length)?) } else { None };
-        let vnet = if flags & VNET != 0 { Some(VnetHeader(reorder(self.take()?))) } else { None };
+        let fragment = if flags & FRAGMENT != 0 {
+            Some(self.fragment(length)?)
+        } else {
+            None
+        };
+        let vnet = if flags & VNET != 0 {
+            Some(VnetHeader(reorder(self.take()?)))
+        } else {
+            None
+        };
         let bytes = self.0.split_off(..length).ok_or(RejectReason::Malformed)?;
         Ok(Chunk::Frame(FrameHeader { fragment, vnet }, bytes))
     }
 
     fn fragment(&mut self, length: usize) -> Result<Fragment, RejectReason> {
-        let fragment =
-            Fragment { id: self.integer::<4>()?, total: self.integer::<3>()?, offset: self.integer::<3>()? };
+        let fragment = Fragment {
+            id: self.integer::<4>()?,
+            total: self.integer::<3>()?,
+            offset: self.integer::<3>()?,
+        };
         let end = fragment.offset as usize + length;
         if length == 0 || end > fragment.total as usize || fragment.total as usize > MAX_FRAME {
             return Err(RejectReason::Malformed);
@@ -334,15 +361,41 @@ mod tests {
 
     #[test]
     fn the_chunks_are_laid_out_as_drawn() {
-        let vnet = Offload { flags: 1, segmentation: 2, header_length: 3, ..Offload::default() }.into();
-        let head =
-            FrameHeader { fragment: Some(Fragment { id: 4, total: 0x050607, offset: 8 }), vnet: Some(vnet) };
+        let vnet = Offload {
+            flags: 1,
+            segmentation: 2,
+            header_length: 3,
+            ..Offload::default()
+        }
+        .into();
+        let head = FrameHeader {
+            fragment: Some(Fragment {
+                id: 4,
+                total: 0x050607,
+                offset: 8,
+            }),
+            vnet: Some(vnet),
+        };
         let mut wire = Vec::new();
         Chunk::Frame(head, &[9, 10]).write(&mut wire);
-        assert_eq!(wire, [0x53, 0, 2, 0, 0, 0, 4, 5, 6, 7, 0, 0, 8, 1, 2, 0, 3, 0, 0, 0, 0, 0, 0, 9, 10]);
+        assert_eq!(
+            wire,
+            [
+                0x53, 0, 2, 0, 0, 0, 4, 5, 6, 7, 0, 0, 8, 1, 2, 0, 3, 0, 0, 0, 0, 0, 0, 9, 10
+            ]
+        );
         wire.clear();
-        Chunk::Control(Control::Heartbeat(Heartbeat { path: 1, sequence: 2 })).write(&mut wire);
-        Chunk::Control(Control::MtuAck(MtuProbe { path: 3, round: 4, size: 1500 })).write(&mut wire);
+        Chunk::Control(Control::Heartbeat(Heartbeat {
+            path: 1,
+            sequence: 2,
+        }))
+        .write(&mut wire);
+        Chunk::Control(Control::MtuAck(MtuProbe {
+            path: 3,
+            round: 4,
+            size: 1500,
+        }))
+        .write(&mut wire);
         assert_eq!(wire, [0x10, 1, 0, 0, 0, 2, 0x40, 3, 0, 0, 0, 4, 5, 220]);
         wire.clear();
         Control::Share(500).write(&mut wire);
@@ -352,15 +405,30 @@ mod tests {
     #[test]
     fn an_extension_is_skipped_unless_it_is_truncated() {
         let probe = Ok(Chunk::Control(Control::LaneProbe(1)));
-        let wire = [0x80, 0, 2, 0x60, 9, 0x60, 1, 0xff, 0, 0, 0x60, 1, 0x90, 0, 3, 0x60, 1];
-        assert_eq!(Chunks::new(&wire).collect::<Vec<_>>(), [probe, probe, Err(RejectReason::Malformed)]);
+        let wire = [
+            0x80, 0, 2, 0x60, 9, 0x60, 1, 0xff, 0, 0, 0x60, 1, 0x90, 0, 3, 0x60, 1,
+        ];
+        assert_eq!(
+            Chunks::new(&wire).collect::<Vec<_>>(),
+            [probe, probe, Err(RejectReason::Malformed)]
+        );
     }
 
     #[test]
     fn a_fragment_beyond_the_end_of_its_frame_is_malformed() {
-        let head = FrameHeader { fragment: Some(Fragment { id: 1, total: 10, offset: 8 }), vnet: None };
+        let head = FrameHeader {
+            fragment: Some(Fragment {
+                id: 1,
+                total: 10,
+                offset: 8,
+            }),
+            vnet: None,
+        };
         let mut wire = Vec::new();
         Chunk::Frame(head, &[0; 3]).write(&mut wire);
-        assert_eq!(Chunks::new(&wire).collect::<Vec<_>>(), [Err(RejectReason::Malformed)]);
+        assert_eq!(
+            Chunks::new(&wire).collect::<Vec<_>>(),
+            [Err(RejectReason::Malformed)]
+        );
     }
 }

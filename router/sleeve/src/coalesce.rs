@@ -1,8 +1,8 @@
 //! Software GRO for UDP: coalesces consecutive datagrams of a flow into one GSO frame.
 //!
-//! The frame crosses the bridge and its rules once, and the kernel segments it again at the destination socket. The
-//! segments are exactly the original datagrams, except for the IPv4 ID of datagrams with DF, which has no meaning
-//! (RFC 6864).
+//! The frame crosses the bridge and its rules once, and the kernel segments it again at the
+//! destination socket. The segments are exactly the original datagrams, except for the IPv4 ID of
+//! datagrams with DF, which has no meaning (RFC 6864).
 
 use crate::{
     chunk::{NEEDS_CHECKSUM, VnetHeader},
@@ -19,10 +19,13 @@ const PAYLOAD: usize = 65_000;
 const UDP_HEADER: usize = 8;
 const DONT_FRAGMENT: u16 = 0x4000;
 
-/// Writes the longest possible run at the start of `frames` to `out`, as one GSO frame. Returns the length of the run
-/// and the frame's offload metadata, or `None` if not even two frames can be coalesced.
+/// Writes the longest possible run at the start of `frames` to `out`, as one GSO frame. Returns the
+/// length of the run and the frame's offload metadata, or `None` if not even two frames can be
+/// coalesced.
 pub(crate) fn coalesce(frames: &[OwnedFrame], out: &mut Vec<u8>) -> Option<(usize, VnetHeader)> {
-    let [(first, Some(vnet)), _, ..] = frames else { return None };
+    let [(first, Some(vnet)), _, ..] = frames else {
+        return None;
+    };
     let ip = IpHeader::parse(first).filter(|ip| can_start_run(first, ip, (*vnet).into()))?;
     let headers = ip.transport + UDP_HEADER;
     let size = first.len() - headers;
@@ -37,20 +40,29 @@ pub(crate) fn coalesce(frames: &[OwnedFrame], out: &mut Vec<u8>) -> Option<(usiz
     }
     out.clear();
     out.extend_from_slice(&first[..headers]);
-    frames[..count].iter().for_each(|(frame, _)| out.extend_from_slice(&frame[headers..]));
+    frames[..count]
+        .iter()
+        .for_each(|(frame, _)| out.extend_from_slice(&frame[headers..]));
     set_lengths(out, &ip)?;
     let (header_length, segment_size) = (headers.try_into().ok()?, size.try_into().ok()?);
     Some((
         count,
-        Offload { segmentation: segment::UDP, header_length, segment_size, ..(*vnet).into() }.into(),
+        Offload {
+            segmentation: segment::UDP,
+            header_length,
+            segment_size,
+            ..(*vnet).into()
+        }
+        .into(),
     ))
 }
 
-/// Whether the frame is one whole, untagged unicast UDP datagram with an offloaded checksum. A complete checksum might
-/// be wrong, and segmentation would replace it with a correct one.
+/// Whether the frame is one whole, untagged unicast UDP datagram with an offloaded checksum. A
+/// complete checksum might be wrong, and segmentation would replace it with a correct one.
 fn can_start_run(frame: &[u8], ip: &IpHeader<'_>, offload: Offload) -> bool {
-    let is_length_from =
-        |field, start| get(frame, field).is_ok_and(|length| start + usize::from(length) == frame.len());
+    let is_length_from = |field, start| {
+        get(frame, field).is_ok_and(|length| start + usize::from(length) == frame.len())
+    };
     let (length_field, counted_from) = ip_length(ip);
     ip.protocol == UDP
         && ip.fragment.is_none()
@@ -63,7 +75,8 @@ fn can_start_run(frame: &[u8], ip: &IpHeader<'_>, offload: Offload) -> bool {
         && (usize::from(offload.checksum_start), offload.checksum_offset) == (ip.transport, 6)
 }
 
-/// Whether segmentation would restore `frame` as segment `number` of a run that starts with `first`.
+/// Whether segmentation would restore `frame` as segment `number` of a run that starts with
+/// `first`.
 fn is_segment(frame: &[u8], number: u16, first: &[u8], ip: &IpHeader<'_>) -> bool {
     if frame.len() != first.len() {
         return false;
@@ -84,20 +97,40 @@ fn is_segment(frame: &[u8], number: u16, first: &[u8], ip: &IpHeader<'_>) -> boo
 
 /// Returns the offset of the IP header's length field, and the offset from which it counts.
 fn ip_length(ip: &IpHeader<'_>) -> (usize, usize) {
-    if ip.is_ipv6 { (ip.network + 4, ip.transport) } else { (ip.network + 2, ip.network) }
+    if ip.is_ipv6 {
+        (ip.network + 4, ip.transport)
+    } else {
+        (ip.network + 2, ip.network)
+    }
 }
 
-/// Updates the length fields of a GSO frame, the IPv4 header checksum and the UDP pseudo-header sum.
+/// Updates the length fields of a GSO frame, the IPv4 header checksum and the UDP pseudo-header
+/// sum.
 fn set_lengths(frame: &mut [u8], ip: &IpHeader<'_>) -> Option<()> {
     let (length_field, counted_from) = ip_length(ip);
-    put(frame, length_field, (frame.len() - counted_from).try_into().ok()?).ok()?;
+    put(
+        frame,
+        length_field,
+        (frame.len() - counted_from).try_into().ok()?,
+    )
+    .ok()?;
     if !ip.is_ipv6 {
         put(frame, ip.network + 10, 0).ok()?;
-        put(frame, ip.network + 10, !fold(add(0, &frame[ip.network..ip.transport]))).ok()?;
+        put(
+            frame,
+            ip.network + 10,
+            !fold(add(0, &frame[ip.network..ip.transport])),
+        )
+        .ok()?;
     }
     let length = u16::try_from(frame.len() - ip.transport).ok()?;
     put(frame, ip.transport + 4, length).ok()?;
-    put(frame, ip.transport + 6, fold(add(u64::from(UDP) + u64::from(length), ip.addresses))).ok()
+    put(
+        frame,
+        ip.transport + 6,
+        fold(add(u64::from(UDP) + u64::from(length), ip.addresses)),
+    )
+    .ok()
 }
 
 #[cfg(test)]
@@ -111,7 +144,10 @@ mod tests {
         let mut all = Vec::new();
         for (frame, vnet) in frames {
             let offload = vnet.unwrap_or_default().into();
-            segment::finish(frame, &offload, &mut Vec::new(), &mut |one| all.push(one.to_vec())).unwrap();
+            segment::finish(frame, &offload, &mut Vec::new(), &mut |one| {
+                all.push(one.to_vec())
+            })
+            .unwrap();
         }
         for frame in all.iter_mut().filter(|_| !ipv6) {
             assert_eq!(fold(add(0, &frame[14..34])), u16::MAX);
@@ -122,18 +158,31 @@ mod tests {
 
     #[test]
     fn segmentation_restores_the_datagrams() {
-        for (ipv6, size, most) in [(false, 1, 64), (true, 64, 64), (false, 1400, 46), (true, 8900, 7)] {
-            let frames: Vec<_> = (0..100).map(|number| datagram(ipv6, 1, &vec![number; size])).collect();
+        for (ipv6, size, most) in [
+            (false, 1, 64),
+            (true, 64, 64),
+            (false, 1400, 46),
+            (true, 8900, 7),
+        ] {
+            let frames: Vec<_> = (0..100)
+                .map(|number| datagram(ipv6, 1, &vec![number; size]))
+                .collect();
             let mut out = Vec::new();
             let (count, vnet) = coalesce(&frames, &mut out).unwrap();
             assert_eq!(count, most);
-            assert_eq!(on_the_wire(&[(out, Some(vnet))], ipv6), on_the_wire(&frames[..count], ipv6));
+            assert_eq!(
+                on_the_wire(&[(out, Some(vnet))], ipv6),
+                on_the_wire(&frames[..count], ipv6)
+            );
         }
     }
 
     #[test]
     fn empty_datagrams_and_those_with_a_complete_checksum_stay_single() {
-        for frame in [datagram(false, 1, b""), (datagram(false, 1, b"data").0, None)] {
+        for frame in [
+            datagram(false, 1, b""),
+            (datagram(false, 1, b"data").0, None),
+        ] {
             assert_eq!(coalesce(&[frame.clone(), frame], &mut Vec::new()), None);
         }
     }

@@ -1,7 +1,9 @@
-//! Detects that a gateway fills a queue in the network, and measures the rate at which that queue drains.
+//! Detects that a gateway fills a queue in the network, and measures the rate at which that queue
+//! drains.
 //!
-//! The sign is that the RTT of all links to other sites has grown since the gateway last sent half as much. If only
-//! some have, or the gateway receives more than it sends, the bottleneck may be at the other end.
+//! The sign is that the RTT of all links to other sites has grown since the gateway last sent half
+//! as much. If only some have, or the gateway receives more than it sends, the bottleneck may be at
+//! the other end.
 
 use crate::rate::Rate;
 use std::{
@@ -40,8 +42,9 @@ pub(crate) struct Sample {
 impl Sample {
     /// Returns the least growth of a link's RTT since an earlier sample.
     fn growth_since(&self, earlier: &Self) -> Option<Duration> {
-        let growth =
-            |(peer, rtt): (&PeerName, &Duration)| Some(rtt.saturating_sub(*earlier.round_trips.get(peer)?));
+        let growth = |(peer, rtt): (&PeerName, &Duration)| {
+            Some(rtt.saturating_sub(*earlier.round_trips.get(peer)?))
+        };
         self.round_trips.iter().filter_map(growth).min()
     }
 
@@ -78,7 +81,10 @@ impl Detector {
                 .is_none_or(|then| then.bytes_per_second() < rate.bytes_per_second() / 2)
         };
         let quiet = &samples[..=start].windows(2).rfind(is_quiet)?[1];
-        let delay = samples[start..].iter().map(|loaded| loaded.growth_since(quiet)).min()??;
+        let delay = samples[start..]
+            .iter()
+            .map(|loaded| loaded.growth_since(quiet))
+            .min()??;
         let is_upload = sent > last.received.saturating_sub(first.received);
         (is_upload && delay >= GROWTH).then_some(Congestion { rate, delay })
     }
@@ -98,8 +104,18 @@ mod tests {
         for (sent, received, rtts) in phases.into_iter().flat_map(|phase| [phase; 10]) {
             at += INTERVAL;
             totals = [totals[0] + sent * 125_000, totals[1] + received * 125_000];
-            let round_trips = (1..).map(PeerName::from_u64).zip(rtts.map(Duration::from_millis)).collect();
-            found = detector.add(Sample { at, sent: totals[0], received: totals[1], round_trips }).or(found);
+            let round_trips = (1..)
+                .map(PeerName::from_u64)
+                .zip(rtts.map(Duration::from_millis))
+                .collect();
+            found = detector
+                .add(Sample {
+                    at,
+                    sent: totals[0],
+                    received: totals[1],
+                    round_trips,
+                })
+                .or(found);
         }
         found.map(|congestion| congestion.rate.to_string())
     }
@@ -111,6 +127,10 @@ mod tests {
         assert_eq!(suggested([idle, (20, 1, [25, 85])]), None, "no queue");
         assert_eq!(suggested([idle, (1, 20, [420, 480])]), None, "a download");
         assert_eq!(suggested([idle, (20, 1, [420, 80])]), None, "one slow site");
-        assert_eq!(suggested([(20, 1, [20, 80]), (20, 1, [120, 180])]), None, "a longer route");
+        assert_eq!(
+            suggested([(20, 1, [20, 80]), (20, 1, [120, 180])]),
+            None,
+            "a longer route"
+        );
     }
 }

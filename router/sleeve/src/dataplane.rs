@@ -11,17 +11,19 @@
 //!        ╰─▶ Outputs::transmits ─▶ network, optional relays ─▶     ╰─▶ Outputs::frames ─▶ bridge
 //! ```
 //!
-//! Broadcast, multicast and unknown unicast frames are flooded: each peer in the flood set gets a copy. In front of
-//! a slow link, frames and relayed datagrams wait between steps 2 and 3 (`egress.rs`).
+//! Broadcast, multicast and unknown unicast frames are flooded: each peer in the flood set gets a
+//! copy. In front of a slow link, frames and relayed datagrams wait between steps 2 and 3
+//! (`egress.rs`).
 //!
 //! A peer that has named its multicast groups gets no other streams (`groups.rs`).
 //!
-//! Each router has one [`Dataplane`]. It knows nothing about the mesh: the control plane sends it [`Command`]s and
-//! receives [`Event`]s.
+//! Each router has one [`Dataplane`]. It knows nothing about the mesh: the control plane sends it
+//! [`Command`]s and receives [`Event`]s.
 //!
-//! Several threads drive it under one lock (`io/dataplane.rs`). A thread submits everything it has read as one *batch*,
-//! between [`Dataplane::begin_batch`] and [`Dataplane::end_batch`]. Datagrams are finished at the end of the batch, so
-//! small frames can share one. The expensive work happens outside the lock: reading, steps 4 and 5, and writing.
+//! Several threads drive it under one lock (`io/dataplane.rs`). A thread submits everything it has
+//! read as one *batch*, between [`Dataplane::begin_batch`] and [`Dataplane::end_batch`]. Datagrams
+//! are finished at the end of the batch, so small frames can share one. The expensive work happens
+//! outside the lock: reading, steps 4 and 5, and writing.
 
 mod command;
 mod counters;
@@ -96,7 +98,8 @@ pub struct Dataplane {
     switch: Switch,
     groups: Groups,
     sessions: BTreeMap<PeerName, Session>,
-    /// The receive keys. Copy-on-write, because threads hold a reference while they decrypt outside the lock.
+    /// The receive keys. Copy-on-write, because threads hold a reference while they decrypt outside
+    /// the lock.
     opener: Arc<Opener>,
     mac1_check: Mac1Check,
     /// The underlay address of each peer.
@@ -111,7 +114,12 @@ impl Dataplane {
     /// Creates a data plane without peers.
     pub fn new(setup: &Setup, now: Instant) -> Self {
         Self {
-            config: SessionConfig { me: setup.me, limits: setup.limits, lanes: 1, epoch: now },
+            config: SessionConfig {
+                me: setup.me,
+                limits: setup.limits,
+                lanes: 1,
+                epoch: now,
+            },
             switch: Switch::default(),
             groups: Groups::default(),
             sessions: BTreeMap::new(),
@@ -125,27 +133,34 @@ impl Dataplane {
         }
     }
 
-    /// Sets the number of lanes per session. The default is one, and the maximum is [`crate::packet::LANES`].
+    /// Sets the number of lanes per session. The default is one, and the maximum is
+    /// [`crate::packet::LANES`].
     #[must_use]
     pub fn with_lanes(mut self, lanes: u8) -> Self {
         self.config.lanes = lanes;
         self
     }
 
-    /// Perturbs the flow labels of relayed frames, so that an observer cannot compute the label of a given flow.
+    /// Perturbs the flow labels of relayed frames, so that an observer cannot compute the label of
+    /// a given flow.
     #[must_use]
     pub fn with_flow_seed(mut self, seed: u64) -> Self {
         self.batch.flows = FlowHasher::new(seed);
-        self.links.shapers.iter_mut().for_each(|shaper| shaper.set_seed(seed));
+        self.links
+            .shapers
+            .iter_mut()
+            .for_each(|shaper| shaper.set_seed(seed));
         self.links.downlinks.seed = seed;
         self
     }
 
-    /// Starts a batch of the worker with the index `thread`, which is also its lane. `done` holds the outputs of earlier
-    /// batches; their buffers are recycled, leaving it empty.
+    /// Starts a batch of the worker with the index `thread`, which is also its lane. `done` holds
+    /// the outputs of earlier batches; their buffers are recycled, leaving it empty.
     pub fn begin_batch(&mut self, thread: u8, done: &mut Outputs) {
         self.batch.thread = thread;
-        done.frames.drain(..).for_each(|(frame, _)| self.batch.frame_pool.recycle(frame));
+        done.frames
+            .drain(..)
+            .for_each(|(frame, _)| self.batch.frame_pool.recycle(frame));
         done.transmits
             .drain(..)
             .for_each(|transmit| self.batch.transmit_pool.recycle(transmit.into_buffer()));
@@ -155,13 +170,17 @@ impl Dataplane {
     pub fn handle_captured(&mut self, frame: &[u8], vnet: Option<VnetHeader>, now: Instant) {
         self.batch.now = now;
         self.counters.captured.add(frame.len());
-        let frame = Frame { bytes: frame, vnet: vnet.filter(|vnet| !vnet.is_plain()) };
+        let frame = Frame {
+            bytes: frame,
+            vnet: vnet.filter(|vnet| !vnet.is_plain()),
+        };
         if let Err(reason) = self.forward(frame) {
             self.counters.drop_captured(frame.bytes, reason, now);
         }
     }
 
-    /// Sends a frame to the peer that hosts its destination MAC, or floods it if that MAC is unknown or multicast.
+    /// Sends a frame to the peer that hosts its destination MAC, or floods it if that MAC is
+    /// unknown or multicast.
     fn forward(&mut self, frame: Frame<'_>) -> Result<(), DropReason> {
         let (destination, _) = Switch::admit(frame.bytes)?;
         let Some(peer) = self.switch.peers.get(&destination) else {
@@ -173,7 +192,8 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Returns the current receive keys. Drop the result right after decrypting, or it keeps expired keys in memory.
+    /// Returns the current receive keys. Drop the result right after decrypting, or it keeps
+    /// expired keys in memory.
     pub fn opener(&self) -> Arc<Opener> {
         Arc::clone(&self.opener)
     }
@@ -199,7 +219,10 @@ impl Dataplane {
         if is_from_main_port && !self.addresses.is_at(data.peer, data.arrival.from) {
             self.follow_moved_peer(data);
         }
-        let session = self.sessions.get_mut(&data.peer).ok_or(RejectReason::UnknownIndex)?;
+        let session = self
+            .sessions
+            .get_mut(&data.peer)
+            .ok_or(RejectReason::UnknownIndex)?;
         session.receive(data, &mut self.batch)?;
         if session.paths.is_inter_site()
             && matches!(Chunks::new(data.chunks).next(), Some(Ok(Chunk::Frame(..))))
@@ -210,8 +233,9 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Ends a batch: finishes the datagrams and appends all pending I/O to `outputs`. Returns `true` if the caller
-    /// should poll for new events and a new timeout. A batch of frames alone rarely requires that.
+    /// Ends a batch: finishes the datagrams and appends all pending I/O to `outputs`. Returns
+    /// `true` if the caller should poll for new events and a new timeout. A batch of frames alone
+    /// rarely requires that.
     pub fn end_batch(&mut self, outputs: &mut Outputs) -> bool {
         while let Some(peer) = self.batch.packing.pop_front() {
             let hop = self.first_hop(peer);
@@ -253,7 +277,8 @@ impl Dataplane {
                 continue;
             }
             if let Err(reason) = self.send_frame(*peer, frame) {
-                self.counters.drop_captured(frame.bytes, reason, self.batch.now);
+                self.counters
+                    .drop_captured(frame.bytes, reason, self.batch.now);
             }
         }
         self.switch.flood = peers;
@@ -264,18 +289,28 @@ impl Dataplane {
         if !self.mac1_check.passes(message) {
             return Err(RejectReason::BadHandshake);
         }
-        self.batch.events.push_back(Event::Handshake { reply_to, bytes: message.to_vec() });
+        self.batch.events.push_back(Event::Handshake {
+            reply_to,
+            bytes: message.to_vec(),
+        });
         Ok(())
     }
 
-    /// Whether this is a datagram with frames that this router would relay. Only those are worth queueing.
+    /// Whether this is a datagram with frames that this router would relay. Only those are worth
+    /// queueing.
     pub fn is_transit(&self, from: SocketAddr, header: &RelayHeader) -> bool {
         header.flow != CONTROL_FLOW && self.addresses.next_hop(header, from).is_ok()
     }
 
-    /// Applies the pinned source addresses and ports, so that NATs and firewalls accept the datagrams.
+    /// Applies the pinned source addresses and ports, so that NATs and firewalls accept the
+    /// datagrams.
     fn pin_sources(&mut self) {
-        for transmit in self.batch.transmits.iter_mut().filter(|transmit| transmit.source.is_none()) {
+        for transmit in self
+            .batch
+            .transmits
+            .iter_mut()
+            .filter(|transmit| transmit.source.is_none())
+        {
             transmit.source = self.addresses.source(transmit.to());
         }
     }
@@ -285,7 +320,9 @@ impl Dataplane {
         self.batch.changed.sort_unstable();
         self.batch.changed.dedup();
         for peer in self.batch.changed.drain(..) {
-            let Some(session) = self.sessions.get_mut(&peer) else { continue };
+            let Some(session) = self.sessions.get_mut(&peer) else {
+                continue;
+            };
             session.paths.report(&mut self.batch.events, self.batch.now);
             self.timers.set(peer, session.deadline());
         }
@@ -307,16 +344,24 @@ impl Dataplane {
         match command {
             Command::Ping { peer } | Command::Use { peer, path: None }
                 if !self.sessions.contains_key(&peer) => {}
-            Command::Measure { peer, paths, other_site } => {
-                self.change_paths(peer, |all, addresses| all.measure(paths, other_site, addresses, now))
-            }
+            Command::Measure {
+                peer,
+                paths,
+                other_site,
+            } => self.change_paths(peer, |all, addresses| {
+                all.measure(paths, other_site, addresses, now)
+            }),
             Command::Use { peer, path } => {
                 self.change_paths(peer, |all, addresses| all.use_path(path, addresses, now))
             }
             Command::Ping { peer } => self.change_paths(peer, |all, _| all.ping(now)),
             Command::Install { peer, keys } => self.install(peer, &keys, now),
             Command::EndSession { peer } => self.end_session(peer),
-            Command::Endpoints { peer, macs, flooded } => self.switch.set_endpoints(peer, macs, flooded),
+            Command::Endpoints {
+                peer,
+                macs,
+                flooded,
+            } => self.switch.set_endpoints(peer, macs, flooded),
             Command::Groups { peer, groups } => self.groups.set(peer, groups),
             Command::Address { peer, address } => self.set_address(peer, address),
             Command::UnusedAddresses { peer, addresses } => {
@@ -325,16 +370,24 @@ impl Dataplane {
             }
             Command::Source { peer, source } => self.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
-            Command::Secrets { noise_key, psk } => self.mac1_check = Mac1Check::new(&noise_key, &psk),
+            Command::Secrets { noise_key, psk } => {
+                self.mac1_check = Mac1Check::new(&noise_key, &psk)
+            }
             Command::UplinkRate(rate) => self.links.shapers[Egress::Uplink as usize].set_rate(rate),
             Command::DownlinkRate { peer, rate } => self.set_downlink_rate(peer, rate, now),
-            Command::Counters => self.batch.events.push_back(Event::Counters(Box::new(self.counters()))),
+            Command::Counters => self
+                .batch
+                .events
+                .push_back(Event::Counters(Box::new(self.counters()))),
         }
     }
 
     fn send_handshake(&mut self, to: Destination, message: &[u8]) {
         let route = match to {
-            Destination::Address(to) => Some(Route { to, relays: Vec::new() }),
+            Destination::Address(to) => Some(Route {
+                to,
+                relays: Vec::new(),
+            }),
             Destination::Peer(peer, path) => self.addresses.route(path, peer),
         };
         if let Some(route) = route {
@@ -344,26 +397,39 @@ impl Dataplane {
     }
 
     /// Applies `change` to a peer's paths, creating the session if necessary.
-    fn change_paths(&mut self, peer: PeerName, change: impl FnOnce(&mut MeasuredPaths, &PeerAddresses)) {
-        let probes_from =
-            self.config.epoch + Duration::from_secs((self.sessions.len() / PROBED_PER_SECOND) as u64);
+    fn change_paths(
+        &mut self,
+        peer: PeerName,
+        change: impl FnOnce(&mut MeasuredPaths, &PeerAddresses),
+    ) {
+        let probes_from = self.config.epoch
+            + Duration::from_secs((self.sessions.len() / PROBED_PER_SECOND) as u64);
         let begin = || {
             let mut session = Session::new(peer, &self.config, self.batch.now);
             session.paths.defer_probes(probes_from, self.batch.now);
             session
         };
-        change(&mut self.sessions.entry(peer).or_insert_with(begin).paths, &self.addresses);
+        change(
+            &mut self.sessions.entry(peer).or_insert_with(begin).paths,
+            &self.addresses,
+        );
         self.batch.mark_changed(peer);
     }
 
-    /// Installs the keys from a handshake: the send key in the session, the receive key in the opener.
+    /// Installs the keys from a handshake: the send key in the session, the receive key in the
+    /// opener.
     fn install(&mut self, peer: PeerName, keys: &SessionKeys, now: Instant) {
-        let session = self.sessions.entry(peer).or_insert_with(|| Session::new(peer, &self.config, now));
+        let session = self
+            .sessions
+            .entry(peer)
+            .or_insert_with(|| Session::new(peer, &self.config, now));
         let dropped = session.install(keys, now);
         self.batch.mark_changed(peer);
         self.forget_keys(dropped);
         let cipher = Cipher::new(keys.suite, &keys.receive);
-        Arc::make_mut(&mut self.opener).keys.insert(keys.receive_index, (peer, cipher));
+        Arc::make_mut(&mut self.opener)
+            .keys
+            .insert(keys.receive_index, (peer, cipher));
     }
 
     /// Removes the receive keys of dropped key pairs from the opener.
@@ -378,13 +444,20 @@ impl Dataplane {
         self.switch.set_endpoints(peer, BTreeSet::new(), false);
         self.groups.set(peer, None);
         self.timers.set(peer, None);
-        Arc::make_mut(&mut self.opener).keys.retain(|_, (owner, _)| *owner != peer);
+        Arc::make_mut(&mut self.opener)
+            .keys
+            .retain(|_, (owner, _)| *owner != peer);
     }
 
-    /// Updates a roaming peer's address to the source of this datagram. Only the peer's newest datagram counts, because
-    /// an attacker could delay an older one and resend it from another address.
+    /// Updates a roaming peer's address to the source of this datagram. Only the peer's newest
+    /// datagram counts, because an attacker could delay an older one and resend it from another
+    /// address.
     fn follow_moved_peer(&mut self, data: &Data<'_>) {
-        if self.sessions.get(&data.peer).is_some_and(|session| session.keys.is_newest(data.header)) {
+        if self
+            .sessions
+            .get(&data.peer)
+            .is_some_and(|session| session.keys.is_newest(data.header))
+        {
             self.addresses.follow(data.peer, data.arrival.from);
             self.readdress(data.peer);
         }
@@ -399,7 +472,10 @@ impl Dataplane {
     /// Recomputes the routes to and through a peer whose address has changed.
     fn readdress(&mut self, moved: PeerName) {
         for (peer, session) in &mut self.sessions {
-            let is_relayed = session.paths.iter().any(|known| known.path.relays().contains(&moved));
+            let is_relayed = session
+                .paths
+                .iter()
+                .any(|known| known.path.relays().contains(&moved));
             if *peer != moved && !is_relayed {
                 continue;
             }
@@ -411,14 +487,21 @@ impl Dataplane {
 
     /// Returns when [`Dataplane::handle_timeout`] is next due.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next().into_iter().chain(self.links.deadline()).min()
+        self.timers
+            .next()
+            .into_iter()
+            .chain(self.links.deadline())
+            .min()
     }
 
-    /// Sends the heartbeats, probes and queued packets that are due, and expires keys and incomplete frames.
+    /// Sends the heartbeats, probes and queued packets that are due, and expires keys and
+    /// incomplete frames.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.batch.now = now;
         for peer in self.timers.due(now) {
-            let Some(session) = self.sessions.get_mut(&peer) else { continue };
+            let Some(session) = self.sessions.get_mut(&peer) else {
+                continue;
+            };
             let expired = session.expire(now);
             session.timeout(&mut self.batch);
             self.forget_keys(expired);
@@ -430,7 +513,9 @@ impl Dataplane {
 
     /// Handles `EMSGSIZE`: a UDP payload of `length` bytes for `to` exceeded the interface MTU.
     pub fn handle_too_large(&mut self, to: SocketAddr, length: usize, now: Instant) {
-        let size = u16::try_from(length).unwrap_or(u16::MAX).saturating_add(udp_overhead(to));
+        let size = u16::try_from(length)
+            .unwrap_or(u16::MAX)
+            .saturating_add(udp_overhead(to));
         for (peer, session) in &mut self.sessions {
             if session.paths.handle_too_large(to, size, now) {
                 self.timers.set(*peer, session.deadline());
@@ -459,9 +544,12 @@ impl Dataplane {
         self.counters.reject(RejectReason::HandshakeQueueFull);
     }
 
-    /// Whether sleeve carries frames to at least one peer. If it does not, capture can be turned off.
+    /// Whether sleeve carries frames to at least one peer. If it does not, capture can be turned
+    /// off.
     pub fn wants_frames(&self) -> bool {
-        self.sessions.values().any(|session| session.paths.used().is_some())
+        self.sessions
+            .values()
+            .any(|session| session.paths.used().is_some())
     }
 
     /// Returns the number of peers in the flood set.
@@ -481,15 +569,23 @@ impl Dataplane {
 
     /// Returns a snapshot of all counters.
     pub fn counters(&self) -> Counters {
-        let sessions = self.sessions.iter().map(|(peer, session)| (*peer, session.counters())).collect();
-        Counters { macs: self.switch.peers.len(), sessions, ..self.counters.clone() }
+        let sessions = self
+            .sessions
+            .iter()
+            .map(|(peer, session)| (*peer, session.counters()))
+            .collect();
+        Counters {
+            macs: self.switch.peers.len(),
+            sessions,
+            ..self.counters.clone()
+        }
     }
 }
 
 /// Filters frames, and maps MAC addresses to peers.
 ///
-/// Every router announces its own MAC addresses, and the control plane installs them here. There is no MAC learning, so
-/// a delayed or forged frame cannot redirect traffic.
+/// Every router announces its own MAC addresses, and the control plane installs them here. There is
+/// no MAC learning, so a delayed or forged frame cannot redirect traffic.
 #[derive(Default)]
 struct Switch {
     /// The forwarding table: the peer of each remote MAC address.
@@ -501,7 +597,8 @@ struct Switch {
 }
 
 impl Switch {
-    /// Validates an incoming or outgoing frame. Returns its destination and source, or the reason to drop it.
+    /// Validates an incoming or outgoing frame. Returns its destination and source, or the reason
+    /// to drop it.
     fn admit(bytes: &[u8]) -> Result<(MacAddr, MacAddr), DropReason> {
         let header: &[u8; ETHERNET_HEADER] = bytes.first_chunk().ok_or(DropReason::Malformed)?;
         let (addresses, _) = header.as_chunks();
@@ -518,27 +615,38 @@ impl Switch {
         Ok((destination, source))
     }
 
-    /// Replaces a peer's MAC addresses and flood set membership. An address mapped to another peer is reassigned.
+    /// Replaces a peer's MAC addresses and flood set membership. An address mapped to another peer
+    /// is reassigned.
     fn set_endpoints(&mut self, peer: PeerName, macs: BTreeSet<MacAddr>, flooded: bool) {
         if flooded {
             self.flood.insert(peer);
         } else {
             self.flood.remove(&peer);
         }
-        for mac in self.endpoints.remove(&peer).unwrap_or_default().difference(&macs) {
+        for mac in self
+            .endpoints
+            .remove(&peer)
+            .unwrap_or_default()
+            .difference(&macs)
+        {
             if self.peers.get(mac) == Some(&peer) {
                 self.peers.remove(mac);
             }
         }
-        self.peers.extend(macs.iter().filter(|mac| !mac.is_multicast()).map(|mac| (*mac, peer)));
+        self.peers.extend(
+            macs.iter()
+                .filter(|mac| !mac.is_multicast())
+                .map(|mac| (*mac, peer)),
+        );
         if !macs.is_empty() {
             self.endpoints.insert(peer, macs);
         }
     }
 }
 
-/// Whether the address is in the range that bridges never forward (IEEE 802.1Q: pause frames, LACP, LLDP). As on a
-/// Linux bridge without STP, BPDUs pass, so that the bridges around the overlay can detect a loop through it.
+/// Whether the address is in the range that bridges never forward (IEEE 802.1Q: pause frames, LACP,
+/// LLDP). As on a Linux bridge without STP, BPDUs pass, so that the bridges around the overlay can
+/// detect a loop through it.
 fn is_link_local(mac: MacAddr) -> bool {
     matches!(mac.octets(), [0x01, 0x80, 0xc2, 0, 0, 1..0x10])
 }

@@ -10,15 +10,18 @@ pub enum DropReason {
     Oversized,
     /// The source MAC address is multicast or zero.
     BadSource,
-    /// The destination MAC address is link-local (pause frames, LACP, LLDP), and bridges do not forward such frames.
+    /// The destination MAC address is link-local (pause frames, LACP, LLDP), and bridges do not
+    /// forward such frames.
     LinkLocal,
     /// No path to the destination peer is in use.
     NoPath,
     /// The session with the destination peer has no keys yet.
     NoKey,
-    /// The queue of the link to other sites is full, and the frame belongs to the longest flow of the largest source.
+    /// The queue of the link to other sites is full, and the frame belongs to the longest flow of
+    /// the largest source.
     SiteLimit,
-    /// The frame's flow has a standing queue and does not support ECN. This is how TCP finds its rate (`queue.rs`).
+    /// The frame's flow has a standing queue and does not support ECN. This is how TCP finds its
+    /// rate (`queue.rs`).
     Congestion,
     /// The worker's queue is full, and the frame belongs to the longest flow of the largest source.
     QueueFull,

@@ -1,4 +1,5 @@
-//! Key agreement between two peers: WireGuard's handshake (Noise IKpsk2), over any path between them.
+//! Key agreement between two peers: WireGuard's handshake (Noise IKpsk2), over any path between
+//! them.
 //!
 //! ```text
 //!  initiator                                                         responder
@@ -9,12 +10,14 @@
 //!  first data ─────────────────────────────────────────────────────▶ start sending under the new keys
 //! ```
 //!
-//! [`Handshakes`] runs in the control plane, because one handshake costs as much CPU time as hundreds of frames. It
-//! outputs commands for the data plane. Retries rotate through the candidate paths, with exponential backoff.
+//! [`Handshakes`] runs in the control plane, because one handshake costs as much CPU time as
+//! hundreds of frames. It outputs commands for the data plane. Retries rotate through the candidate
+//! paths, with exponential backoff.
 //!
-//! Differences from WireGuard: replayed initiations are detected by the sender's incarnation and counter instead of a
-//! timestamp; `mac1` also depends on the cluster secret; the two ends negotiate a cipher suite; and if both initiate at
-//! once, the peer with the higher name abandons its attempt.
+//! Differences from WireGuard: replayed initiations are detected by the sender's incarnation and
+//! counter instead of a timestamp; `mac1` also depends on the cluster secret; the two ends
+//! negotiate a cipher suite; and if both initiate at once, the peer with the higher name abandons
+//! its attempt.
 
 mod flood;
 mod message;
@@ -41,9 +44,11 @@ use weft_gossip::{
     noise::{Handshake, Pattern},
 };
 
-/// The Noise prologue. It must match on both ends, so a handshake with another protocol or version fails.
+/// The Noise prologue. It must match on both ends, so a handshake with another protocol or version
+/// fails.
 pub(crate) const PROLOGUE: &[u8] = b"weft sleeve 3";
-/// The delay before the first retry of a handshake. The delay doubles with each retry, up to [`LAST_RETRY`].
+/// The delay before the first retry of a handshake. The delay doubles with each retry, up to
+/// [`LAST_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(5);
 
@@ -70,7 +75,8 @@ pub struct HandshakeConfig {
 pub struct KnownPeer {
     /// The peer's name.
     pub name: PeerName,
-    /// The boot ID with which the peer is running; `None` while it is unreachable and may have restarted.
+    /// The boot ID with which the peer is running; `None` while it is unreachable and may have
+    /// restarted.
     pub boot: Option<BootId>,
 }
 
@@ -86,7 +92,8 @@ pub struct Handshakes {
     entropy: Entropy,
     /// The number of initiations sent since the router started.
     counter: u32,
-    /// The last receive index allocated. Indices count up from a random value, so no two sessions share an index.
+    /// The last receive index allocated. Indices count up from a random value, so no two sessions
+    /// share an index.
     index: u32,
     attempts: BTreeMap<PeerName, Attempt>,
     /// The newest initiation accepted from each peer, for replay detection.
@@ -107,7 +114,8 @@ struct Attempt {
     cookie: Option<(Path, Mac, Instant)>,
 }
 
-/// The most recent initiation message of an outgoing handshake. Responses to earlier initiations are rejected.
+/// The most recent initiation message of an outgoing handshake. Responses to earlier initiations
+/// are rejected.
 struct Sent {
     /// The earliest time at which a retry may replace this initiation.
     kept_until: Instant,
@@ -126,7 +134,8 @@ pub enum HandshakeError {
     /// The router is under load, and the source address has exceeded its rate limit.
     #[error("too many handshakes from this address")]
     RateLimited,
-    /// The message was modified or meant for another peer, or the two ends have different cluster secrets.
+    /// The message was modified or meant for another peer, or the two ends have different cluster
+    /// secrets.
     #[error("cannot decrypt the handshake message: it was modified, or the cluster secrets differ")]
     DecryptionFailed,
     /// The sender's static key belongs to no known peer.
@@ -162,52 +171,72 @@ impl Handshakes {
         }
     }
 
-    /// Starts a handshake with a peer, and retries it over `paths` in rotation until it completes. Does nothing if an
-    /// identical attempt is in progress. An empty `paths` cancels the attempt.
+    /// Starts a handshake with a peer, and retries it over `paths` in rotation until it completes.
+    /// Does nothing if an identical attempt is in progress. An empty `paths` cancels the attempt.
     pub fn want(&mut self, peer: PeerName, noise_key: [u8; 32], paths: Vec<Path>, now: Instant) {
         if paths.is_empty() {
             return self.forget(peer);
         }
         let attempt = self.attempts.get(&peer);
         if attempt.is_none_or(|attempt| attempt.paths != paths || attempt.noise_key != noise_key) {
-            let attempt = Attempt { noise_key, paths, tries: 0, next: now, sent: None, cookie: None };
+            let attempt = Attempt {
+                noise_key,
+                paths,
+                tries: 0,
+                next: now,
+                sent: None,
+                cookie: None,
+            };
             self.attempts.insert(peer, attempt);
         }
     }
 
-    /// Replaces the candidate paths of a handshake in progress, and retries as soon as possible. The retry skips
-    /// `paths[0]`, the direct path, because the caller supplies alternatives only after the direct path has failed.
+    /// Replaces the candidate paths of a handshake in progress, and retries as soon as possible.
+    /// The retry skips `paths[0]`, the direct path, because the caller supplies alternatives only
+    /// after the direct path has failed.
     pub fn set_paths(&mut self, peer: PeerName, paths: Vec<Path>, now: Instant) {
-        let attempt = self.attempts.get_mut(&peer).filter(|attempt| attempt.paths != paths);
+        let attempt = self
+            .attempts
+            .get_mut(&peer)
+            .filter(|attempt| attempt.paths != paths);
         if let Some(attempt) = attempt.filter(|_| !paths.is_empty()) {
             attempt.paths = paths;
             attempt.tries = 1;
-            attempt.next = attempt.sent.as_ref().map_or(now, |sent| sent.kept_until.max(now));
+            attempt.next = attempt
+                .sent
+                .as_ref()
+                .map_or(now, |sent| sent.kept_until.max(now));
         }
     }
 
-    /// Resets the backoff of a handshake in progress. Call it when the peer becomes reachable again.
+    /// Resets the backoff of a handshake in progress. Call it when the peer becomes reachable
+    /// again.
     pub fn reset_backoff(&mut self, peer: PeerName, now: Instant) {
-        if let Some(attempt) = self.attempts.get_mut(&peer).filter(|attempt| attempt.next > now + FIRST_RETRY)
+        if let Some(attempt) = self
+            .attempts
+            .get_mut(&peer)
+            .filter(|attempt| attempt.next > now + FIRST_RETRY)
         {
             attempt.tries = 0;
             attempt.next = now + FIRST_RETRY;
         }
     }
 
-    /// Sets the minimum time to wait for a handshake response before retrying, capped at 5 s. Earlier retries would
-    /// only add load to a busy peer.
+    /// Sets the minimum time to wait for a handshake response before retrying, capped at 5 s.
+    /// Earlier retries would only add load to a busy peer.
     pub fn set_min_timeout(&mut self, min_timeout: Duration) {
         self.min_timeout = min_timeout.min(LAST_RETRY);
     }
 
-    /// Sets the incarnation for future initiations. Call it when the mesh raises this router's incarnation, for example
-    /// after a snapshot restore. Otherwise, peers would reject the initiations as replays.
+    /// Sets the incarnation for future initiations. Call it when the mesh raises this router's
+    /// incarnation, for example after a snapshot restore. Otherwise, peers would reject the
+    /// initiations as replays.
     pub fn set_incarnation(&mut self, incarnation: Incarnation) {
         self.config.incarnation = incarnation;
     }
 
-    /// Replaces the pre-shared keys. Handshakes in progress start again, so that none completes with a retired key.
+    /// Replaces the pre-shared keys. Handshakes in progress start again, so that none completes
+    /// with a retired key.
     pub fn set_psk(&mut self, psk: Psk, now: Instant) {
         self.config.psk = psk;
         for attempt in self.attempts.values_mut() {
@@ -215,7 +244,8 @@ impl Handshakes {
         }
     }
 
-    /// Cancels the handshake with a peer. Replay protection for the peer's old initiations stays in place.
+    /// Cancels the handshake with a peer. Replay protection for the peer's old initiations stays in
+    /// place.
     pub fn forget(&mut self, peer: PeerName) {
         self.attempts.remove(&peer);
     }
@@ -233,25 +263,46 @@ impl Handshakes {
     ) -> Result<(), HandshakeError> {
         match Message::parse(message).ok_or(HandshakeError::Malformed)? {
             Message::Initiation { sender, noise } => {
-                match self.guard.admit(&reply_to, sender, message, &mut self.entropy, now) {
+                match self
+                    .guard
+                    .admit(&reply_to, sender, message, &mut self.entropy, now)
+                {
                     Verdict::Accept => {
-                        let own = Mac1Check::new(self.config.identity.noise_key(), &self.config.psk);
-                        let shared = own.secret_of(message).ok_or(HandshakeError::DecryptionFailed)?;
+                        let own =
+                            Mac1Check::new(self.config.identity.noise_key(), &self.config.psk);
+                        let shared = own
+                            .secret_of(message)
+                            .ok_or(HandshakeError::DecryptionFailed)?;
                         self.respond(reply_to, sender, noise, shared, known)
                     }
                     Verdict::Reject => Err(HandshakeError::RateLimited),
                     Verdict::Challenge(bytes) => {
-                        self.output.push_back(Command::Handshake { to: reply_to, bytes });
+                        self.output.push_back(Command::Handshake {
+                            to: reply_to,
+                            bytes,
+                        });
                         Ok(())
                     }
                 }
             }
-            Message::Response { sender, receiver, noise } => self.complete(sender, receiver, noise),
-            Message::Cookie { receiver, nonce, sealed } => {
+            Message::Response {
+                sender,
+                receiver,
+                noise,
+            } => self.complete(sender, receiver, noise),
+            Message::Cookie {
+                receiver,
+                nonce,
+                sealed,
+            } => {
                 let (_, attempt) = self.awaiting(receiver)?;
                 let sent = attempt.sent.as_ref().ok_or(HandshakeError::Unexpected)?;
                 let cookie = flood::open(&attempt.noise_key, nonce, sealed, &sent.mac1);
-                attempt.cookie = Some((sent.path, cookie.ok_or(HandshakeError::DecryptionFailed)?, now));
+                attempt.cookie = Some((
+                    sent.path,
+                    cookie.ok_or(HandshakeError::DecryptionFailed)?,
+                    now,
+                ));
                 attempt.next = now;
                 Ok(())
             }
@@ -270,7 +321,10 @@ impl Handshakes {
 
     /// Sends the initiations that have been due longest. Any others stay due.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let due = self.attempts.iter().filter(|(_, attempt)| now >= attempt.next);
+        let due = self
+            .attempts
+            .iter()
+            .filter(|(_, attempt)| now >= attempt.next);
         let mut due: Vec<_> = due.map(|(peer, attempt)| (attempt.next, *peer)).collect();
         due.sort_unstable();
         for (_, peer) in due.into_iter().take(BURST) {
@@ -280,25 +334,69 @@ impl Handshakes {
 
     fn initiate(&mut self, peer: PeerName, now: Instant) {
         let (index, seed) = (self.next_index(), self.entropy.bytes());
-        let Some(attempt) = self.attempts.get_mut(&peer) else { return };
+        let Some(attempt) = self.attempts.get_mut(&peer) else {
+            return;
+        };
         // A cookie is only valid on the path for which it was issued.
-        let cookie = attempt.cookie.take().filter(|(_, _, came)| now < *came + COOKIE_LIFE);
-        let path = cookie.map_or(attempt.paths[attempt.tries % attempt.paths.len()], |(path, _, _)| path);
-        let &HandshakeConfig { ref identity, ref psk, incarnation, boot, suites } = &self.config;
-        let pattern = Pattern::Sleeve { remote_key: Some(attempt.noise_key) };
+        let cookie = attempt
+            .cookie
+            .take()
+            .filter(|(_, _, came)| now < *came + COOKIE_LIFE);
+        let path = cookie.map_or(
+            attempt.paths[attempt.tries % attempt.paths.len()],
+            |(path, _, _)| path,
+        );
+        let &HandshakeConfig {
+            ref identity,
+            ref psk,
+            incarnation,
+            boot,
+            suites,
+        } = &self.config;
+        let pattern = Pattern::Sleeve {
+            remote_key: Some(attempt.noise_key),
+        };
         let mut handshake = Handshake::new(pattern, identity, psk, PROLOGUE, true, seed);
         self.counter += 1;
-        let offer = Offer { incarnation, boot, secret: psk.tag(), counter: self.counter, suites };
+        let offer = Offer {
+            incarnation,
+            boot,
+            secret: psk.tag(),
+            counter: self.counter,
+            suites,
+        };
         let noise = handshake.write(&offer.write());
-        let mut bytes = Message::Initiation { sender: index, noise: &noise }.write();
-        // While the cluster secret is rotated, the peer may not have the active one, so each round tries another.
-        let (check, secret) = (Mac1Check::new(&attempt.noise_key, psk), attempt.tries / attempt.paths.len());
-        let mac1 = check.sign(&mut bytes, secret, cookie.as_ref().map(|(_, cookie, _)| cookie));
+        let mut bytes = Message::Initiation {
+            sender: index,
+            noise: &noise,
+        }
+        .write();
+        // While the cluster secret is rotated, the peer may not have the active one, so each round
+        // tries another.
+        let (check, secret) = (
+            Mac1Check::new(&attempt.noise_key, psk),
+            attempt.tries / attempt.paths.len(),
+        );
+        let mac1 = check.sign(
+            &mut bytes,
+            secret,
+            cookie.as_ref().map(|(_, cookie, _)| cookie),
+        );
         let kept_until = now + self.min_timeout;
-        attempt.sent = Some(Sent { kept_until, index, path, mac1, handshake });
-        attempt.next = kept_until.max(now + LAST_RETRY.min(FIRST_RETRY * (1 << attempt.tries.min(8))));
+        attempt.sent = Some(Sent {
+            kept_until,
+            index,
+            path,
+            mac1,
+            handshake,
+        });
+        attempt.next =
+            kept_until.max(now + LAST_RETRY.min(FIRST_RETRY * (1 << attempt.tries.min(8))));
         attempt.tries += 1;
-        self.output.push_back(Command::Handshake { to: Destination::Peer(peer, path), bytes });
+        self.output.push_back(Command::Handshake {
+            to: Destination::Peer(peer, path),
+            bytes,
+        });
     }
 
     /// Answers an initiation. `shared` is the index of a cluster secret that its sender has too.
@@ -310,24 +408,47 @@ impl Handshakes {
         shared: usize,
         known: &dyn Fn(&[u8; 32]) -> Option<KnownPeer>,
     ) -> Result<(), HandshakeError> {
-        let HandshakeConfig { identity, psk, suites, .. } = &self.config;
+        let HandshakeConfig {
+            identity,
+            psk,
+            suites,
+            ..
+        } = &self.config;
         let pattern = Pattern::Sleeve { remote_key: None };
-        let mut handshake = Handshake::new(pattern, identity, psk, PROLOGUE, false, self.entropy.bytes());
-        let offered = handshake.read(noise).map_err(|_| HandshakeError::DecryptionFailed)?;
-        let noise_key = handshake.remote_key().ok_or(HandshakeError::DecryptionFailed)?;
-        let KnownPeer { name: peer, boot } = known(&noise_key).ok_or(HandshakeError::UnknownPeer)?;
+        let mut handshake = Handshake::new(
+            pattern,
+            identity,
+            psk,
+            PROLOGUE,
+            false,
+            self.entropy.bytes(),
+        );
+        let offered = handshake
+            .read(noise)
+            .map_err(|_| HandshakeError::DecryptionFailed)?;
+        let noise_key = handshake
+            .remote_key()
+            .ok_or(HandshakeError::DecryptionFailed)?;
+        let KnownPeer { name: peer, boot } =
+            known(&noise_key).ok_or(HandshakeError::UnknownPeer)?;
         let offer = Offer::read(&offered).ok_or(HandshakeError::Malformed)?;
         if boot.is_some_and(|boot| boot != offer.boot) {
             return Err(HandshakeError::OtherBoot);
         }
-        // A clone's initiation, accepted while the peer was unreachable, must not outrank those of the running peer.
-        let newest = self.newest.get(&peer).filter(|newest| boot.is_none_or(|boot| boot == newest.boot));
-        if newest
-            .is_some_and(|newest| (offer.incarnation, offer.counter) <= (newest.incarnation, newest.counter))
-        {
+        // A clone's initiation, accepted while the peer was unreachable, must not outrank those of
+        // the running peer.
+        let newest = self
+            .newest
+            .get(&peer)
+            .filter(|newest| boot.is_none_or(|boot| boot == newest.boot));
+        if newest.is_some_and(|newest| {
+            (offer.incarnation, offer.counter) <= (newest.incarnation, newest.counter)
+        }) {
             return Err(HandshakeError::Replayed);
         }
-        let suite = suites.common(offer.suites).ok_or(HandshakeError::NoCommonSuite)?;
+        let suite = suites
+            .common(offer.suites)
+            .ok_or(HandshakeError::NoCommonSuite)?;
         self.newest.insert(peer, offer);
         if identity.name() > peer {
             self.attempts.remove(&peer);
@@ -336,7 +457,12 @@ impl Handshakes {
         let check = Mac1Check::new(&noise_key, psk);
         let index = self.next_index();
         let noise = handshake.write(&[suite as u8]);
-        let mut bytes = Message::Response { sender: index, receiver: sender, noise: &noise }.write();
+        let mut bytes = Message::Response {
+            sender: index,
+            receiver: sender,
+            noise: &noise,
+        }
+        .write();
         check.sign(&mut bytes, shared, None);
         let keys = handshake.split();
         let keys = SessionKeys {
@@ -347,19 +473,28 @@ impl Handshakes {
             receive: Box::new(keys.initiator),
             initiator: false,
         };
-        // Install the keys before sending the response, because the initiator may send data as soon as it arrives.
+        // Install the keys before sending the response, because the initiator may send data as soon
+        // as it arrives.
         self.output.push_back(Command::Install { peer, keys });
-        self.output.push_back(Command::Handshake { to: reply_to, bytes });
+        self.output.push_back(Command::Handshake {
+            to: reply_to,
+            bytes,
+        });
         Ok(())
     }
 
     fn complete(&mut self, sender: u32, receiver: u32, noise: &[u8]) -> Result<(), HandshakeError> {
         let (peer, attempt) = self.awaiting(receiver)?;
         let sent = attempt.sent.as_mut().ok_or(HandshakeError::Unexpected)?;
-        let chosen = sent.handshake.read(noise).map_err(|_| HandshakeError::DecryptionFailed)?;
+        let chosen = sent
+            .handshake
+            .read(noise)
+            .map_err(|_| HandshakeError::DecryptionFailed)?;
         let sent = self.attempts.remove(&peer).and_then(|attempt| attempt.sent);
         let keys = sent.ok_or(HandshakeError::Unexpected)?.handshake.split();
-        let suite = chosen.first().and_then(|number| Suite::from_number(*number));
+        let suite = chosen
+            .first()
+            .and_then(|number| Suite::from_number(*number));
         let suite = suite.filter(|suite| self.config.suites.contains(*suite));
         let keys = SessionKeys {
             receive_index: receiver,
@@ -375,9 +510,16 @@ impl Handshakes {
 
     /// Finds the attempt whose latest initiation has this sender index.
     fn awaiting(&mut self, index: u32) -> Result<(PeerName, &mut Attempt), HandshakeError> {
-        let is_it = |attempt: &Attempt| attempt.sent.as_ref().is_some_and(|sent| sent.index == index);
+        let is_it = |attempt: &Attempt| {
+            attempt
+                .sent
+                .as_ref()
+                .is_some_and(|sent| sent.index == index)
+        };
         let found = self.attempts.iter_mut().find(|(_, attempt)| is_it(attempt));
-        found.map(|(peer, attempt)| (*peer, attempt)).ok_or(HandshakeError::Unexpected)
+        found
+            .map(|(peer, attempt)| (*peer, attempt))
+            .ok_or(HandshakeError::Unexpected)
     }
 
     fn next_index(&mut self) -> u32 {

@@ -9,13 +9,16 @@ pub(crate) const SAMPLE: usize = 256;
 const KEPT: usize = SAMPLE + 64;
 /// Heartbeats older than this are discarded as stale.
 const LIFETIME: Duration = Duration::from_secs(30);
-/// The maximum number of consecutive lost heartbeats that count as packet loss. A longer run indicates an outage.
+/// The maximum number of consecutive lost heartbeats that count as packet loss. A longer run
+/// indicates an outage.
 const LONGEST_RUN: usize = 4;
 /// The number of most recent heartbeats that are examined for `Summary::lost_recently`.
 const RECENT: usize = 32;
-/// The time window over which the minimum RTT is taken. Using the minimum filters out queueing delay.
+/// The time window over which the minimum RTT is taken. Using the minimum filters out queueing
+/// delay.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(3);
-/// On an idle path, that window grows to this many heartbeats, of which the newest is still in flight.
+/// On an idle path, that window grows to this many heartbeats, of which the newest is still in
+/// flight.
 const MIN_RTT_HEARTBEATS: usize = 4;
 
 struct SentHeartbeat {
@@ -48,16 +51,24 @@ pub(crate) struct HeartbeatHistory {
 impl HeartbeatHistory {
     /// Records a sent heartbeat, and returns its sequence number.
     pub(crate) fn send(&mut self, now: Instant) -> u32 {
-        let alive = self.heartbeats.partition_point(|heartbeat| now < heartbeat.sent + LIFETIME);
+        let alive = self
+            .heartbeats
+            .partition_point(|heartbeat| now < heartbeat.sent + LIFETIME);
         self.heartbeats.truncate(alive.min(KEPT - 1));
-        self.heartbeats.push_front(SentHeartbeat { sent: now, round_trip: None });
+        self.heartbeats.push_front(SentHeartbeat {
+            sent: now,
+            round_trip: None,
+        });
         self.sequence = self.sequence.wrapping_add(1);
         self.sequence
     }
 
-    /// Records an ack. Returns the RTT, or `None` if the heartbeat is unknown or already acknowledged.
+    /// Records an ack. Returns the RTT, or `None` if the heartbeat is unknown or already
+    /// acknowledged.
     pub(crate) fn ack(&mut self, sequence: u32, now: Instant) -> Option<Duration> {
-        let heartbeat = self.heartbeats.get_mut(self.sequence.wrapping_sub(sequence) as usize)?;
+        let heartbeat = self
+            .heartbeats
+            .get_mut(self.sequence.wrapping_sub(sequence) as usize)?;
         if heartbeat.round_trip.is_some() {
             return None;
         }
@@ -67,21 +78,38 @@ impl HeartbeatHistory {
 
     /// Discards all heartbeats that were sent before the one with this sequence number.
     pub(crate) fn begin_at(&mut self, sequence: u32) {
-        self.heartbeats.truncate(self.sequence.wrapping_sub(sequence) as usize + 1);
+        self.heartbeats
+            .truncate(self.sequence.wrapping_sub(sequence) as usize + 1);
     }
 
-    /// Computes the statistics. A heartbeat without an ack after `timeout` counts as lost, unless the ack arrives late.
+    /// Computes the statistics. A heartbeat without an ack after `timeout` counts as lost, unless
+    /// the ack arrives late.
     pub(crate) fn summary(&self, timeout: Duration, now: Instant) -> Summary {
-        let in_window = self.heartbeats.partition_point(|heartbeat| now < heartbeat.sent + MIN_RTT_WINDOW);
-        let latest = self.heartbeats.iter().take(in_window.max(MIN_RTT_HEARTBEATS));
+        let in_window = self
+            .heartbeats
+            .partition_point(|heartbeat| now < heartbeat.sent + MIN_RTT_WINDOW);
+        let latest = self
+            .heartbeats
+            .iter()
+            .take(in_window.max(MIN_RTT_HEARTBEATS));
         let round_trip = latest.filter_map(|heartbeat| heartbeat.round_trip).min();
-        let mut summary = Summary { round_trip, ..Summary::default() };
+        let mut summary = Summary {
+            round_trip,
+            ..Summary::default()
+        };
         let mut run = 0;
-        for heartbeat in
-            self.heartbeats.iter().skip_while(|heartbeat| now < heartbeat.sent + timeout).take(SAMPLE)
+        for heartbeat in self
+            .heartbeats
+            .iter()
+            .skip_while(|heartbeat| now < heartbeat.sent + timeout)
+            .take(SAMPLE)
         {
             summary.resolved += 1;
-            run = if heartbeat.round_trip.is_some() { 0 } else { run + 1 };
+            run = if heartbeat.round_trip.is_some() {
+                0
+            } else {
+                run + 1
+            };
             if (1..=LONGEST_RUN).contains(&run) {
                 summary.lost += 1;
                 summary.lost_recently |= summary.resolved <= RECENT;

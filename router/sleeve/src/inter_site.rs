@@ -1,9 +1,11 @@
-//! Software segmentation and MSS clamping for inter-site paths, which have packet loss and high latency.
+//! Software segmentation and MSS clamping for inter-site paths, which have packet loss and high
+//! latency.
 //!
-//! With GSO, the kernel delivers several TCP segments as one frame. Fragment boundaries do not match segment
-//! boundaries, so one lost datagram damages two segments. That matters little within a site, but on a high-latency path
-//! every loss slows TCP down. There, sleeve splits the frame into its segments and sends each in its own datagram. To
-//! make the segments fit, it clamps the MSS in SYN packets to other sites.
+//! With GSO, the kernel delivers several TCP segments as one frame. Fragment boundaries do not
+//! match segment boundaries, so one lost datagram damages two segments. That matters little within
+//! a site, but on a high-latency path every loss slows TCP down. There, sleeve splits the frame
+//! into its segments and sends each in its own datagram. To make the segments fit, it clamps the
+//! MSS in SYN packets to other sites.
 
 use super::{
     chunk::NEEDS_CHECKSUM,
@@ -32,7 +34,8 @@ const MSS_OPTION: u8 = 2;
 /// A callback that sends one frame.
 pub(crate) type Send<'a> = &'a mut dyn FnMut(Frame<'_>) -> Result<(), DropReason>;
 
-/// Segments the frame or clamps its MSS as needed, and passes the results to `send`. `scratch` is a work buffer.
+/// Segments the frame or clamps its MSS as needed, and passes the results to `send`. `scratch` is a
+/// work buffer.
 ///
 /// # Errors
 /// The first error from `send`.
@@ -45,43 +48,63 @@ pub(crate) fn prepare(
     let offload = frame.vnet.map(Offload::from);
     let mut sent = Ok(());
     let mut send_segment = |bytes: &[u8]| sent = sent.and(send(Frame { bytes, vnet: None }));
-    if let Some(offload) = offload.filter(|offload| offload.segmentation != 0 && path.is_high_latency)
+    if let Some(offload) =
+        offload.filter(|offload| offload.segmentation != 0 && path.is_high_latency)
         && finish(frame.bytes, &offload, scratch, &mut send_segment).is_ok()
     {
         return sent;
     }
     match clamp_mss(frame.bytes, offload, path.room, scratch) {
-        Ok(true) => send(Frame { bytes: scratch, ..frame }),
+        Ok(true) => send(Frame {
+            bytes: scratch,
+            ..frame
+        }),
         Ok(false) | Err(Unfinishable) => send(frame),
     }
 }
 
-/// If the frame is a TCP SYN whose MSS is too large, writes a clamped copy to `scratch` and returns `true`.
+/// If the frame is a TCP SYN whose MSS is too large, writes a clamped copy to `scratch` and returns
+/// `true`.
 fn clamp_mss(
     frame: &[u8],
     offload: Option<Offload>,
     room: usize,
     scratch: &mut Vec<u8>,
 ) -> Result<bool, Unfinishable> {
-    let Some(transport) = tcp_offset(frame) else { return Ok(false) };
+    let Some(transport) = tcp_offset(frame) else {
+        return Ok(false);
+    };
     let header = frame.get(transport..).ok_or(Unfinishable)?;
     if header.get(13).ok_or(Unfinishable)? & SYN == 0 {
         return Ok(false);
     }
     let end = usize::from(header[12] >> 4) * 4;
     let options = header.get(TCP_HEADER..end).ok_or(Unfinishable)?;
-    let Some(option) = mss_offset(options) else { return Ok(false) };
+    let Some(option) = mss_offset(options) else {
+        return Ok(false);
+    };
     let at = TCP_HEADER + option;
-    let (old, fits) = (get(header, at)?, room.saturating_sub(transport + TCP_HEADER));
-    let Some(new) = u16::try_from(fits).ok().filter(|fits| *fits < old) else { return Ok(false) };
+    let (old, fits) = (
+        get(header, at)?,
+        room.saturating_sub(transport + TCP_HEADER),
+    );
+    let Some(new) = u16::try_from(fits).ok().filter(|fits| *fits < old) else {
+        return Ok(false);
+    };
     scratch.clear();
     scratch.extend_from_slice(frame);
     put(scratch, transport + at, new)?;
-    // Update a complete checksum incrementally (RFC 1624). A partial (offloaded) checksum covers only the
-    // pseudo-header, so changing the MSS does not affect it.
+    // Update a complete checksum incrementally (RFC 1624). A partial (offloaded) checksum covers
+    // only the pseudo-header, so changing the MSS does not affect it.
     if offload.is_none_or(|offload| offload.flags & NEEDS_CHECKSUM == 0) {
         let sum = get(header, 16)?;
-        let swapped = |number: u16| if at.is_multiple_of(2) { number } else { number.swap_bytes() };
+        let swapped = |number: u16| {
+            if at.is_multiple_of(2) {
+                number
+            } else {
+                number.swap_bytes()
+            }
+        };
         let changed = u64::from(!sum) + u64::from(!swapped(old)) + u64::from(swapped(new));
         put(scratch, transport + 16, !fold(changed))?;
     }
@@ -90,7 +113,9 @@ fn clamp_mss(
 
 /// Returns the offset of the TCP header, if the frame has one.
 fn tcp_offset(frame: &[u8]) -> Option<usize> {
-    IpHeader::parse(frame).filter(|ip| ip.protocol == TCP && ip.has_transport_header()).map(|ip| ip.transport)
+    IpHeader::parse(frame)
+        .filter(|ip| ip.protocol == TCP && ip.has_transport_header())
+        .map(|ip| ip.transport)
 }
 
 /// Returns the offset of the MSS value within the TCP options.
@@ -116,8 +141,19 @@ mod tests {
     };
     use proptest::prelude::*;
 
-    fn prepared(frame: &[u8], vnet: Option<VnetHeader>, room: usize) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
-        sent_over(InterSitePath { room, is_high_latency: false }, frame, vnet)
+    fn prepared(
+        frame: &[u8],
+        vnet: Option<VnetHeader>,
+        room: usize,
+    ) -> Vec<(Vec<u8>, Option<VnetHeader>)> {
+        sent_over(
+            InterSitePath {
+                room,
+                is_high_latency: false,
+            },
+            frame,
+            vnet,
+        )
     }
 
     fn sent_over(
@@ -130,7 +166,13 @@ mod tests {
             all.push((frame.bytes.to_vec(), frame.vnet));
             Ok(())
         };
-        prepare(Frame { bytes: frame, vnet }, path, &mut Vec::new(), &mut send).unwrap();
+        prepare(
+            Frame { bytes: frame, vnet },
+            path,
+            &mut Vec::new(),
+            &mut send,
+        )
+        .unwrap();
         all
     }
 
@@ -144,7 +186,15 @@ mod tests {
         frame.drain(transport + TCP_HEADER..transport + TCP_HEADER + 4); // remove the helper's default options
         frame[transport + 12] = u8::try_from(((TCP_HEADER + options.len()) / 4) << 4).unwrap();
         frame[transport + 13] = SYN;
-        (frame, Offload { segmentation: 0, ..vnet }.into(), transport)
+        (
+            frame,
+            Offload {
+                segmentation: 0,
+                ..vnet
+            }
+            .into(),
+            transport,
+        )
     }
 
     proptest! {
@@ -187,8 +237,18 @@ mod tests {
     #[test]
     fn a_frame_of_tiny_segments_is_not_segmented() {
         let (frame, vnet) = packet(false, false, false, &[7; 2500]);
-        let vnet = Offload { segment_size: 1, ..vnet };
-        let sent = sent_over(InterSitePath { room: 1400, is_high_latency: true }, &frame, Some(vnet.into()));
+        let vnet = Offload {
+            segment_size: 1,
+            ..vnet
+        };
+        let sent = sent_over(
+            InterSitePath {
+                room: 1400,
+                is_high_latency: true,
+            },
+            &frame,
+            Some(vnet.into()),
+        );
         assert_eq!(sent.len(), 1);
     }
 
@@ -196,7 +256,14 @@ mod tests {
     fn gso_frames_are_segmented_only_on_high_latency_paths() {
         for (is_high_latency, frames) in [(true, 3), (false, 1)] {
             let (frame, vnet) = packet(false, false, false, &[7; 2500]);
-            let sent = sent_over(InterSitePath { room: 1400, is_high_latency }, &frame, Some(vnet.into()));
+            let sent = sent_over(
+                InterSitePath {
+                    room: 1400,
+                    is_high_latency,
+                },
+                &frame,
+                Some(vnet.into()),
+            );
             assert_eq!(sent.len(), frames);
             assert!(sent.iter().all(|(_, left)| left.is_some() == (frames == 1)));
         }

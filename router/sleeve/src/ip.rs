@@ -53,8 +53,10 @@ impl<'a> IpHeader<'a> {
             transport: network + usize::from(header[0] & 15) * 4,
             protocol: header[9],
             addresses: &header[12..],
-            fragment: (position != 0)
-                .then(|| IpFragment { id: &header[4..6], is_first: position & OFFSET == 0 }),
+            fragment: (position != 0).then(|| IpFragment {
+                id: &header[4..6],
+                is_first: position & OFFSET == 0,
+            }),
         })
     }
 
@@ -64,9 +66,19 @@ impl<'a> IpHeader<'a> {
         if protocol == IPV6_FRAGMENT {
             let extension: &[u8; 8] = payload.first_chunk()?;
             (transport, protocol) = (transport + extension.len(), extension[0]);
-            fragment = Some(IpFragment { id: &extension[4..], is_first: get(extension, 2).ok()? >> 3 == 0 });
+            fragment = Some(IpFragment {
+                id: &extension[4..],
+                is_first: get(extension, 2).ok()? >> 3 == 0,
+            });
         }
-        Some(Self { is_ipv6: true, network, transport, protocol, addresses: &header[8..], fragment })
+        Some(Self {
+            is_ipv6: true,
+            network,
+            transport,
+            protocol,
+            addresses: &header[8..],
+            fragment,
+        })
     }
 
     /// Whether the payload starts with the transport header.
@@ -75,15 +87,19 @@ impl<'a> IpHeader<'a> {
     }
 }
 
-/// Sets the ECN field to "congestion experienced" (RFC 3168). Returns `None` if the packet is not ECN-capable.
+/// Sets the ECN field to "congestion experienced" (RFC 3168). Returns `None` if the packet is not
+/// ECN-capable.
 pub(crate) fn mark_congestion(frame: &mut [u8]) -> Option<()> {
-    let IpHeader { is_ipv6, network, .. } = IpHeader::parse(frame)?;
+    let IpHeader {
+        is_ipv6, network, ..
+    } = IpHeader::parse(frame)?;
     let ecn = if is_ipv6 { 0x30 } else { 0x03 };
     let old = get(frame, network).ok().filter(|word| word & ecn != 0)?;
     put(frame, network, old | ecn).ok()?;
     if !is_ipv6 {
         // An incremental update (RFC 1624) keeps a bad checksum bad.
-        let sum = u64::from(!get(frame, network + 10).ok()?) + u64::from(!old) + u64::from(old | ecn);
+        let sum =
+            u64::from(!get(frame, network + 10).ok()?) + u64::from(!old) + u64::from(old | ecn);
         put(frame, network + 10, !fold(sum)).ok()?;
     }
     Some(())
@@ -99,15 +115,45 @@ pub(crate) mod tests {
     };
     use proptest::prelude::*;
 
-    /// Builds a UDP datagram from the source port `port`, with an offloaded checksum, as a container's kernel would.
+    /// Builds a UDP datagram from the source port `port`, with an offloaded checksum, as a
+    /// container's kernel would.
     pub(crate) fn datagram(ipv6: bool, port: u16, payload: &[u8]) -> OwnedFrame {
         let (template, offload) = packet(ipv6, true, false, payload);
-        let (mut frame, whole) = (Vec::new(), Offload { segment_size: u16::MAX, ..offload });
-        finish(&template, &whole, &mut Vec::new(), &mut |segment| frame = segment.to_vec()).unwrap();
-        let IpHeader { transport, addresses, .. } = IpHeader::parse(&template).unwrap();
+        let (mut frame, whole) = (
+            Vec::new(),
+            Offload {
+                segment_size: u16::MAX,
+                ..offload
+            },
+        );
+        finish(&template, &whole, &mut Vec::new(), &mut |segment| {
+            frame = segment.to_vec()
+        })
+        .unwrap();
+        let IpHeader {
+            transport,
+            addresses,
+            ..
+        } = IpHeader::parse(&template).unwrap();
         put(&mut frame, transport, port).unwrap();
-        put(&mut frame, transport + 6, fold(add(17 + 8 + payload.len() as u64, addresses))).unwrap();
-        (frame, Some(Offload { segmentation: 0, header_length: 0, segment_size: 0, ..offload }.into()))
+        put(
+            &mut frame,
+            transport + 6,
+            fold(add(17 + 8 + payload.len() as u64, addresses)),
+        )
+        .unwrap();
+        (
+            frame,
+            Some(
+                Offload {
+                    segmentation: 0,
+                    header_length: 0,
+                    segment_size: 0,
+                    ..offload
+                }
+                .into(),
+            ),
+        )
     }
 
     proptest! {

@@ -1,8 +1,8 @@
 //! Session keys: their rotation, nonce uniqueness and replay protection.
 //!
-//! Every handshake derives a fresh key pair, one key per direction. The send counters exist only in the pair that
-//! [`Keys::install`] creates, which is never copied or persisted. So a (key, counter) combination cannot repeat, even
-//! across restarts.
+//! Every handshake derives a fresh key pair, one key per direction. The send counters exist only in
+//! the pair that [`Keys::install`] creates, which is never copied or persisted. So a (key, counter)
+//! combination cannot repeat, even across restarts.
 //!
 //! ```text
 //!             initiator                          responder
@@ -11,11 +11,12 @@
 //!  receives   under every pair that it holds     under every pair that it holds
 //! ```
 //!
-//! A superseded pair is dropped once it has received nothing for [`GRACE`]. So neither datagrams in flight nor
-//! simultaneous handshakes cause frame loss.
+//! A superseded pair is dropped once it has received nothing for [`GRACE`]. So neither datagrams in
+//! flight nor simultaneous handshakes cause frame loss.
 //!
-//! No pair outlives [`KeyLimits::life`], even if the peer is offline and rekeying fails. An attacker who compromises a
-//! host therefore finds no key in memory that decrypts traffic recorded more than five minutes earlier.
+//! No pair outlives [`KeyLimits::life`], even if the peer is offline and rekeying fails. An
+//! attacker who compromises a host therefore finds no key in memory that decrypts traffic recorded
+//! more than five minutes earlier.
 
 use super::{
     RejectReason,
@@ -31,8 +32,8 @@ use std::{
 
 /// The size of the authentication tag, in bytes.
 pub const TAG: usize = 16;
-/// How long a superseded key pair is kept after it last decrypted a datagram. This exceeds the heartbeat interval of an
-/// idle session.
+/// How long a superseded key pair is kept after it last decrypted a datagram. This exceeds the
+/// heartbeat interval of an idle session.
 pub const GRACE: Duration = Duration::from_secs(90);
 /// How long a key pair stays usable past [`KeyLimits::age`] while rekeying has not completed.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,11 +44,12 @@ const RESPONDER_DELAY: Duration = Duration::from_secs(20);
 /// The size of the replay window's bitmap: the number of words, and the bits per word.
 const WORDS: usize = 256;
 const BITS: u64 = 64;
-/// The size of the replay window: how far a datagram's counter may lag behind the highest counter seen.
+/// The size of the replay window: how far a datagram's counter may lag behind the highest counter
+/// seen.
 const WINDOW: u64 = (WORDS as u64 - 1) * BITS;
 
-/// A 256-bit key for one direction. It is boxed so that moves leave no copies in memory; the router's allocator wipes
-/// the box when it is freed.
+/// A 256-bit key for one direction. It is boxed so that moves leave no copies in memory; the
+/// router's allocator wipes the box when it is freed.
 pub type Key = Box<[u8; 32]>;
 
 /// The result of a handshake: one end's keys for a session.
@@ -70,8 +72,17 @@ pub struct SessionKeys {
 impl fmt::Debug for SessionKeys {
     /// Omits the keys.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { receive_index, send_index, suite, initiator, .. } = self;
-        write!(f, "SessionKeys({receive_index:x}, {send_index:x}, {suite:?}, initiator: {initiator})")
+        let Self {
+            receive_index,
+            send_index,
+            suite,
+            initiator,
+            ..
+        } = self;
+        write!(
+            f,
+            "SessionKeys({receive_index:x}, {send_index:x}, {suite:?}, initiator: {initiator})"
+        )
     }
 }
 
@@ -85,10 +96,14 @@ pub struct KeyLimits {
 }
 
 impl Default for KeyLimits {
-    /// Rekeys after two minutes or 2²⁷ datagrams. With 1,500-byte packets, AES-GCM keeps an attacker's advantage below
-    /// 2⁻⁶⁰ for about 2²⁸ datagrams (draft-irtf-cfrg-aead-limits, section 5.1.1). ChaCha20-Poly1305 allows far more.
+    /// Rekeys after two minutes or 2²⁷ datagrams. With 1,500-byte packets, AES-GCM keeps an
+    /// attacker's advantage below 2⁻⁶⁰ for about 2²⁸ datagrams (draft-irtf-cfrg-aead-limits,
+    /// section 5.1.1). ChaCha20-Poly1305 allows far more.
     fn default() -> Self {
-        Self { age: Duration::from_secs(120), datagrams: 1 << 27 }
+        Self {
+            age: Duration::from_secs(120),
+            datagrams: 1 << 27,
+        }
     }
 }
 
@@ -99,7 +114,8 @@ impl KeyLimits {
     }
 }
 
-/// The state of the key pair from one handshake. The receive key itself is in [`super::packet::Opener`].
+/// The state of the key pair from one handshake. The receive key itself is in
+/// [`super::packet::Opener`].
 struct KeyPair {
     receive_index: u32,
     send_index: u32,
@@ -128,12 +144,22 @@ pub struct Keys {
 impl Keys {
     /// Creates an empty key set.
     pub fn new(limits: KeyLimits) -> Self {
-        Self { limits, pairs: Vec::new() }
+        Self {
+            limits,
+            pairs: Vec::new(),
+        }
     }
 
-    /// Installs the result of a handshake. Returns the receive indices of the key pairs evicted to make room.
+    /// Installs the result of a handshake. Returns the receive indices of the key pairs evicted to
+    /// make room.
     pub fn install(&mut self, keys: &SessionKeys, now: Instant) -> Vec<u32> {
-        let SessionKeys { receive_index, send_index, suite, initiator, .. } = *keys;
+        let SessionKeys {
+            receive_index,
+            send_index,
+            suite,
+            initiator,
+            ..
+        } = *keys;
         let mut dropped = Vec::new();
         while self.pairs.len() >= PAIRS {
             let at = usize::from(self.sending() == Some(0));
@@ -149,8 +175,8 @@ impl Keys {
             total_sent: 0,
             total_received: 0,
             initiator,
-            // The initiator has received a response, which proves that the responder holds the keys. The responder has
-            // received only an initiation, which may be a replay.
+            // The initiator has received a response, which proves that the responder holds the
+            // keys. The responder has received only an initiation, which may be a replay.
             confirmed: initiator,
             installed: now,
             received: now,
@@ -158,7 +184,8 @@ impl Keys {
         dropped
     }
 
-    /// Returns the cipher suite of the key pair used for sending, or `None` if no pair is confirmed.
+    /// Returns the cipher suite of the key pair used for sending, or `None` if no pair is
+    /// confirmed.
     pub fn suite(&self) -> Option<Suite> {
         self.sending().map(|at| self.pairs[at].suite)
     }
@@ -170,29 +197,46 @@ impl Keys {
 
     /// Whether the key pair used for sending has reached one of the [`KeyLimits`].
     pub fn need_rekey(&self, now: Instant) -> bool {
-        let Some(pair) = self.sending().map(|at| &self.pairs[at]) else { return false };
-        let age = self.limits.age + if pair.initiator { Duration::ZERO } else { RESPONDER_DELAY };
-        now >= pair.installed + age || pair.total_sent.max(pair.total_received) >= self.limits.datagrams
+        let Some(pair) = self.sending().map(|at| &self.pairs[at]) else {
+            return false;
+        };
+        let age = self.limits.age
+            + if pair.initiator {
+                Duration::ZERO
+            } else {
+                RESPONDER_DELAY
+            };
+        now >= pair.installed + age
+            || pair.total_sent.max(pair.total_received) >= self.limits.datagrams
     }
 
-    /// Reserves `count` consecutive counters on a lane. Returns the first datagram's header and the cipher to use.
-    /// Returns `None` if there is no key pair for sending, or if its counters are exhausted.
+    /// Reserves `count` consecutive counters on a lane. Returns the first datagram's header and the
+    /// cipher to use. Returns `None` if there is no key pair for sending, or if its counters are
+    /// exhausted.
     pub fn reserve(&mut self, lane: u8, count: u64) -> Option<(Header, Cipher)> {
         let pair = self.pairs.iter_mut().rfind(|pair| pair.confirmed)?;
         let sent = &mut pair.sent[usize::from(lane)];
-        let header = Header { index: pair.send_index, counter: Header::first_counter(lane) + *sent };
+        let header = Header {
+            index: pair.send_index,
+            counter: Header::first_counter(lane) + *sent,
+        };
         *sent += count;
         pair.total_sent += count;
-        (pair.total_sent <= self.limits.datagrams.saturating_mul(8)).then(|| (header, pair.sealer.clone()))
+        (pair.total_sent <= self.limits.datagrams.saturating_mul(8))
+            .then(|| (header, pair.sealer.clone()))
     }
 
-    /// Runs the replay check on an authenticated datagram. Returns `true` if the datagram confirms a previously
-    /// unconfirmed key pair, which can then be used for sending.
+    /// Runs the replay check on an authenticated datagram. Returns `true` if the datagram confirms
+    /// a previously unconfirmed key pair, which can then be used for sending.
     ///
     /// # Errors
-    /// If the key index is unknown or the counter fails the replay check. The state is then unchanged.
+    /// If the key index is unknown or the counter fails the replay check. The state is then
+    /// unchanged.
     pub fn accept(&mut self, header: Header, now: Instant) -> Result<bool, RejectReason> {
-        let found = self.pairs.iter_mut().find(|pair| pair.receive_index == header.index);
+        let found = self
+            .pairs
+            .iter_mut()
+            .find(|pair| pair.receive_index == header.index);
         let pair = found.ok_or(RejectReason::UnknownIndex)?;
         let window = pair.replay[usize::from(header.lane())].get_or_insert_default();
         if !window.accept(header.counter) {
@@ -203,28 +247,42 @@ impl Keys {
         Ok(!std::mem::replace(&mut pair.confirmed, true))
     }
 
-    /// Whether a datagram is the newest on its lane: it has the highest counter so far, and the peer has used no later
-    /// key pair. After handshakes that have crossed, each end may send with another pair.
+    /// Whether a datagram is the newest on its lane: it has the highest counter so far, and the
+    /// peer has used no later key pair. After handshakes that have crossed, each end may send with
+    /// another pair.
     pub fn is_newest(&self, header: Header) -> bool {
         let receiving = self.pairs.iter().rposition(|pair| pair.total_received > 0);
         let mut current = self.pairs.iter().skip(receiving.unwrap_or(0));
-        let Some(pair) = current.find(|pair| pair.receive_index == header.index) else { return false };
-        pair.replay[usize::from(header.lane())].as_ref().is_none_or(|window| header.counter >= window.next)
+        let Some(pair) = current.find(|pair| pair.receive_index == header.index) else {
+            return false;
+        };
+        pair.replay[usize::from(header.lane())]
+            .as_ref()
+            .is_none_or(|window| header.counter >= window.next)
     }
 
     /// Drops idle and expired key pairs, and returns their receive indices.
     pub fn expire(&mut self, now: Instant) -> Vec<u32> {
-        let (sending, life) = (self.sending().map(|at| self.pairs[at].receive_index), self.limits.life());
+        let (sending, life) = (
+            self.sending().map(|at| self.pairs[at].receive_index),
+            self.limits.life(),
+        );
         let ends = |pair: &mut KeyPair| {
             let idle = Some(pair.receive_index) != sending && now >= pair.received + GRACE;
             idle || now >= pair.installed + life
         };
-        self.pairs.extract_if(.., ends).map(|pair| pair.receive_index).collect()
+        self.pairs
+            .extract_if(.., ends)
+            .map(|pair| pair.receive_index)
+            .collect()
     }
 
     /// Returns when the oldest key pair expires.
     pub fn end(&self) -> Option<Instant> {
-        self.pairs.iter().map(|pair| pair.installed + self.limits.life()).min()
+        self.pairs
+            .iter()
+            .map(|pair| pair.installed + self.limits.life())
+            .min()
     }
 
     /// Returns the index of the key pair used for sending, which is the newest confirmed pair.
@@ -233,7 +291,8 @@ impl Keys {
     }
 }
 
-/// The AEAD for one direction; works in place. The key is on the heap, so a move or clone leaves no copy of it.
+/// The AEAD for one direction; works in place. The key is on the heap, so a move or clone leaves no
+/// copy of it.
 #[derive(Clone)]
 pub struct Cipher(Arc<LessSafeKey>);
 
@@ -248,11 +307,17 @@ impl Cipher {
         Self(Arc::new(LessSafeKey::new(key)))
     }
 
-    /// Encrypts `body` except for its last [`TAG`] bytes, which receive the tag. `header` is the associated data.
+    /// Encrypts `body` except for its last [`TAG`] bytes, which receive the tag. `header` is the
+    /// associated data.
     pub fn seal(&self, counter: u64, header: &[u8], body: &mut [u8]) {
         let (plain, room) = body.split_at_mut(body.len() - TAG);
-        let tag = self.0.seal_in_place_separate_tag(nonce(counter), Aad::from(header), plain);
-        room.copy_from_slice(tag.expect("a datagram is far below the limit of either cipher").as_ref());
+        let tag = self
+            .0
+            .seal_in_place_separate_tag(nonce(counter), Aad::from(header), plain);
+        room.copy_from_slice(
+            tag.expect("a datagram is far below the limit of either cipher")
+                .as_ref(),
+        );
     }
 
     /// Verifies and decrypts `body`, which ends with the tag. Returns the plaintext.
@@ -265,23 +330,31 @@ impl Cipher {
         header: &[u8],
         body: &'a mut [u8],
     ) -> Result<&'a [u8], RejectReason> {
-        let reason = if body.len() < TAG { RejectReason::Truncated } else { RejectReason::Forged };
-        Ok(self.0.open_in_place(nonce(counter), Aad::from(header), body).map_err(|_| reason)?)
+        let reason = if body.len() < TAG {
+            RejectReason::Truncated
+        } else {
+            RejectReason::Forged
+        };
+        Ok(self
+            .0
+            .open_in_place(nonce(counter), Aad::from(header), body)
+            .map_err(|_| reason)?)
     }
 }
 
-/// Builds the nonce: four zero bytes, then the datagram's counter in big-endian order. Each key has a single sender, so
-/// unique counters give unique nonces.
+/// Builds the nonce: four zero bytes, then the datagram's counter in big-endian order. Each key has
+/// a single sender, so unique counters give unique nonces.
 fn nonce(counter: u64) -> Nonce {
     let mut nonce = [0; 12];
     nonce[4..].copy_from_slice(&counter.to_be_bytes());
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// A sliding anti-replay window (RFC 6479). It accepts each counter once, in any order, unless the counter is too old.
+/// A sliding anti-replay window (RFC 6479). It accepts each counter once, in any order, unless the
+/// counter is too old.
 ///
-/// The window covers 16,320 counters in 2 KiB. It is this large because threads whose lanes are blocked all send on
-/// lane 0, which reorders datagrams by thousands.
+/// The window covers 16,320 counters in 2 KiB. It is this large because threads whose lanes are
+/// blocked all send on lane 0, which reorders datagrams by thousands.
 struct ReplayWindow {
     /// The highest counter seen plus one; 0 before the first datagram.
     next: u64,
@@ -290,12 +363,16 @@ struct ReplayWindow {
 
 impl Default for ReplayWindow {
     fn default() -> Self {
-        Self { next: 0, seen: Box::new([0; WORDS]) }
+        Self {
+            next: 0,
+            seen: Box::new([0; WORDS]),
+        }
     }
 }
 
 impl ReplayWindow {
-    /// Marks the counter of an authenticated datagram as seen. Returns `false` for a duplicate or one below the window.
+    /// Marks the counter of an authenticated datagram as seen. Returns `false` for a duplicate or
+    /// one below the window.
     fn accept(&mut self, counter: u64) -> bool {
         let highest = self.next.saturating_sub(1);
         if counter == u64::MAX || highest.saturating_sub(counter) >= WINDOW {

@@ -1,8 +1,8 @@
 //! Sleeve, the userspace datapath: Ethernet frames in UDP datagrams, encrypted end to end.
 //!
-//! [`dataplane::Dataplane`] is the sans-IO switch. It takes commands from the control plane and keeps one session per
-//! peer, independent of the path. [`io`] drives it with threads, UDP sockets, and pcap or packet sockets. `sim`
-//! (feature `sim`) connects several data planes in virtual time.
+//! [`dataplane::Dataplane`] is the sans-IO switch. It takes commands from the control plane and
+//! keeps one session per peer, independent of the path. [`io`] drives it with threads, UDP sockets,
+//! and pcap or packet sockets. `sim` (feature `sim`) connects several data planes in virtual time.
 //!
 //! ```text
 //!  send      frame ─▶ fragment to the path MTU ─▶ pack into datagrams ─▶ encrypt ─▶ first hop         (packet.rs)
@@ -16,13 +16,16 @@
 //!  chunk:    a frame, a fragment, a heartbeat, an MTU or lane probe, or the ack of a heartbeat or probe
 //! ```
 //!
-//! The control plane runs the handshake that produces the keys (`handshake.rs`). Heartbeats (`paths/measured.rs`) and
-//! MTU probes (`pmtu.rs`) measure each path of a session separately (`paths.rs`). On the direct path, each thread sends
-//! on its own *lane*: a UDP source port with its own counters and replay window.
+//! The control plane runs the handshake that produces the keys (`handshake.rs`). Heartbeats
+//! (`paths/measured.rs`) and MTU probes (`pmtu.rs`) measure each path of a session separately
+//! (`paths.rs`). On the direct path, each thread sends on its own *lane*: a UDP source port with
+//! its own counters and replay window.
 //!
-//! Under load, frames wait in per-flow queues (`queue.rs`) before they are sent, relayed or injected.
+//! Under load, frames wait in per-flow queues (`queue.rs`) before they are sent, relayed or
+//! injected.
 //!
-//! A container's MTU never depends on the path, because sleeve fragments any frame that exceeds the path MTU.
+//! A container's MTU never depends on the path, because sleeve fragments any frame that exceeds the
+//! path MTU.
 //!
 //! # Example
 //!
@@ -87,5 +90,6 @@ pub mod suite;
 pub use counters::{PathCounters, SessionCounters};
 pub use reject_reason::RejectReason;
 
-/// The versions of the sleeve protocol that this build speaks. A router publishes them in its record.
+/// The versions of the sleeve protocol that this build speaks. A router publishes them in its
+/// record.
 pub const VERSIONS: std::ops::RangeInclusive<u8> = packet::VERSION..=packet::VERSION;

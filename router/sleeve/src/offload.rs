@@ -5,9 +5,11 @@ use super::chunk::VnetHeader;
 /// The fields of the virtio-net header of one frame (virtio 1.2, section 5.1.6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Offload {
-    /// Bit 0: the checksum at `checksum_start + checksum_offset` is partial; bit 1: the checksum is verified.
+    /// Bit 0: the checksum at `checksum_start + checksum_offset` is partial; bit 1: the checksum is
+    /// verified.
     pub flags: u8,
-    /// The GSO type: 0 none, 1 TCP over IPv4, 3 UDP fragments, 4 TCP over IPv6, 5 UDP segments; bit 7: ECN.
+    /// The GSO type: 0 none, 1 TCP over IPv4, 3 UDP fragments, 4 TCP over IPv6, 5 UDP segments; bit
+    /// 7: ECN.
     pub segmentation: u8,
     /// Bytes of Ethernet, IP and transport headers.
     pub header_length: u16,

@@ -1,8 +1,9 @@
 //! Protects the capture from floods that arrive faster than a worker can read them.
 //!
-//! With segmentation offload, sending a frame costs a container less than reading it costs the worker. The kernel's
-//! buffer then overflows and drops frames of all containers, before flow queueing sees them. So while that buffer is
-//! congested, the worker samples what it reads, and the capture filter drops the dominant flows for a moment.
+//! With segmentation offload, sending a frame costs a container less than reading it costs the
+//! worker. The kernel's buffer then overflows and drops frames of all containers, before flow
+//! queueing sees them. So while that buffer is congested, the worker samples what it reads, and the
+//! capture filter drops the dominant flows for a moment.
 
 use crate::{
     ip::{IpHeader, TCP, UDP},
@@ -48,39 +49,59 @@ impl Overload {
         if let Some(sample) = &mut self.sample
             && let Some(source) = frame.get(6..).and_then(<[u8]>::first_chunk)
         {
-            *sample.entry(Flood { source: MacAddr::new(*source), ports: ports(frame) }).or_default() +=
-                cost(frame.len());
+            *sample
+                .entry(Flood {
+                    source: MacAddr::new(*source),
+                    ports: ports(frame),
+                })
+                .or_default() += cost(frame.len());
         }
     }
 
-    /// Ends a sample, and starts the next one if the capture is congested. Returns the number of new floods.
+    /// Ends a sample, and starts the next one if the capture is congested. Returns the number of
+    /// new floods.
     pub(crate) fn update(&mut self, is_congested: bool, now: Instant) -> usize {
         let sample = std::mem::replace(&mut self.sample, is_congested.then(BTreeMap::new));
-        let Some(sample) = sample.filter(|_| is_congested) else { return 0 };
+        let Some(sample) = sample.filter(|_| is_congested) else {
+            return 0;
+        };
         let threshold = sample.values().sum::<usize>() / DOMINANT;
-        // The smaller flows of a source count together, so that changing ports does not hide a flood.
+        // The smaller flows of a source count together, so that changing ports does not hide a
+        // flood.
         let mut costs = BTreeMap::<Flood, usize>::new();
         for (flow, cost) in sample {
-            *costs.entry(Flood { ports: flow.ports.filter(|_| cost >= threshold), ..flow }).or_default() +=
-                cost;
+            *costs
+                .entry(Flood {
+                    ports: flow.ports.filter(|_| cost >= threshold),
+                    ..flow
+                })
+                .or_default() += cost;
         }
         let known = self.floods.len();
         let dominant = costs.into_iter().filter(|(_, cost)| *cost >= threshold);
-        self.floods.extend(dominant.map(|(flood, _)| flood).take(MAX_FLOODS - known));
+        self.floods
+            .extend(dominant.map(|(flood, _)| flood).take(MAX_FLOODS - known));
         self.until.get_or_insert(now + HOLD);
         self.floods.len() - known
     }
 
     /// Forgets the floods once the worker is idle or [`HOLD`] has passed. Returns whether it did.
     pub(crate) fn expire(&mut self, is_idle: bool, now: Instant) -> bool {
-        self.until.take_if(|until| is_idle || now >= *until).inspect(|_| self.floods.clear()).is_some()
+        self.until
+            .take_if(|until| is_idle || now >= *until)
+            .inspect(|_| self.floods.clear())
+            .is_some()
     }
 }
 
 fn ports(frame: &[u8]) -> Option<[u16; 2]> {
-    let ip = IpHeader::parse(frame).filter(|ip| matches!(ip.protocol, TCP | UDP) && ip.fragment.is_none())?;
+    let ip = IpHeader::parse(frame)
+        .filter(|ip| matches!(ip.protocol, TCP | UDP) && ip.fragment.is_none())?;
     // libpcap's port filters do not look behind VLAN tags.
-    let [a, b, c, d] = *frame.get(ip.transport..).filter(|_| ip.network == 14)?.first_chunk()?;
+    let [a, b, c, d] = *frame
+        .get(ip.transport..)
+        .filter(|_| ip.network == 14)?
+        .first_chunk()?;
     Some([u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])])
 }
 
@@ -94,7 +115,9 @@ mod tests {
         let (mut overload, now) = (Overload::default(), now());
         let one_flow = std::iter::repeat_n((1, 7), 500);
         let many_flows = (0..500).map(|port| (2, port));
-        let frames = one_flow.chain(many_flows).chain([(1, 8), (3, 7)].repeat(20));
+        let frames = one_flow
+            .chain(many_flows)
+            .chain([(1, 8), (3, 7)].repeat(20));
         for (is_congested, found) in [(true, 0), (false, 0), (true, 0), (true, 2), (true, 0)] {
             for (container, port) in frames.clone() {
                 let (mut frame, _) = datagram(false, port, b"data");
@@ -103,8 +126,11 @@ mod tests {
             }
             assert_eq!(overload.update(is_congested, now), found);
         }
-        let floods: Vec<_> =
-            overload.floods().iter().map(|flood| (flood.source.octets()[5], flood.ports)).collect();
+        let floods: Vec<_> = overload
+            .floods()
+            .iter()
+            .map(|flood| (flood.source.octets()[5], flood.ports))
+            .collect();
         assert_eq!(floods, [(1, Some([7, 2])), (2, None)]);
         assert!(!overload.expire(false, now));
         assert!(overload.expire(false, now + HOLD) && overload.floods().is_empty());

@@ -1,4 +1,5 @@
-//! Sleeve's datagram format. A [`Transmit`] packs and encrypts datagrams, and the receiver's [`Opener`] decrypts them.
+//! Sleeve's datagram format. A [`Transmit`] packs and encrypts datagrams, and the receiver's
+//! [`Opener`] decrypts them.
 //!
 //! ```text
 //!  0        1           5                   13
@@ -11,13 +12,15 @@
 //!  pack frames ──────────▶ reserve counters ─────────▶ encrypt and send
 //! ```
 //!
-//! The high nibble of the first byte is the format version, 2. The low nibble is the kind. Kinds 1 to 4 follow
-//! WireGuard: initiation, response, cookie (`handshake/message.rs`) and data. Bit 0x40 must stay clear, because it
-//! identifies QUIC packets, which arrive on the same port.
+//! The high nibble of the first byte is the format version, 2. The low nibble is the kind. Kinds 1
+//! to 4 follow WireGuard: initiation, response, cookie (`handshake/message.rs`) and data. Bit 0x40
+//! must stay clear, because it identifies QUIC packets, which arrive on the same port.
 //!
-//! The top four bits of the counter are the lane (`paths.rs`); each lane has its own sequence of counters.
+//! The top four bits of the counter are the lane (`paths.rs`); each lane has its own sequence of
+//! counters.
 //!
-//! A relayed datagram starts with a relay header (`relay.rs`). All headers are authenticated as associated data.
+//! A relayed datagram starts with a relay header (`relay.rs`). All headers are authenticated as
+//! associated data.
 
 use super::{
     RejectReason,
@@ -39,7 +42,8 @@ pub const LANES: u8 = 16;
 const COUNT_BITS: u32 = 60;
 /// The format version, in the high nibble of every datagram's first byte.
 pub(crate) const VERSION: u8 = 2;
-/// The minimum fragment size, in bytes. If the current datagram has less room, the fragment starts a new one.
+/// The minimum fragment size, in bytes. If the current datagram has less room, the fragment starts
+/// a new one.
 const MIN_FRAGMENT: usize = 64;
 /// The maximum size of a [`Run`] in bytes; the kernel's limit is 65,507.
 const RUN_BYTES: usize = 65_000;
@@ -48,10 +52,12 @@ const RUN_DATAGRAMS: usize = 64;
 /// The bytes of an Ethernet header and its frame check sequence.
 pub(crate) const ETHERNET_OVERHEAD: usize = 18;
 
-/// The link on which a datagram leaves. Each has its own sockets, so that a backlog on one does not hold up the other.
+/// The link on which a datagram leaves. Each has its own sockets, so that a backlog on one does not
+/// hold up the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Egress {
-    /// To a next hop in this site. This router's own heartbeats and handshakes also use these sockets.
+    /// To a next hop in this site. This router's own heartbeats and handshakes also use these
+    /// sockets.
     Site,
     /// From a gateway to a gateway of another site.
     Uplink,
@@ -69,7 +75,8 @@ pub enum Kind {
     Initiation = 1,
     /// The second message of a handshake.
     Response = 2,
-    /// The reply of a responder under load. It asks the initiator to prove its source address first.
+    /// The reply of a responder under load. It asks the initiator to prove its source address
+    /// first.
     Cookie = 3,
     /// Encrypted frames.
     Data = 4,
@@ -102,8 +109,17 @@ impl Kind {
     /// If the datagram is empty, or has an unknown version or kind.
     pub fn of(datagram: &[u8]) -> Result<Self, RejectReason> {
         let first = datagram.first().ok_or(RejectReason::Truncated)?;
-        let kinds = [Self::Initiation, Self::Response, Self::Cookie, Self::Data, Self::Relayed];
-        kinds.into_iter().find(|kind| kind.byte() == *first).ok_or(RejectReason::UnknownKind)
+        let kinds = [
+            Self::Initiation,
+            Self::Response,
+            Self::Cookie,
+            Self::Data,
+            Self::Relayed,
+        ];
+        kinds
+            .into_iter()
+            .find(|kind| kind.byte() == *first)
+            .ok_or(RejectReason::UnknownKind)
     }
 
     /// The first byte of a datagram of this kind.
@@ -120,7 +136,10 @@ impl Header {
     pub fn parse(datagram: &[u8]) -> Result<Self, RejectReason> {
         let header: &[u8; HEADER] = datagram.first_chunk().ok_or(RejectReason::Truncated)?;
         let [_, a, b, c, d, counter @ ..] = *header;
-        Ok(Self { index: u32::from_be_bytes([a, b, c, d]), counter: u64::from_be_bytes(counter) })
+        Ok(Self {
+            index: u32::from_be_bytes([a, b, c, d]),
+            counter: u64::from_be_bytes(counter),
+        })
     }
 
     /// The counter of the first datagram on a lane.
@@ -144,8 +163,9 @@ impl Header {
 
 /// Outgoing datagrams for one next hop, stored back to back.
 ///
-/// Within one batch, small frames share a datagram, and fragments of large frames fill the remaining space. A stream of
-/// 1,464-byte frames over a path with 1,443 bytes of payload therefore needs barely more datagrams than frames.
+/// Within one batch, small frames share a datagram, and fragments of large frames fill the
+/// remaining space. A stream of 1,464-byte frames over a path with 1,443 bytes of payload therefore
+/// needs barely more datagrams than frames.
 pub struct Transmit {
     /// The source address or port to send from; `None` selects the router's main port.
     pub source: Option<Source>,
@@ -157,10 +177,11 @@ pub struct Transmit {
     bytes: Vec<u8>,
     /// The lengths of the finished datagrams.
     lengths: Vec<usize>,
-    /// The total size of the finished datagrams. The datagram under construction, if any, starts at this offset.
+    /// The total size of the finished datagrams. The datagram under construction, if any, starts at
+    /// this offset.
     finished: usize,
-    /// The first datagram's header, and the cipher for all datagrams. `None` sends the datagrams without encrypting
-    /// them.
+    /// The first datagram's header, and the cipher for all datagrams. `None` sends the datagrams
+    /// without encrypting them.
     key: Option<(Header, Cipher)>,
 }
 
@@ -178,12 +199,15 @@ pub struct Run<'a> {
 impl Run<'_> {
     /// Splits the run into runs of a single datagram.
     pub fn one_by_one(self) -> impl Iterator<Item = Self> {
-        self.bytes.chunks(self.segment).map(move |bytes| Self { bytes, ..self })
+        self.bytes
+            .chunks(self.segment)
+            .map(move |bytes| Self { bytes, ..self })
     }
 }
 
 impl Transmit {
-    /// Creates a transmit that holds no datagrams yet. `buffer` must be empty; its allocation is reused.
+    /// Creates a transmit that holds no datagrams yet. `buffer` must be empty; its allocation is
+    /// reused.
     pub fn new(route: Route, buffer: Vec<u8>) -> Self {
         Self {
             source: None,
@@ -199,23 +223,39 @@ impl Transmit {
 
     /// Sets the flow label for the frames that are added next. It has no effect on the direct path.
     pub fn set_flow(&mut self, flow: u8) {
-        if let Some(label) = self.route.relays.get_mut(FLOW_AT).filter(|label| **label != flow) {
+        if let Some(label) = self
+            .route
+            .relays
+            .get_mut(FLOW_AT)
+            .filter(|label| **label != flow)
+        {
             *label = flow;
             self.finish_datagram();
         }
     }
 
-    /// Packs a frame into datagrams of at most `limit` payload bytes. A larger frame is fragmented, with frame ID `id`.
+    /// Packs a frame into datagrams of at most `limit` payload bytes. A larger frame is fragmented,
+    /// with frame ID `id`.
     pub fn add_frame(&mut self, frame: &[u8], vnet: Option<VnetHeader>, id: u32, limit: usize) {
-        let whole = FrameHeader { fragment: None, vnet };
+        let whole = FrameHeader {
+            fragment: None,
+            vnet,
+        };
         if whole.length() + frame.len() <= limit {
             self.make_room(whole.length() + frame.len(), limit);
             return whole.write(frame, &mut self.bytes);
         }
         let mut done = 0;
         while done < frame.len() {
-            let fragment = Fragment { id, total: to_u32(frame.len()), offset: to_u32(done) };
-            let head = FrameHeader { fragment: Some(fragment), vnet: vnet.filter(|_| done == 0) };
+            let fragment = Fragment {
+                id,
+                total: to_u32(frame.len()),
+                offset: to_u32(done),
+            };
+            let head = FrameHeader {
+                fragment: Some(fragment),
+                vnet: vnet.filter(|_| done == 0),
+            };
             let room = self.make_room(head.length() + MIN_FRAGMENT.min(frame.len() - done), limit);
             let end = frame.len().min(done + room - head.length());
             head.write(&frame[done..end], &mut self.bytes);
@@ -223,15 +263,22 @@ impl Transmit {
         }
     }
 
-    /// Adds a control chunk in its own datagram, padded to `length` bytes. The transmit must still be empty.
+    /// Adds a control chunk in its own datagram, padded to `length` bytes. The transmit must still
+    /// be empty.
     pub fn add_control(&mut self, control: Control, length: usize) {
         self.make_room(length, length);
         control.write(&mut self.bytes);
-        self.bytes.resize(self.bytes.len().max(self.finished + length.saturating_sub(TAG)), 0);
+        self.bytes.resize(
+            self.bytes
+                .len()
+                .max(self.finished + length.saturating_sub(TAG)),
+            0,
+        );
         self.finish_datagram();
     }
 
-    /// Adds a datagram that is sent without encryption: a handshake message, or one that this router relays.
+    /// Adds a datagram that is sent without encryption: a handshake message, or one that this
+    /// router relays.
     pub fn add_datagram(&mut self, datagram: &[u8]) {
         self.bytes.extend_from_slice(&self.route.relays);
         self.bytes.extend_from_slice(datagram);
@@ -239,7 +286,8 @@ impl Transmit {
         self.finished = self.bytes.len();
     }
 
-    /// Starts a new datagram unless the current one has `needed` bytes free. Returns the free space in bytes.
+    /// Starts a new datagram unless the current one has `needed` bytes free. Returns the free space
+    /// in bytes.
     fn make_room(&mut self, needed: usize, limit: usize) -> usize {
         let full = self.finished + self.route.relays.len() + HEADER + limit;
         if self.bytes.len() > self.finished && self.bytes.len() + needed <= full {
@@ -259,8 +307,8 @@ impl Transmit {
         }
     }
 
-    /// Reserves a counter on `lane` for each datagram. Returns `None`, dropping the datagrams, if there is no usable
-    /// key.
+    /// Reserves a counter on `lane` for each datagram. Returns `None`, dropping the datagrams, if
+    /// there is no usable key.
     pub fn take_counters(mut self, keys: &mut Keys, lane: u8) -> Option<Self> {
         self.finish_datagram();
         self.key = Some(keys.reserve(lane, self.lengths.len() as u64)?);
@@ -270,7 +318,9 @@ impl Transmit {
 
     /// Writes the headers, and encrypts the datagrams.
     pub fn seal(&mut self) {
-        let Some((mut header, cipher)) = self.key.take() else { return };
+        let Some((mut header, cipher)) = self.key.take() else {
+            return;
+        };
         let (mut start, relays) = (0, self.route.relays.len());
         for length in &self.lengths {
             let (front, body) = self.bytes[start..start + length].split_at_mut(relays + HEADER);
@@ -286,11 +336,26 @@ impl Transmit {
         let (mut lengths, mut bytes) = (&self.lengths[..], &self.bytes[..]);
         std::iter::from_fn(move || {
             let segment = *lengths.first()?;
-            let most = lengths.len().min(RUN_DATAGRAMS).min(RUN_BYTES / segment).max(1);
-            let equal = lengths[..most].iter().take_while(|length| **length == segment).count();
-            let count = if equal < most && lengths[equal] < segment { equal + 1 } else { equal };
+            let most = lengths
+                .len()
+                .min(RUN_DATAGRAMS)
+                .min(RUN_BYTES / segment)
+                .max(1);
+            let equal = lengths[..most]
+                .iter()
+                .take_while(|length| **length == segment)
+                .count();
+            let count = if equal < most && lengths[equal] < segment {
+                equal + 1
+            } else {
+                equal
+            };
             let run = bytes.split_off(..lengths.split_off(..count)?.iter().sum())?;
-            Some(Run { to: self.route.to, segment, bytes: run })
+            Some(Run {
+                to: self.route.to,
+                segment,
+                bytes: run,
+            })
         })
     }
 
@@ -306,7 +371,8 @@ impl Transmit {
 
     /// Returns the bytes that the datagrams take on an Ethernet link.
     pub(crate) fn wire_bytes(&self) -> usize {
-        self.finished + self.lengths.len() * (usize::from(udp_overhead(self.route.to)) + ETHERNET_OVERHEAD)
+        self.finished
+            + self.lengths.len() * (usize::from(udp_overhead(self.route.to)) + ETHERNET_OVERHEAD)
     }
 
     /// Returns the next hop.
@@ -331,8 +397,8 @@ fn to_u32(length: usize) -> u32 {
 
 /// The receive keys of all sessions.
 ///
-/// Decryption dominates the cost of receiving and needs only the keys. So the threads decrypt in parallel, before they
-/// lock the data plane.
+/// Decryption dominates the cost of receiving and needs only the keys. So the threads decrypt in
+/// parallel, before they lock the data plane.
 #[derive(Clone)]
 pub struct Opener {
     me: PeerName,
@@ -358,8 +424,8 @@ pub struct Data<'a> {
     pub arrival: Arrival,
     /// The key index and the counter.
     pub header: Header,
-    /// The lane of a direct datagram, or the flow label of a relayed one. Routers reorder only datagrams that differ
-    /// in this.
+    /// The lane of a direct datagram, or the flow label of a relayed one. Routers reorder only
+    /// datagrams that differ in this.
     pub sequence: u8,
     /// The plaintext: a sequence of chunks.
     pub chunks: &'a [u8],
@@ -370,22 +436,44 @@ pub struct Data<'a> {
 impl Opener {
     /// Creates an opener without keys for the router `me`.
     pub fn new(me: PeerName) -> Self {
-        Self { me, keys: BTreeMap::new() }
+        Self {
+            me,
+            keys: BTreeMap::new(),
+        }
     }
 
-    /// Classifies a datagram received from the hop `from`, and decrypts it in place if it is data for this router.
+    /// Classifies a datagram received from the hop `from`, and decrypts it in place if it is data
+    /// for this router.
     ///
     /// # Errors
-    /// If it is malformed, names an unknown key or fails authentication. Its contents are then unspecified.
-    pub fn open<'a>(&self, from: SocketAddr, datagram: &'a mut [u8]) -> Result<Opened<'a>, RejectReason> {
+    /// If it is malformed, names an unknown key or fails authentication. Its contents are then
+    /// unspecified.
+    pub fn open<'a>(
+        &self,
+        from: SocketAddr,
+        datagram: &'a mut [u8],
+    ) -> Result<Opened<'a>, RejectReason> {
         if datagram.first() != Some(&Kind::Data.byte()) {
             return self.open_other(from, datagram);
         }
-        self.decrypt(Arrival { from, back: Path::DIRECT }, datagram, 0).map(Opened::Data)
+        self.decrypt(
+            Arrival {
+                from,
+                back: Path::DIRECT,
+            },
+            datagram,
+            0,
+        )
+        .map(Opened::Data)
     }
 
-    /// Classifies handshake messages and relayed datagrams. Direct data datagrams do not take this code path.
-    fn open_other<'a>(&self, from: SocketAddr, datagram: &'a mut [u8]) -> Result<Opened<'a>, RejectReason> {
+    /// Classifies handshake messages and relayed datagrams. Direct data datagrams do not take this
+    /// code path.
+    fn open_other<'a>(
+        &self,
+        from: SocketAddr,
+        datagram: &'a mut [u8],
+    ) -> Result<Opened<'a>, RejectReason> {
         if Kind::of(datagram)? != Kind::Relayed {
             return Ok(Opened::Handshake(Destination::Address(from), datagram));
         }
@@ -395,11 +483,14 @@ impl Opener {
         }
         let (back, start) = (relay.path.reversed(), relay.length());
         match Kind::of(&datagram[start..])? {
-            Kind::Data => self.decrypt(Arrival { from, back }, datagram, start).map(Opened::Data),
+            Kind::Data => self
+                .decrypt(Arrival { from, back }, datagram, start)
+                .map(Opened::Data),
             Kind::Relayed => Err(RejectReason::UnknownKind),
-            Kind::Initiation | Kind::Response | Kind::Cookie => {
-                Ok(Opened::Handshake(Destination::Peer(relay.sender, back), &datagram[start..]))
-            }
+            Kind::Initiation | Kind::Response | Kind::Cookie => Ok(Opened::Handshake(
+                Destination::Peer(relay.sender, back),
+                &datagram[start..],
+            )),
         }
     }
 
@@ -411,11 +502,24 @@ impl Opener {
         start: usize,
     ) -> Result<Data<'a>, RejectReason> {
         let (header, length) = (Header::parse(&bytes[start..])?, bytes.len());
-        let (peer, cipher) = self.keys.get(&header.index).ok_or(RejectReason::UnknownIndex)?;
-        let sequence = bytes[..start].get(FLOW_AT).copied().unwrap_or(header.lane());
+        let (peer, cipher) = self
+            .keys
+            .get(&header.index)
+            .ok_or(RejectReason::UnknownIndex)?;
+        let sequence = bytes[..start]
+            .get(FLOW_AT)
+            .copied()
+            .unwrap_or(header.lane());
         let (front, body) = bytes.split_at_mut(start + HEADER);
         let chunks = cipher.open(header.counter, front, body)?;
-        Ok(Data { peer: *peer, arrival, header, sequence, chunks, length })
+        Ok(Data {
+            peer: *peer,
+            arrival,
+            header,
+            sequence,
+            chunks,
+            length,
+        })
     }
 }
 

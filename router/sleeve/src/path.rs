@@ -23,7 +23,10 @@ pub struct InvalidPath;
 
 impl Path {
     /// The direct path to the peer's sleeve port.
-    pub const DIRECT: Self = Self { relays: [PeerName::from_u64(0); MAX_RELAYS], length: 0 };
+    pub const DIRECT: Self = Self {
+        relays: [PeerName::from_u64(0); MAX_RELAYS],
+        length: 0,
+    };
 
     /// The path through these relays.
     ///
@@ -31,9 +34,15 @@ impl Path {
     /// If there are more than [`MAX_RELAYS`], or one occurs twice.
     pub fn through(relays: &[PeerName]) -> Result<Self, InvalidPath> {
         let mut path = Self::DIRECT;
-        path.relays.get_mut(..relays.len()).ok_or(InvalidPath)?.copy_from_slice(relays);
+        path.relays
+            .get_mut(..relays.len())
+            .ok_or(InvalidPath)?
+            .copy_from_slice(relays);
         path.length = u8::try_from(relays.len()).map_err(|_| InvalidPath)?;
-        let repeated = relays.iter().enumerate().any(|(at, relay)| relays[..at].contains(relay));
+        let repeated = relays
+            .iter()
+            .enumerate()
+            .any(|(at, relay)| relays[..at].contains(relay));
         if repeated { Err(InvalidPath) } else { Ok(path) }
     }
 
@@ -70,9 +79,11 @@ pub enum PathState {
         /// The percentage of recent heartbeats that were lost.
         loss: u8,
     },
-    /// A heartbeat was missed. Heartbeats are retried quickly on this path and on the other measured paths to the peer.
+    /// A heartbeat was missed. Heartbeats are retried quickly on this path and on the other
+    /// measured paths to the peer.
     Suspect,
-    /// No heartbeat gets through. A direct path is retried every second; a relayed path is retried with backoff.
+    /// No heartbeat gets through. A direct path is retried every second; a relayed path is retried
+    /// with backoff.
     Down,
 }
 
@@ -135,7 +146,10 @@ mod tests {
         assert_eq!(Path::through(&[]), Ok(Path::DIRECT));
         assert_eq!(Path::through(&names[..4]).unwrap().relays(), &names[..4]);
         assert_eq!(Path::through(&names), Err(InvalidPath));
-        assert_eq!(Path::through(&[names[0], names[1], names[0]]), Err(InvalidPath));
+        assert_eq!(
+            Path::through(&[names[0], names[1], names[0]]),
+            Err(InvalidPath)
+        );
     }
 
     #[test]
@@ -144,6 +158,9 @@ mod tests {
         let path = Path::through(&[one, two]).unwrap();
         assert_eq!(path.reversed().relays(), [two, one]);
         assert_eq!(path.reversed().reversed(), path);
-        assert_eq!(path.to_string(), "through 0000000000000001, 0000000000000002");
+        assert_eq!(
+            path.to_string(),
+            "through 0000000000000001, 0000000000000002"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The paths to one peer. Each path is measured separately, and one is selected to carry frames. The direct path can
-//! spread its traffic over several lanes (UDP source ports).
+//! The paths to one peer. Each path is measured separately, and one is selected to carry frames.
+//! The direct path can spread its traffic over several lanes (UDP source ports).
 
 mod lanes;
 mod measured;
@@ -26,8 +26,8 @@ use std::{
 };
 use weft_gossip::PeerName;
 
-/// The minimum RTT at which GSO frames to another site are segmented in software. At such RTTs, the extra packet loss
-/// without segmentation would slow TCP down more than segmentation does.
+/// The minimum RTT at which GSO frames to another site are segmented in software. At such RTTs, the
+/// extra packet loss without segmentation would slow TCP down more than segmentation does.
 const HIGH_LATENCY: Duration = Duration::from_millis(10);
 /// The maximum size of the chunk header of an unfragmented frame, in bytes.
 const MAX_FRAME_HEADER: usize = 3 + VNET_HEADER;
@@ -95,7 +95,11 @@ impl MeasuredPaths {
     /// Returns the lane on which the given worker thread should send its frames now.
     pub(crate) fn choose_lane(&mut self, thread: u8, now: Instant) -> u8 {
         let has_lanes = !self.other_site && self.in_use().is_some_and(|used| used.path.is_direct());
-        if has_lanes { self.lanes.choose(thread, now) } else { 0 }
+        if has_lanes {
+            self.lanes.choose(thread, now)
+        } else {
+            0
+        }
     }
 
     /// Records outgoing frames, which pay for heartbeats and probes.
@@ -116,14 +120,18 @@ impl MeasuredPaths {
         }
     }
 
-    /// Records frames on the link to this gateway of another site, whichever hosts they are from and for.
+    /// Records frames on the link to this gateway of another site, whichever hosts they are from
+    /// and for.
     ///
-    /// Both directions make the link busy. After a NAT rebinding, nothing arrives until the other gateway learns this
-    /// router's new address from a heartbeat.
+    /// Both directions make the link busy. After a NAT rebinding, nothing arrives until the other
+    /// gateway learns this router's new address from a heartbeat.
     pub(crate) fn record_link_traffic(&mut self, more: Traffic, batch: &mut Batch) {
         self.link_traffic.sent += more.sent;
         self.link_traffic.received += more.received;
-        if self.direct().is_some_and(|link| link.live.record_frame(batch.now)) {
+        if self
+            .direct()
+            .is_some_and(|link| link.live.record_frame(batch.now))
+        {
             batch.mark_changed(self.peer);
         }
     }
@@ -139,13 +147,19 @@ impl MeasuredPaths {
         matches!(link.live.stage(), Stage::Up | Stage::Suspect).then(|| link.live.shown_rtt())
     }
 
-    /// Returns the properties of the inter-site path in use. `None` within a site, or while MTU discovery is running.
+    /// Returns the properties of the inter-site path in use. `None` within a site, or while MTU
+    /// discovery is running.
     pub(crate) fn inter_site_path(&mut self) -> Option<InterSitePath> {
         let other_site = self.other_site;
-        let path = self.in_use().filter(|path| other_site && path.mtu.is_settled())?;
+        let path = self
+            .in_use()
+            .filter(|path| other_site && path.mtu.is_settled())?;
         let room = path.mtu.room().saturating_sub(MAX_FRAME_HEADER);
         let is_high_latency = path.live.rtt().is_some_and(|rtt| rtt >= HIGH_LATENCY);
-        Some(InterSitePath { room, is_high_latency })
+        Some(InterSitePath {
+            room,
+            is_high_latency,
+        })
     }
 
     /// Replaces the set of measured paths with `paths`. The path in use is always measured as well.
@@ -164,23 +178,30 @@ impl MeasuredPaths {
         }
     }
 
-    /// Selects the path for frames and restarts its MTU discovery, because the MTU may have decreased unnoticed while
-    /// the path was unused. Frames travel in small datagrams until a larger size is confirmed, which takes one RTT.
+    /// Selects the path for frames and restarts its MTU discovery, because the MTU may have
+    /// decreased unnoticed while the path was unused. Frames travel in small datagrams until a
+    /// larger size is confirmed, which takes one RTT.
     pub(crate) fn use_path(&mut self, path: Option<Path>, addresses: &PeerAddresses, now: Instant) {
         let changed = self.used() != path;
         self.arrange(path, addresses, now);
-        if let Some(used) = self.in_use().filter(|used| changed && used.mtu.is_stale(now)) {
+        if let Some(used) = self
+            .in_use()
+            .filter(|used| changed && used.mtu.is_stale(now))
+        {
             used.search_mtu(now);
         }
     }
 
-    /// Adds and removes measured paths, so that only those in `self.wanted` and the path `used` remain.
+    /// Adds and removes measured paths, so that only those in `self.wanted` and the path `used`
+    /// remain.
     fn arrange(&mut self, used: Option<Path>, addresses: &PeerAddresses, now: Instant) {
-        self.all.retain(|known| self.wanted.contains(&known.path) || used == Some(known.path));
+        self.all
+            .retain(|known| self.wanted.contains(&known.path) || used == Some(known.path));
         for path in self.wanted.iter().copied().chain(used) {
             if !self.all.iter().any(|known| known.path == path) {
                 self.next_number = self.next_number.wrapping_add(1);
-                self.all.push(MeasuredPath::new(path, self.next_number, self.epoch, now));
+                self.all
+                    .push(MeasuredPath::new(path, self.next_number, self.epoch, now));
             }
         }
         self.used_at = self.all.iter().position(|known| Some(known.path) == used);
@@ -223,7 +244,11 @@ impl MeasuredPaths {
 
     /// Whether there is at least one path and all paths are down.
     pub(crate) fn are_down(&self) -> bool {
-        !self.all.is_empty() && self.all.iter().all(|known| known.live.stage() == Stage::Down)
+        !self.all.is_empty()
+            && self
+                .all
+                .iter()
+                .all(|known| known.live.stage() == Stage::Down)
     }
 
     /// Schedules an immediate heartbeat on every path.
@@ -231,7 +256,8 @@ impl MeasuredPaths {
         self.all.iter_mut().for_each(|known| known.live.ping(now));
     }
 
-    /// Schedules an immediate heartbeat on the path in use. Its ack is reported with [`Event::Pong`].
+    /// Schedules an immediate heartbeat on the path in use. Its ack is reported with
+    /// [`Event::Pong`].
     pub(crate) fn ping(&mut self, now: Instant) {
         if let Some(path) = self.in_use() {
             path.live.ping(now);
@@ -239,9 +265,14 @@ impl MeasuredPaths {
         }
     }
 
-    /// Periodically repeats the ack of the last heartbeat while its path carries heavy traffic (`ack.rs`).
+    /// Periodically repeats the ack of the last heartbeat while its path carries heavy traffic
+    /// (`ack.rs`).
     pub(crate) fn repeat_ack(&mut self, arrival: &Arrival, keys: &mut Keys, batch: &mut Batch) {
-        if let Some(again) = self.last_heartbeat.as_mut().and_then(|last| last.repeat(arrival, batch.now)) {
+        if let Some(again) = self
+            .last_heartbeat
+            .as_mut()
+            .and_then(|last| last.repeat(arrival, batch.now))
+        {
             self.send_ack(Control::HeartbeatAck(again), arrival, keys, batch);
         }
     }
@@ -276,13 +307,15 @@ impl MeasuredPaths {
         }
     }
 
-    /// Sends an ack on both the return path and the path in use. Sending on both keeps a one-way failure from making
-    /// the peer's working path look down. On an inter-site link, the ack uses only that link, so that the peer measures
-    /// the link's true quality.
+    /// Sends an ack on both the return path and the path in use. Sending on both keeps a one-way
+    /// failure from making the peer's working path look down. On an inter-site link, the ack uses
+    /// only that link, so that the peer measures the link's true quality.
     fn send_ack(&mut self, ack: Control, arrival: &Arrival, keys: &mut Keys, batch: &mut Batch) {
         let back = Route::new(self.me, arrival.back, self.peer, arrival.from);
         let is_site_link = self.other_site && arrival.back.is_direct();
-        let used = self.in_use().filter(|path| path.route.is_some() && !is_site_link);
+        let used = self
+            .in_use()
+            .filter(|path| path.route.is_some() && !is_site_link);
         if used.as_ref().is_none_or(|used| used.path != arrival.back) {
             batch.send_control(keys, &back, 0, ack, 0);
         }
@@ -293,11 +326,22 @@ impl MeasuredPaths {
 
     /// Handles a heartbeat ack.
     fn handle_ack(&mut self, heartbeat: Heartbeat, keys: &mut Keys, batch: &mut Batch) {
-        let Some(at) = self.all.iter().position(|known| known.number == heartbeat.path) else { return };
+        let Some(at) = self
+            .all
+            .iter()
+            .position(|known| known.number == heartbeat.path)
+        else {
+            return;
+        };
         let round_trip = self.all[at].live.handle_ack(heartbeat.sequence, batch.now);
-        if let Some(round_trip) = round_trip.filter(|_| self.ping_pending && Some(at) == self.used_at) {
+        if let Some(round_trip) =
+            round_trip.filter(|_| self.ping_pending && Some(at) == self.used_at)
+        {
             self.ping_pending = false;
-            batch.events.push_back(Event::Pong { peer: self.peer, round_trip });
+            batch.events.push_back(Event::Pong {
+                peer: self.peer,
+                round_trip,
+            });
         }
         if self.deferred_until.is_none() {
             self.probe_lanes(heartbeat, keys, batch);
@@ -310,8 +354,8 @@ impl MeasuredPaths {
         }
     }
 
-    /// Acknowledges a lane probe. The probe's source port is send-only, so the ack goes to the source address of the
-    /// last heartbeat instead.
+    /// Acknowledges a lane probe. The probe's source port is send-only, so the ack goes to the
+    /// source address of the last heartbeat instead.
     fn ack_lane_probe(&mut self, lane: u8, keys: &mut Keys, batch: &mut Batch) {
         if let Some(heartbeat) = self.last_heartbeat.as_ref().map(LastHeartbeat::arrival) {
             self.send_ack(Control::LaneAck(lane), &heartbeat, keys, batch);
@@ -322,7 +366,15 @@ impl MeasuredPaths {
     fn probe_lanes(&mut self, acked: Heartbeat, keys: &mut Keys, batch: &mut Batch) {
         let direct = self.all.iter_mut().find(|known| known.path.is_direct());
         let direct = direct.filter(|path| path.number == acked.path && !self.other_site);
-        let Some(MeasuredPath { route: Some(route), live, mtu, .. }) = direct else { return };
+        let Some(MeasuredPath {
+            route: Some(route),
+            live,
+            mtu,
+            ..
+        }) = direct
+        else {
+            return;
+        };
         let full = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
         for (lane, length) in self.lanes.probe(full, batch.now) {
             batch.send_control(keys, route, lane, Control::LaneProbe(lane), length);
@@ -349,13 +401,21 @@ impl MeasuredPaths {
     /// When [`MeasuredPaths::timeout`] is due.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let may_probe = self.deferred_until.is_none();
-        self.all.iter().map(|known| known.deadline(may_probe)).chain(self.deferred_until).min()
+        self.all
+            .iter()
+            .map(|known| known.deadline(may_probe))
+            .chain(self.deferred_until)
+            .min()
     }
 
     /// Sends the heartbeats and probes that are due.
     pub(crate) fn timeout(&mut self, keys: &mut Keys, batch: &mut Batch) {
-        if self.in_use().is_some_and(|used| used.live.has_missed(batch.now)) {
-            // Test the alternatives now, so that their state is known by the time the path in use is declared down.
+        if self
+            .in_use()
+            .is_some_and(|used| used.live.has_missed(batch.now))
+        {
+            // Test the alternatives now, so that their state is known by the time the path in use
+            // is declared down.
             self.ping_all(batch.now);
         }
         if self.deferred_until.is_some_and(|until| until <= batch.now) {
@@ -375,13 +435,26 @@ impl MeasuredPaths {
     /// Reports the paths that have changed since they were last reported.
     pub(crate) fn report(&mut self, events: &mut VecDeque<Event>, now: Instant) {
         for known in &mut self.all {
-            let Some(state) = known.report(now) else { continue };
-            events.push_back(Event::Path { peer: self.peer, path: known.path, state });
+            let Some(state) = known.report(now) else {
+                continue;
+            };
+            events.push_back(Event::Path {
+                peer: self.peer,
+                path: known.path,
+                state,
+            });
             if known.live.is_site_link
                 && let PathState::Up { rtt, loss, .. } = state
             {
-                let sample = LinkSample { rtt, loss, traffic: self.link_traffic };
-                events.push_back(Event::Link { peer: self.peer, sample });
+                let sample = LinkSample {
+                    rtt,
+                    loss,
+                    traffic: self.link_traffic,
+                };
+                events.push_back(Event::Link {
+                    peer: self.peer,
+                    sample,
+                });
             }
         }
     }

@@ -1,8 +1,9 @@
 //! Path MTU discovery with padded probes, modelled on RFC 8899 (DPLPMTUD).
 //!
-//! Each end probes its own direction. A *round* sends probes of several sizes at once and repeats the unacknowledged
-//! ones; the largest acknowledged size is used immediately. The first round tries common MTUs. If the limit lies
-//! between two of them, further rounds narrow it down to within [`STEP`] bytes.
+//! Each end probes its own direction. A *round* sends probes of several sizes at once and repeats
+//! the unacknowledged ones; the largest acknowledged size is used immediately. The first round
+//! tries common MTUs. If the limit lies between two of them, further rounds narrow it down to
+//! within [`STEP`] bytes.
 //!
 //! ```text
 //!             low and high have converged
@@ -13,12 +14,13 @@
 //!                         the current size, and larger ones once a minute
 //! ```
 //!
-//! A settled path without large datagrams is not probed. Sizes are bytes of the whole IP packet, like an interface MTU.
+//! A settled path without large datagrams is not probed. Sizes are bytes of the whole IP packet,
+//! like an interface MTU.
 
 use std::time::{Duration, Instant};
 
-/// The packet sizes probed in the first round: the IPv4 and IPv6 minimums, and common MTUs of tunnels, Ethernet, cloud
-/// networks and jumbo frames.
+/// The packet sizes probed in the first round: the IPv4 and IPv6 minimums, and common MTUs of
+/// tunnels, Ethernet, cloud networks and jumbo frames.
 const LADDER: [u16; 9] = [576, 1280, 1400, 1420, 1450, 1492, 1500, 8896, 9000];
 /// The lower bound of the search, used if no probe is acknowledged.
 pub(crate) const FLOOR: u16 = 296;
@@ -28,13 +30,13 @@ const START: u16 = 576;
 pub(crate) const STEP: u16 = 8;
 /// The number of times a probe is sent without an ack before its size is considered too large.
 const TRIES: u8 = 3;
-/// The number of unacknowledged probes after which the current path MTU is considered too large. It is higher than
-/// `TRIES`, so that random loss does not lower the MTU.
+/// The number of unacknowledged probes after which the current path MTU is considered too large. It
+/// is higher than `TRIES`, so that random loss does not lower the MTU.
 const CHECK_TRIES: u8 = 5;
 const FASTEST_TRY: Duration = Duration::from_millis(100);
 const CHECK: Duration = Duration::from_secs(60);
-/// The interval between path MTU checks while large datagrams are being sent. It is short enough to detect a reduced
-/// MTU before TCP's fourth retransmission, 3 s after the first loss.
+/// The interval between path MTU checks while large datagrams are being sent. It is short enough to
+/// detect a reduced MTU before TCP's fourth retransmission, 3 s after the first loss.
 const BUSY_CHECK: Duration = Duration::from_secs(1);
 /// The bytes of traffic that pay for one byte of such a check.
 const TRAFFIC_PER_CHECK: usize = 8;
@@ -172,19 +174,27 @@ impl PathMtu {
         }
         match self.phase {
             Phase::Settled => self.check(now),
-            Phase::Searching if self.tries >= TRIES || self.waiting.is_empty() => self.end_round(now),
-            Phase::Checking if self.tries >= CHECK_TRIES || self.waiting.is_empty() => self.end_round(now),
+            Phase::Searching if self.tries >= TRIES || self.waiting.is_empty() => {
+                self.end_round(now)
+            }
+            Phase::Checking if self.tries >= CHECK_TRIES || self.waiting.is_empty() => {
+                self.end_round(now)
+            }
             Phase::Searching | Phase::Checking => {}
         }
         if self.phase == Phase::Settled {
             return None;
         }
         self.tries += 1;
-        // Retries can follow quickly, because a late ack for an earlier probe still counts. They must be quick for a
-        // path with a 200 ms RTT to recover from an MTU reduction within three seconds.
+        // Retries can follow quickly, because a late ack for an earlier probe still counts. They
+        // must be quick for a path with a 200 ms RTT to recover from an MTU reduction within three
+        // seconds.
         let gap = rtt.map_or(FASTEST_TRY, |rtt| (rtt * 3 / 2).max(FASTEST_TRY));
         self.next = Some(now + gap.min(BUSY_CHECK));
-        Some(Round { number: self.round, sizes: self.waiting.clone() })
+        Some(Round {
+            number: self.round,
+            sizes: self.waiting.clone(),
+        })
     }
 
     /// Handles the ack of a probe.
@@ -213,7 +223,8 @@ impl PathMtu {
         }
     }
 
-    /// Checks all sizes again after a brief outage, which may have made working sizes appear too large.
+    /// Checks all sizes again after a brief outage, which may have made working sizes appear too
+    /// large.
     pub(crate) fn recheck(&mut self, now: Instant) {
         (self.phase, self.full, self.next) = (Phase::Settled, Some(now), Some(now));
     }
@@ -221,7 +232,13 @@ impl PathMtu {
     fn search(&mut self, low: u16, high: u16, now: Instant) {
         (self.phase, self.low, self.high) = (Phase::Searching, low, high);
         self.full = Some(now + CHECK);
-        self.begin_round(LADDER.iter().copied().filter(|size| *size > low && *size < high), now);
+        self.begin_round(
+            LADDER
+                .iter()
+                .copied()
+                .filter(|size| *size > low && *size < high),
+            now,
+        );
     }
 
     fn begin_round(&mut self, sizes: impl Iterator<Item = u16>, now: Instant) {
@@ -243,7 +260,10 @@ impl PathMtu {
         self.credit = self.credit.saturating_sub(self.check_cost());
         let usable = self.usable;
         (self.low, self.high) = (FLOOR, if whole { u16::MAX } else { usable + 1 });
-        let above = LADDER.iter().copied().filter(move |size| whole && *size > usable);
+        let above = LADDER
+            .iter()
+            .copied()
+            .filter(move |size| whole && *size > usable);
         self.begin_round(std::iter::once(usable).chain(above), now);
     }
 
@@ -260,8 +280,8 @@ impl PathMtu {
             self.usable = FLOOR;
         }
         let gap = self.high.saturating_sub(self.low);
-        // Stop if the search has converged or no probe has failed. Also stop if the MTU lies between the Ethernet and
-        // jumbo frame sizes, since no common MTU is in that range.
+        // Stop if the search has converged or no probe has failed. Also stop if the MTU lies
+        // between the Ethernet and jumbo frame sizes, since no common MTU is in that range.
         if gap <= STEP || (self.low >= 1500 && self.high >= 8896) || self.high == u16::MAX {
             self.settle(now);
             return;
@@ -284,7 +304,8 @@ impl PathMtu {
 
     fn shrink(&mut self, now: Instant) {
         self.shrunk += 1;
-        // Keep the old MTU within the search range, since its probes may have failed only because of random loss.
+        // Keep the old MTU within the search range, since its probes may have failed only because
+        // of random loss.
         let high = self.usable.saturating_add(1);
         self.usable = START.min(self.usable);
         self.search(FLOOR, high, now);
@@ -308,7 +329,11 @@ mod tests {
     impl Path {
         fn new() -> Self {
             let now = Instant::now();
-            Self { mtu: PathMtu::new(57, now), now, sent: 0 }
+            Self {
+                mtu: PathMtu::new(57, now),
+                now,
+                sent: 0,
+            }
         }
 
         /// Advances virtual time on a path with an MTU of `limit` bytes.
@@ -316,7 +341,9 @@ mod tests {
             let end = self.now + time;
             while let Some(at) = self.mtu.deadline().filter(|at| *at < end) {
                 self.now = self.now.max(at);
-                let Some(probes) = self.mtu.timeout(Some(RTT), self.now) else { continue };
+                let Some(probes) = self.mtu.timeout(Some(RTT), self.now) else {
+                    continue;
+                };
                 self.sent += probes.sizes.len();
                 for size in probes.sizes.into_iter().filter(|size| *size <= limit) {
                     self.mtu.handle_ack(probes.number, size, self.now + RTT);
@@ -375,13 +402,15 @@ mod tests {
     }
 
     #[test]
-    fn a_shrunk_path_is_found_before_the_fourth_retransmission_even_if_the_first_ones_came_during_a_check() {
+    fn a_shrunk_path_is_found_before_the_fourth_retransmission_even_if_the_first_ones_came_during_a_check()
+     {
         let mut path = Path::new();
         path.run(1500, Duration::from_secs(3));
         path.mtu.sent(64 << 10, 1500, path.now);
         path.mtu.recheck(path.now);
         let probes = path.mtu.timeout(Some(RTT), path.now).unwrap();
-        // The probe gets through, then the MTU drops, and the busy peer's ack arrives after two TCP retransmissions.
+        // The probe gets through, then the MTU drops, and the busy peer's ack arrives after two TCP
+        // retransmissions.
         for _ in 0..2 {
             path.now += Duration::from_millis(300);
             path.mtu.sent(1500, 1500, path.now);
@@ -403,7 +432,11 @@ mod tests {
         path.run(1500, Duration::from_secs(600));
         assert_eq!(path.sent, before);
         path.busy(1500, Duration::from_secs(60));
-        assert!((50..90).contains(&(path.sent - before)), "{}", path.sent - before);
+        assert!(
+            (50..90).contains(&(path.sent - before)),
+            "{}",
+            path.sent - before
+        );
     }
 
     #[test]

@@ -2,12 +2,14 @@
 
 use crate::{chunk::MAX_FRAME, queue::BATCH_COST};
 
-/// The maximum total capacity of the spare buffers in a [`BufferPool`], in bytes. A pool never shrinks, so it keeps only
-/// what a batch needs: each buffer may be twice as large as its contents.
+/// The maximum total capacity of the spare buffers in a [`BufferPool`], in bytes. A pool never
+/// shrinks, so it keeps only what a batch needs: each buffer may be twice as large as its contents.
 const SPARE: usize = 2 * BATCH_COST;
-/// The largest capacity in a [`FramePool`]: any frame or GRO run, plus one byte to detect an oversized frame.
+/// The largest capacity in a [`FramePool`]: any frame or GRO run, plus one byte to detect an
+/// oversized frame.
 pub(crate) const LARGEST: usize = MAX_FRAME + 1;
-/// The size classes of a [`FramePool`], in bytes: for ACKs, MTU-sized frames, jumbo frames and GSO frames.
+/// The size classes of a [`FramePool`], in bytes: for ACKs, MTU-sized frames, jumbo frames and GSO
+/// frames.
 const CLASSES: [usize; 4] = [256, 2 << 10, 16 << 10, LARGEST];
 
 /// A pool of buffers that grow as needed.
@@ -55,7 +57,8 @@ impl FramePool {
         buffer
     }
 
-    /// Returns the contents of `buffer`, which keeps its capacity. Only contents of a smaller size class are copied.
+    /// Returns the contents of `buffer`, which keeps its capacity. Only contents of a smaller size
+    /// class are copied.
     pub(crate) fn detach(&mut self, buffer: &mut Vec<u8>) -> Vec<u8> {
         if class(buffer.len()) < class(buffer.capacity()) {
             return self.copy(buffer);
@@ -70,5 +73,8 @@ impl FramePool {
 }
 
 fn class(length: usize) -> usize {
-    CLASSES.iter().position(|capacity| length <= *capacity).unwrap_or(CLASSES.len() - 1)
+    CLASSES
+        .iter()
+        .position(|capacity| length <= *capacity)
+        .unwrap_or(CLASSES.len() - 1)
 }

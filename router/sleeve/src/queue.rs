@@ -1,4 +1,5 @@
-//! Flow queueing: decides which packets a worker forwards next, when they arrive faster than it can forward them.
+//! Flow queueing: decides which packets a worker forwards next, when they arrive faster than it can
+//! forward them.
 //!
 //! ```text
 //!                                  by source      by flow
@@ -7,11 +8,13 @@
 //!  datagrams to relay ───────────▶ peer ────────▶ CoDel █████ ────╯
 //! ```
 //!
-//! This is FQ-CoDel (RFC 8290) with two levels, as in CAKE's host isolation: a container gains nothing by opening more
-//! flows. A sparse flow is served first (`fair.rs`), and a flow with a standing queue gets ECN marks or drops
-//! (`codel.rs`). Each flow is a FIFO, so its packets are never reordered.
+//! This is FQ-CoDel (RFC 8290) with two levels, as in CAKE's host isolation: a container gains
+//! nothing by opening more flows. A sparse flow is served first (`fair.rs`), and a flow with a
+//! standing queue gets ECN marks or drops (`codel.rs`). Each flow is a FIFO, so its packets are
+//! never reordered.
 //!
-//! Where a link is the bottleneck and not the CPU, packets wait once more before they are sent (`shaper.rs`).
+//! Where a link is the bottleneck and not the CPU, packets wait once more before they are sent
+//! (`shaper.rs`).
 //!
 //! Heartbeats, probes and handshakes are not queued: the worker handles them as it reads them.
 
@@ -30,14 +33,17 @@ use fair::Fair;
 use std::{net::SocketAddr, time::Instant};
 use weft_gossip::PeerName;
 
-/// The fixed cost of a packet, in bytes. A short packet takes nearly as much work as an MTU-sized one.
+/// The fixed cost of a packet, in bytes. A short packet takes nearly as much work as an MTU-sized
+/// one.
 const PACKET_COST: usize = 900;
-/// The cost at which a batch is complete. It bounds how long a sparse flow waits: 1.4 ms at 3 Gbit/s. A quarter of it
-/// halves the RTT under load, but costs about 7 % of the throughput.
+/// The cost at which a batch is complete. It bounds how long a sparse flow waits: 1.4 ms at 3
+/// Gbit/s. A quarter of it halves the RTT under load, but costs about 7 % of the throughput.
 pub(crate) const BATCH_COST: usize = 512 << 10;
-/// The maximum memory of the queued packets, in bytes. Only bursts and flows that ignore CoDel reach it.
+/// The maximum memory of the queued packets, in bytes. Only bursts and flows that ignore CoDel
+/// reach it.
 const MEMORY: usize = 8 << 20;
-/// The cost that a queue may send per round: one GSO frame, or as many small packets as can be coalesced into one.
+/// The cost that a queue may send per round: one GSO frame, or as many small packets as can be
+/// coalesced into one.
 const QUANTUM: usize = 64 << 10;
 /// The number of flow queues per source (RFC 8290, section 5.2.5).
 const FLOWS: u64 = 1024;
@@ -75,7 +81,8 @@ pub(crate) struct Dequeued {
 
 /// The queue of one worker.
 pub(crate) struct FlowQueue {
-    /// The number of peers that get a copy of a captured broadcast or multicast frame. Each copy adds to its cost.
+    /// The number of peers that get a copy of a captured broadcast or multicast frame. Each copy
+    /// adds to its cost.
     pub flood_copies: usize,
     hasher: FlowHasher,
     sources: Sources<QUANTUM>,
@@ -138,19 +145,33 @@ impl FlowQueue {
     /// Queues a packet. The memory limit takes effect at the next [`FlowQueue::pop_batch`].
     pub(crate) fn push(&mut self, packet: Packet, now: Instant) {
         let key = packet.classify(&mut self.hasher);
-        let copies = if packet.is_flooded() { self.flood_copies.max(1) } else { 1 };
+        let copies = if packet.is_flooded() {
+            self.flood_copies.max(1)
+        } else {
+            1
+        };
         let cost = cost(packet.bytes.len()) * copies;
         self.bypass_cost += cost;
-        self.bypass.push((key, Queued { packet, cost, since: now }));
+        self.bypass.push((
+            key,
+            Queued {
+                packet,
+                cost,
+                since: now,
+            },
+        ));
         if self.bypass_cost > BATCH_COST || self.sources.memory() > 0 {
-            self.bypass.drain(..).for_each(|(key, queued)| self.sources.push(key, queued));
+            self.bypass
+                .drain(..)
+                .for_each(|(key, queued)| self.sources.push(key, queued));
         }
     }
 
     /// Appends the next batch to `out`. It has at least one packet, unless the queue is empty.
     pub(crate) fn pop_batch(&mut self, now: Instant, out: &mut Dequeued) {
         self.bypass_cost = 0;
-        out.packets.extend(self.bypass.drain(..).map(|(_, queued)| queued.packet));
+        out.packets
+            .extend(self.bypass.drain(..).map(|(_, queued)| queued.packet));
         self.sources.shrink_to(MEMORY, out);
         let mut total = 0;
         while total < BATCH_COST
@@ -166,11 +187,22 @@ impl Packet {
     fn classify(&self, hasher: &mut FlowHasher) -> FlowKey {
         let (source, flow) = match self.origin {
             Origin::Captured(_) | Origin::Received(_) | Origin::Switched(..) => {
-                let macs = self.bytes.get(4..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
-                (u64::from_be_bytes(macs) & 0xffff_ffff_ffff, hasher.hash_frame(&self.bytes))
+                let macs = self
+                    .bytes
+                    .get(4..)
+                    .and_then(<[u8]>::first_chunk)
+                    .copied()
+                    .unwrap_or_default();
+                (
+                    u64::from_be_bytes(macs) & 0xffff_ffff_ffff,
+                    hasher.hash_frame(&self.bytes),
+                )
             }
             Origin::Transit(_) => RelayHeader::parse(&self.bytes).map_or((0, 0), |header| {
-                (header.sender.as_u64(), hasher.hash(header.receiver.as_u64()) ^ u64::from(header.flow))
+                (
+                    header.sender.as_u64(),
+                    hasher.hash(header.receiver.as_u64()) ^ u64::from(header.flow),
+                )
             }),
         };
         (source, (flow % FLOWS, ()))
@@ -181,7 +213,8 @@ impl Packet {
     }
 
     fn is_flooded(&self) -> bool {
-        matches!(self.origin, Origin::Captured(_)) && self.bytes.first().is_some_and(|octet| octet & 1 != 0)
+        matches!(self.origin, Origin::Captured(_))
+            && self.bytes.first().is_some_and(|octet| octet & 1 != 0)
     }
 
     /// Signals congestion by ECN. Returns `false` if that is not possible.

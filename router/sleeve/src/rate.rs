@@ -25,14 +25,17 @@ impl Rate {
         self.0
     }
 
-    /// Returns this many thousandths of the rate, but no less than the lowest rate and no more than the whole.
+    /// Returns this many thousandths of the rate, but no less than the lowest rate and no more than
+    /// the whole.
     pub(crate) fn part(self, thousandths: u16) -> Self {
         Self((self.0 * u64::from(thousandths) / 1000).clamp(*RANGE.start(), self.0))
     }
 
-    /// Returns the rate of `bytes` in `time`, rounded down to two digits; `None` if it is out of range.
+    /// Returns the rate of `bytes` in `time`, rounded down to two digits; `None` if it is out of
+    /// range.
     pub(crate) fn of(bytes: u64, time: Duration) -> Option<Self> {
-        let bits = u64::try_from((u128::from(bytes) * 8_000_000).checked_div(time.as_micros())?).ok()?;
+        let bits =
+            u64::try_from((u128::from(bytes) * 8_000_000).checked_div(time.as_micros())?).ok()?;
         let step = 10_u64.pow(bits.checked_ilog10()?.saturating_sub(1));
         RANGE.contains(&bits).then_some(Self(bits / step * step))
     }
@@ -47,16 +50,26 @@ impl FromStr for Rate {
 
     fn from_str(text: &str) -> Result<Self, InvalidRate> {
         let text = text.to_ascii_lowercase();
-        let bits =
-            |(unit, size): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(size);
-        UNITS.into_iter().find_map(bits).and_then(Self::from_bits_per_second).ok_or(InvalidRate)
+        let bits = |(unit, size): (&str, u64)| {
+            text.strip_suffix(unit)?
+                .parse::<u64>()
+                .ok()?
+                .checked_mul(size)
+        };
+        UNITS
+            .into_iter()
+            .find_map(bits)
+            .and_then(Self::from_bits_per_second)
+            .ok_or(InvalidRate)
     }
 }
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, size) =
-            UNITS.into_iter().find(|(_, size)| self.0.is_multiple_of(*size)).unwrap_or(UNITS[2]);
+        let (unit, size) = UNITS
+            .into_iter()
+            .find(|(_, size)| self.0.is_multiple_of(*size))
+            .unwrap_or(UNITS[2]);
         write!(f, "{}{unit}", self.0 / size)
     }
 }
@@ -71,7 +84,14 @@ mod tests {
         assert_eq!(shown("20Mbit").unwrap(), "20mbit");
         assert_eq!(shown("1500kbit").unwrap(), "1500kbit");
         assert_eq!(shown("1000mbit").unwrap(), "1gbit");
-        for text in ["20", "20mb", "0mbit", "-1mbit", "99kbit", "99999999999999gbit"] {
+        for text in [
+            "20",
+            "20mb",
+            "0mbit",
+            "-1mbit",
+            "99kbit",
+            "99999999999999gbit",
+        ] {
             assert_eq!(shown(text), None, "{text}");
         }
     }

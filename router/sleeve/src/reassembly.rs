@@ -1,10 +1,11 @@
 //! Reassembles fragmented frames.
 //!
-//! Each peer has its own reassembler, so one peer cannot exhaust another's buffer space. Fragments may arrive in any
-//! order; overlapping ones are rejected. The frames of one *sequence* (a lane, or a relayed flow) travel in order. So
-//! when a frame completes, incomplete earlier frames of its sequence that are at least [`REORDER_TOLERANCE`] old have
-//! lost a fragment. They are abandoned, and their usable TCP data is delivered. A frame without a successor is abandoned
-//! after [`TIMEOUT`].
+//! Each peer has its own reassembler, so one peer cannot exhaust another's buffer space. Fragments
+//! may arrive in any order; overlapping ones are rejected. The frames of one *sequence* (a lane, or
+//! a relayed flow) travel in order. So when a frame completes, incomplete earlier frames of its
+//! sequence that are at least [`REORDER_TOLERANCE`] old have lost a fragment. They are abandoned,
+//! and their usable TCP data is delivered. A frame without a successor is abandoned after
+//! [`TIMEOUT`].
 
 use super::{
     RejectReason,
@@ -16,7 +17,8 @@ use std::time::{Duration, Instant};
 
 /// How long a frame may wait for its missing fragments.
 pub const TIMEOUT: Duration = Duration::from_millis(1500);
-/// The reordering tolerance: how long an incomplete frame is kept even though a later frame has completed.
+/// The reordering tolerance: how long an incomplete frame is kept even though a later frame has
+/// completed.
 pub const REORDER_TOLERANCE: Duration = Duration::from_millis(10);
 /// The maximum number of incomplete frames per peer: 4 MiB at 64 KiB each.
 pub const MAX_FRAMES: usize = 64;
@@ -37,7 +39,8 @@ struct PartialFrame {
     began: Instant,
     vnet: Option<VnetHeader>,
     bytes: Vec<u8>,
-    /// The byte ranges received so far, sorted and with a gap between any two. The first starts at 0 and may be empty.
+    /// The byte ranges received so far, sorted and with a gap between any two. The first starts at
+    /// 0 and may be empty.
     have: Vec<(u32, u32)>,
 }
 
@@ -62,9 +65,17 @@ impl Reassembler {
             batch.frames.push((batch.frame_pool.copy(bytes), head.vnet));
             return Ok(());
         };
-        let found = self.frames.iter().rposition(|frame| frame.id == fragment.id);
+        let found = self
+            .frames
+            .iter()
+            .rposition(|frame| frame.id == fragment.id);
         let at = found.unwrap_or_else(|| {
-            self.begin(sequence, fragment, batch.frame_pool.take(fragment.total as usize), batch.now)
+            self.begin(
+                sequence,
+                fragment,
+                batch.frame_pool.take(fragment.total as usize),
+                batch.now,
+            )
         });
         let frame = &mut self.frames[at];
         if frame.total != fragment.total || !frame.add(fragment.offset, bytes) {
@@ -79,8 +90,9 @@ impl Reassembler {
         Ok(())
     }
 
-    /// Abandons earlier incomplete frames of this sequence that are older than the reordering tolerance. For a TCP GSO
-    /// frame, the byte ranges that did arrive are delivered as TCP segments.
+    /// Abandons earlier incomplete frames of this sequence that are older than the reordering
+    /// tolerance. For a TCP GSO frame, the byte ranges that did arrive are delivered as TCP
+    /// segments.
     fn abandon_earlier(&mut self, before: usize, sequence: u8, batch: &mut Batch) {
         let is_lost = |older: &mut PartialFrame| {
             older.sequence == sequence && batch.now >= older.began + REORDER_TOLERANCE
@@ -89,16 +101,27 @@ impl Reassembler {
             self.lost += 1;
             let Some(vnet) = lost.vnet else { continue };
             lost.bytes.resize(lost.total as usize, 0);
-            // Errors are ignored: a frame that does not match its virtio-net header cannot be salvaged and is dropped.
-            let _ = salvage(&lost.bytes, &vnet.into(), &lost.have, &mut batch.scratch, &mut |segment| {
-                batch.frames.push((batch.frame_pool.copy(segment), None));
-            });
+            // Errors are ignored: a frame that does not match its virtio-net header cannot be
+            // salvaged and is dropped.
+            let _ = salvage(
+                &lost.bytes,
+                &vnet.into(),
+                &lost.have,
+                &mut batch.scratch,
+                &mut |segment| {
+                    batch.frames.push((batch.frame_pool.copy(segment), None));
+                },
+            );
         }
     }
 
     /// Abandons the frames that have exceeded [`TIMEOUT`].
     pub fn expire(&mut self, now: Instant) {
-        let stale = self.frames.iter().take_while(|frame| now >= frame.began + TIMEOUT).count();
+        let stale = self
+            .frames
+            .iter()
+            .take_while(|frame| now >= frame.began + TIMEOUT)
+            .count();
         self.abandon(stale);
     }
 
@@ -108,7 +131,8 @@ impl Reassembler {
         self.lost += count as u64;
     }
 
-    /// Starts reassembling a new frame in the empty buffer `bytes`, and returns its index in `self.frames`.
+    /// Starts reassembling a new frame in the empty buffer `bytes`, and returns its index in
+    /// `self.frames`.
     fn begin(
         &mut self,
         sequence: u8,
@@ -131,7 +155,8 @@ impl Reassembler {
 }
 
 impl PartialFrame {
-    /// Adds a fragment, with a fast path for in-order arrival. Returns `false` on overlap or too many gaps.
+    /// Adds a fragment, with a fast path for in-order arrival. Returns `false` on overlap or too
+    /// many gaps.
     fn add(&mut self, start: u32, bytes: &[u8]) -> bool {
         let Some((_, end)) = self.have.last_mut().filter(|(_, end)| *end == start) else {
             return self.add_out_of_order(start, bytes);
@@ -151,7 +176,8 @@ impl PartialFrame {
         true
     }
 
-    /// Records a received byte range. Returns `false` if it overlaps another range or would exceed `MAX_RANGES`.
+    /// Records a received byte range. Returns `false` if it overlaps another range or would exceed
+    /// `MAX_RANGES`.
     fn add_range(&mut self, start: u32, end: u32) -> bool {
         let at = self.have.partition_point(|(_, its_end)| *its_end <= start);
         let next_start = self.have.get(at).map(|(its_start, _)| *its_start);
@@ -191,7 +217,15 @@ mod tests {
         now: Instant,
     ) -> Result<Vec<Vec<u8>>, RejectReason> {
         let mut batch = Batch::new(now);
-        reassembler.add(lane, FrameHeader { fragment: Some(fragment), vnet: None }, bytes, &mut batch)?;
+        reassembler.add(
+            lane,
+            FrameHeader {
+                fragment: Some(fragment),
+                vnet: None,
+            },
+            bytes,
+            &mut batch,
+        )?;
         Ok(batch.frames.into_iter().map(|(frame, _)| frame).collect())
     }
 
@@ -202,7 +236,12 @@ mod tests {
         edges.dedup();
         edges
             .windows(2)
-            .map(|pair| (u32::try_from(pair[0]).unwrap(), frame[pair[0]..pair[1]].to_vec()))
+            .map(|pair| {
+                (
+                    u32::try_from(pair[0]).unwrap(),
+                    frame[pair[0]..pair[1]].to_vec(),
+                )
+            })
             .collect()
     }
 
@@ -234,10 +273,20 @@ mod tests {
     fn incomplete_frames_are_bounded_in_number_and_in_time() {
         let (mut reassembler, now) = (Reassembler::default(), Instant::now());
         for id in 0..1000 {
-            let fragment = Fragment { id, total: 60_000, offset: 1000 };
-            assert_eq!(reassemble(&mut reassembler, 0, fragment, &[1; 100], now), Ok(vec![]));
+            let fragment = Fragment {
+                id,
+                total: 60_000,
+                offset: 1000,
+            };
+            assert_eq!(
+                reassemble(&mut reassembler, 0, fragment, &[1; 100], now),
+                Ok(vec![])
+            );
         }
-        assert_eq!((reassembler.frames.len(), reassembler.lost()), (MAX_FRAMES, 1000 - MAX_FRAMES as u64));
+        assert_eq!(
+            (reassembler.frames.len(), reassembler.lost()),
+            (MAX_FRAMES, 1000 - MAX_FRAMES as u64)
+        );
         reassembler.expire(now + TIMEOUT);
         assert_eq!((reassembler.frames.len(), reassembler.lost()), (0, 1000));
     }
@@ -247,13 +296,27 @@ mod tests {
         let (mut reassembler, now) = (Reassembler::default(), Instant::now());
         let later = now + REORDER_TOLERANCE;
         let mut add = |id, offset, bytes: &[u8], at| {
-            reassemble(&mut reassembler, 0, Fragment { id, total: 6, offset }, bytes, at)
+            reassemble(
+                &mut reassembler,
+                0,
+                Fragment {
+                    id,
+                    total: 6,
+                    offset,
+                },
+                bytes,
+                at,
+            )
         };
         assert_eq!(add(1, 0, b"ab", now), Ok(vec![]));
         assert_eq!(add(1, 4, b"ef", now), Ok(vec![]));
         assert_eq!(add(2, 0, b"123", now), Ok(vec![]));
         assert_eq!(add(3, 0, b"abcdef", now), Ok(vec![b"abcdef".to_vec()]));
-        assert_eq!(add(2, 3, b"456", later), Ok(vec![b"123456".to_vec()]), "it was only reordered");
+        assert_eq!(
+            add(2, 3, b"456", later),
+            Ok(vec![b"123456".to_vec()]),
+            "it was only reordered"
+        );
         assert!(reassembler.frames.is_empty() && reassembler.lost() == 1);
     }
 
@@ -262,32 +325,84 @@ mod tests {
         let (mut reassembler, mut batch) = (Reassembler::default(), Batch::new(Instant::now()));
         let (frame, offload) = packet(false, false, false, &[7; 2500]);
         let first = &frame[..usize::from(offload.header_length + offload.segment_size)];
-        let fragment = Fragment { id: 1, total: length(&frame), offset: 0 };
+        let fragment = Fragment {
+            id: 1,
+            total: length(&frame),
+            offset: 0,
+        };
         reassembler
-            .add(0, FrameHeader { fragment: Some(fragment), vnet: Some(offload.into()) }, first, &mut batch)
+            .add(
+                0,
+                FrameHeader {
+                    fragment: Some(fragment),
+                    vnet: Some(offload.into()),
+                },
+                first,
+                &mut batch,
+            )
             .unwrap();
         let third = Fragment {
             offset: fragment.offset + length(first) + u32::from(offload.segment_size),
             ..fragment
         };
         let rest = &frame[third.offset as usize..];
-        reassembler.add(0, FrameHeader { fragment: Some(third), vnet: None }, rest, &mut batch).unwrap();
-        let next = FrameHeader { fragment: Some(Fragment { id: 2, total: 4, offset: 0 }), vnet: None };
+        reassembler
+            .add(
+                0,
+                FrameHeader {
+                    fragment: Some(third),
+                    vnet: None,
+                },
+                rest,
+                &mut batch,
+            )
+            .unwrap();
+        let next = FrameHeader {
+            fragment: Some(Fragment {
+                id: 2,
+                total: 4,
+                offset: 0,
+            }),
+            vnet: None,
+        };
         batch.now += REORDER_TOLERANCE;
         reassembler.add(0, next, b"next", &mut batch).unwrap();
         let lengths: Vec<usize> = batch.frames.iter().map(|(frame, _)| frame.len()).collect();
-        assert_eq!(lengths, [first.len(), usize::from(offload.header_length) + rest.len(), 4]);
+        assert_eq!(
+            lengths,
+            [
+                first.len(),
+                usize::from(offload.header_length) + rest.len(),
+                4
+            ]
+        );
     }
 
     #[test]
     fn frames_on_other_lanes_do_not_abandon_an_incomplete_frame() {
         let (mut reassembler, now) = (Reassembler::default(), Instant::now());
         let mut add = |lane, id, offset, at| {
-            reassemble(&mut reassembler, lane, Fragment { id, total: 2, offset }, b"a", at)
+            reassemble(
+                &mut reassembler,
+                lane,
+                Fragment {
+                    id,
+                    total: 2,
+                    offset,
+                },
+                b"a",
+                at,
+            )
         };
-        assert_eq!((add(1, 1, 0, now), add(2, 2, 0, now)), (Ok(vec![]), Ok(vec![])));
+        assert_eq!(
+            (add(1, 1, 0, now), add(2, 2, 0, now)),
+            (Ok(vec![]), Ok(vec![]))
+        );
         for lane in [2, 1] {
-            assert_eq!(add(lane, lane.into(), 1, now + REORDER_TOLERANCE * 9), Ok(vec![b"aa".to_vec()]));
+            assert_eq!(
+                add(lane, lane.into(), 1, now + REORDER_TOLERANCE * 9),
+                Ok(vec![b"aa".to_vec()])
+            );
         }
     }
 
@@ -295,7 +410,11 @@ mod tests {
     fn a_frame_with_too_many_gaps_is_rejected() {
         let (mut reassembler, now) = (Reassembler::default(), Instant::now());
         let rejected = (0..100).filter(|at| {
-            let fragment = Fragment { id: 1, total: 1000, offset: at * 4 };
+            let fragment = Fragment {
+                id: 1,
+                total: 1000,
+                offset: at * 4,
+            };
             reassemble(&mut reassembler, 0, fragment, &[0], now) == Err(RejectReason::BadFragment)
         });
         assert_eq!(rejected.count(), 100 - MAX_RANGES);

@@ -16,11 +16,14 @@ pub enum RejectReason {
     Forged,
     /// The datagram is authentic, but its chunks cannot be parsed.
     Malformed,
-    /// A fragment that conflicts with earlier fragments of its frame, or leaves too many gaps in it.
+    /// A fragment that conflicts with earlier fragments of its frame, or leaves too many gaps in
+    /// it.
     BadFragment,
-    /// A handshake message with a wrong length or `mac1`, or a cookie that matches no recent initiation.
+    /// A handshake message with a wrong length or `mac1`, or a cookie that matches no recent
+    /// initiation.
     BadHandshake,
-    /// A handshake message that arrived while the queue to the control plane was at least half full.
+    /// A handshake message that arrived while the queue to the control plane was at least half
+    /// full.
     HandshakeQueueFull,
     /// A relayed datagram whose header does not list this router as a relay or as the receiver.
     NotForUs,

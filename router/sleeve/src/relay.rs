@@ -8,11 +8,12 @@
 //! └────────┴────────┴────────┴────────┴─────── … ──────┴──────────┴──────────────────────────────┘
 //! ```
 //!
-//! The header is authenticated end to end with the data. A relay changes nothing, not even a hop count: it finds its
-//! own name in the list, and the adjacent names are the previous and the next hop.
+//! The header is authenticated end to end with the data. A relay changes nothing, not even a hop
+//! count: it finds its own name in the list, and the adjacent names are the previous and the next
+//! hop.
 //!
-//! A relay cannot read the frames, so it queues by the flow label, a hash of their flow. Frames with different labels
-//! never share a datagram.
+//! A relay cannot read the frames, so it queues by the flow label, a hash of their flow. Frames
+//! with different labels never share a datagram.
 
 use super::{
     RejectReason,
@@ -58,12 +59,19 @@ impl RelayHeader {
         }
         let mut names = [PeerName::from_u64(0); MAX_RELAYS + 2];
         let names = &mut names[..count + 2];
-        let bytes = datagram.get(NAMES_AT..NAMES_AT + names.len() * NAME).ok_or(RejectReason::Truncated)?;
+        let bytes = datagram
+            .get(NAMES_AT..NAMES_AT + names.len() * NAME)
+            .ok_or(RejectReason::Truncated)?;
         for (name, bytes) in names.iter_mut().zip(bytes.as_chunks::<NAME>().0) {
             *name = PeerName::from_u64(u64::from_be_bytes(*bytes));
         }
         let path = Path::through(&names[1..=count]).map_err(|_| RejectReason::UnknownKind)?;
-        Ok(Self { flow: datagram[FLOW_AT], sender: names[0], path, receiver: names[count + 1] })
+        Ok(Self {
+            flow: datagram[FLOW_AT],
+            sender: names[0],
+            path,
+            receiver: names[count + 1],
+        })
     }
 
     /// Returns the encoded size of the header, in bytes.
@@ -81,7 +89,8 @@ impl RelayHeader {
         }
     }
 
-    /// Returns the previous and the next hop of `relay`, or `None` if it is not a relay on this path.
+    /// Returns the previous and the next hop of `relay`, or `None` if it is not a relay on this
+    /// path.
     pub fn neighbours(&self, relay: PeerName) -> Option<(PeerName, PeerName)> {
         let at = self.path.relays().iter().position(|hop| *hop == relay)?;
         Some((self.hops().nth(at)?, self.hops().nth(at + 2)?))
@@ -89,6 +98,8 @@ impl RelayHeader {
 
     fn hops(&self) -> impl Iterator<Item = PeerName> {
         let relays = self.path.relays().iter().copied();
-        std::iter::once(self.sender).chain(relays).chain([self.receiver])
+        std::iter::once(self.sender)
+            .chain(relays)
+            .chain([self.receiver])
     }
 }

@@ -22,8 +22,8 @@ pub struct Route {
     pub relays: Vec<u8>,
 }
 
-/// The local address or port to send from. It must match an established flow, or NATs and stateful firewalls drop the
-/// datagram.
+/// The local address or port to send from. It must match an established flow, or NATs and stateful
+/// firewalls drop the datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
     /// The local address that the peer dialled.
@@ -40,7 +40,8 @@ pub struct PeerAddresses {
     me: PeerName,
     /// The addresses last set by the control plane.
     configured: BTreeMap<PeerName, SocketAddr>,
-    /// The address in use for each peer: the configured address, unless the peer has since roamed to another one.
+    /// The address in use for each peer: the configured address, unless the peer has since roamed
+    /// to another one.
     current: BTreeMap<PeerName, SocketAddr>,
     /// The address from which the control plane has last moved each peer.
     abandoned: BTreeMap<PeerName, IpAddr>,
@@ -61,7 +62,13 @@ impl Route {
     pub fn new(sender: PeerName, path: Path, receiver: PeerName, to: SocketAddr) -> Self {
         let mut relays = Vec::new();
         if !path.is_direct() {
-            RelayHeader { flow: CONTROL_FLOW, sender, path, receiver }.write(&mut relays);
+            RelayHeader {
+                flow: CONTROL_FLOW,
+                sender,
+                path,
+                receiver,
+            }
+            .write(&mut relays);
         }
         Self { to, relays }
     }
@@ -75,8 +82,17 @@ impl Route {
 impl PeerAddresses {
     /// Creates an empty table for the router `me`.
     pub fn new(me: PeerName) -> Self {
-        let (configured, current, abandoned, unused, sources, sources_by_address) = Default::default();
-        Self { me, configured, current, abandoned, unused, sources, sources_by_address }
+        let (configured, current, abandoned, unused, sources, sources_by_address) =
+            Default::default();
+        Self {
+            me,
+            configured,
+            current,
+            abandoned,
+            unused,
+            sources,
+            sources_by_address,
+        }
     }
 
     /// Sets or removes a peer's configured address. Returns whether it changed.
@@ -91,9 +107,12 @@ impl PeerAddresses {
         if before == address {
             return false;
         }
-        let moved = before.zip(address).filter(|(old, new)| old.ip() != new.ip());
+        let moved = before
+            .zip(address)
+            .filter(|(old, new)| old.ip() != new.ip());
         self.abandoned.remove(&peer);
-        self.abandoned.extend(moved.map(|(old, _)| (peer, old.ip())));
+        self.abandoned
+            .extend(moved.map(|(old, _)| (peer, old.ip())));
         self.current.remove(&peer);
         self.current.extend(address.map(|address| (peer, address)));
         self.index_sources();
@@ -102,7 +121,11 @@ impl PeerAddresses {
 
     /// Sets the addresses to which a peer is not followed. If it already was, that is undone.
     pub fn set_unused(&mut self, peer: PeerName, unused: Vec<IpAddr>) {
-        if self.current.get(&peer).is_some_and(|current| unused.contains(&current.ip())) {
+        if self
+            .current
+            .get(&peer)
+            .is_some_and(|current| unused.contains(&current.ip()))
+        {
             self.current.extend(self.configured.get_key_value(&peer));
             self.index_sources();
         }
@@ -121,7 +144,10 @@ impl PeerAddresses {
     /// Records that a peer has roamed: its newest authenticated datagram came from `from`.
     pub fn follow(&mut self, peer: PeerName, from: SocketAddr) {
         // Two routers never switch paths at the same instant. Each would follow the other back.
-        let is_unused = self.unused.get(&peer).is_some_and(|unused| unused.contains(&from.ip()));
+        let is_unused = self
+            .unused
+            .get(&peer)
+            .is_some_and(|unused| unused.contains(&from.ip()));
         if is_unused || self.abandoned.get(&peer) == Some(&from.ip()) {
             return;
         }
@@ -139,8 +165,13 @@ impl PeerAddresses {
     fn index_sources(&mut self) {
         self.sources_by_address.clear();
         for (peer, source) in &self.sources {
-            let addresses = self.configured.get(peer).into_iter().chain(self.current.get(peer));
-            self.sources_by_address.extend(addresses.map(|address| (*address, *source)));
+            let addresses = self
+                .configured
+                .get(peer)
+                .into_iter()
+                .chain(self.current.get(peer));
+            self.sources_by_address
+                .extend(addresses.map(|address| (*address, *source)));
         }
     }
 
@@ -152,12 +183,17 @@ impl PeerAddresses {
     /// The route to a peer on this path; `None` while the address of the first hop is unknown.
     pub fn route(&self, path: Path, peer: PeerName) -> Option<Route> {
         let first_hop = path.relays().first().unwrap_or(&peer);
-        Some(Route::new(self.me, path, peer, *self.current.get(first_hop)?))
+        Some(Route::new(
+            self.me,
+            path,
+            peer,
+            *self.current.get(first_hop)?,
+        ))
     }
 
-    /// Returns the next hop, and its address, for a datagram that this router relays. The header must list this router,
-    /// and `from` must be the address of the hop listed before it. This keeps outsiders from using the relay, and
-    /// prevents forwarding loops.
+    /// Returns the next hop, and its address, for a datagram that this router relays. The header
+    /// must list this router, and `from` must be the address of the hop listed before it. This
+    /// keeps outsiders from using the relay, and prevents forwarding loops.
     ///
     /// # Errors
     /// If either check fails, or the next hop has no known address.
@@ -170,7 +206,10 @@ impl PeerAddresses {
         if !self.is_at(before, from) {
             return Err(RejectReason::WrongHop);
         }
-        self.current.get(&after).map(|to| (after, *to)).ok_or(RejectReason::NextHopUnknown)
+        self.current
+            .get(&after)
+            .map(|to| (after, *to))
+            .ok_or(RejectReason::NextHopUnknown)
     }
 }
 
@@ -196,7 +235,8 @@ mod tests {
         let [me, peer] = [1, 2].map(PeerName::from_u64);
         let [one, two, three] = [1, 2, 3].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
         let mut addresses = PeerAddresses::new(me);
-        let to = |addresses: &PeerAddresses| addresses.route(Path::DIRECT, peer).map(|route| route.to);
+        let to =
+            |addresses: &PeerAddresses| addresses.route(Path::DIRECT, peer).map(|route| route.to);
         assert!(addresses.configure(peer, Some(one)));
         addresses.follow(peer, two);
         assert!(!addresses.configure(peer, Some(one)) && addresses.is_at(peer, two));

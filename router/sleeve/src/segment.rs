@@ -1,8 +1,10 @@
-//! Software GSO and checksumming: for the pcap backend, inter-site paths, and frames that have lost a fragment.
+//! Software GSO and checksumming: for the pcap backend, inter-site paths, and frames that have lost
+//! a fragment.
 //!
-//! A peer that captures with packet sockets sends frames whose checksum or segmentation is still offloaded. pcap cannot
-//! pass the virtio-net header to the kernel, so such frames are segmented and checksummed here. TCP and UDP over IPv4
-//! and IPv6 are supported, following the kernel's GSO rules for length, IP ID, sequence number, flags and checksums.
+//! A peer that captures with packet sockets sends frames whose checksum or segmentation is still
+//! offloaded. pcap cannot pass the virtio-net header to the kernel, so such frames are segmented
+//! and checksummed here. TCP and UDP over IPv4 and IPv6 are supported, following the kernel's GSO
+//! rules for length, IP ID, sequence number, flags and checksums.
 
 use std::ops::Range;
 
@@ -14,17 +16,20 @@ const TCP6: u8 = 4;
 pub(super) const UDP: u8 = 5;
 const ECN: u8 = 0x80;
 
-/// The most segments in one frame: 64 kB at Linux's smallest MSS, 48 bytes. The sender chooses the segment size.
+/// The most segments in one frame: 64 kB at Linux's smallest MSS, 48 bytes. The sender chooses the
+/// segment size.
 const SEGMENTS: usize = 1366;
 
 const FIN_PUSH: u8 = 0x09;
 const CONGESTION_REDUCED: u8 = 0x80;
 
-/// The error for a frame that cannot be segmented or checksummed, because it does not match its virtio-net header.
+/// The error for a frame that cannot be segmented or checksummed, because it does not match its
+/// virtio-net header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Unfinishable;
 
-/// Segments and checksums a frame, and passes each complete frame to `take`. `scratch` is a work buffer.
+/// Segments and checksums a frame, and passes each complete frame to `take`. `scratch` is a work
+/// buffer.
 ///
 /// # Errors
 /// If the frame does not match `vnet`, or the GSO type is unsupported (such as the obsolete UFO).
@@ -46,7 +51,8 @@ pub(crate) fn finish(
     Ok(())
 }
 
-/// Builds TCP segments from the byte ranges `have` of an incomplete GSO frame, and passes each to `take`.
+/// Builds TCP segments from the byte ranges `have` of an incomplete GSO frame, and passes each to
+/// `take`.
 ///
 /// # Errors
 /// If the frame is not TCP or does not match `vnet`.
@@ -63,8 +69,14 @@ pub(crate) fn salvage(
     }
     let segments = Segments::new(frame, vnet, kind)?;
     let headers = segments.headers.len();
-    let ranges = have.iter().map(|(start, end)| (*start as usize, *end as usize));
-    if ranges.clone().next().is_none_or(|(start, end)| start > 0 || end < headers) {
+    let ranges = have
+        .iter()
+        .map(|(start, end)| (*start as usize, *end as usize));
+    if ranges
+        .clone()
+        .next()
+        .is_none_or(|(start, end)| start > 0 || end < headers)
+    {
         return Ok(());
     }
     for (start, end) in ranges.filter(|(_, end)| *end > headers) {
@@ -73,8 +85,13 @@ pub(crate) fn salvage(
     Ok(())
 }
 
-/// Completes a partial checksum. The kernel has already stored the pseudo-header sum in the checksum field.
-fn summed<'a>(frame: &[u8], vnet: &Offload, scratch: &'a mut Vec<u8>) -> Result<&'a [u8], Unfinishable> {
+/// Completes a partial checksum. The kernel has already stored the pseudo-header sum in the
+/// checksum field.
+fn summed<'a>(
+    frame: &[u8],
+    vnet: &Offload,
+    scratch: &'a mut Vec<u8>,
+) -> Result<&'a [u8], Unfinishable> {
     scratch.clear();
     scratch.extend_from_slice(frame);
     let start = usize::from(vnet.checksum_start);
@@ -83,7 +100,8 @@ fn summed<'a>(frame: &[u8], vnet: &Offload, scratch: &'a mut Vec<u8>) -> Result<
     Ok(scratch)
 }
 
-/// A parsed GSO frame: the headers that every segment repeats, and the payload to divide among them.
+/// A parsed GSO frame: the headers that every segment repeats, and the payload to divide among
+/// them.
 struct Segments<'a> {
     headers: &'a [u8],
     payload: &'a [u8],
@@ -102,8 +120,11 @@ impl<'a> Segments<'a> {
         let version = frame.get(network).ok_or(Unfinishable)? >> 4;
         let ipv6 = version == 6;
         let udp = kind == UDP;
-        let length =
-            if udp { 8 } else { usize::from(frame.get(transport + 12).ok_or(Unfinishable)? >> 4) * 4 };
+        let length = if udp {
+            8
+        } else {
+            usize::from(frame.get(transport + 12).ok_or(Unfinishable)? >> 4) * 4
+        };
         let least = if ipv6 { 40 } else { 20 };
         let matches = match kind {
             TCP4 => !ipv6,
@@ -114,12 +135,23 @@ impl<'a> Segments<'a> {
         if !matches || size == 0 || transport < network + least || (!udp && length < 20) {
             return Err(Unfinishable);
         }
-        let (headers, payload) = frame.split_at_checked(transport + length).ok_or(Unfinishable)?;
+        let (headers, payload) = frame
+            .split_at_checked(transport + length)
+            .ok_or(Unfinishable)?;
         if payload.len() > size * SEGMENTS {
             return Err(Unfinishable);
         }
         let checksum = transport + if udp { 6 } else { 16 };
-        Ok(Self { headers, payload, size, network, transport, checksum, ipv6, udp })
+        Ok(Self {
+            headers,
+            payload,
+            size,
+            network,
+            transport,
+            checksum,
+            ipv6,
+            udp,
+        })
     }
 
     /// Emits the segments for a range of the payload.
@@ -159,13 +191,18 @@ impl<'a> Segments<'a> {
         }
         put(segment, self.network + 2, short(length)?)?;
         let first = get(segment, self.network + 4)?;
-        put(segment, self.network + 4, first.wrapping_add(short(number)?))?;
+        put(
+            segment,
+            self.network + 4,
+            first.wrapping_add(short(number)?),
+        )?;
         put(segment, self.network + 10, 0)?;
         let sum = fold(add(0, &segment[self.network..self.transport]));
         put(segment, self.network + 10, !sum)
     }
 
-    /// Updates the TCP sequence number. Keeps FIN and PSH only in the last segment, and CWR only in the first.
+    /// Updates the TCP sequence number. Keeps FIN and PSH only in the last segment, and CWR only in
+    /// the first.
     fn sequence(
         &self,
         segment: &mut [u8],
@@ -173,7 +210,9 @@ impl<'a> Segments<'a> {
         first: bool,
         last: bool,
     ) -> Result<(), Unfinishable> {
-        let at = segment.get_mut(self.transport + 4..self.transport + 8).ok_or(Unfinishable)?;
+        let at = segment
+            .get_mut(self.transport + 4..self.transport + 8)
+            .ok_or(Unfinishable)?;
         let sequence = u32::from_be_bytes([at[0], at[1], at[2], at[3]]);
         let start = u32::try_from(start).map_err(|_| Unfinishable)?;
         at.copy_from_slice(&sequence.wrapping_add(start).to_be_bytes());
@@ -195,7 +234,11 @@ impl<'a> Segments<'a> {
         let pseudo = add(protocol + length, addresses);
         put(segment, self.checksum, 0)?;
         let sum = !fold(add(pseudo, &segment[self.transport..]));
-        put(segment, self.checksum, if self.udp && sum == 0 { u16::MAX } else { sum })
+        put(
+            segment,
+            self.checksum,
+            if self.udp && sum == 0 { u16::MAX } else { sum },
+        )
     }
 }
 
@@ -213,12 +256,18 @@ pub(super) fn network_offset(frame: &[u8]) -> Option<usize> {
 }
 
 pub(super) fn get(bytes: &[u8], at: usize) -> Result<u16, Unfinishable> {
-    let number = bytes.get(at..).and_then(|rest| rest.first_chunk()).ok_or(Unfinishable)?;
+    let number = bytes
+        .get(at..)
+        .and_then(|rest| rest.first_chunk())
+        .ok_or(Unfinishable)?;
     Ok(u16::from_be_bytes(*number))
 }
 
 pub(super) fn put(bytes: &mut [u8], at: usize, number: u16) -> Result<(), Unfinishable> {
-    let field = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()).ok_or(Unfinishable)?;
+    let field = bytes
+        .get_mut(at..)
+        .and_then(|rest| rest.first_chunk_mut())
+        .ok_or(Unfinishable)?;
     *field = number.to_be_bytes();
     Ok(())
 }
@@ -231,7 +280,9 @@ fn short(number: usize) -> Result<u16, Unfinishable> {
 pub(super) fn add(sum: u64, bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<2>();
     let odd = rest.first().map_or(0, |byte| u64::from(*byte) << 8);
-    words.iter().fold(sum + odd, |sum, word| sum + u64::from(u16::from_be_bytes(*word)))
+    words.iter().fold(sum + odd, |sum, word| {
+        sum + u64::from(u16::from_be_bytes(*word))
+    })
 }
 
 pub(super) fn fold(mut sum: u64) -> u16 {
@@ -261,14 +312,18 @@ pub(crate) mod tests {
             frame.extend([0x60, 0, 0, 0, 0xff, 0xff, protocol, 64]);
             frame.extend([7; 32]);
         } else {
-            frame.extend([0x45, 0, 0xff, 0xff, 0xff, 0xfe, 0x40, 0, 64, protocol, 0xaa, 0xaa]);
+            frame.extend([
+                0x45, 0, 0xff, 0xff, 0xff, 0xfe, 0x40, 0, 64, protocol, 0xaa, 0xaa,
+            ]);
             frame.extend([10, 0, 0, 1, 10, 0, 0, 2]);
         }
         let checksum_start = u16::try_from(frame.len()).unwrap();
         if udp {
             frame.extend([0, 1, 0, 2, 0xff, 0xff, 0, 0]);
         } else {
-            frame.extend([0, 1, 0, 2, 0xff, 0xff, 0xff, 0xf0, 0, 0, 0, 1, 0x60, 0x99, 1, 1, 0, 0, 0, 0]);
+            frame.extend([
+                0, 1, 0, 2, 0xff, 0xff, 0xff, 0xf0, 0, 0, 0, 1, 0x60, 0x99, 1, 1, 0, 0, 0, 0,
+            ]);
             frame.extend([1; 4]);
         }
         let header_length = u16::try_from(frame.len()).unwrap();
@@ -297,10 +352,16 @@ pub(crate) mod tests {
         network: usize,
         transport: usize,
     ) -> u16 {
-        let addresses =
-            if ipv6 { &segment[network + 8..network + 40] } else { &segment[network + 12..network + 20] };
+        let addresses = if ipv6 {
+            &segment[network + 8..network + 40]
+        } else {
+            &segment[network + 12..network + 20]
+        };
         let length = segment.len() - transport;
-        fold(add(add(length as u64 + if udp { 17 } else { 6 }, addresses), &segment[transport..]))
+        fold(add(
+            add(length as u64 + if udp { 17 } else { 6 }, addresses),
+            &segment[transport..],
+        ))
     }
 
     proptest! {
@@ -360,7 +421,8 @@ pub(crate) mod tests {
         let rescued = |have: &[(u32, u32)]| {
             let mut found = Vec::new();
             salvage(&frame, &vnet, have, &mut Vec::new(), &mut |segment| {
-                let sequence = u32::from_be_bytes(segment[38..42].try_into().unwrap()).wrapping_add(16);
+                let sequence =
+                    u32::from_be_bytes(segment[38..42].try_into().unwrap()).wrapping_add(16);
                 let bytes = &segment[usize::from(vnet.header_length)..];
                 assert_eq!(*bytes, payload[sequence as usize..][..bytes.len()]);
                 assert_eq!(transport_sum(segment, false, false, 14, 34), 0xffff);
@@ -370,8 +432,21 @@ pub(crate) mod tests {
             found
         };
         let have = [(0, headers + 1500), (headers + 2900, headers + 5000)];
-        assert_eq!(rescued(&have), [(0, 1000), (1000, 500), (2900, 1000), (3900, 1000), (4900, 100)]);
-        assert_eq!(rescued(&[(100, 5000)]), [], "the payload is unusable without its headers");
+        assert_eq!(
+            rescued(&have),
+            [
+                (0, 1000),
+                (1000, 500),
+                (2900, 1000),
+                (3900, 1000),
+                (4900, 100)
+            ]
+        );
+        assert_eq!(
+            rescued(&[(100, 5000)]),
+            [],
+            "the payload is unusable without its headers"
+        );
     }
 
     #[test]
@@ -380,7 +455,10 @@ pub(crate) mod tests {
         put(&mut frame, 38, 15).unwrap();
         let pseudo = fold(add(17 + 15, &frame[26..34]));
         put(&mut frame, 40, pseudo).unwrap();
-        let vnet = Offload { segmentation: 0, ..vnet };
+        let vnet = Offload {
+            segmentation: 0,
+            ..vnet
+        };
         let mut taken = 0;
         finish(&frame, &vnet, &mut Vec::new(), &mut |whole| {
             taken += 1;

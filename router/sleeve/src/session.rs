@@ -1,4 +1,5 @@
-//! The encrypted session with one peer: its keys, its paths, and frame processing in both directions.
+//! The encrypted session with one peer: its keys, its paths, and frame processing in both
+//! directions.
 
 use crate::{
     RejectReason, SessionCounters,
@@ -23,9 +24,11 @@ use weft_gossip::PeerName;
 
 /// The minimum interval between two requests for new keys.
 const KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the responder waits for the initiator to confirm new keys. After that, it requests another handshake.
+/// How long the responder waits for the initiator to confirm new keys. After that, it requests
+/// another handshake.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// If all paths are down and the keys are older than this, the session rekeys, since the peer may have lost its keys.
+/// If all paths are down and the keys are older than this, the session rekeys, since the peer may
+/// have lost its keys.
 const REKEY_WHEN_DOWN_AFTER: Duration = Duration::from_secs(30);
 
 /// The configuration shared by all sessions of a router.
@@ -64,8 +67,9 @@ pub(crate) struct Session {
     transmit: Option<Transmit>,
     /// The incomplete frames from the peer.
     reassembler: Reassembler,
-    /// The ID of the last frame sent. The initial value is random (the session's first receive index), so that IDs do
-    /// not collide with fragments that the peer received before this router restarted.
+    /// The ID of the last frame sent. The initial value is random (the session's first receive
+    /// index), so that IDs do not collide with fragments that the peer received before this router
+    /// restarted.
     frame_id: u32,
     /// The earliest time for the next request for keys.
     request_keys_at: Instant,
@@ -97,7 +101,9 @@ impl Session {
         self.keys.sending().ok_or(DropReason::NoKey)?;
         self.frame_id = self.frame_id.wrapping_add(1);
         self.counters.sent_frames += 1;
-        let transmit = self.transmit.get_or_insert_with(|| batch.begin_transmit(self.peer, route));
+        let transmit = self
+            .transmit
+            .get_or_insert_with(|| batch.begin_transmit(self.peer, route));
         if !route.relays.is_empty() {
             transmit.set_flow(flow_label(batch.flows.hash_frame(frame.bytes)));
         }
@@ -105,7 +111,8 @@ impl Session {
         Ok(())
     }
 
-    /// Like [`Session::send`], but with segmentation and MSS clamping for a peer in another site (`inter_site.rs`).
+    /// Like [`Session::send`], but with segmentation and MSS clamping for a peer in another site
+    /// (`inter_site.rs`).
     ///
     /// # Errors
     /// If the session has no usable path or no key.
@@ -114,31 +121,45 @@ impl Session {
         frame: Frame<'_>,
         batch: &mut Batch,
     ) -> Result<(), DropReason> {
-        let Some(inter_site_path) = self.paths.inter_site_path() else { return self.send(frame, batch) };
+        let Some(inter_site_path) = self.paths.inter_site_path() else {
+            return self.send(frame, batch);
+        };
         let mut scratch = std::mem::take(&mut batch.scratch);
-        let sent = prepare(frame, inter_site_path, &mut scratch, &mut |frame| self.send(frame, batch));
+        let sent = prepare(frame, inter_site_path, &mut scratch, &mut |frame| {
+            self.send(frame, batch)
+        });
         batch.scratch = scratch;
         sent
     }
 
     /// Finishes the datagrams packed in this batch, and queues them for encryption and sending.
     pub(crate) fn flush(&mut self, hop: PeerName, egress: Egress, batch: &mut Batch) {
-        let Some(mut transmit) = self.transmit.take() else { return };
+        let Some(mut transmit) = self.transmit.take() else {
+            return;
+        };
         transmit.egress = egress;
         transmit.gateway = (egress == Egress::Uplink).then_some(hop);
         let lane = self.paths.choose_lane(batch.thread, batch.now);
-        let Some(transmit) = transmit.take_counters(&mut self.keys, lane) else { return };
+        let Some(transmit) = transmit.take_counters(&mut self.keys, lane) else {
+            return;
+        };
         self.counters.sent_datagrams += transmit.lengths().len() as u64;
         self.counters.sent_bytes += transmit.lengths().iter().sum::<usize>() as u64;
         self.paths.record_sent(&transmit, batch);
         batch.transmits.push(transmit);
     }
 
-    /// Runs the replay check on a decrypted datagram and handles its chunks. Completed frames go to [`Batch::frames`].
+    /// Runs the replay check on a decrypted datagram and handles its chunks. Completed frames go to
+    /// [`Batch::frames`].
     ///
     /// # Errors
-    /// If the replay check fails or a chunk is invalid. Chunks before an invalid one have been handled.
-    pub(crate) fn receive(&mut self, data: &Data<'_>, batch: &mut Batch) -> Result<(), RejectReason> {
+    /// If the replay check fails or a chunk is invalid. Chunks before an invalid one have been
+    /// handled.
+    pub(crate) fn receive(
+        &mut self,
+        data: &Data<'_>,
+        batch: &mut Batch,
+    ) -> Result<(), RejectReason> {
         let confirms_keys = self.keys.accept(data.header, batch.now)?;
         self.counters.received_datagrams += 1;
         self.counters.received_bytes += data.length as u64;
@@ -149,15 +170,20 @@ impl Session {
         self.paths.repeat_ack(&data.arrival, &mut self.keys, batch);
         for chunk in Chunks::new(data.chunks) {
             match chunk? {
-                Chunk::Frame(head, bytes) => self.reassembler.add(data.sequence, head, bytes, batch)?,
-                Chunk::Control(control) => self.paths.control(control, &data.arrival, &mut self.keys, batch),
+                Chunk::Frame(head, bytes) => {
+                    self.reassembler.add(data.sequence, head, bytes, batch)?
+                }
+                Chunk::Control(control) => {
+                    self.paths
+                        .control(control, &data.arrival, &mut self.keys, batch)
+                }
             }
         }
         Ok(())
     }
 
-    /// Installs the keys from a handshake. The initiator sends heartbeats at once, which confirms the keys to the
-    /// responder. Returns the receive indices of evicted keys.
+    /// Installs the keys from a handshake. The initiator sends heartbeats at once, which confirms
+    /// the keys to the responder. Returns the receive indices of evicted keys.
     pub(crate) fn install(&mut self, keys: &SessionKeys, now: Instant) -> Vec<u32> {
         self.counters.handshakes += 1;
         self.request_keys_at = now + CONFIRM_TIMEOUT;
@@ -179,7 +205,8 @@ impl Session {
         next.into_iter().chain(self.keys.end()).min()
     }
 
-    /// Drops expired keys and timed-out incomplete frames. Returns the receive indices of the dropped keys.
+    /// Drops expired keys and timed-out incomplete frames. Returns the receive indices of the
+    /// dropped keys.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<u32> {
         self.reassembler.expire(now);
         self.keys.expire(now)
@@ -190,7 +217,9 @@ impl Session {
         batch.mark_changed(self.peer);
         if batch.now >= self.request_keys_at && self.needs_keys(batch.now) {
             self.request_keys_at = batch.now + KEY_REQUEST_INTERVAL;
-            batch.events.push_back(Event::KeysWanted { peer: self.peer });
+            batch
+                .events
+                .push_back(Event::KeysWanted { peer: self.peer });
         }
         if self.keys.suite().is_some() {
             self.paths.timeout(&mut self.keys, batch);
@@ -198,8 +227,11 @@ impl Session {
     }
 
     fn needs_keys(&self, now: Instant) -> bool {
-        let Some(installed) = self.keys.installed() else { return self.paths.iter().next().is_some() };
-        self.keys.need_rekey(now) || (self.paths.are_down() && now >= installed + REKEY_WHEN_DOWN_AFTER)
+        let Some(installed) = self.keys.installed() else {
+            return self.paths.iter().next().is_some();
+        };
+        self.keys.need_rekey(now)
+            || (self.paths.are_down() && now >= installed + REKEY_WHEN_DOWN_AFTER)
     }
 
     /// Returns a snapshot of the session's statistics.
@@ -215,7 +247,8 @@ impl Session {
     }
 }
 
-/// The state of one batch: the output accumulated by the sessions, and the buffer pools that back it.
+/// The state of one batch: the output accumulated by the sessions, and the buffer pools that back
+/// it.
 pub struct Batch {
     /// The number of the thread that runs the batch.
     pub thread: u8,
@@ -229,10 +262,11 @@ pub struct Batch {
     pub frames: Vec<OwnedFrame>,
     /// Events for the control plane. They stay queued across batches until they are polled.
     pub events: VecDeque<Event>,
-    /// The peers whose sessions may have a path change to report or a new deadline. Usually empty after a batch that
-    /// contains only frames.
+    /// The peers whose sessions may have a path change to report or a new deadline. Usually empty
+    /// after a batch that contains only frames.
     pub changed: Vec<PeerName>,
-    /// The buffer pool for outgoing datagrams. It is separate from `frame_pool` because its buffers grow larger.
+    /// The buffer pool for outgoing datagrams. It is separate from `frame_pool` because its buffers
+    /// grow larger.
     pub transmit_pool: BufferPool,
     /// The pool for received frames.
     pub frame_pool: FramePool,
@@ -287,10 +321,13 @@ impl Batch {
         self.transmits.extend(transmit.take_counters(keys, lane));
     }
 
-    /// Queues a datagram without encrypting it. Consecutive datagrams for the same hop are sent together.
+    /// Queues a datagram without encrypting it. Consecutive datagrams for the same hop are sent
+    /// together.
     pub fn send_datagram(&mut self, route: Route, datagram: &[u8]) {
         match self.transmits.last_mut() {
-            Some(last) if route.relays.is_empty() && last.relays_to(route.to) => last.add_datagram(datagram),
+            Some(last) if route.relays.is_empty() && last.relays_to(route.to) => {
+                last.add_datagram(datagram)
+            }
             _ => {
                 let mut transmit = Transmit::new(route, self.transmit_pool.take());
                 transmit.add_datagram(datagram);

@@ -1,5 +1,6 @@
-//! A simulated network of data planes in virtual time. Datagrams have latency, and the test decides the fate of each.
-//! Every node has a minimal control plane that runs the handshakes; the test issues all other commands.
+//! A simulated network of data planes in virtual time. Datagrams have latency, and the test decides
+//! the fate of each. Every node has a minimal control plane that runs the handshakes; the test
+//! issues all other commands.
 //!
 //! The simulator asserts that no (key, counter) combination is ever sent twice.
 
@@ -153,9 +154,15 @@ impl Net {
 
     /// Two connected nodes, of which the first has this many lanes.
     pub fn with_lanes(lanes: u8, wire: Wire) -> Self {
-        let mut net = Self { wire, ..Self::new(vec![Psk::derive("secret"); 2], KeyLimits::default()) };
+        let mut net = Self {
+            wire,
+            ..Self::new(vec![Psk::derive("secret"); 2], KeyLimits::default())
+        };
         let first = net.node(0);
-        net.nodes[0] = Node { data: first.data.with_lanes(lanes), ..first };
+        net.nodes[0] = Node {
+            data: first.data.with_lanes(lanes),
+            ..first
+        };
         net.connect_all();
         net.run(SECOND);
         net
@@ -171,8 +178,13 @@ impl Net {
             limits: self.limits,
         };
         let (incarnation, suites) = (Incarnation(self.lives), Suites::accepted(node != 2));
-        let config =
-            HandshakeConfig { identity, psk, incarnation, boot: weft_gossip::BootId(self.lives), suites };
+        let config = HandshakeConfig {
+            identity,
+            psk,
+            incarnation,
+            boot: weft_gossip::BootId(self.lives),
+            suites,
+        };
         Node {
             data: Dataplane::new(&setup, self.now),
             handshakes: Handshakes::new(config, Entropy::seeded(self.lives)),
@@ -187,7 +199,9 @@ impl Net {
     /// Connects every node to every other.
     pub fn connect_all(&mut self) {
         for one in 0..self.nodes.len() {
-            (0..self.nodes.len()).filter(|two| *two != one).for_each(|two| self.connect(one, two));
+            (0..self.nodes.len())
+                .filter(|two| *two != one)
+                .for_each(|two| self.connect(one, two));
         }
     }
 
@@ -195,7 +209,14 @@ impl Net {
     pub fn connect(&mut self, node: usize, other: usize) {
         let (peer, address) = (name(other), Some(self.addresses[other]));
         self.command(node, Command::Address { peer, address });
-        self.command(node, Command::Endpoints { peer, macs: [mac(other)].into(), flooded: true });
+        self.command(
+            node,
+            Command::Endpoints {
+                peer,
+                macs: [mac(other)].into(),
+                flooded: true,
+            },
+        );
         self.measure(node, other, &[Path::DIRECT]);
         self.use_path(node, other, Some(Path::DIRECT));
     }
@@ -203,18 +224,33 @@ impl Net {
     /// Makes a node measure these paths to another.
     pub fn measure(&mut self, node: usize, other: usize, paths: &[Path]) {
         self.nodes[node].paths.insert(name(other), paths.to_vec());
-        self.command(node, Command::Measure { peer: name(other), paths: paths.to_vec(), other_site: false });
+        self.command(
+            node,
+            Command::Measure {
+                peer: name(other),
+                paths: paths.to_vec(),
+                other_site: false,
+            },
+        );
     }
 
     /// Makes a node send its frames for another on this path.
     pub fn use_path(&mut self, node: usize, other: usize, path: Option<Path>) {
-        self.command(node, Command::Use { peer: name(other), path });
+        self.command(
+            node,
+            Command::Use {
+                peer: name(other),
+                path,
+            },
+        );
     }
 
     /// Restarts a node. It keeps only its identity, and gets a higher incarnation.
     pub fn restart(&mut self, node: usize) {
         self.nodes[node] = self.node(node);
-        (0..self.nodes.len()).filter(|other| *other != node).for_each(|other| self.connect(node, other));
+        (0..self.nodes.len())
+            .filter(|other| *other != node)
+            .for_each(|other| self.connect(node, other));
     }
 
     /// Passes a command to the data plane of a node.
@@ -253,25 +289,36 @@ impl Net {
             for mut transmit in outputs.transmits {
                 transmit.seal();
                 sent.extend(
-                    transmit.datagrams().map(|datagram| (transmit.source, transmit.to(), datagram.to_vec())),
+                    transmit
+                        .datagrams()
+                        .map(|datagram| (transmit.source, transmit.to(), datagram.to_vec())),
                 );
             }
             while let Some(event) = self.nodes[node].data.poll_event() {
                 self.control(node, event);
             }
-            let Some(command) = self.nodes[node].handshakes.poll_output() else { break };
+            let Some(command) = self.nodes[node].handshakes.poll_output() else {
+                break;
+            };
             if let Command::Install { keys, .. } = &command {
                 self.nodes[node].keys.push(keys.clone());
             }
             self.nodes[node].data.handle_command(command, self.now);
         }
-        sent.into_iter().for_each(|(source, to, datagram)| self.transmit(node, source, to, datagram));
+        sent.into_iter()
+            .for_each(|(source, to, datagram)| self.transmit(node, source, to, datagram));
     }
 
     /// Handles an event as the node's control plane.
     fn control(&mut self, node: usize, event: Event) {
         let count = self.nodes.len();
-        let Node { handshakes, paths, events, rejected, .. } = &mut self.nodes[node];
+        let Node {
+            handshakes,
+            paths,
+            events,
+            rejected,
+            ..
+        } = &mut self.nodes[node];
         match event {
             Event::Handshake { reply_to, bytes } => {
                 let known = |key: &[u8; 32]| {
@@ -280,10 +327,17 @@ impl Net {
                         .find(|peer| peer.noise_key() == key)
                         .map(|peer| peer.name().into())
                 };
-                rejected.extend(handshakes.handle_message(reply_to, &bytes, &known, self.now).err());
+                rejected.extend(
+                    handshakes
+                        .handle_message(reply_to, &bytes, &known, self.now)
+                        .err(),
+                );
             }
             Event::KeysWanted { peer } => {
-                let other = (0..count).map(identity).find(|other| other.name() == peer).unwrap();
+                let other = (0..count)
+                    .map(identity)
+                    .find(|other| other.name() == peer)
+                    .unwrap();
                 let paths = paths.get(&peer).cloned().unwrap_or_default();
                 handshakes.want(peer, *other.noise_key(), paths, self.now);
                 handshakes.handle_timeout(self.now);
@@ -303,7 +357,9 @@ impl Net {
         if let Some(Source::Lane(lane)) = source {
             from.set_port(40_000 + u16::from(lane));
         }
-        let Some(target) = self.addresses.iter().position(|address| *address == to) else { return };
+        let Some(target) = self.addresses.iter().position(|address| *address == to) else {
+            return;
+        };
         self.seen.push((node, target, bytes.clone()));
         match (self.wire)(node, target, &bytes) {
             Fate::Arrives => self.queue(LATENCY, target, from, bytes),
@@ -328,21 +384,31 @@ impl Net {
         };
         if Kind::of(inner) == Ok(Kind::Data) {
             let header = Header::parse(inner).unwrap();
-            assert!(self.nonces.insert((header.index, header.counter)), "a nonce was used twice: {header:?}");
+            assert!(
+                self.nonces.insert((header.index, header.counter)),
+                "a nonce was used twice: {header:?}"
+            );
         }
     }
 
     fn queue(&mut self, delay: Duration, node: usize, from: SocketAddr, bytes: Vec<u8>) {
         self.order += 1;
-        self.queue.insert((self.now + delay, self.order), (node, from, bytes));
+        self.queue
+            .insert((self.now + delay, self.order), (node, from, bytes));
     }
 
     fn next_timer(&self) -> Option<(Instant, usize)> {
         let due = |node: &Node| {
-            [node.data.poll_timeout(), node.handshakes.poll_timeout()].into_iter().flatten().min()
+            [node.data.poll_timeout(), node.handshakes.poll_timeout()]
+                .into_iter()
+                .flatten()
+                .min()
         };
-        let timers =
-            self.nodes.iter().enumerate().filter_map(|(at, node)| Some((due(node)?.max(self.now), at)));
+        let timers = self
+            .nodes
+            .iter()
+            .enumerate()
+            .filter_map(|(at, node)| Some((due(node)?.max(self.now), at)));
         timers.min()
     }
 
@@ -353,7 +419,13 @@ impl Net {
         loop {
             let timer = self.next_timer();
             let arrival = self.queue.first_key_value().map(|((at, _), _)| *at);
-            let Some(next) = [timer.map(|(at, _)| at), arrival].into_iter().flatten().min() else { break };
+            let Some(next) = [timer.map(|(at, _)| at), arrival]
+                .into_iter()
+                .flatten()
+                .min()
+            else {
+                break;
+            };
             if next >= end {
                 break;
             }
@@ -362,8 +434,11 @@ impl Net {
                 self.nodes[node].data.handle_timeout(next);
                 self.nodes[node].handshakes.handle_timeout(next);
                 self.drain(node);
-                let again = self.next_timer().is_some_and(|(at, again)| again == node && at == next);
-                // A timer may legitimately be due again at once, for example to retry with a smaller MTU probe.
+                let again = self
+                    .next_timer()
+                    .is_some_and(|(at, again)| again == node && at == next);
+                // A timer may legitimately be due again at once, for example to retry with a
+                // smaller MTU probe.
                 due_again = if again { due_again + 1 } else { 0 };
                 assert!(due_again < 5, "a timer that stays due");
             } else if let Some((_, (node, from, bytes))) = self.queue.pop_first() {
@@ -384,21 +459,37 @@ impl Net {
 
     /// The frames that a node has written to its bridge.
     pub fn frames(&self, node: usize) -> Vec<Vec<u8>> {
-        self.nodes[node].injected.iter().map(|(frame, _)| frame.clone()).collect()
+        self.nodes[node]
+            .injected
+            .iter()
+            .map(|(frame, _)| frame.clone())
+            .collect()
     }
 
     /// The counters of a node's session with another.
     pub fn session(&self, node: usize, other: usize) -> SessionCounters {
-        self.nodes[node].data.counters().sessions.remove(&name(other)).unwrap_or_default()
+        self.nodes[node]
+            .data
+            .counters()
+            .sessions
+            .remove(&name(other))
+            .unwrap_or_default()
     }
 
-    /// Whether an attacker with all of a node's secrets, and every key it has ever held, can decrypt this datagram.
+    /// Whether an attacker with all of a node's secrets, and every key it has ever held, can
+    /// decrypt this datagram.
     pub fn can_open(&self, node: usize, bytes: &[u8]) -> bool {
         match Kind::of(bytes) {
             Ok(Kind::Initiation) => {
                 let pattern = Pattern::Sleeve { remote_key: None };
-                let mut handshake =
-                    Handshake::new(pattern, &identity(node), &self.psks[node], PROLOGUE, false, [0; 32]);
+                let mut handshake = Handshake::new(
+                    pattern,
+                    &identity(node),
+                    &self.psks[node],
+                    PROLOGUE,
+                    false,
+                    [0; 32],
+                );
                 handshake.read(&bytes[5..118]).is_ok()
             }
             Ok(Kind::Data) => self.nodes[node].keys.iter().any(|keys| {
@@ -406,11 +497,15 @@ impl Net {
                 let opens = |key| {
                     // The tag covers the relay header, too.
                     let cipher = Cipher::new(keys.suite, key);
-                    self.seen.iter().filter(|(_, _, whole)| whole.ends_with(bytes)).any(|(_, _, whole)| {
-                        let mut copy = whole.clone();
-                        let (front, body) = copy.split_at_mut(whole.len() - bytes.len() + HEADER);
-                        cipher.open(header.counter, front, body).is_ok()
-                    })
+                    self.seen
+                        .iter()
+                        .filter(|(_, _, whole)| whole.ends_with(bytes))
+                        .any(|(_, _, whole)| {
+                            let mut copy = whole.clone();
+                            let (front, body) =
+                                copy.split_at_mut(whole.len() - bytes.len() + HEADER);
+                            cipher.open(header.counter, front, body).is_ok()
+                        })
                 };
                 opens(&keys.receive) || opens(&keys.send)
             }),
@@ -420,13 +515,25 @@ impl Net {
 
     /// Returns the state of a node's path to another.
     pub fn state(&self, node: usize, other: usize, path: Path) -> PathState {
-        self.session(node, other).paths.iter().find(|known| known.path == path).unwrap().state
+        self.session(node, other)
+            .paths
+            .iter()
+            .find(|known| known.path == path)
+            .unwrap()
+            .state
     }
 
     /// Returns the states that a node has reported for a path, with their times.
     pub fn states(&self, node: usize, other: usize, path: Path) -> Vec<(Instant, PathState)> {
         let state = |(at, event): &(Instant, Event)| {
-            let Event::Path { peer, path: of, state } = event else { return None };
+            let Event::Path {
+                peer,
+                path: of,
+                state,
+            } = event
+            else {
+                return None;
+            };
             ((*peer, *of) == (name(other), path)).then_some((*at, *state))
         };
         self.nodes[node].events.iter().filter_map(state).collect()

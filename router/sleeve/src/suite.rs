@@ -1,10 +1,11 @@
 //! The cipher suites, and their negotiation in the handshake.
 //!
-//! AES-256-GCM costs a quarter of ChaCha20-Poly1305, but only if both CPUs accelerate AES. The initiator offers the
-//! suites that it accepts, and the responder picks the fastest one that it accepts too.
+//! AES-256-GCM costs a quarter of ChaCha20-Poly1305, but only if both CPUs accelerate AES. The
+//! initiator offers the suites that it accepts, and the responder picks the fastest one that it
+//! accepts too.
 //!
-//! Both suites come from `ring`. With the `chacha20poly1305` crate, a frame would cost 19 to 45 % more instructions
-//! (`docs/performance.md`).
+//! Both suites come from `ring`. With the `chacha20poly1305` crate, a frame would cost 19 to 45 %
+//! more instructions (`docs/performance.md`).
 
 use std::fmt;
 
@@ -50,7 +51,11 @@ pub struct Suites(u8);
 impl Suites {
     /// Returns the default suites: ChaCha20-Poly1305, and AES-256-GCM if the CPU accelerates AES.
     pub fn accepted(hardware_aes: bool) -> Self {
-        let aes = if hardware_aes { 1 << Suite::Aes as u8 } else { 0 };
+        let aes = if hardware_aes {
+            1 << Suite::Aes as u8
+        } else {
+            0
+        };
         Self(1 << Suite::ChaCha as u8 | aes)
     }
 
@@ -76,7 +81,9 @@ impl Suites {
 
     /// Returns the fastest suite that both ends accept.
     pub fn common(self, other: Self) -> Option<Suite> {
-        Suite::ALL.into_iter().find(|suite| self.contains(*suite) && other.contains(*suite))
+        Suite::ALL
+            .into_iter()
+            .find(|suite| self.contains(*suite) && other.contains(*suite))
     }
 }
 
@@ -84,7 +91,9 @@ impl fmt::Display for Suites {
     /// Lists the known suites, fastest first.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut known = Suite::ALL.into_iter().filter(|suite| self.contains(*suite));
-        let Some(first) = known.next() else { return f.write_str("an unknown cipher") };
+        let Some(first) = known.next() else {
+            return f.write_str("an unknown cipher");
+        };
         write!(f, "{first}")?;
         known.try_for_each(|suite| write!(f, " or {suite}"))
     }
@@ -114,7 +123,10 @@ mod tests {
 
     #[test]
     fn a_set_is_displayed_as_its_known_suites() {
-        assert_eq!(Suites::accepted(true).to_string(), "aes-256-gcm or chacha20-poly1305");
+        assert_eq!(
+            Suites::accepted(true).to_string(),
+            "aes-256-gcm or chacha20-poly1305"
+        );
         assert_eq!(Suites::only(Suite::Aes).to_string(), "aes-256-gcm");
         assert_eq!(Suites::from_bits(1 << 5).to_string(), "an unknown cipher");
     }

@@ -9,8 +9,8 @@ use super::ConfigError;
 /// The routers of which a majority founds a cluster when the first address is requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Init {
-    /// The number of routers, including this one. `None` means the number of dial targets plus one, or the number of
-    /// known routers if that is larger.
+    /// The number of routers, including this one. `None` means the number of dial targets plus one,
+    /// or the number of known routers if that is larger.
     pub voters: Option<NonZeroUsize>,
 }
 
@@ -30,8 +30,12 @@ impl FromStr for Init {
         match text.split_once('=') {
             None if text == "consensus" => Ok(Self::default()),
             Some(("consensus", peers)) => match peers.parse::<NonZeroUsize>() {
-                Ok(voters) if voters.get() <= 10_000 => Ok(Self { voters: Some(voters) }),
-                _ => Err(ConfigError(format!("'{peers}' is not a number of peers from 1 to 10000"))),
+                Ok(voters) if voters.get() <= 10_000 => Ok(Self {
+                    voters: Some(voters),
+                }),
+                _ => Err(ConfigError(format!(
+                    "'{peers}' is not a number of peers from 1 to 10000"
+                ))),
             },
             _ => Err(ConfigError("expected consensus or consensus=N".to_owned())),
         }

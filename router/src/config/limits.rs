@@ -1,4 +1,5 @@
-//! Small enumerated or bounded values: capture backend, cipher, log format, MTU, VNI and metrics address.
+//! Small enumerated or bounded values: capture backend, cipher, log format, MTU, VNI and metrics
+//! address.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -22,7 +23,8 @@ pub enum Capture {
 /// The ciphers that sleeve accepts for frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Cipher {
-    /// ChaCha20-Poly1305, and also AES-256-GCM if the CPU accelerates AES. Two routers that accept both use AES.
+    /// ChaCha20-Poly1305, and also AES-256-GCM if the CPU accelerates AES. Two routers that accept
+    /// both use AES.
     #[default]
     Auto,
     /// Only AES-256-GCM, even if the CPU does not accelerate it.
@@ -35,7 +37,8 @@ pub enum Cipher {
 
 impl fmt::Display for Cipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        clap::ValueEnum::to_possible_value(self).map_or(Ok(()), |value| f.write_str(value.get_name()))
+        clap::ValueEnum::to_possible_value(self)
+            .map_or(Ok(()), |value| f.write_str(value.get_name()))
     }
 }
 
@@ -54,8 +57,8 @@ pub enum LogFormat {
 pub struct Mtu(u16);
 
 impl Mtu {
-    /// Every IPv4 host must accept 576 bytes (RFC 791). The upper limit is the largest IP datagram (65535 bytes) minus
-    /// 50 bytes of VXLAN overhead.
+    /// Every IPv4 host must accept 576 bytes (RFC 791). The upper limit is the largest IP datagram
+    /// (65535 bytes) minus 50 bytes of VXLAN overhead.
     pub const VALID: RangeInclusive<u32> = 576..=65485;
 
     /// Returns the MTU in bytes.
@@ -93,7 +96,8 @@ impl Vni {
 }
 
 impl Default for Vni {
-    /// The default VNI is arbitrary. It equals the default VXLAN port so that it is easy to recognise.
+    /// The default VNI is arbitrary. It equals the default VXLAN port so that it is easy to
+    /// recognise.
     fn default() -> Self {
         Self(6784)
     }
@@ -111,7 +115,9 @@ impl FromStr for Vni {
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         match text.parse() {
             Ok(number @ 1..=0x00ff_ffff) => Ok(Self(number)),
-            _ => Err(ConfigError("the VNI must be a number from 1 to 16777215".to_owned())),
+            _ => Err(ConfigError(
+                "the VNI must be a number from 1 to 16777215".to_owned(),
+            )),
         }
     }
 }
@@ -127,10 +133,14 @@ impl FromStr for MetricsAddress {
         if text == "none" {
             return Ok(Self(None));
         }
-        let address = text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 6782)));
+        let address = text
+            .parse()
+            .or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 6782)));
         match address {
             Ok(address) => Ok(Self(Some(address))),
-            Err(_) => Err(ConfigError("expected ADDRESS:PORT, such as 127.0.0.1:6782, or 'none'".to_owned())),
+            Err(_) => Err(ConfigError(
+                "expected ADDRESS:PORT, such as 127.0.0.1:6782, or 'none'".to_owned(),
+            )),
         }
     }
 }
@@ -141,8 +151,10 @@ mod tests {
 
     #[test]
     fn metrics_listen_at_an_address_or_nowhere() {
-        let read =
-            |text: &str| text.parse::<MetricsAddress>().map(|address| address.0.map(|a| a.to_string()));
+        let read = |text: &str| {
+            text.parse::<MetricsAddress>()
+                .map(|address| address.0.map(|a| a.to_string()))
+        };
         assert_eq!(read("none"), Ok(None));
         assert_eq!(read("0.0.0.0:9000"), Ok(Some("0.0.0.0:9000".to_owned())));
         assert_eq!(read("[::1]:9000"), Ok(Some("[::1]:9000".to_owned())));

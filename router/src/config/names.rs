@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use super::ConfigError;
 
-/// The name of a peer or a site: 1 to 64 bytes without spaces, commas, quotes, equal signs and control characters.
+/// The name of a peer or a site: 1 to 64 bytes without spaces, commas, quotes, equal signs and
+/// control characters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Nickname(String);
 
@@ -26,10 +27,12 @@ impl FromStr for Nickname {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let odd = |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=' | '"' | '\'');
+        let odd =
+            |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=' | '"' | '\'');
         if text.is_empty() || text.len() > 64 || text.contains(odd) {
             return Err(ConfigError(
-                "a name must be 1 to 64 bytes without spaces, commas, quotes or equal signs".to_owned(),
+                "a name must be 1 to 64 bytes without spaces, commas, quotes or equal signs"
+                    .to_owned(),
             ));
         }
         Ok(Self(text.to_owned()))
@@ -57,7 +60,8 @@ impl FromStr for InterfaceName {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        // Apply the kernel's rules (dev_valid_name), and also reject characters that need quoting in a shell.
+        // Apply the kernel's rules (dev_valid_name), and also reject characters that need quoting
+        // in a shell.
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if text.is_empty()
             || text.len() > 15
@@ -87,7 +91,16 @@ mod tests {
         for good in ["weft", "eth0", "a23456789012345"] {
             assert_eq!(good.parse::<InterfaceName>().unwrap().as_str(), good);
         }
-        for bad in ["", ".", "..", "all", "a/b", "a b", "a234567890123456", "eth0:1"] {
+        for bad in [
+            "",
+            ".",
+            "..",
+            "all",
+            "a/b",
+            "a b",
+            "a234567890123456",
+            "eth0:1",
+        ] {
             assert!(bad.parse::<InterfaceName>().is_err(), "{bad:?}");
         }
     }

@@ -34,7 +34,10 @@ impl Ports {
 
 impl Default for Ports {
     fn default() -> Self {
-        Self { mesh: 6783, vxlan: 6784 }
+        Self {
+            mesh: 6783,
+            vxlan: 6784,
+        }
     }
 }
 
@@ -45,7 +48,13 @@ mod tests {
     #[test]
     fn the_port_of_vxlan_follows_the_first_unless_it_is_given() {
         assert_eq!(Ports::new(6783, None).unwrap(), Ports::default());
-        assert_eq!(Ports::new(65535, Some(1)).unwrap(), Ports { mesh: 65535, vxlan: 1 });
+        assert_eq!(
+            Ports::new(65535, Some(1)).unwrap(),
+            Ports {
+                mesh: 65535,
+                vxlan: 1
+            }
+        );
     }
 
     #[test]

@@ -21,7 +21,10 @@ impl FromStr for Range {
             ConfigError("expected an IPv4 network such as 10.32.0.0/12, or 'none'".to_owned())
         })?;
         if net.trunc() != net {
-            return Err(ConfigError(format!("host bits are set; did you mean {}?", net.trunc())));
+            return Err(ConfigError(format!(
+                "host bits are set; did you mean {}?",
+                net.trunc()
+            )));
         }
         if !(8..=29).contains(&net.prefix_len()) {
             return Err(ConfigError(format!(
@@ -31,7 +34,9 @@ impl FromStr for Range {
         }
         let first = net.network();
         if first.octets()[0] == 0 || first.is_loopback() || first.octets()[0] >= 224 {
-            return Err(ConfigError("a reserved, loopback or multicast range cannot be used".to_owned()));
+            return Err(ConfigError(
+                "a reserved, loopback or multicast range cannot be used".to_owned(),
+            ));
         }
         Ok(Self(Some(net)))
     }
@@ -47,7 +52,12 @@ mod tests {
 
     #[test]
     fn a_range_is_a_network_that_hosts_can_use() {
-        for text in ["10.32.0.0/12", "10.0.0.0/8", "192.168.7.8/29", "172.16.0.0/26"] {
+        for text in [
+            "10.32.0.0/12",
+            "10.0.0.0/8",
+            "192.168.7.8/29",
+            "172.16.0.0/26",
+        ] {
             assert_eq!(text.parse::<Range>().unwrap().0.unwrap().to_string(), text);
         }
         assert_eq!("none".parse::<Range>().unwrap(), Range(None));
@@ -55,14 +65,37 @@ mod tests {
 
     #[test]
     fn an_invalid_range_is_refused_with_the_reason() {
-        assert_eq!(error("10.32.0.1/12"), "host bits are set; did you mean 10.32.0.0/12?");
-        assert_eq!(error("10.32.0.0/30"), "the prefix length must be /8 to /29, not /30");
-        assert_eq!(error("0.0.0.0/0"), "the prefix length must be /8 to /29, not /0");
-        for text in ["", "10.32.0.0", "10.32.0.0/33", "10.32.0.0/", "fd00::/64", "nonsense", "None"] {
-            assert_eq!(error(text), "expected an IPv4 network such as 10.32.0.0/12, or 'none'");
+        assert_eq!(
+            error("10.32.0.1/12"),
+            "host bits are set; did you mean 10.32.0.0/12?"
+        );
+        assert_eq!(
+            error("10.32.0.0/30"),
+            "the prefix length must be /8 to /29, not /30"
+        );
+        assert_eq!(
+            error("0.0.0.0/0"),
+            "the prefix length must be /8 to /29, not /0"
+        );
+        for text in [
+            "",
+            "10.32.0.0",
+            "10.32.0.0/33",
+            "10.32.0.0/",
+            "fd00::/64",
+            "nonsense",
+            "None",
+        ] {
+            assert_eq!(
+                error(text),
+                "expected an IPv4 network such as 10.32.0.0/12, or 'none'"
+            );
         }
         for text in ["127.0.0.0/8", "224.0.0.0/8", "255.255.0.0/16", "0.0.0.0/8"] {
-            assert_eq!(error(text), "a reserved, loopback or multicast range cannot be used");
+            assert_eq!(
+                error(text),
+                "a reserved, loopback or multicast range cannot be used"
+            );
         }
     }
 }

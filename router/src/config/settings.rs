@@ -56,28 +56,45 @@ pub(crate) struct Settings {
 impl Settings {
     /// Returns the smallest MTU, in bytes, with which the containers keep all their addresses.
     pub(crate) fn smallest_mtu(&self) -> u32 {
-        if self.ipv6.is_some() { Ipv6Addresses::SMALLEST_MTU } else { *Mtu::VALID.start() }
+        if self.ipv6.is_some() {
+            Ipv6Addresses::SMALLEST_MTU
+        } else {
+            *Mtu::VALID.start()
+        }
     }
 
-    /// Returns the MAC address of the bridge. It is derived from the peer name, so that a restart does not change it.
+    /// Returns the MAC address of the bridge. It is derived from the peer name, so that a restart
+    /// does not change it.
     pub(crate) fn bridge_mac(&self) -> MacAddr {
         MacAddr::from_peer(self.me.as_u64())
     }
 
-    /// Converts `addresses` to CIDR form, using the prefix length of the IPAM range (/32 without a range).
+    /// Converts `addresses` to CIDR form, using the prefix length of the IPAM range (/32 without a
+    /// range).
     pub(crate) fn with_length(&self, addresses: &[Ipv4Addr]) -> Vec<Ipv4Net> {
         let length = self.range.map_or(32, |range| range.prefix_len());
-        addresses.iter().filter_map(|address| Ipv4Net::new(*address, length).ok()).collect()
+        addresses
+            .iter()
+            .filter_map(|address| Ipv4Net::new(*address, length).ok())
+            .collect()
     }
 
     /// Returns the IPv4 addresses in `nets`, followed by the IPv6 addresses derived from them.
     pub(crate) fn with_ipv6(&self, nets: &[Ipv4Net]) -> Vec<IpNet> {
-        let six = nets.iter().filter_map(|net| Some(IpNet::V6(self.ipv6?.of(*net)?)));
+        let six = nets
+            .iter()
+            .filter_map(|net| Some(IpNet::V6(self.ipv6?.of(*net)?)));
         nets.iter().map(|net| IpNet::V4(*net)).chain(six).collect()
     }
 
-    /// Builds an API response that lists the IPv4 addresses in `nets` and the IPv6 addresses derived from them.
+    /// Builds an API response that lists the IPv4 addresses in `nets` and the IPv6 addresses
+    /// derived from them.
     pub(crate) fn addresses_reply(&self, nets: &[Ipv4Net]) -> Response {
-        Response::Addresses(self.with_ipv6(nets).iter().map(ToString::to_string).collect())
+        Response::Addresses(
+            self.with_ipv6(nets)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+        )
     }
 }

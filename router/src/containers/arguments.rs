@@ -8,13 +8,16 @@ use weft_fastpath::MacAddr;
 
 /// Parses an IPv4 network. A bare address is taken as a /32.
 pub(crate) fn network(text: &str) -> Result<Ipv4Net, ApiError> {
-    let parsed = text
-        .parse::<Ipv4Net>()
-        .or_else(|error| text.parse::<Ipv4Addr>().map(Ipv4Net::from).map_err(|_| error));
+    let parsed = text.parse::<Ipv4Net>().or_else(|error| {
+        text.parse::<Ipv4Addr>()
+            .map(Ipv4Net::from)
+            .map_err(|_| error)
+    });
     parsed.map_err(|_| {
         if text.parse::<IpNet>().is_ok() || text.parse::<Ipv6Addr>().is_ok() {
             ApiError::usage(format!(
-                "{text}: expected an IPv4 address; with --ipv6-prefix, the IPv6 address is derived from it"
+                "{text}: expected an IPv4 address; with --ipv6-prefix, the IPv6 address is derived \
+                 from it"
             ))
         } else {
             ApiError::usage(format!(
@@ -40,26 +43,36 @@ pub(crate) fn assignable(text: &str) -> Result<Ipv4Net, ApiError> {
         address if address.octets()[0] >= 240 => "reserved (240.0.0.0/4)",
         _ => return Ok(net),
     };
-    Err(ApiError::failed(format!("{text} is {kind} and cannot be assigned to a container or host")))
+    Err(ApiError::failed(format!(
+        "{text} is {kind} and cannot be assigned to a container or host"
+    )))
 }
 
-/// Parses a host or container address. An address within `range` that has no prefix length inherits that of `range`.
+/// Parses a host or container address. An address within `range` that has no prefix length inherits
+/// that of `range`.
 pub(crate) fn with_length_of(range: Option<Ipv4Net>, text: &str) -> Result<Ipv4Net, ApiError> {
     let net = assignable(text)?;
     let length = range.filter(|range| !text.contains('/') && range.contains(&net.addr()));
-    Ok(length.and_then(|range| Ipv4Net::new(net.addr(), range.prefix_len()).ok()).unwrap_or(net))
+    Ok(length
+        .and_then(|range| Ipv4Net::new(net.addr(), range.prefix_len()).ok())
+        .unwrap_or(net))
 }
 
 /// Parses the address of a gateway.
 pub(crate) fn gateway(text: &str) -> Result<Ipv4Addr, ApiError> {
-    text.parse().map_err(|_| ApiError::usage(format!("gateway {text} is not an IPv4 address")))
+    text.parse()
+        .map_err(|_| ApiError::usage(format!("gateway {text} is not an IPv4 address")))
 }
 
 /// Parses a unicast MAC address.
 pub(crate) fn unicast_mac(text: &str) -> Result<MacAddr, ApiError> {
-    let mac = text.parse::<MacAddr>().map_err(|error| ApiError::usage(error.to_string()))?;
+    let mac = text
+        .parse::<MacAddr>()
+        .map_err(|error| ApiError::usage(error.to_string()))?;
     if mac.is_multicast() || mac == MacAddr::ZERO {
-        return Err(ApiError::usage(format!("{text} is not a unicast MAC address")));
+        return Err(ApiError::usage(format!(
+            "{text} is not a unicast MAC address"
+        )));
     }
     Ok(mac)
 }
@@ -67,6 +80,7 @@ pub(crate) fn unicast_mac(text: &str) -> Result<MacAddr, ApiError> {
 /// Parses a route of a CNI configuration.
 pub(crate) fn route(route: &CniRoute) -> Result<(Ipv4Net, Option<Ipv4Addr>), ApiError> {
     let dst = route.dst.parse::<Ipv4Net>();
-    let dst = dst.map_err(|_| ApiError::usage(format!("route {} is not an IPv4 network", route.dst)))?;
+    let dst =
+        dst.map_err(|_| ApiError::usage(format!("route {} is not an IPv4 network", route.dst)))?;
     Ok((dst.trunc(), route.gw.as_deref().map(gateway).transpose()?))
 }

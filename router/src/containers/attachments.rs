@@ -11,8 +11,8 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    AttachmentState, CniName, Command, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName, Registration,
-    best_name_first, split_name,
+    AttachmentState, CniName, Command, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName,
+    Registration, best_name_first, split_name,
 };
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};
@@ -31,11 +31,15 @@ pub struct LinkKey {
 }
 
 impl LinkKey {
-    /// Returns the IPAM allocation id. For `eth0` this is just the container id, so that `ipam allocate --id X` and
-    /// `attach --id X` refer to the same address.
+    /// Returns the IPAM allocation id. For `eth0` this is just the container id, so that
+    /// `ipam allocate --id X` and `attach --id X` refer to the same address.
     #[must_use]
     pub fn allocation_id(&self) -> String {
-        if self.ifname == "eth0" { self.id.clone() } else { format!("{}/{}", self.id, self.ifname) }
+        if self.ifname == "eth0" {
+            self.id.clone()
+        } else {
+            format!("{}/{}", self.id, self.ifname)
+        }
     }
 
     /// Returns the link's port id, or `None` if the container id or interface name is invalid.
@@ -46,19 +50,26 @@ impl LinkKey {
 
     /// Returns the name of the host veth.
     pub(crate) fn host_veth(&self, settings: &Settings) -> Option<String> {
-        self.port().map(|port| settings.kernel.bridge.host_veth(&port))
+        self.port()
+            .map(|port| settings.kernel.bridge.host_veth(&port))
     }
 }
 
 impl From<&PortId> for LinkKey {
     fn from(port: &PortId) -> Self {
-        Self { id: port.id.clone(), ifname: port.ifname.clone() }
+        Self {
+            id: port.id.clone(),
+            ifname: port.ifname.clone(),
+        }
     }
 }
 
 impl From<CniName> for LinkKey {
     fn from(name: CniName) -> Self {
-        Self { id: name.container, ifname: name.ifname }
+        Self {
+            id: name.container,
+            ifname: name.ifname,
+        }
     }
 }
 
@@ -87,13 +98,15 @@ pub struct Attachment {
     pub default_route: bool,
     /// Whether the container's default route points to this host.
     pub has_gateway: bool,
-    /// Whether the container's default route points to a bridge address that this host has given up.
+    /// Whether the container's default route points to a bridge address that this host has given
+    /// up.
     pub has_lost_gateway: bool,
     /// Whether anti-spoofing restricts the container to its own source addresses.
     pub spoof_check: bool,
     /// Whether the container's link is known to be fully set up.
     pub is_connected: bool,
-    /// The container's addresses that an older lease keeps. If there are any, the bridge port is kept down.
+    /// The container's addresses that an older lease keeps. If there are any, the bridge port is
+    /// kept down.
     pub conflicts: Vec<Ipv4Addr>,
     /// The CNI options; `None` unless a CNI runtime attached the container.
     pub pod: Option<Pod>,
@@ -124,7 +137,11 @@ impl Attachment {
             interface: self.key.ifname.clone(),
             mac: self.mac.to_string(),
             addresses: settings.with_ipv6(&self.addresses),
-            state: if conflict { AttachmentState::Conflict } else { AttachmentState::Ok },
+            state: if conflict {
+                AttachmentState::Conflict
+            } else {
+                AttachmentState::Ok
+            },
             spoof_check: self.spoof_check,
             default_route: self.default_route && self.pod.is_none(),
             pod: self.pod_name().cloned(),
@@ -138,7 +155,10 @@ impl Attachment {
     /// Returns the container's pod name, else the best of its names, else its id.
     pub(crate) fn name(&self) -> String {
         let best = || best_name_first(&self.names).into_iter().next();
-        self.pod_name().map(ToString::to_string).or_else(best).unwrap_or_else(|| self.key.id.clone())
+        self.pod_name()
+            .map(ToString::to_string)
+            .or_else(best)
+            .unwrap_or_else(|| self.key.id.clone())
     }
 
     /// Returns the desired state of the container's bridge port, in a cluster with this MTU.
@@ -147,20 +167,27 @@ impl Attachment {
         ContainerPort {
             mtu: pod.and_then(|pod| pod.mtu).unwrap_or(u32::MAX).min(mtu),
             up: self.conflicts.is_empty(),
-            // A bridge in the container would learn its own machines from the reflected frames, on the wrong port.
+            // A bridge in the container would learn its own machines from the reflected frames, on
+            // the wrong port.
             hairpin: self.spoof_check && pod.is_none_or(|pod| pod.hairpin),
         }
     }
 
     /// Returns the lease of each of the container's addresses.
     pub(super) fn lease(&self, has_yielded: bool) -> Lease {
-        Lease { since: self.since, lessee: Lessee::Container, has_yielded }
+        Lease {
+            since: self.since,
+            lessee: Lessee::Container,
+            has_yielded,
+        }
     }
 
-    /// Whether a link with this attachment's id belongs to another container, which has reused the id.
+    /// Whether a link with this attachment's id belongs to another container, which has reused the
+    /// id.
     pub(super) fn is_replaced_by(&self, link: &AttachedLink) -> bool {
         let first = self.addresses.first().map(Ipv4Net::addr);
-        link.address.is_some_and(|address| Some(address) != first) || link.leased_at > Some(self.since.0)
+        link.address.is_some_and(|address| Some(address) != first)
+            || link.leased_at > Some(self.since.0)
     }
 
     /// Whether a CNI runtime has attached it. The Docker plugin uses the same call.
@@ -168,19 +195,21 @@ impl Attachment {
         self.pod.is_some() && !self.is_docker()
     }
 
-    /// Whether anti-spoofing is on, and the container has a single IPv4 address and a MAC derived from that address.
+    /// Whether anti-spoofing is on, and the container has a single IPv4 address and a MAC derived
+    /// from that address.
     pub(crate) fn has_plain_spoof_check(&self) -> bool {
-        self.spoof_check && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
+        self.spoof_check
+            && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))
     }
 
-    /// Whether the container should have a default route but has none, because it was attached before this host had a
-    /// gateway address.
+    /// Whether the container should have a default route but has none, because it was attached
+    /// before this host had a gateway address.
     pub(crate) fn lacks_default_route(&self) -> bool {
         self.default_route && self.pod.is_none() && !self.has_gateway
     }
 
-    /// Returns the `weft attach` that made this attachment, without its addresses. Returns `None` if a runtime made it,
-    /// or if the path of the namespace is unknown.
+    /// Returns the `weft attach` that made this attachment, without its addresses. Returns `None`
+    /// if a runtime made it, or if the path of the namespace is unknown.
     pub(crate) fn attach_command(&self, settings: &Settings) -> Option<Command> {
         let Self { key, netns, .. } = self;
         if !netns.starts_with('/') || self.pod.is_some() || self.is_docker() {
@@ -188,9 +217,19 @@ impl Attachment {
         }
         let mut words = vec!["attach".to_owned(), format!("--id={}", key.id)];
         words.extend((key.ifname != "eth0").then(|| format!("--ifname={}", key.ifname)));
-        words.extend(self.names.iter().map(|name| format!("--name={}", split_name(name).0)));
-        words.extend(names::namespace(&self.names).map(|namespace| format!("--namespace={namespace}")));
-        words.extend(self.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+        words.extend(
+            self.names
+                .iter()
+                .map(|name| format!("--name={}", split_name(name).0)),
+        );
+        words.extend(
+            names::namespace(&self.names).map(|namespace| format!("--namespace={namespace}")),
+        );
+        words.extend(
+            self.labels
+                .iter()
+                .map(|(key, value)| format!("--label={key}={value}")),
+        );
         words.extend((!self.default_route).then(|| "--no-default-route".to_owned()));
         words.extend((!self.spoof_check).then(|| "--no-spoof-check".to_owned()));
         words.push(netns.clone());
@@ -199,7 +238,9 @@ impl Attachment {
 
     /// Dates the names and labels. The date grows even if the clock does not.
     pub(super) fn mark_named(&mut self, now: Timestamp) {
-        let next = self.named_at.map(|before| Timestamp(before.0.saturating_add(1)));
+        let next = self
+            .named_at
+            .map(|before| Timestamp(before.0.saturating_add(1)));
         self.named_at = next.max(Some(now));
     }
 
@@ -215,15 +256,19 @@ impl Attachment {
 
     /// Whether Podman has attached the container, through netavark.
     pub(crate) fn is_podman(&self) -> bool {
-        self.pod.as_ref().is_some_and(|pod| pod.network == PODMAN_NETWORK)
+        self.pod
+            .as_ref()
+            .is_some_and(|pod| pod.network == PODMAN_NETWORK)
     }
 
-    /// Whether the container was found running after the state was lost, and its names have not come back since.
+    /// Whether the container was found running after the state was lost, and its names have not
+    /// come back since.
     pub(crate) fn is_adopted(&self) -> bool {
         self.named_at.is_none()
     }
 
-    /// The container's Kubernetes pod name; `None` if the name is unknown or the container is not a pod.
+    /// The container's Kubernetes pod name; `None` if the name is unknown or the container is not a
+    /// pod.
     pub(crate) fn pod_name(&self) -> Option<&PodName> {
         self.pod.as_ref()?.name.as_ref()
     }

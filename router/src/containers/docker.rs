@@ -1,6 +1,7 @@
 //! Watches `weft-docker` by its heartbeats.
 //!
-//! The router cannot probe the plugin's socket, which only root may open and which may be in another mount namespace.
+//! The router cannot probe the plugin's socket, which only root may open and which may be in
+//! another mount namespace.
 
 mod comparison;
 
@@ -16,9 +17,11 @@ use weft_api::{
 use super::Containers;
 use super::attachments::Attachment;
 
-/// How long the plugin may be silent. This outlasts a restart by systemd, and a stall on a busy host.
+/// How long the plugin may be silent. This outlasts a restart by systemd, and a stall on a busy
+/// host.
 const TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5);
-/// How long Docker and the router may differ. They do while a container stops, until the plugin's next scan.
+/// How long Docker and the router may differ. They do while a container stops, until the plugin's
+/// next scan.
 const DIFFERENCE_TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5);
 /// The most containers that a message names.
 const NAMED: usize = 5;
@@ -32,13 +35,18 @@ pub(crate) struct DockerPlugin {
     last: Option<DockerHeartbeat>,
     /// When it arrived, or else when the router started.
     since: Instant,
-    /// The differences between Docker and the router, each with the time at which it was first seen.
+    /// The differences between Docker and the router, each with the time at which it was first
+    /// seen.
     differences: Vec<(Problem, Instant)>,
 }
 
 impl DockerPlugin {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { last: None, since: now, differences: Vec::new() }
+        Self {
+            last: None,
+            since: now,
+            differences: Vec::new(),
+        }
     }
 
     pub(crate) fn handle_heartbeat(
@@ -54,32 +62,50 @@ impl DockerPlugin {
             let known = self.differences.iter().find(|(known, _)| *known == problem);
             (problem, known.map_or(now, |(_, since)| *since))
         };
-        let differences = comparison::compare(heartbeat, containers).into_iter().map(first_seen).collect();
-        *self = Self { last: Some(heartbeat.clone()), since: now, differences };
+        let differences = comparison::compare(heartbeat, containers)
+            .into_iter()
+            .map(first_seen)
+            .collect();
+        *self = Self {
+            last: Some(heartbeat.clone()),
+            since: now,
+            differences,
+        };
     }
 
     /// Reports where Docker's networks and containers differ from the router's.
     pub(crate) fn differences(&self) -> impl Iterator<Item = Problem> {
-        let lasting = self.differences.iter().filter(|(_, since)| *since + DIFFERENCE_TIMEOUT <= self.since);
+        let lasting = self
+            .differences
+            .iter()
+            .filter(|(_, since)| *since + DIFFERENCE_TIMEOUT <= self.since);
         lasting.map(|(problem, _)| problem.clone())
     }
 
     /// Returns the ports that Docker publishes, by the id of the attachment.
     pub(crate) fn ports(&self) -> BTreeMap<String, Vec<String>> {
-        self.last.as_ref().map(|last| last.ports.clone()).unwrap_or_default()
+        self.last
+            .as_ref()
+            .map(|last| last.ports.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the paths of each container's network namespace, by the id of its attachment.
     pub(crate) fn namespaces(&self) -> BTreeMap<String, Vec<PathBuf>> {
-        self.last.as_ref().map(|last| last.namespaces.clone()).unwrap_or_default()
+        self.last
+            .as_ref()
+            .map(|last| last.namespaces.clone())
+            .unwrap_or_default()
     }
 
-    /// Whether the plugin is running; `None` if it is neither running nor needed, or still has time to report.
+    /// Whether the plugin is running; `None` if it is neither running nor needed, or still has time
+    /// to report.
     pub(crate) fn is_up(&self, containers: &Containers, now: Instant) -> Option<bool> {
         if now.saturating_duration_since(self.since) <= TIMEOUT {
             return self.last.as_ref().map(|_| true);
         }
-        let is_needed = containers.iter().any(Attachment::is_docker) || containers.host().has_docker_networks;
+        let is_needed =
+            containers.iter().any(Attachment::is_docker) || containers.host().has_docker_networks;
         is_needed.then_some(false)
     }
 
@@ -89,13 +115,18 @@ impl DockerPlugin {
     }
 
     /// Returns the plugin's health, if [`Self::is_up`] knows it.
-    pub(crate) fn line(&self, containers: &Containers, host: &Host, now: Instant) -> Option<Finding> {
+    pub(crate) fn line(
+        &self,
+        containers: &Containers,
+        host: &Host,
+        now: Instant,
+    ) -> Option<Finding> {
         if !self.is_up(containers, now)? {
             return Some(Finding::error(
                 Code::DockerPluginDown,
                 PLUGIN,
-                "weft-docker is not responding: Docker cannot start containers on Weft networks, and those that stop \
-                 keep their names",
+                "weft-docker is not responding: Docker cannot start containers on Weft networks, \
+                 and those that stop keep their names",
                 restart(host),
             ));
         }
@@ -104,43 +135,67 @@ impl DockerPlugin {
                 Code::DockerUnreachable,
                 PLUGIN,
                 format!(
-                    "weft-docker cannot follow Docker's containers, so their names may be wrong: {error}"
+                    "weft-docker cannot follow Docker's containers, so their names may be wrong: \
+                     {error}"
                 ),
-                "start Docker; if its socket is not /run/docker.sock, pass the path to weft-docker with --docker",
+                "start Docker; if its socket is not /run/docker.sock, pass the path to weft-docker \
+                 with --docker",
             ),
             _ => Finding::passed("docker", "weft-docker is running"),
         })
     }
 
-    /// Reports the containers with options that do not work, with names that DNS cannot serve, or with a static address
-    /// that may be allocated.
+    /// Reports the containers with options that do not work, with names that DNS cannot serve, or
+    /// with a static address that may be allocated.
     pub(crate) fn container_problems(&self, containers: &Containers) -> Vec<Problem> {
-        let Some(last) = &self.last else { return Vec::new() };
-        let attached =
-            containers.iter().filter_map(|one| Some((one.name(), last.ignored_options.get(&one.key.id)?)));
+        let Some(last) = &self.last else {
+            return Vec::new();
+        };
+        let attached = containers
+            .iter()
+            .filter_map(|one| Some((one.name(), last.ignored_options.get(&one.key.id)?)));
         let unattached = last.ignored_options.iter();
-        let unattached = unattached.filter_map(|(key, all)| Some((key.strip_prefix('/')?.to_owned(), all)));
+        let unattached =
+            unattached.filter_map(|(key, all)| Some((key.strip_prefix('/')?.to_owned(), all)));
         let ignored = attached.chain(unattached).flat_map(|(name, all)| {
             all.iter().map(move |ignored| {
-                let message = format!("{} of {name} does not work: {}", ignored.option, ignored.reason);
-                Problem::warning(Code::DockerOptionIgnored, &name, message, ignored.remedy.clone())
+                let message = format!(
+                    "{} of {name} does not work: {}",
+                    ignored.option, ignored.reason
+                );
+                Problem::warning(
+                    Code::DockerOptionIgnored,
+                    &name,
+                    message,
+                    ignored.remedy.clone(),
+                )
             })
         });
         let unusable = containers.iter().filter_map(|one| {
             let names = last.unusable_names.get(&one.key.id)?;
-            let names: Vec<String> = names.iter().take(NAMED).map(|name| format!("{name:?}")).collect();
+            let names: Vec<String> = names
+                .iter()
+                .take(NAMED)
+                .map(|name| format!("{name:?}"))
+                .collect();
             Some(Problem::warning(
                 Code::NameUnusable,
                 one.name(),
-                format!("other hosts cannot resolve these names of {}: {}", one.name(), names.join(", ")),
                 format!(
-                    "use at most {} names of up to 253 characters, with 1 to 63 letters, digits, hyphens and \
-                     underscores between dots",
+                    "other hosts cannot resolve these names of {}: {}",
+                    one.name(),
+                    names.join(", ")
+                ),
+                format!(
+                    "use at most {} names of up to 253 characters, with 1 to 63 letters, digits, \
+                     hyphens and underscores between dots",
                     Registration::ALIAS_LIMIT
                 ),
             ))
         });
-        let fixed = containers.iter().filter(|one| last.with_static_address.contains(&one.key.id));
+        let fixed = containers
+            .iter()
+            .filter(|one| last.with_static_address.contains(&one.key.id));
         let block = containers.settings.range.and_then(weft_ipam::static_block);
         let unprotected = fixed.filter_map(|one| unprotected_address(one, block, &last.pools));
         ignored.chain(unusable).chain(unprotected).collect()
@@ -149,19 +204,29 @@ impl DockerPlugin {
     /// Names the containers that do not use the router's DNS server.
     pub(crate) fn without_dns(&self, containers: &Containers) -> Option<Problem> {
         let ids = &self.last.as_ref()?.without_dns;
-        let names: BTreeSet<String> =
-            containers.iter().filter(|one| ids.contains(&one.key.id)).map(Attachment::name).collect();
+        let names: BTreeSet<String> = containers
+            .iter()
+            .filter(|one| ids.contains(&one.key.id))
+            .map(Attachment::name)
+            .collect();
         let names = Vec::from_iter(names);
         let (named, more) = names.split_at(names.len().min(NAMED));
-        let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+        let more = if more.is_empty() {
+            String::new()
+        } else {
+            format!(" and {} more", more.len())
+        };
         (!named.is_empty()).then(|| {
             Problem::warning(
                 Code::DockerWithoutDns,
                 names.join(", "),
-                format!("{}{more} cannot resolve the names of containers on other hosts", named.join(", ")),
                 format!(
-                    "unless Docker's daemon.json sets that server, recreate them with `--dns {DNS_ADDRESS}`, or \
-                     `dns: {DNS_ADDRESS}` in Compose"
+                    "{}{more} cannot resolve the names of containers on other hosts",
+                    named.join(", ")
+                ),
+                format!(
+                    "unless Docker's daemon.json sets that server, recreate them with `--dns \
+                     {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose"
                 ),
             )
         })
@@ -176,29 +241,46 @@ fn unprotected_address(
 ) -> Option<Problem> {
     let address = container.addresses.first()?.addr();
     let mut pools = pools.iter().filter_map(|pool| pool.parse::<Ipv4Net>().ok());
-    let pool = pools.find(|pool| pool.contains(&address) && block.is_none_or(|block| block.contains(pool)));
+    let pool = pools
+        .find(|pool| pool.contains(&address) && block.is_none_or(|block| block.contains(pool)));
     let remedy = match (block.filter(|block| !block.contains(&address)), pool) {
-        (Some(block), _) => format!("give it an address in {block}, which is left for static addresses"),
+        (Some(block), _) => {
+            format!("give it an address in {block}, which is left for static addresses")
+        }
         (None, Some(pool)) => {
-            format!("on all hosts, give the network of {pool} an --ip-range that leaves {address} out")
+            format!(
+                "on all hosts, give the network of {pool} an --ip-range that leaves {address} out"
+            )
         }
         (None, None) => return None,
     };
     let name = container.name();
     let message = format!(
-        "another container can take the static address {address} while {name} is stopped, as at a reboot"
+        "another container can take the static address {address} while {name} is stopped, as at a \
+         reboot"
     );
-    Some(Problem::warning(Code::StaticAddressUnprotected, name, message, remedy))
+    Some(Problem::warning(
+        Code::StaticAddressUnprotected,
+        name,
+        message,
+        remedy,
+    ))
 }
 
 /// Says how to start the plugin again.
 fn restart(host: &Host) -> Remedy {
     match &host.installation {
-        Installation::Service => Remedy::new("restart it; `journalctl -u weft-docker` says why it stopped")
-            .with(host.run(["systemctl", "restart", PLUGIN])),
-        Installation::Manual { socket: Some(socket), .. } => {
-            format!("start weft-docker again, with `--socket {socket}`; its log says why it stopped").into()
+        Installation::Service => {
+            Remedy::new("restart it; `journalctl -u weft-docker` says why it stopped")
+                .with(host.run(["systemctl", "restart", PLUGIN]))
         }
+        Installation::Manual {
+            socket: Some(socket),
+            ..
+        } => format!(
+            "start weft-docker again, with `--socket {socket}`; its log says why it stopped"
+        )
+        .into(),
         Installation::Manual { socket: None, .. } | Installation::DaemonSet { .. } => {
             "start weft-docker again; its log says why it stopped".into()
         }

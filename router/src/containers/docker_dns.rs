@@ -1,13 +1,15 @@
 //! Finds the names that the resolver of a runtime answers differently from ours.
 //!
-//! A Docker container asks Docker first. If containers on the same host and Docker network have the name, Docker answers
-//! with those, whatever their project or health, and the query never reaches the router. Podman has a resolver for each
-//! of its own networks.
+//! A Docker container asks Docker first. If containers on the same host and Docker network have the
+//! name, Docker answers with those, whatever their project or health, and the query never reaches
+//! the router. Podman has a resolver for each of its own networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use weft_api::{Code, DNS_DOMAIN, Health, Problem, best_name_first, full_name, is_short_id, split_name};
+use weft_api::{
+    Code, DNS_DOMAIN, Health, Problem, best_name_first, full_name, is_short_id, split_name,
+};
 use weft_dns::{Directory as _, Named, Scope};
 use weft_fastpath::SecondaryInterfaces;
 
@@ -19,38 +21,54 @@ const REPORT_LIMIT: usize = 10;
 /// The bridge of Podman's default network, which has no resolver.
 const PODMAN_DEFAULT_BRIDGE: &str = "podman0";
 
-/// Reports the names that lead a container of this host to the wrong one, and the aliases that lead nowhere.
+/// Reports the names that lead a container of this host to the wrong one, and the aliases that lead
+/// nowhere.
 pub(crate) fn problems(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
-    let local = index.on(containers.settings.me).filter(|container| container.can_serve);
+    let local = index
+        .on(containers.settings.me)
+        .filter(|container| container.can_serve);
     let aliases = local.flat_map(|container| foreign_aliases(&container.named, index));
     let queries = queries(index, containers).into_iter();
-    let shadowed = queries.filter_map(|query| query.other_project().or_else(|| query.failed_replica()));
+    let shadowed =
+        queries.filter_map(|query| query.other_project().or_else(|| query.failed_replica()));
     aliases.chain(shadowed).take(REPORT_LIMIT).collect()
 }
 
 /// Reports the names that several projects have, and that Docker answers with the local one.
 pub(crate) fn ambiguous_answers(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
-    queries(index, containers).iter().filter_map(Query::ambiguous).collect()
+    queries(index, containers)
+        .iter()
+        .filter_map(Query::ambiguous)
+        .collect()
 }
 
-/// Reports the Podman containers that are also on a bridge network, whose resolver may be asked instead of ours.
-pub(crate) fn second_resolvers(containers: &Containers, others: &SecondaryInterfaces) -> Vec<Problem> {
-    let of_podman =
-        containers.iter().filter(|container| container.is_podman() && containers.settings.kernel.dns);
+/// Reports the Podman containers that are also on a bridge network, whose resolver may be asked
+/// instead of ours.
+pub(crate) fn second_resolvers(
+    containers: &Containers,
+    others: &SecondaryInterfaces,
+) -> Vec<Problem> {
+    let of_podman = containers
+        .iter()
+        .filter(|container| container.is_podman() && containers.settings.kernel.dns);
     let problems = of_podman.filter_map(|container| {
-        let bridges = others.bridges.get(&container.key.host_veth(&containers.settings)?)?;
-        let bridge = bridges.iter().find(|bridge| *bridge != PODMAN_DEFAULT_BRIDGE)?;
+        let bridges = others
+            .bridges
+            .get(&container.key.host_veth(&containers.settings)?)?;
+        let bridge = bridges
+            .iter()
+            .find(|bridge| *bridge != PODMAN_DEFAULT_BRIDGE)?;
         let name = container.name();
         Some(Problem::warning(
             Code::NameShadowed,
             &name,
             format!(
-                "{name} is also on the Podman network with the bridge {bridge}: unless one of the two has \
-                 --disable-dns, it resolves the names of only one, by chance"
+                "{name} is also on the Podman network with the bridge {bridge}: unless one of the \
+                 two has --disable-dns, it resolves the names of only one, by chance"
             ),
             format!(
-                "move the containers that {name} needs to its Weft network, and take it off the other with \
-                 `podman network disconnect`"
+                "move the containers that {name} needs to its Weft network, and take it off the \
+                 other with `podman network disconnect`"
             ),
         ))
     });
@@ -68,20 +86,25 @@ fn foreign_aliases(container: &Named, index: &NameIndex) -> impl Iterator<Item =
             Code::NameShadowed,
             alias,
             format!(
-                "{} has the alias {alias}, which belongs to the namespace {owner}: Weft ignores it, but on this \
-                 host Docker does not",
+                "{} has the alias {alias}, which belongs to the namespace {owner}: Weft ignores \
+                 it, but on this host Docker does not",
                 shown(container)
             ),
-            format!("change the alias; {alias}.{DNS_DOMAIN} always leads into the namespace {owner}"),
+            format!("change the alias; {alias}.{DNS_DOMAIN} always leads into the namespace \
+                     {owner}"),
         ))
     })
 }
 
-/// Returns the name by which the runtime lists a container: the longest that is neither an alias nor its ID.
+/// Returns the name by which the runtime lists a container: the longest that is neither an alias
+/// nor its ID.
 fn shown(container: &Named) -> String {
     let mut names = best_name_first(&container.names);
     names.retain(|full| container.is_called(split_name(full).0));
-    let chosen = names.iter().map(|full| split_name(full).0).max_by_key(|name| !is_short_id(name));
+    let chosen = names
+        .iter()
+        .map(|full| split_name(full).0)
+        .max_by_key(|name| !is_short_id(name));
     chosen.unwrap_or("a container").to_owned()
 }
 
@@ -101,15 +124,27 @@ fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> 
     let mut clients: BTreeMap<&str, Vec<Scope<'_>>> = BTreeMap::new();
     let mut answers: BTreeMap<(&str, &str), Vec<&Named>> = BTreeMap::new();
     let of_docker = containers.iter().filter(|container| container.is_docker());
-    for container in of_docker.filter_map(|container| index.get(containers.settings.me, container.mac)) {
-        let Some(network) = container.named.network().filter(|_| container.can_serve) else { continue };
-        clients.entry(network).or_default().push(container.named.scope());
+    for container in
+        of_docker.filter_map(|container| index.get(containers.settings.me, container.mac))
+    {
+        let Some(network) = container.named.network().filter(|_| container.can_serve) else {
+            continue;
+        };
+        clients
+            .entry(network)
+            .or_default()
+            .push(container.named.scope());
         for name in container.named.short_names() {
-            answers.entry((network, name)).or_default().push(&container.named);
+            answers
+                .entry((network, name))
+                .or_default()
+                .push(&container.named);
         }
     }
-    let clients: BTreeMap<_, Rc<[_]>> =
-        clients.into_iter().map(|(network, all)| (network, all.into())).collect();
+    let clients: BTreeMap<_, Rc<[_]>> = clients
+        .into_iter()
+        .map(|(network, all)| (network, all.into()))
+        .collect();
     let query = |((network, name), answer)| Query {
         name,
         network,
@@ -121,9 +156,14 @@ fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> 
 }
 
 impl Query<'_> {
-    /// Returns what the router would answer the clients. It is the same for all whose namespaces lack the name.
+    /// Returns what the router would answer the clients. It is the same for all whose namespaces
+    /// lack the name.
     fn expected(&self) -> impl Iterator<Item = Vec<&Named>> {
-        let with_name: BTreeSet<&str> = self.index.holders(self.name).filter_map(Named::namespace).collect();
+        let with_name: BTreeSet<&str> = self
+            .index
+            .holders(self.name)
+            .filter_map(Named::namespace)
+            .collect();
         let mut scopes = BTreeSet::new();
         for client in self.clients.iter() {
             scopes.insert(Scope {
@@ -144,7 +184,10 @@ impl Query<'_> {
         if self.name.contains('.') && meant.namespace().is_none() {
             return format!("add an alias without dots, and connect to ALIAS.{DNS_DOMAIN}");
         }
-        format!("connect to {}.{DNS_DOMAIN}", full_name(self.name, meant.namespace()))
+        format!(
+            "connect to {}.{DNS_DOMAIN}",
+            full_name(self.name, meant.namespace())
+        )
     }
 
     /// Reports a client that gets a container of another namespace than it means.
@@ -152,32 +195,49 @@ impl Query<'_> {
         let Self { name, network, .. } = self;
         let (meant, other) = self.expected().find_map(|expected| {
             let meant = *expected.first()?;
-            Some((meant, *self.answer.iter().find(|other| other.namespace() != meant.namespace())?))
+            Some((
+                meant,
+                *self
+                    .answer
+                    .iter()
+                    .find(|other| other.namespace() != meant.namespace())?,
+            ))
         })?;
         let project = |container: &Named| {
             container
                 .namespace()
-                .map_or("no project".to_owned(), |namespace| format!("the project {namespace}"))
+                .map_or("no project".to_owned(), |namespace| {
+                    format!("the project {namespace}")
+                })
         };
         Some(Problem::warning(
             Code::NameShadowed,
             full_name(name, meant.namespace()),
             format!(
-                "on the network {network}, Docker resolves {name} to {} of {}, also for clients that mean {} of {}",
+                "on the network {network}, Docker resolves {name} to {} of {}, also for clients \
+                 that mean {} of {}",
                 shown(other),
                 project(other),
                 shown(meant),
                 project(meant)
             ),
-            format!("give each project its own network, rename one {name}, or {}", self.advice(meant)),
+            format!(
+                "give each project its own network, rename one {name}, or {}",
+                self.advice(meant)
+            ),
         ))
     }
 
-    /// Reports a local replica that has failed and still gets local clients, although another is ready.
+    /// Reports a local replica that has failed and still gets local clients, although another is
+    /// ready.
     fn failed_replica(&self) -> Option<Problem> {
         let name = self.name;
-        let has_failed =
-            |replica: &&Named| matches!(replica.registration.health, Health::Unhealthy | Health::Paused);
+        let has_failed = |replica: &&Named| {
+            matches!(
+                replica.registration.health,
+                Health::Unhealthy | Health::Paused
+            )
+        };
         let failed = self
             .answer
             .iter()
@@ -197,11 +257,15 @@ impl Query<'_> {
                 shown(failed),
                 failed.registration.health
             ),
-            format!("repair or stop that replica, or {}, which leaves it out", self.advice(failed)),
+            format!(
+                "repair or stop that replica, or {}, which leaves it out",
+                self.advice(failed)
+            ),
         ))
     }
 
-    /// Reports a client that gets an answer only because one of several projects with the name runs on its host.
+    /// Reports a client that gets an answer only because one of several projects with the name runs
+    /// on its host.
     fn ambiguous(&self) -> Option<Problem> {
         let Self { name, network, .. } = self;
         self.expected().find(Vec::is_empty)?;
@@ -210,7 +274,8 @@ impl Query<'_> {
             Code::NamePartial,
             full_name(name, local.namespace()),
             format!(
-                "on the network {network}, Docker resolves {name} to {}, but several projects have one",
+                "on the network {network}, Docker resolves {name} to {}, but several projects have \
+                 one",
                 shown(local)
             ),
             format!("from outside its project, {}", self.advice(local)),

@@ -34,17 +34,30 @@ impl Duplicates {
             let (address, winner, loser) = dispute;
             let [winner_peer, loser_peer] = [winner, loser].map(|peer| peer.to_string());
             let [winner, loser] = [winner, loser].map(|peer| network.nickname(peer));
-            if before.remove(&dispute).is_none_or(|known| known.settlement != settlement) {
+            if before
+                .remove(&dispute)
+                .is_none_or(|known| known.settlement != settlement)
+            {
                 tracing::warn!(%address, winner, loser, %settlement, "duplicate address");
                 *self.counts.entry(settlement.as_str()).or_default() += 1;
             }
-            let duplicate =
-                Duplicate { address, winner, winner_peer, loser, loser_peer, settlement, ended: false };
+            let duplicate = Duplicate {
+                address,
+                winner,
+                winner_peer,
+                loser,
+                loser_peer,
+                settlement,
+                ended: false,
+            };
             self.current.insert(dispute, duplicate);
         }
         for duplicate in before.into_values() {
             tracing::info!(address = %duplicate.address, "the address is no longer a duplicate");
-            self.ended.push_front(Duplicate { ended: true, ..duplicate });
+            self.ended.push_front(Duplicate {
+                ended: true,
+                ..duplicate
+            });
         }
         self.ended.truncate(HISTORY);
     }
@@ -61,18 +74,22 @@ impl Duplicates {
 }
 
 impl Containers {
-    /// Reports the current duplicates, and what this host still lacks after its bridge has lost one.
-    /// `is_full` says that a container that is attached again would get no address.
+    /// Reports the current duplicates, and what this host still lacks after its bridge has lost
+    /// one. `is_full` says that a container that is attached again would get no address.
     pub(crate) fn duplicate_problems(
         &self,
         network: &Network,
         is_full: bool,
     ) -> impl Iterator<Item = Problem> {
         let current = self.duplicates.current.iter();
-        let current = current
-            .map(move |(dispute, duplicate)| self.duplicate_problem(*dispute, duplicate, network, is_full));
+        let current = current.map(move |(dispute, duplicate)| {
+            self.duplicate_problem(*dispute, duplicate, network, is_full)
+        });
         let unreplaced = self.host.to_replace.iter().map(|lost| {
-            let text = format!("the bridge has given up {}, and has no new address yet", lost.addr());
+            let text = format!(
+                "the bridge has given up {}, and has no new address yet",
+                lost.addr()
+            );
             Problem::error(
                 Code::DuplicateAddress,
                 lost.addr(),
@@ -80,15 +97,21 @@ impl Containers {
                 "it takes the next address that is free",
             )
         });
-        let stranded = self.connected().filter(|one| one.has_lost_gateway).filter_map(move |one| {
-            let text = format!("the gateway of {} is an address that this host has given up", one.name());
-            Some(Problem::error(
-                Code::DuplicateAddress,
-                one.addresses.first()?.addr(),
-                text,
-                self.reattach(one, is_full),
-            ))
-        });
+        let stranded = self
+            .connected()
+            .filter(|one| one.has_lost_gateway)
+            .filter_map(move |one| {
+                let text = format!(
+                    "the gateway of {} is an address that this host has given up",
+                    one.name()
+                );
+                Some(Problem::error(
+                    Code::DuplicateAddress,
+                    one.addresses.first()?.addr(),
+                    text,
+                    self.reattach(one, is_full),
+                ))
+            });
         current.chain(unreplaced).chain(stranded)
     }
 
@@ -100,14 +123,21 @@ impl Containers {
         is_full: bool,
     ) -> Problem {
         let (address, _, lost_by) = dispute;
-        let Duplicate { winner, loser, settlement, .. } = duplicate;
+        let Duplicate {
+            winner,
+            loser,
+            settlement,
+            ..
+        } = duplicate;
         let is_lost_here = lost_by == self.settings.me;
-        let container =
-            self.iter().find(|one| is_lost_here && one.addresses.iter().any(|net| net.addr() == address));
+        let container = self
+            .iter()
+            .find(|one| is_lost_here && one.addresses.iter().any(|net| net.addr() == address));
         let (outcome, remedy) = match (settlement, container) {
-            (Settlement::Disconnected, Some(one)) => {
-                (format!("{} is disconnected", one.name()), self.reattach(one, is_full))
-            }
+            (Settlement::Disconnected, Some(one)) => (
+                format!("{} is disconnected", one.name()),
+                self.reattach(one, is_full),
+            ),
             (Settlement::Disconnected, None) => (
                 format!("the container on {loser} is disconnected"),
                 format!("follow the remedy in the status of {loser}").into(),
@@ -117,10 +147,18 @@ impl Containers {
                 "this ends by itself within seconds".into(),
             ),
             (Settlement::Unmanaged | Settlement::Unknown, _) => {
-                let lessee = network.arbiter().claims(address).find(|claim| claim.peer == lost_by);
+                let lessee = network
+                    .arbiter()
+                    .claims(address)
+                    .find(|claim| claim.peer == lost_by);
                 let release = match lessee.map(|claim| &claim.lease.lessee) {
                     Some(Lessee::External(Some(id))) if is_lost_here => {
-                        let words = ["ipam", "release", &format!("--id={id}"), &address.to_string()];
+                        let words = [
+                            "ipam",
+                            "release",
+                            &format!("--id={id}"),
+                            &address.to_string(),
+                        ];
                         format!("run `{}`", network.host().weft(words))
                     }
                     Some(_) | None => "release it".to_owned(),
@@ -146,41 +184,61 @@ impl Containers {
     /// Returns what gives a container a new link, with a free address and the current gateway.
     fn reattach(&self, container: &Attachment, is_full: bool) -> Remedy {
         if is_full {
-            return Remedy::new("it needs a new address, so solve the problem about the range above first");
+            return Remedy::new(
+                "it needs a new address, so solve the problem about the range above first",
+            );
         }
         let host = &self.settings.host;
         if let Some(pod) = container.pod_name() {
             let delete = host.run(["kubectl", "-n", &pod.namespace, "delete", "pod", &pod.name]);
-            return Remedy::new("recreate the pod; if no controller owns it, save its manifest first")
-                .with(delete);
+            return Remedy::new(
+                "recreate the pod; if no controller owns it, save its manifest first",
+            )
+            .with(delete);
         }
         let text = "restart that container; if its address is static, choose another";
         if container.is_docker() && !container.names.is_empty() {
             // The plugin names a container by its short ID too, which comes last.
             let names = weft_api::best_name_first(&container.names);
-            let id = names.last().map(|name| split_name(name).0).filter(|name| is_short_id(name));
+            let id = names
+                .last()
+                .map(|name| split_name(name).0)
+                .filter(|name| is_short_id(name));
             return Remedy {
                 text: text.to_owned(),
                 commands: Vec::from_iter(id.map(|id| host.run(["docker", "restart", id]))),
             };
         }
         match self.attach_commands(container) {
-            Some(commands) => {
-                Remedy { text: "attach it again, which gives it a free address".to_owned(), commands }
-            }
+            Some(commands) => Remedy {
+                text: "attach it again, which gives it a free address".to_owned(),
+                commands,
+            },
             None => Remedy::new(text),
         }
     }
 
-    /// Returns the commands that detach a namespace and attach it as it was. Returns `None` if the router lacks an
-    /// argument, or if they would cost the container another interface or address.
+    /// Returns the commands that detach a namespace and attach it as it was. Returns `None` if the
+    /// router lacks an argument, or if they would cost the container another interface or address.
     fn attach_commands(&self, container: &Attachment) -> Option<Vec<Command>> {
-        let Attachment { key, netns, addresses, .. } = container;
+        let Attachment {
+            key,
+            netns,
+            addresses,
+            ..
+        } = container;
         let is_allocated = |net: &ipnet::Ipv4Net| self.settings.range == Some(net.trunc());
         let is_simple = matches!(&addresses[..], [only] if is_allocated(only))
             && self.iter().filter(|other| other.key.id == key.id).count() == 1;
-        let attach = container.attach_command(&self.settings).filter(|_| is_simple)?;
-        Some(vec![self.settings.host.weft(["detach", &format!("--id={}", key.id), netns]), attach])
+        let attach = container
+            .attach_command(&self.settings)
+            .filter(|_| is_simple)?;
+        Some(vec![
+            self.settings
+                .host
+                .weft(["detach", &format!("--id={}", key.id), netns]),
+            attach,
+        ])
     }
 }
 
@@ -193,13 +251,18 @@ fn disputes(network: &Network, me: PeerName) -> impl Iterator<Item = (Dispute, S
     let arbiter = network.arbiter();
     let won = arbiter.contested().filter_map(|address| {
         let winner = arbiter.winner(address)?;
-        Some((address, arbiter.claims(address).find(|claim| claim.peer == winner)?))
+        Some((
+            address,
+            arbiter.claims(address).find(|claim| claim.peer == winner)?,
+        ))
     });
     won.flat_map(move |(address, winner)| {
         // The former identity of a host lists the same leases, which are not second users.
         let is_former = move |claim: &Claim<'_>| {
-            let has_same_nickname = || network.nickname(claim.peer) == network.nickname(winner.peer);
-            !claim.is_reachable() && (claim.lease.since == winner.lease.since || has_same_nickname())
+            let has_same_nickname =
+                || network.nickname(claim.peer) == network.nickname(winner.peer);
+            !claim.is_reachable()
+                && (claim.lease.since == winner.lease.since || has_same_nickname())
         };
         // A lease in a cached record may have ended long ago.
         let is_rival = move |claim: &Claim<'_>| {

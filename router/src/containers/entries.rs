@@ -1,4 +1,5 @@
-//! Record entries with the names, ids and labels of containers, and the cluster entry that reserves a static IP.
+//! Record entries with the names, ids and labels of containers, and the cluster entry that reserves
+//! a static IP.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -12,7 +13,8 @@ use weft_schema::Kind;
 
 use super::attachments::Pod;
 
-/// What DNS and policies know a container by. It is one entry, so that no router reads names without their labels.
+/// What DNS and policies know a container by. It is one entry, so that no router reads names
+/// without their labels.
 #[derive(Debug)]
 pub struct Container {
     /// The DNS names, including the namespace if there is one.
@@ -47,13 +49,16 @@ impl RecordEntry for Registered {
 impl Registered {
     /// Returns the entry, unless it would say nothing.
     pub(crate) fn of(registration: &Registration, cannot_serve: bool) -> Option<Self> {
-        Some(Self { registration: registration.clone(), cannot_serve })
-            .filter(|entry| *entry != Self::default())
+        Some(Self {
+            registration: registration.clone(),
+            cannot_serve,
+        })
+        .filter(|entry| *entry != Self::default())
     }
 }
 
-/// What a router needs, besides a container's names and labels, to know the container again after it has lost its
-/// state.
+/// What a router needs, besides a container's names and labels, to know the container again after
+/// it has lost its state.
 #[derive(Debug)]
 pub struct Naming {
     /// When the names and labels were set. Of two versions, the later one counts.
@@ -77,6 +82,7 @@ pub struct Reservation {
 
 impl RecordEntry for Reservation {
     const KIND: u16 = Kind::Reservation as u16;
-    /// Keyed by address because tombstones are kept until a renewal: addresses are bounded by the range, but pod names are not.
+    /// Keyed by address because tombstones are kept until a renewal: addresses are bounded by the
+    /// range, but pod names are not.
     type Id = Ipv4Addr;
 }

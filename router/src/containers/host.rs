@@ -1,5 +1,6 @@
-//! Local addresses that are not part of an attachment: the host's own bridge addresses, and *leases*. A lease is an
-//! address allocated through `weft-ipam` for a container that another CNI plugin connects.
+//! Local addresses that are not part of an attachment: the host's own bridge addresses, and
+//! *leases*. A lease is an address allocated through `weft-ipam` for a container that another CNI
+//! plugin connects.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,7 +18,8 @@ use crate::api::Failure;
 use crate::config::Settings;
 use crate::peers::addresses::Addresses;
 
-/// The allocation id of the host's own address. Container ids never begin with a slash, so it cannot collide.
+/// The allocation id of the host's own address. Container ids never begin with a slash, so it
+/// cannot collide.
 pub(super) const EXPOSE_ID: &str = "/expose";
 
 /// The persistent state of the host itself.
@@ -25,7 +27,8 @@ pub(super) const EXPOSE_ID: &str = "/expose";
 pub struct HostState {
     /// The addresses of the host itself on the bridge, with their prefix lengths.
     pub exposed: Vec<Ipv4Net>,
-    /// Whether containers may reach external networks. Enabled by attaching a pod, `weft cni install` or `weft expose`.
+    /// Whether containers may reach external networks. Enabled by attaching a pod,
+    /// `weft cni install` or `weft expose`.
     pub outward: bool,
     /// Whether the host stays closed despite `outward` or its pods: for VIPs, or after `weft hide`.
     pub is_hidden: bool,
@@ -35,7 +38,8 @@ pub struct HostState {
     pub listed: LeaseList,
     /// The bridge addresses that were given up as duplicates, until each has a replacement.
     pub to_replace: Vec<Ipv4Net>,
-    /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then expected after a reboot.
+    /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then
+    /// expected after a reboot.
     pub has_docker_networks: bool,
     /// The containers that get their addresses again, in the order in which they stopped.
     pub stopped: Vec<StoppedContainer>,
@@ -73,15 +77,20 @@ impl HostState {
         self.exposed.iter().any(|net| net.addr() == address)
     }
 
-    /// Returns the host's bridge address within `network`. After the range has changed, the host has an address in both
-    /// the old and the new range.
+    /// Returns the host's bridge address within `network`. After the range has changed, the host
+    /// has an address in both the old and the new range.
     pub(crate) fn address_in(&self, network: Ipv4Net) -> Option<Ipv4Addr> {
-        self.exposed.iter().map(Ipv4Net::addr).find(|address| network.contains(address))
+        self.exposed
+            .iter()
+            .map(Ipv4Net::addr)
+            .find(|address| network.contains(address))
     }
 
     /// Whether the host has no address in the range, so that a new container would have no gateway.
     pub(crate) fn lacks_address_in_range(&self, settings: &Settings) -> bool {
-        settings.range.is_some_and(|range| self.address_in(range).is_none())
+        settings
+            .range
+            .is_some_and(|range| self.address_in(range).is_none())
     }
 
     pub(super) fn uses(&self, id: &str) -> bool {
@@ -90,11 +99,14 @@ impl HostState {
 
     /// Registers the host's saved addresses with the allocator.
     pub(super) fn adopt(&self, addresses: &mut Addresses, now: Instant) {
-        self.exposed.iter().for_each(|net| addresses.adopt(EXPOSE_ID, net.addr(), now));
+        self.exposed
+            .iter()
+            .for_each(|net| addresses.adopt(EXPOSE_ID, net.addr(), now));
     }
 
-    /// Allocates a bridge address for the host in the current range, unless it has one or IPAM is off. Unlike
-    /// [`Self::expose`], this allocates even if the host has an address from an earlier range.
+    /// Allocates a bridge address for the host in the current range, unless it has one or IPAM is
+    /// off. Unlike [`Self::expose`], this allocates even if the host has an address from an earlier
+    /// range.
     pub(crate) fn get_address_in_range(
         &mut self,
         addresses: &mut Addresses,
@@ -102,12 +114,14 @@ impl HostState {
         now: Instant,
     ) -> Result<(), Failure> {
         if self.lacks_address_in_range(settings) {
-            self.exposed.extend(assign(addresses, EXPOSE_ID, &[], None, settings, now)?);
+            self.exposed
+                .extend(assign(addresses, EXPOSE_ID, &[], None, settings, now)?);
         }
         Ok(())
     }
 
-    /// Adds the `wanted` address to the bridge, or allocates one if the host has none. Enables external access.
+    /// Adds the `wanted` address to the bridge, or allocates one if the host has none. Enables
+    /// external access.
     pub(crate) fn expose(
         &mut self,
         wanted: Option<Ipv4Net>,
@@ -115,8 +129,17 @@ impl HostState {
         settings: &Settings,
         now: Instant,
     ) -> Result<(), Failure> {
-        if wanted.map_or(self.exposed.is_empty(), |wanted| !self.exposed.contains(&wanted)) {
-            self.exposed.extend(assign(addresses, EXPOSE_ID, wanted.as_slice(), None, settings, now)?);
+        if wanted.map_or(self.exposed.is_empty(), |wanted| {
+            !self.exposed.contains(&wanted)
+        }) {
+            self.exposed.extend(assign(
+                addresses,
+                EXPOSE_ID,
+                wanted.as_slice(),
+                None,
+                settings,
+                now,
+            )?);
         }
         self.outward = true;
         self.is_hidden = false;
@@ -125,8 +148,9 @@ impl HostState {
 
     /// Removes every address but `kept` from the bridge.
     ///
-    /// If a container still uses the host as its gateway (`is_in_use`), the addresses stay allocated. Releasing them
-    /// would send that container's external traffic to the next owner of the gateway address.
+    /// If a container still uses the host as its gateway (`is_in_use`), the addresses stay
+    /// allocated. Releasing them would send that container's external traffic to the next owner of
+    /// the gateway address.
     pub(crate) fn keep_only(
         &mut self,
         kept: Option<Ipv4Addr>,
@@ -154,8 +178,16 @@ impl HostState {
         let within = optional(lease.subnet.as_deref())?.map(|subnet| subnet.trunc());
         let wanted = lease.address.as_deref().map(assignable).transpose()?;
         let wanted = settings.with_length(wanted.map(|net| net.addr()).as_slice());
-        let given = assign(addresses, &lease.name.lease_id(), &wanted, within, settings, now)?;
-        self.leases.insert(lease.name.lease_id(), lease.network.clone());
+        let given = assign(
+            addresses,
+            &lease.name.lease_id(),
+            &wanted,
+            within,
+            settings,
+            now,
+        )?;
+        self.leases
+            .insert(lease.name.lease_id(), lease.network.clone());
         Ok(given)
     }
 
@@ -166,13 +198,17 @@ impl HostState {
         addresses: &mut Addresses,
         now: Instant,
     ) -> Vec<String> {
-        let ended: Vec<String> =
-            self.leases.extract_if(.., |id, network| chosen(id, network)).map(|(id, _)| id).collect();
+        let ended: Vec<String> = self
+            .leases
+            .extract_if(.., |id, network| chosen(id, network))
+            .map(|(id, _)| id)
+            .collect();
         ended.iter().for_each(|id| addresses.release(id, None, now));
         ended
     }
 
-    /// Releases all leases if the host has rebooted, since their containers are gone without having released them.
+    /// Releases all leases if the host has rebooted, since their containers are gone without having
+    /// released them.
     pub(super) fn end_leases_of_last_boot(
         &mut self,
         boot: Option<&String>,
@@ -180,9 +216,16 @@ impl HostState {
         now: Instant,
     ) {
         let Some(boot) = boot else { return };
-        if self.boot.replace(boot.clone()).is_some_and(|last| last != *boot) {
+        if self
+            .boot
+            .replace(boot.clone())
+            .is_some_and(|last| last != *boot)
+        {
             for id in self.end_leases(|_, _| true, addresses, now) {
-                tracing::info!(id, "released the container's leased addresses after a host reboot");
+                tracing::info!(
+                    id,
+                    "released the container's leased addresses after a host reboot"
+                );
             }
         }
     }

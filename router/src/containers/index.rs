@@ -34,12 +34,21 @@ impl Listed {
     /// Reads a container from the record of `peer`, which is untrusted input.
     fn read(peer: PeerName, mac: MacAddr, hash: u64, network: &Network) -> Option<Self> {
         let entries = network.mesh.record_entries(peer)?;
-        let Container { names, id, labels, .. } = entries.get(&mac).readable()?;
+        let Container {
+            names, id, labels, ..
+        } = entries.get(&mac).readable()?;
         if id.is_none() && names.is_empty() {
             return None;
         }
-        let names: Names = names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
-        let Registered { registration, cannot_serve } = registered(entries, mac);
+        let names: Names = names
+            .iter()
+            .take(NAMES_LIMIT)
+            .filter_map(|name| parse_full_name(name))
+            .collect();
+        let Registered {
+            registration,
+            cannot_serve,
+        } = registered(entries, mac);
         Some(Self {
             mac,
             hash,
@@ -63,7 +72,11 @@ impl Listed {
     }
 
     /// Says why this container on the host of `peer` gets no new clients; `None` if it does.
-    pub(crate) fn out_of_rotation(&self, peer: PeerName, network: &Network) -> Option<OutOfRotation> {
+    pub(crate) fn out_of_rotation(
+        &self,
+        peer: PeerName,
+        network: &Network,
+    ) -> Option<OutOfRotation> {
         if network.is_lost(peer) {
             return Some(OutOfRotation::Unreachable);
         }
@@ -79,11 +92,14 @@ impl Listed {
 
     fn keys(&self) -> impl Iterator<Item = u64> {
         let names = self.named.short_names().into_iter().map(key);
-        names.chain(self.named.addresses.iter().map(key)).chain(self.named.namespace().map(namespace_key))
+        names
+            .chain(self.named.addresses.iter().map(key))
+            .chain(self.named.namespace().map(namespace_key))
     }
 }
 
-/// The difference between two versions of a host's containers. A container that has changed is in both lists.
+/// The difference between two versions of a host's containers. A container that has changed is in
+/// both lists.
 #[derive(Debug, Default)]
 pub(crate) struct Difference {
     pub(crate) added: Vec<Arc<Listed>>,
@@ -98,13 +114,19 @@ pub(crate) struct NameIndex {
     known: BTreeMap<PeerName, Vec<Arc<Listed>>>,
     /// The exposed hosts. Only DNS knows them, so no policy or VIP selects one by its name.
     hosts: BTreeMap<PeerName, Arc<Named>>,
-    /// The containers by the hash of each short name, address and namespace. Copies of the names would double their memory.
+    /// The containers by the hash of each short name, address and namespace. Copies of the names
+    /// would double their memory.
     by_key: BTreeSet<(u64, PeerName, MacAddr)>,
 }
 
 impl NameIndex {
     pub(crate) fn new(me: PeerName) -> Self {
-        Self { me, known: BTreeMap::new(), hosts: BTreeMap::new(), by_key: BTreeSet::new() }
+        Self {
+            me,
+            known: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            by_key: BTreeSet::new(),
+        }
     }
 
     /// Reloads the containers of one host. Returns `None` if they are unchanged.
@@ -129,15 +151,18 @@ impl NameIndex {
             self.known.insert(peer, after);
         }
         for old in &difference.removed {
-            old.keys().for_each(|key| _ = self.by_key.remove(&(key, peer, old.mac)));
+            old.keys()
+                .for_each(|key| _ = self.by_key.remove(&(key, peer, old.mac)));
         }
         for new in &difference.added {
-            self.by_key.extend(new.keys().map(|key| (key, peer, new.mac)));
+            self.by_key
+                .extend(new.keys().map(|key| (key, peer, new.mac)));
         }
         let host = exposed_host(peer, network).map(Arc::new);
         let has_host_changed = self.hosts.remove(&peer) != host;
         self.hosts.extend(host.map(|host| (peer, host)));
-        (has_host_changed || difference.added.len() + difference.removed.len() > 0).then_some(difference)
+        (has_host_changed || difference.added.len() + difference.removed.len() > 0)
+            .then_some(difference)
     }
 
     /// Returns the containers of one host.
@@ -147,19 +172,29 @@ impl NameIndex {
 
     /// Returns what belongs in DNS: the containers of one host, and the host if it is exposed.
     pub(crate) fn for_dns(&self, peer: PeerName) -> Vec<Arc<Named>> {
-        let serving =
-            self.on(peer).filter(|container| container.can_serve && !container.named.names.is_empty());
-        serving.map(|container| &container.named).chain(self.hosts.get(&peer)).cloned().collect()
+        let serving = self
+            .on(peer)
+            .filter(|container| container.can_serve && !container.named.names.is_empty());
+        serving
+            .map(|container| &container.named)
+            .chain(self.hosts.get(&peer))
+            .cloned()
+            .collect()
     }
 
     /// Returns all containers on other hosts.
     pub(crate) fn elsewhere(&self) -> impl Iterator<Item = &Listed> {
-        self.known.keys().filter(|peer| **peer != self.me).flat_map(|peer| self.on(*peer))
+        self.known
+            .keys()
+            .filter(|peer| **peer != self.me)
+            .flat_map(|peer| self.on(*peer))
     }
 
     /// Returns the containers that have a name or an address with this hash.
     fn candidates(&self, key: u64) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
-        let following = self.by_key.range((key, PeerName::from_u64(0), MacAddr::ZERO)..);
+        let following = self
+            .by_key
+            .range((key, PeerName::from_u64(0), MacAddr::ZERO)..);
         following
             .take_while(move |(other, ..)| *other == key)
             .filter_map(|(_, peer, mac)| Some((*peer, self.get(*peer, *mac)?)))
@@ -168,7 +203,9 @@ impl NameIndex {
     /// Returns one container of a host.
     pub(crate) fn get(&self, peer: PeerName, mac: MacAddr) -> Option<&Listed> {
         let containers = self.known.get(&peer)?;
-        let at = containers.binary_search_by_key(&mac, |container| container.mac).ok()?;
+        let at = containers
+            .binary_search_by_key(&mac, |container| container.mac)
+            .ok()?;
         Some(&containers[at])
     }
 
@@ -185,13 +222,18 @@ impl NameIndex {
     }
 
     /// Returns the containers on other hosts that have this full name.
-    pub(crate) fn called_elsewhere(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
+    pub(crate) fn called_elsewhere(
+        &self,
+        name: &str,
+    ) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
         self.called(name).filter(|(peer, _)| *peer != self.me)
     }
 
     /// Returns a container that has this address.
     pub(crate) fn at(&self, address: IpAddr) -> Option<&Listed> {
-        let mut candidates = self.candidates(key(address)).map(|(_, container)| container);
+        let mut candidates = self
+            .candidates(key(address))
+            .map(|(_, container)| container);
         candidates.find(|container| container.named.addresses.contains(&address))
     }
 
@@ -202,14 +244,18 @@ impl NameIndex {
 
     /// Looks up a container name without its namespace, and returns the first matching full name.
     pub(crate) fn in_a_namespace(&self, name: &str) -> Option<&String> {
-        let mut names = self.with_short_name(name).flat_map(|container| &container.named.names);
+        let mut names = self
+            .with_short_name(name)
+            .flat_map(|container| &container.named.names);
         names.find(|known| split_name(known).0 == name)
     }
 }
 
 impl Directory for NameIndex {
     fn holders(&self, name: &str) -> impl Iterator<Item = &Named> {
-        self.with_short_name(name).filter(|container| container.can_serve).map(|container| &*container.named)
+        self.with_short_name(name)
+            .filter(|container| container.can_serve)
+            .map(|container| &*container.named)
     }
 
     fn has_namespace(&self, namespace: &str) -> bool {
@@ -221,7 +267,10 @@ impl Directory for NameIndex {
 /// Returns the DNS name of an exposed host, which is the first label of its nickname.
 fn exposed_host(peer: PeerName, network: &Network) -> Option<Named> {
     let bridge = network.bridge(peer).filter(|bridge| bridge.is_exposed)?;
-    let record = network.mesh.record(peer).unwrap_or(network.mesh.own_record());
+    let record = network
+        .mesh
+        .record(peer)
+        .unwrap_or(network.mesh.own_record());
     Some(Named {
         names: [parse_full_name(record.nickname.split('.').next()?)?].into(),
         addresses: bridge.addresses.into_iter().collect(),
@@ -242,17 +291,33 @@ fn key(value: impl Hash) -> u64 {
 
 /// Returns the site of a router, which may be this one.
 fn site(peer: PeerName, network: &Network) -> SiteId {
-    SiteId::of(&network.mesh.record(peer).unwrap_or(network.mesh.own_record()).site)
+    SiteId::of(
+        &network
+            .mesh
+            .record(peer)
+            .unwrap_or(network.mesh.own_record())
+            .site,
+    )
 }
 
-/// Returns the containers on the host of `peer` (possibly this host), each with a hash of what [`Listed::read`] reads.
+/// Returns the containers on the host of `peer` (possibly this host), each with a hash of what
+/// [`Listed::read`] reads.
 fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
-    fn include<F: RecordEntry<Id = MacAddr>>(entries: &RecordEntries, hashes: &mut BTreeMap<MacAddr, u64>) {
+    fn include<F: RecordEntry<Id = MacAddr>>(
+        entries: &RecordEntries,
+        hashes: &mut BTreeMap<MacAddr, u64>,
+    ) {
         for (mac, value) in entries.encoded::<F>() {
-            hashes.entry(mac).and_modify(|hash| *hash = key((*hash, F::KIND, value)));
+            hashes
+                .entry(mac)
+                .and_modify(|hash| *hash = key((*hash, F::KIND, value)));
         }
     }
-    let Some(entries) = network.mesh.record_entries(peer).filter(|_| !network.is_other_cluster(peer)) else {
+    let Some(entries) = network
+        .mesh
+        .record_entries(peer)
+        .filter(|_| !network.is_other_cluster(peer))
+    else {
         return BTreeMap::new();
     };
     let seed = key(site(peer, network));

@@ -1,4 +1,5 @@
-//! Attach requests that arrive by socket or by file, the resolver files of named network namespaces, and IGMP and MLD.
+//! Attach requests that arrive by socket or by file, the resolver files of named network
+//! namespaces, and IGMP and MLD.
 
 pub mod attach;
 pub(crate) mod detached;

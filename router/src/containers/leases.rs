@@ -1,4 +1,5 @@
-//! The leases that this router lists in its record: every address in use on this host, with its age.
+//! The leases that this router lists in its record: every address in use on this host, with its
+//! age.
 //!
 //! ```text
 //!  attachments, bridge addresses, allocations ──► leases ──► our record ──► the arbiter of every router
@@ -17,17 +18,20 @@ use super::host::EXPOSE_ID;
 use crate::peers::Peers;
 use crate::peers::addresses::Addresses;
 
-/// The maximum total size, in bytes, of the IDs of external leases in the record. Thousands of typical IDs fit.
+/// The maximum total size, in bytes, of the IDs of external leases in the record. Thousands of
+/// typical IDs fit.
 const ID_BUDGET: usize = 256 << 10;
 
-/// How long a bridge address must have lost before it is given up, which cannot be undone. When a partition heals, the
-/// winner's record may be stale for a gossip round.
+/// How long a bridge address must have lost before it is given up, which cannot be undone. When a
+/// partition heals, the winner's record may be stale for a gossip round.
 const CONFIRMED_AFTER: Duration = Duration::from_secs(2);
 
-/// How long to wait instead if the winner's record is outdated. Anti-entropy has several rounds to refresh it.
+/// How long to wait instead if the winner's record is outdated. Anti-entropy has several rounds to
+/// refresh it.
 const CONFIRMED_AFTER_IF_OUTDATED: Duration = Duration::from_secs(30);
 
-/// How long a bridge address stays listed after it was given up, so that the winner learns of the duplicate too.
+/// How long a bridge address stays listed after it was given up, so that the winner learns of the
+/// duplicate too.
 const RETIRED_FOR: Duration = Duration::from_secs(10);
 
 /// Converts the monotonic time to the Unix time, with which leases are dated.
@@ -45,10 +49,14 @@ impl WallClock {
 }
 
 impl Containers {
-    /// Lists the addresses in use in our record, and acts on the arbiter's verdicts. `has_allocated` tells whether the
-    /// allocator's leases may have changed.
+    /// Lists the addresses in use in our record, and acts on the arbiter's verdicts.
+    /// `has_allocated` tells whether the allocator's leases may have changed.
     pub(crate) fn update_leases(&mut self, has_allocated: bool, peers: &mut Peers, now: Instant) {
-        let has_expired = self.retired.extract_if(.., |_, (_, until)| *until <= now).count() > 0;
+        let has_expired = self
+            .retired
+            .extract_if(.., |_, (_, until)| *until <= now)
+            .count()
+            > 0;
         if has_allocated || has_expired || self.changes.any {
             self.list_leases(peers, now);
         }
@@ -64,7 +72,11 @@ impl Containers {
     /// Returns when [`Self::update_leases`] next has work to do.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let confirmations = self.losing.values().map(|wait| wait.end);
-        self.retired.values().map(|(_, until)| *until).chain(confirmations).min()
+        self.retired
+            .values()
+            .map(|(_, until)| *until)
+            .chain(confirmations)
+            .min()
     }
 
     /// Returns `now` on the clock that dates leases.
@@ -74,7 +86,10 @@ impl Containers {
 
     /// Returns the time at which an address was leased, which is `now` unless it is listed already.
     pub(super) fn leased_at(&self, address: Ipv4Addr, now: Instant) -> Timestamp {
-        self.host.listed.get(&address).map_or(self.clock.at(now), |lease| lease.since)
+        self.host
+            .listed
+            .get(&address)
+            .map_or(self.clock.at(now), |lease| lease.since)
     }
 
     fn list_leases(&mut self, peers: &mut Peers, now: Instant) {
@@ -82,9 +97,16 @@ impl Containers {
             EXPOSE_ID => (address, (Lessee::Bridge, None)),
             _ => (address, (Lessee::External(Some(id.to_owned())), None)),
         });
-        let bridge = self.host.exposed.iter().map(|net| (net.addr(), (Lessee::Bridge, None)));
+        let bridge = self
+            .host
+            .exposed
+            .iter()
+            .map(|net| (net.addr(), (Lessee::Bridge, None)));
         let attached = self.iter().flat_map(|attachment| {
-            attachment.addresses.iter().map(|net| (net.addr(), (Lessee::Container, Some(attachment.since))))
+            attachment
+                .addresses
+                .iter()
+                .map(|net| (net.addr(), (Lessee::Container, Some(attachment.since))))
         });
         let in_use: BTreeMap<_, _> = allocated.chain(bridge).chain(attached).collect();
         let mut id_bytes = 0;
@@ -94,27 +116,48 @@ impl Containers {
                 id.take_if(|_| id_bytes > ID_BUDGET);
             }
             let since = since.unwrap_or_else(|| self.leased_at(address, now));
-            let has_yielded = self.host.listed.get(&address).is_some_and(|lease| lease.has_yielded);
-            (address, Lease { since, lessee, has_yielded })
+            let has_yielded = self
+                .host
+                .listed
+                .get(&address)
+                .is_some_and(|lease| lease.has_yielded);
+            (
+                address,
+                Lease {
+                    since,
+                    lessee,
+                    has_yielded,
+                },
+            )
         };
         self.host.listed = in_use.into_iter().map(lease).collect();
         let listed = &self.host.listed;
-        self.unconfirmed.retain(|address| listed.contains_key(address));
+        self.unconfirmed
+            .retain(|address| listed.contains_key(address));
         for attachment in self.attachments.values_mut() {
             let addresses = attachment.addresses.iter().map(ipnet::Ipv4Net::addr);
-            let has_yielded = |address: &Ipv4Addr| listed.get(address).is_some_and(|lease| lease.has_yielded);
+            let has_yielded =
+                |address: &Ipv4Addr| listed.get(address).is_some_and(|lease| lease.has_yielded);
             attachment.conflicts = addresses.filter(has_yielded).collect();
         }
-        let retired = self.retired.iter().map(|(address, (lease, _))| (*address, lease.clone()));
-        peers.network.set_leases(retired.chain(listed.clone()).collect(), now);
+        let retired = self
+            .retired
+            .iter()
+            .map(|(address, (lease, _))| (*address, lease.clone()));
+        peers
+            .network
+            .set_leases(retired.chain(listed.clone()).collect(), now);
     }
 
-    /// Marks the leases that have lost, and those that have no rival any more. Returns whether any has changed.
+    /// Marks the leases that have lost, and those that have no rival any more. Returns whether any
+    /// has changed.
     fn follow_verdicts(&mut self, peers: &mut Peers, now: Instant) -> bool {
         let (network, mut has_changed) = (&peers.network, false);
         let was_losing = std::mem::take(&mut self.losing);
         for address in network.arbiter().contested() {
-            let Some(lease) = self.host.listed.get_mut(&address) else { continue };
+            let Some(lease) = self.host.listed.get_mut(&address) else {
+                continue;
+            };
             let winner = network.arbiter().winner(address);
             let has_lost = winner != Some(self.settings.me);
             // Right after a start, the winner's record may simply be missing.
@@ -125,45 +168,79 @@ impl Containers {
             let is_outdated =
                 winner.is_some_and(|winner| peers.addresses.has_outdated_claim(winner, address));
             let since = was_losing.get(&address).map_or(now, |wait| wait.start);
-            let confirmed_at =
-                since + if is_outdated { CONFIRMED_AFTER_IF_OUTDATED } else { CONFIRMED_AFTER };
+            let confirmed_at = since
+                + if is_outdated {
+                    CONFIRMED_AFTER_IF_OUTDATED
+                } else {
+                    CONFIRMED_AFTER
+                };
             if is_final && now < confirmed_at {
                 self.losing.insert(address, since..confirmed_at);
                 continue;
             }
             (lease.has_yielded, has_changed) = (has_lost, true);
             if is_final {
-                self.retired.insert(address, (lease.clone(), now + RETIRED_FOR));
+                self.retired
+                    .insert(address, (lease.clone(), now + RETIRED_FOR));
                 self.give_up_bridge_address(address, &mut peers.addresses, now);
             }
         }
         has_changed
     }
 
-    /// Removes an address from the bridge. [`Self::replace_bridge_address`] then allocates another one.
-    fn give_up_bridge_address(&mut self, address: Ipv4Addr, addresses: &mut Addresses, now: Instant) {
-        let subnet = self.host.exposed.iter().find(|net| net.addr() == address).copied();
-        for attachment in self.attachments.values_mut().filter(|attachment| attachment.has_gateway) {
-            let Some(first) = attachment.addresses.first() else { continue };
+    /// Removes an address from the bridge. [`Self::replace_bridge_address`] then allocates another
+    /// one.
+    fn give_up_bridge_address(
+        &mut self,
+        address: Ipv4Addr,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
+        let subnet = self
+            .host
+            .exposed
+            .iter()
+            .find(|net| net.addr() == address)
+            .copied();
+        for attachment in self
+            .attachments
+            .values_mut()
+            .filter(|attachment| attachment.has_gateway)
+        {
+            let Some(first) = attachment.addresses.first() else {
+                continue;
+            };
             if self.host.address_in(*first).or(self.host.gateway()) == Some(address) {
                 (attachment.has_gateway, attachment.has_lost_gateway) = (false, true);
             }
         }
         self.host.exposed.retain(|net| net.addr() != address);
-        let is_in_range = self.settings.range.is_some_and(|range| range.contains(&address));
+        let is_in_range = self
+            .settings
+            .range
+            .is_some_and(|range| range.contains(&address));
         self.host.to_replace.extend(subnet.filter(|_| is_in_range));
         addresses.release(EXPOSE_ID, Some(address), now);
     }
 
-    /// Allocates a bridge address in the subnet of one that was given up. Returns whether it has succeeded. If no
-    /// address is free here, the allocator requests some, and a later call tries again.
+    /// Allocates a bridge address in the subnet of one that was given up. Returns whether it has
+    /// succeeded. If no address is free here, the allocator requests some, and a later call tries
+    /// again.
     fn replace_bridge_address(&mut self, addresses: &mut Addresses, now: Instant) -> bool {
-        let Some(lost) = self.host.to_replace.last().copied() else { return false };
+        let Some(lost) = self.host.to_replace.last().copied() else {
+            return false;
+        };
         if self.retry_replacement_at.is_some_and(|at| now < at) {
             return false;
         }
-        let Ok(allocator) = addresses.allocator() else { return false };
-        let within = self.settings.range.filter(|range| range.contains(&lost.trunc())).map(|_| lost.trunc());
+        let Ok(allocator) = addresses.allocator() else {
+            return false;
+        };
+        let within = self
+            .settings
+            .range
+            .filter(|range| range.contains(&lost.trunc()))
+            .map(|_| lost.trunc());
         let address = match allocator.allocate(EXPOSE_ID, within, now) {
             Ok(address) => address,
             Err(error) => {
@@ -176,26 +253,42 @@ impl Containers {
         tracing::warn!(lost = %lost.addr(), %address, "the bridge has a new address");
         self.host.to_replace.pop();
         if !self.host.has(address.into()) {
-            self.host.exposed.extend(ipnet::Ipv4Net::new(address, lost.prefix_len()));
+            self.host
+                .exposed
+                .extend(ipnet::Ipv4Net::new(address, lost.prefix_len()));
         }
-        let stranded = self.connected().filter(|one| one.has_lost_gateway && one.lacks_default_route());
+        let stranded = self
+            .connected()
+            .filter(|one| one.has_lost_gateway && one.lacks_default_route());
         self.changes.need_route = stranded.cloned().collect();
         true
     }
 
-    /// Corrects the state with the last record of a run that the state file does not know, because the file was lost or
-    /// is older. The kernel already accounts for containers, but it knows neither external leases nor the age of a
-    /// bridge address.
-    pub(crate) fn recover_leases(&mut self, former: &LeaseList, addresses: &mut Addresses, now: Instant) {
+    /// Corrects the state with the last record of a run that the state file does not know, because
+    /// the file was lost or is older. The kernel already accounts for containers, but it knows
+    /// neither external leases nor the age of a bridge address.
+    pub(crate) fn recover_leases(
+        &mut self,
+        former: &LeaseList,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
         for address in std::mem::take(&mut self.unconfirmed) {
-            let Some(lease) = self.host.listed.get(&address) else { continue };
-            let is_ended = former.get(&address).is_none_or(|later| later.since > lease.since);
+            let Some(lease) = self.host.listed.get(&address) else {
+                continue;
+            };
+            let is_ended = former
+                .get(&address)
+                .is_none_or(|later| later.since > lease.since);
             match lease.lessee {
                 Lessee::Bridge if is_ended => self.give_up_bridge_address(address, addresses, now),
                 Lessee::External(_) if is_ended => {
-                    let id =
-                        addresses.leases().find(|(_, held)| *held == address).map(|(id, _)| id.to_owned());
-                    id.iter().for_each(|id| addresses.release(id, Some(address), now));
+                    let id = addresses
+                        .leases()
+                        .find(|(_, held)| *held == address)
+                        .map(|(id, _)| id.to_owned());
+                    id.iter()
+                        .for_each(|id| addresses.release(id, Some(address), now));
                 }
                 Lessee::Bridge | Lessee::External(_) | Lessee::Container => continue,
             }
@@ -205,13 +298,20 @@ impl Containers {
             match (&lease.lessee, self.host.listed.contains_key(address)) {
                 (Lessee::External(id), false) => {
                     let id = id.clone().unwrap_or_else(|| format!("recovered-{address}"));
-                    tracing::warn!(id, %address, "recovered a lease that is missing from the saved state");
+                    tracing::warn!(id, %address, "recovered a lease that is missing from the saved \
+                                                  state");
                     addresses.adopt(&id, *address, now);
                 }
                 (Lessee::Bridge, _) if self.host.has((*address).into()) => {}
                 _ => continue,
             }
-            self.host.listed.insert(*address, Lease { has_yielded: false, ..lease.clone() });
+            self.host.listed.insert(
+                *address,
+                Lease {
+                    has_yielded: false,
+                    ..lease.clone()
+                },
+            );
         }
         self.changes.any = true;
     }

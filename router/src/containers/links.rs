@@ -1,5 +1,6 @@
-//! Compares the attachments with the container links in the kernel. Where they differ, the kernel is right: the state
-//! file may have been lost, or restored from an older copy, while the containers kept running.
+//! Compares the attachments with the container links in the kernel. Where they differ, the kernel
+//! is right: the state file may have been lost, or restored from an older copy, while the
+//! containers kept running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -30,13 +31,22 @@ pub struct KernelFindings {
 }
 
 impl Containers {
-    /// Adopts what the kernel has, before the first record lists an address that the state file only remembers.
-    pub(crate) fn adopt_kernel(&mut self, found: &KernelFindings, addresses: &mut Addresses, now: Instant) {
-        let linked: BTreeSet<LinkKey> = found.links.iter().map(|link| (&link.port).into()).collect();
+    /// Adopts what the kernel has, before the first record lists an address that the state file
+    /// only remembers.
+    pub(crate) fn adopt_kernel(
+        &mut self,
+        found: &KernelFindings,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
+        let linked: BTreeSet<LinkKey> =
+            found.links.iter().map(|link| (&link.port).into()).collect();
         let settings = std::sync::Arc::clone(&self.settings);
         let is_gone = |attachment: &Attachment| {
-            let has_veth =
-                attachment.key.host_veth(&settings).is_some_and(|name| found.interfaces.contains(&name));
+            let has_veth = attachment
+                .key
+                .host_veth(&settings)
+                .is_some_and(|name| found.interfaces.contains(&name));
             !has_veth && !linked.contains(&attachment.key)
         };
         self.detach(is_gone, addresses, now);
@@ -44,22 +54,30 @@ impl Containers {
         if !found.exposed.is_empty() {
             // Only the kernel remembers `weft expose` after a loss of state.
             self.host.outward |= found.is_open && self.host.exposed.is_empty();
-            for stale in self.host.exposed.extract_if(.., |net| !found.exposed.contains(net)) {
+            for stale in self
+                .host
+                .exposed
+                .extract_if(.., |net| !found.exposed.contains(net))
+            {
                 addresses.release(EXPOSE_ID, Some(stale.addr()), now);
             }
-            let missing = found.exposed.iter().filter(|net| !self.host.exposed.contains(net));
+            let missing = found
+                .exposed
+                .iter()
+                .filter(|net| !self.host.exposed.contains(net));
             self.host.exposed.extend(missing.collect::<Vec<_>>());
             self.host.adopt(addresses, now);
-            self.unconfirmed.retain(|address| !self.host.has((*address).into()));
+            self.unconfirmed
+                .retain(|address| !self.host.has((*address).into()));
         }
         self.adopt_links(&found.links, addresses, now);
     }
 
     /// Handles the reconciler's list of container links.
     ///
-    /// Removes attachments whose namespace is gone, and those left incomplete by a crash. An incomplete link has no
-    /// carrier, because the interface in the container is brought up last. After a loss of state, such a link may
-    /// belong to a running container, so it stays.
+    /// Removes attachments whose namespace is gone, and those left incomplete by a crash. An
+    /// incomplete link has no carrier, because the interface in the container is brought up last.
+    /// After a loss of state, such a link may belong to a running container, so it stays.
     pub(crate) fn handle_links(
         &mut self,
         links: &[AttachedLink],
@@ -67,22 +85,37 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) {
-        // Adopt unknown links only at startup. An unknown link seen later was just detached and is awaiting removal.
+        // Adopt unknown links only at startup. An unknown link seen later was just detached and is
+        // awaiting removal.
         if !std::mem::replace(&mut self.has_seen_links, true) {
             self.adopt_links(links, addresses, now);
-            let is_unknown = |link: &&AttachedLink| !self.attachments.contains_key(&(&link.port).into());
-            let incomplete =
-                links.iter().filter(is_unknown).filter(|link| stage.has_entries() && !link.carrier);
-            self.changes.gone_links.extend(incomplete.map(|link| link.port.clone()).collect::<Vec<_>>());
+            let is_unknown =
+                |link: &&AttachedLink| !self.attachments.contains_key(&(&link.port).into());
+            let incomplete = links
+                .iter()
+                .filter(is_unknown)
+                .filter(|link| stage.has_entries() && !link.carrier);
+            self.changes
+                .gone_links
+                .extend(incomplete.map(|link| link.port.clone()).collect::<Vec<_>>());
         }
-        let standing: BTreeMap<LinkKey, &AttachedLink> =
-            links.iter().map(|link| ((&link.port).into(), link)).collect();
+        let standing: BTreeMap<LinkKey, &AttachedLink> = links
+            .iter()
+            .map(|link| ((&link.port).into(), link))
+            .collect();
         let mut gone = BTreeSet::new();
         for attachment in self.attachments.values_mut() {
-            if self.connecting.values().any(|(key, _)| *key == attachment.key) {
+            if self
+                .connecting
+                .values()
+                .any(|(key, _)| *key == attachment.key)
+            {
                 continue;
             }
-            if standing.get(&attachment.key).is_some_and(|link| attachment.is_connected || link.carrier) {
+            if standing
+                .get(&attachment.key)
+                .is_some_and(|link| attachment.is_connected || link.carrier)
+            {
                 self.changes.any |= !attachment.is_connected;
                 attachment.is_connected = true;
             } else {
@@ -96,11 +129,22 @@ impl Containers {
     fn adopt_links(&mut self, links: &[AttachedLink], addresses: &mut Addresses, now: Instant) {
         for link in links {
             let key = LinkKey::from(&link.port);
-            if self.connecting.values().any(|(connecting, _)| *connecting == key) {
+            if self
+                .connecting
+                .values()
+                .any(|(connecting, _)| *connecting == key)
+            {
                 continue;
             }
-            if self.attachments.get(&key).is_some_and(|saved| saved.is_replaced_by(link)) {
-                tracing::warn!(id = key.id, "the saved state describes an earlier container with this id");
+            if self
+                .attachments
+                .get(&key)
+                .is_some_and(|saved| saved.is_replaced_by(link))
+            {
+                tracing::warn!(
+                    id = key.id,
+                    "the saved state describes an earlier container with this id"
+                );
                 self.forget(&key, addresses, now);
             }
             // A host veth that is down belongs to a container that was disconnected as a duplicate.
@@ -110,13 +154,21 @@ impl Containers {
         }
     }
 
-    fn adopt(&mut self, key: LinkKey, link: &AttachedLink, addresses: &mut Addresses, now: Instant) {
+    fn adopt(
+        &mut self,
+        key: LinkKey,
+        link: &AttachedLink,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
         let Some(address) = link.address else { return };
-        tracing::warn!(id = key.id, %address, "running container is missing from the saved state; claiming its address");
+        tracing::warn!(id = key.id, %address, "running container is missing from the saved state; \
+                                               claiming its address");
         if !link.plain_spoof_check {
             tracing::warn!(
                 id = key.id,
-                "the container may have other addresses, so anti-spoofing is off until it is attached again"
+                "the container may have other addresses, so anti-spoofing is off until it is \
+                 attached again"
             );
         }
         addresses.adopt(&key.allocation_id(), address, now);

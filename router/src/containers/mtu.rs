@@ -1,4 +1,5 @@
-//! The one MTU of the cluster. An Ethernet segment drops a frame that is larger than its receiver expects.
+//! The one MTU of the cluster. An Ethernet segment drops a frame that is larger than its receiver
+//! expects.
 //!
 //! Every record names the MTU of its router's containers, and how firm that value is:
 //!
@@ -8,8 +9,9 @@
 //! | agreed | is a member | a pinned value, or the smallest agreed one |
 //! | pinned | has containers, or `--mtu` | no other |
 //!
-//! So the founders agree on the smallest of their values, and later hosts inherit it. Where it exceeds a path's MTU, sleeve
-//! fragments. Only an administrator can reconcile two pinned values, so they are a problem.
+//! So the founders agree on the smallest of their values, and later hosts inherit it. Where it
+//! exceeds a path's MTU, sleeve fragments. Only an administrator can reconcile two pinned values,
+//! so they are a problem.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,12 +49,23 @@ impl Schema for ContainerMtu {
     type Wire = wire::ContainerMtu;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { bytes: self.bytes, is_agreed: self.is_agreed, is_pinned: self.is_pinned }
+        Self::Wire {
+            bytes: self.bytes,
+            is_agreed: self.is_agreed,
+            is_pinned: self.is_pinned,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let mtu = Self { bytes: wire.bytes, is_agreed: wire.is_agreed, is_pinned: wire.is_pinned };
-        Mtu::VALID.contains(&mtu.bytes).then_some(mtu).ok_or(Unreadable)
+        let mtu = Self {
+            bytes: wire.bytes,
+            is_agreed: wire.is_agreed,
+            is_pinned: wire.is_pinned,
+        };
+        Mtu::VALID
+            .contains(&mtu.bytes)
+            .then_some(mtu)
+            .ok_or(Unreadable)
     }
 }
 
@@ -67,14 +80,26 @@ impl ClusterMtu {
     /// Starts with the configured MTU, else the `saved` one, else the measured one.
     pub(super) fn new(settings: &Settings, saved: Option<u32>) -> Self {
         let kernel = &settings.kernel;
-        let saved = saved.filter(|saved| !kernel.is_mtu_configured && *saved >= settings.smallest_mtu());
-        let own = ContainerMtu { bytes: saved.unwrap_or(kernel.mtu), is_agreed: false, is_pinned: false };
-        Self { own, peers: BTreeMap::new(), is_published: false }
+        let saved =
+            saved.filter(|saved| !kernel.is_mtu_configured && *saved >= settings.smallest_mtu());
+        let own = ContainerMtu {
+            bytes: saved.unwrap_or(kernel.mtu),
+            is_agreed: false,
+            is_pinned: false,
+        };
+        Self {
+            own,
+            peers: BTreeMap::new(),
+            is_published: false,
+        }
     }
 
     /// Reads a peer's record. Returns whether its entry has changed.
     fn read(&mut self, peer: PeerName, network: &Network) -> bool {
-        let record = network.mesh.record(peer).filter(|_| !network.is_other_cluster(peer));
+        let record = network
+            .mesh
+            .record(peer)
+            .filter(|_| !network.is_other_cluster(peer));
         let Some(entry) = record.and_then(|record| record.entries.get(&()).readable()) else {
             return self.peers.remove(&peer).is_some();
         };
@@ -93,9 +118,13 @@ impl ClusterMtu {
             *pinned.entry(one.bytes).or_default() += 1;
         }
         let is_ours = |bytes: u32| own.is_agreed && bytes == own.bytes;
-        let commonest =
-            pinned.into_iter().max_by_key(|(bytes, hosts)| (is_ours(*bytes), *hosts, Reverse(*bytes)));
-        let firmest = peers().chain([&own]).min_by_key(|one| (!one.is_agreed, one.bytes)).unwrap_or(&own);
+        let commonest = pinned
+            .into_iter()
+            .max_by_key(|(bytes, hosts)| (is_ours(*bytes), *hosts, Reverse(*bytes)));
+        let firmest = peers()
+            .chain([&own])
+            .min_by_key(|one| (!one.is_agreed, one.bytes))
+            .unwrap_or(&own);
         commonest.map_or(firmest.bytes, |(bytes, _)| bytes)
     }
 }
@@ -107,7 +136,12 @@ impl Containers {
     }
 
     /// Follows the records of the `changed` peers, and publishes this router's MTU.
-    pub(crate) fn follow_mtu(&mut self, changed: &BTreeSet<PeerName>, network: &mut Network, now: Instant) {
+    pub(crate) fn follow_mtu(
+        &mut self,
+        changed: &BTreeSet<PeerName>,
+        network: &mut Network,
+        now: Instant,
+    ) {
         let is_member = network.mesh.startup().stage == Stage::Member;
         let is_pinned = self.settings.kernel.is_mtu_configured || !self.attachments.is_empty();
         let mtu = &mut self.mtu;
@@ -128,12 +162,23 @@ impl Containers {
         mtu.own.is_pinned = is_pinned;
         let bytes = mtu.choose(self.settings.smallest_mtu());
         if bytes != mtu.own.bytes {
-            tracing::info!(from = mtu.own.bytes, to = bytes, "the router takes the MTU of its cluster");
+            tracing::info!(
+                from = mtu.own.bytes,
+                to = bytes,
+                "the router takes the MTU of its cluster"
+            );
             self.changes.any = true;
         }
-        mtu.own = ContainerMtu { bytes, is_agreed: is_member, is_pinned };
+        mtu.own = ContainerMtu {
+            bytes,
+            is_agreed: is_member,
+            is_pinned,
+        };
         network.mesh.set(&(), Some(&mtu.own), now);
-        network.forwarding.datapaths.set_mtu(u16::try_from(bytes).unwrap_or(u16::MAX));
+        network
+            .forwarding
+            .datapaths
+            .set_mtu(u16::try_from(bytes).unwrap_or(u16::MAX));
         // A router can get containers before it is a member.
         let saved = (is_member || !self.attachments.is_empty()).then_some(bytes);
         self.edit_host(|host| host.mtu = saved.or(host.mtu));
@@ -149,13 +194,19 @@ impl Containers {
             }
         }
         let problems = others.into_iter().map(|(theirs, peers)| {
-            let mut names = Vec::from_iter(peers.iter().take(NAMED).map(|peer| network.nickname(*peer))).join(", ");
+            let mut names =
+                Vec::from_iter(peers.iter().take(NAMED).map(|peer| network.nickname(*peer)))
+                    .join(", ");
             if peers.len() > NAMED {
                 names = format!("{names} and {} more", peers.len() - NAMED);
             }
-            let text = format!("containers have the MTU {theirs} on {names}, but {ours} here: large packets are lost");
+            let text = format!(
+                "containers have the MTU {theirs} on {names}, but {ours} here: large \
+                 packets are lost"
+            );
             let remedy = format!(
-                "set {} to {} on the hosts that have more, restart their routers, and attach their containers again",
+                "set {} to {} on the hosts that have more, restart their routers, and attach their \
+                 containers again",
                 self.settings.host.setting("mtu"),
                 ours.min(theirs)
             );
@@ -170,25 +221,46 @@ mod tests {
     use super::*;
 
     fn proposed(bytes: u32) -> ContainerMtu {
-        ContainerMtu { bytes, is_agreed: false, is_pinned: false }
+        ContainerMtu {
+            bytes,
+            is_agreed: false,
+            is_pinned: false,
+        }
     }
 
     fn agreed(bytes: u32) -> ContainerMtu {
-        ContainerMtu { is_agreed: true, ..proposed(bytes) }
+        ContainerMtu {
+            is_agreed: true,
+            ..proposed(bytes)
+        }
     }
 
     fn pinned(bytes: u32) -> ContainerMtu {
-        ContainerMtu { is_pinned: true, ..agreed(bytes) }
+        ContainerMtu {
+            is_pinned: true,
+            ..agreed(bytes)
+        }
     }
 
     fn choose(own: ContainerMtu, peers: &[ContainerMtu]) -> u32 {
-        let peers = (1..).map(PeerName::from_u64).zip(peers.iter().copied()).collect();
-        ClusterMtu { own, peers, is_published: true }.choose(1280)
+        let peers = (1..)
+            .map(PeerName::from_u64)
+            .zip(peers.iter().copied())
+            .collect();
+        ClusterMtu {
+            own,
+            peers,
+            is_published: true,
+        }
+        .choose(1280)
     }
 
     #[test]
     fn founders_take_the_smallest_mtu_and_later_hosts_inherit_it() {
-        assert_eq!(choose(proposed(8951), &[proposed(1450), proposed(1430)]), 1430);
+        assert_eq!(
+            choose(proposed(8951), &[proposed(1450), proposed(1430)]),
+            1430
+        );
         assert_eq!(choose(proposed(1450), &[agreed(8951)]), 8951);
         assert_eq!(choose(agreed(8951), &[proposed(1450)]), 8951);
         assert_eq!(choose(agreed(8951), &[agreed(1450)]), 1450);

@@ -1,4 +1,5 @@
-//! Validates the names and labels of the local containers, and publishes them. `index.rs` reads those of all hosts.
+//! Validates the names and labels of the local containers, and publishes them. `index.rs` reads
+//! those of all hosts.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -20,12 +21,13 @@ const LISTED_PORTS: usize = 4096;
 /// The names of one container.
 pub(crate) type Names = BTreeSet<String>;
 
-/// The maximum size, in bytes, of the names and labels that a host gossips. A Compose service has about 500 bytes, so
-/// some 750 fit, and most of the record (1 MiB) is left for its other entries.
+/// The maximum size, in bytes, of the names and labels that a host gossips. A Compose service has
+/// about 500 bytes, so some 750 fit, and most of the record (1 MiB) is left for its other entries.
 const HOST_LIMIT: usize = 384 << 10;
 /// The same for one container.
 const CONTAINER_LIMIT: usize = 48 << 10;
-/// The same with its host ports, each of at most `PORT_SIZE` bytes. A record entry holds at most 64 KiB.
+/// The same with its host ports, each of at most `PORT_SIZE` bytes. A record entry holds at most 64
+/// KiB.
 const ENTRY_LIMIT: usize = 62 << 10;
 const PORT_SIZE: usize = 30;
 /// An upper bound on the bytes that encode the length of a string.
@@ -44,23 +46,39 @@ pub(super) fn usable(mut registration: Registration) -> Registration {
 
 pub(super) fn registered(entries: &RecordEntries, mac: MacAddr) -> Registered {
     let entry: Registered = entries.get(&mac).readable().unwrap_or_default();
-    Registered { registration: usable(entry.registration), ..entry }
+    Registered {
+        registration: usable(entry.registration),
+        ..entry
+    }
 }
 
-/// Validates the container names given in an API call: their number, their syntax, and that they share one namespace.
+/// Validates the container names given in an API call: their number, their syntax, and that they
+/// share one namespace.
 pub(crate) fn checked(names: &[String]) -> Result<Names, ApiError> {
     if names.len() > NAMES_LIMIT {
-        return Err(ApiError::usage(format!("a container can have at most {NAMES_LIMIT} names")));
+        return Err(ApiError::usage(format!(
+            "a container can have at most {NAMES_LIMIT} names"
+        )));
     }
     let malformed = |name: &String| {
-        let shown: String = name.chars().take(80).flat_map(char::escape_default).collect();
+        let shown: String = name
+            .chars()
+            .take(80)
+            .flat_map(char::escape_default)
+            .collect();
         ApiError::usage(format!(
-            "'{shown}' is not a valid container name: use 1 to 63 letters, digits, hyphens and underscores"
+            "'{shown}' is not a valid container name: use 1 to 63 letters, digits, hyphens and \
+             underscores"
         ))
     };
-    let parsed = names.iter().map(|name| parse_full_name(name).ok_or_else(|| malformed(name)));
+    let parsed = names
+        .iter()
+        .map(|name| parse_full_name(name).ok_or_else(|| malformed(name)));
     let names: Names = parsed.collect::<Result<_, _>>()?;
-    match names.iter().find(|name| split_name(name).1 != namespace(&names)) {
+    match names
+        .iter()
+        .find(|name| split_name(name).1 != namespace(&names))
+    {
         Some(name) => Err(ApiError::usage(format!(
             "'{name}' is in another namespace: all names of a container must share one namespace"
         ))),
@@ -73,13 +91,21 @@ pub(crate) fn namespace<'a>(names: impl IntoIterator<Item = &'a String>) -> Opti
     split_name(names.into_iter().next()?).1
 }
 
-/// Returns the names that a router has published for one of its containers, with the aliases in the same form.
+/// Returns the names that a router has published for one of its containers, with the aliases in the
+/// same form.
 pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String> {
-    let Some(entries) = mesh.record_entries(peer) else { return Vec::new() };
-    let names =
-        entries.get::<Container>(&mac).readable().map(|container| container.names).unwrap_or_default();
+    let Some(entries) = mesh.record_entries(peer) else {
+        return Vec::new();
+    };
+    let names = entries
+        .get::<Container>(&mac)
+        .readable()
+        .map(|container| container.names)
+        .unwrap_or_default();
     let aliases = registered(entries, mac).registration.aliases;
-    let aliases = aliases.iter().map(|alias| full_name(alias, namespace(&names)));
+    let aliases = aliases
+        .iter()
+        .map(|alias| full_name(alias, namespace(&names)));
     let mut all = best_name_first(&names);
     all.extend(aliases.filter(|alias| !names.contains(alias)));
     all
@@ -89,9 +115,17 @@ pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String
 pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
     let (fitting, _) = split_at_limits(containers);
     let lists_ports = fitting.iter().map(|one| one.ports().len()).sum::<usize>() <= LISTED_PORTS;
-    mesh.set_all(fitting.iter().map(|container| (container.mac, describe(container, lists_ports))), now);
+    mesh.set_all(
+        fitting
+            .iter()
+            .map(|container| (container.mac, describe(container, lists_ports))),
+        now,
+    );
     let registrations = fitting.iter().filter_map(|container| {
-        Some((container.mac, Registered::of(&container.registration, !containers.can_serve(container))?))
+        Some((
+            container.mac,
+            Registered::of(&container.registration, !containers.can_serve(container))?,
+        ))
     });
     mesh.set_all(registrations, now);
     mesh.set_recovering(containers.lacks_names(), now);
@@ -103,7 +137,11 @@ fn describe(container: &Attachment, lists_ports: bool) -> Container {
     Container {
         names: container.names.clone(),
         id: is_plain.then(|| container.key.id.clone()),
-        labels: if is_plain { container.labels.clone() } else { weft_api::ContainerLabels::new() },
+        labels: if is_plain {
+            container.labels.clone()
+        } else {
+            weft_api::ContainerLabels::new()
+        },
         naming: naming(container, lists_ports && has_room),
     }
 }
@@ -126,11 +164,12 @@ pub(crate) fn unpublished(containers: &Containers) -> impl Iterator<Item = Probl
     split_at_limits(containers).1.into_iter().map(|one| {
         let name = one.name();
         let message = format!(
-            "the names and labels of {name} are too large to gossip: it is not in DNS, and selectors on other hosts \
-             do not match it"
+            "the names and labels of {name} are too large to gossip: it is not in DNS, and \
+             selectors on other hosts do not match it"
         );
         let remedy = format!(
-            "recreate it with fewer labels or names; the limits are {} KiB per container and {} KiB per host",
+            "recreate it with fewer labels or names; the limits are {} KiB per container and {} \
+             KiB per host",
             CONTAINER_LIMIT >> 10,
             HOST_LIMIT >> 10
         );
@@ -138,10 +177,11 @@ pub(crate) fn unpublished(containers: &Containers) -> impl Iterator<Item = Probl
     })
 }
 
-/// Returns the containers whose names and labels fit into the record, and the rest, which are the largest ones.
+/// Returns the containers whose names and labels fit into the record, and the rest, which are the
+/// largest ones.
 ///
-/// A container is published completely or not at all. With only some of its labels, or without its namespace, it could
-/// match a selector that is meant to exclude it.
+/// A container is published completely or not at all. With only some of its labels, or without its
+/// namespace, it could match a selector that is meant to exclude it.
 fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachment>) {
     let mut all: Vec<&Attachment> = containers.iter().collect();
     all.sort_by_cached_key(|one| size(one));
@@ -154,10 +194,20 @@ fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachmen
 
 /// Returns the size of a container's names and labels in the record, in bytes.
 fn size(container: &Attachment) -> usize {
-    let labels = container.labels.iter().flat_map(|(key, value)| [key, value]);
-    let pod = container.pod_name().into_iter().flat_map(|pod| [&pod.namespace, &pod.name]);
+    let labels = container
+        .labels
+        .iter()
+        .flat_map(|(key, value)| [key, value]);
+    let pod = container
+        .pod_name()
+        .into_iter()
+        .flat_map(|pod| [&pod.namespace, &pod.name]);
     let network = container.pod.iter().map(|pod| &pod.network);
-    let aliases = container.registration.aliases.iter().chain(&container.registration.network);
+    let aliases = container
+        .registration
+        .aliases
+        .iter()
+        .chain(&container.registration.network);
     let texts = container
         .names
         .iter()
@@ -176,9 +226,16 @@ mod tests {
 
     #[test]
     fn a_refused_name_is_shown_with_what_is_allowed() {
-        let error = checked(&["web".to_owned(), "web.example.com".to_owned()]).unwrap_err().to_string();
-        assert!(error.contains("'web.example.com'") && error.contains("letters, digits"), "{error}");
-        let error = checked(&["db.bank".to_owned(), "db.shop".to_owned()]).unwrap_err().to_string();
+        let error = checked(&["web".to_owned(), "web.example.com".to_owned()])
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("'web.example.com'") && error.contains("letters, digits"),
+            "{error}"
+        );
+        let error = checked(&["db.bank".to_owned(), "db.shop".to_owned()])
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("another namespace"), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the addresses that return with another MAC address, as they do at each start of a Docker container.
+//! Finds the addresses that return with another MAC address, as they do at each start of a Docker
+//! container.
 //!
 //! The local containers may have cached the old one. The gratuitous ARP of the new container stays
 //! on its own host, and for IPv6 it sends nothing.
@@ -12,7 +13,8 @@ use weft_gossip::PeerName;
 use super::index::{Difference, Listed};
 use crate::peers::network::Network;
 
-/// The most addresses that are remembered. For an older one, a client's cache corrects itself within seconds.
+/// The most addresses that are remembered. For an older one, a client's cache corrects itself
+/// within seconds.
 const LIMIT: usize = 1024;
 
 /// The MAC addresses that the local containers may have cached in vain.
@@ -28,8 +30,17 @@ pub(crate) struct Neighbours {
 impl Neighbours {
     /// Follows a change on any host.
     pub(crate) fn handle_difference(&mut self, difference: &Difference) {
-        self.gone.extend(difference.removed.iter().flat_map(|container| entries(container)));
-        for (address, mac) in difference.added.iter().flat_map(|container| entries(container)) {
+        self.gone.extend(
+            difference
+                .removed
+                .iter()
+                .flat_map(|container| entries(container)),
+        );
+        for (address, mac) in difference
+            .added
+            .iter()
+            .flat_map(|container| entries(container))
+        {
             self.handle_return(address, mac);
         }
     }
@@ -39,7 +50,8 @@ impl Neighbours {
         let bridge = MacAddr::from_peer(peer.as_u64());
         let before = self.bridges.remove(&peer).unwrap_or_default();
         let after = network.bridge(peer).unwrap_or_default().addresses;
-        self.gone.extend(before.difference(&after).map(|address| (*address, bridge)));
+        self.gone
+            .extend(before.difference(&after).map(|address| (*address, bridge)));
         if !after.is_empty() {
             self.bridges.insert(peer, after);
         }
@@ -49,7 +61,9 @@ impl Neighbours {
             IpAddr::V4(address) => Some(MacAddr::from_ip(*address)).filter(|mac| mac != old),
             IpAddr::V6(_) => None,
         });
-        let pods: Vec<_> = derived.filter_map(|mac| Some((mac, network.endpoint(peer, mac)?))).collect();
+        let pods: Vec<_> = derived
+            .filter_map(|mac| Some((mac, network.endpoint(peer, mac)?)))
+            .collect();
         for (mac, pod) in pods {
             for address in pod.addresses {
                 self.handle_return(address, mac);
@@ -58,7 +72,11 @@ impl Neighbours {
     }
 
     fn handle_return(&mut self, address: IpAddr, mac: MacAddr) {
-        if self.gone.iter().any(|(gone, old)| *gone == address && *old != mac) {
+        if self
+            .gone
+            .iter()
+            .any(|(gone, old)| *gone == address && *old != mac)
+        {
             self.corrections.push((address, mac));
         }
         self.gone.retain(|(gone, _)| *gone != address);
@@ -72,5 +90,9 @@ impl Neighbours {
 }
 
 fn entries(container: &Listed) -> impl Iterator<Item = (IpAddr, MacAddr)> {
-    container.named.addresses.iter().map(|address| (*address, container.mac))
+    container
+        .named
+        .addresses
+        .iter()
+        .map(|address| (*address, container.mac))
 }

@@ -7,26 +7,39 @@ use weft_fastpath::nat::{HostPort, PublishedPort, Reserved};
 
 use super::attachments::{Attachment, LinkKey};
 
-/// The maximum number of published ports per container and per host. Each port uses memory and slows down every update.
+/// The maximum number of published ports per container and per host. Each port uses memory and
+/// slows down every update.
 const CONTAINER_LIMIT: usize = 2048;
 const HOST_LIMIT: usize = 16_384;
 
 /// Parses the ports of a request, ignoring exact duplicates.
 pub(super) fn parse(texts: &[String], reserved: &Reserved) -> Result<Vec<PublishedPort>, ApiError> {
     if texts.len() > CONTAINER_LIMIT {
-        let text =
-            format!("too many published ports ({}): a container may have {CONTAINER_LIMIT}", texts.len());
+        let text = format!(
+            "too many published ports ({}): a container may have {CONTAINER_LIMIT}",
+            texts.len()
+        );
         return Err(ApiError::usage(text));
     }
     let mut ports: Vec<PublishedPort> = Vec::new();
     for text in texts {
-        let reject = |why: &str| ApiError::usage(format!("port {text:.70} cannot be published: {why}"));
+        let reject =
+            |why: &str| ApiError::usage(format!("port {text:.70} cannot be published: {why}"));
         let new: PublishedPort = text.parse().map_err(reject)?;
-        // Port 53 may be published on the wildcard address: the router's DNS server binds only one address.
-        if reserved.mesh.iter().chain(&reserved.local).any(|own| own.covers(&new.host)) {
+        // Port 53 may be published on the wildcard address: the router's DNS server binds only one
+        // address.
+        if reserved
+            .mesh
+            .iter()
+            .chain(&reserved.local)
+            .any(|own| own.covers(&new.host))
+        {
             return Err(reject("the router uses it; choose another port"));
         }
-        if ports.iter().any(|known| known.host.overlaps(&new.host) && known.container != new.container) {
+        if ports
+            .iter()
+            .any(|known| known.host.overlaps(&new.host) && known.container != new.container)
+        {
             return Err(reject("it is already mapped to another container port"));
         }
         if !ports.contains(&new) {
@@ -36,8 +49,9 @@ pub(super) fn parse(texts: &[String], reserved: &Reserved) -> Result<Vec<Publish
     Ok(ports)
 }
 
-/// Returns the `wanted` ports that this interface may publish, or fails if another container publishes one of them.
-/// The runtime requests the same ports for every interface of a container, but only the first interface gets them.
+/// Returns the `wanted` ports that this interface may publish, or fails if another container
+/// publishes one of them. The runtime requests the same ports for every interface of a container,
+/// but only the first interface gets them.
 pub(super) fn claim<'a>(
     key: &LinkKey,
     wanted: &[PublishedPort],
@@ -46,7 +60,10 @@ pub(super) fn claim<'a>(
     let mut taken: BTreeMap<u16, Vec<(HostPort, &str)>> = BTreeMap::new();
     for owner in attachments.filter(|owner| owner.key != *key) {
         for PublishedPort { host, .. } in owner.ports() {
-            taken.entry(host.port).or_default().push((*host, &owner.key.id));
+            taken
+                .entry(host.port)
+                .or_default()
+                .push((*host, &owner.key.id));
         }
     }
     if taken.values().map(Vec::len).sum::<usize>() + wanted.len() > HOST_LIMIT {
@@ -56,7 +73,12 @@ pub(super) fn claim<'a>(
     }
     let mut granted = Vec::new();
     for port in wanted {
-        match taken.get(&port.host.port).into_iter().flatten().find(|(other, _)| other.overlaps(&port.host)) {
+        match taken
+            .get(&port.host.port)
+            .into_iter()
+            .flatten()
+            .find(|(other, _)| other.overlaps(&port.host))
+        {
             None => granted.push(*port),
             Some((_, owner)) if *owner == key.id => {}
             Some((other, owner)) => {

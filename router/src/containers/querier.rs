@@ -1,12 +1,14 @@
-//! Tracks the multicast groups that the local containers and the host have joined, so that other sites send only those.
+//! Tracks the multicast groups that the local containers and the host have joined, so that other
+//! sites send only those.
 //!
 //! ```text
 //!  report ──► member ──(leave)──► queried again ──(no answer in 2 s)──► forgotten
 //!               └──(has answered a query, and then misses two)───────► forgotten
 //! ```
 //!
-//! Every doubt is settled in favour of delivery. The host wants all groups until its first queries are answered, after
-//! it has lost reports, and beyond [`GROUP_LIMIT`]. A member whose own firewall drops queries stays until it leaves.
+//! Every doubt is settled in favour of delivery. The host wants all groups until its first queries
+//! are answered, after it has lost reports, and beyond [`GROUP_LIMIT`]. A member whose own firewall
+//! drops queries stays until it leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -18,7 +20,8 @@ use weft_sleeve::dataplane::is_always_flooded;
 
 /// The most groups that a router announces, and that it tracks for one port.
 const GROUP_LIMIT: usize = 1024;
-/// How long reports are collected before the result is updated. It limits the rate of record updates.
+/// How long reports are collected before the result is updated. It limits the rate of record
+/// updates.
 const COLLECT: Duration = Duration::from_millis(100);
 /// The interval between queries after a change. It then quadruples, up to [`QUERY_INTERVAL`].
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +30,8 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(60);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Two query intervals, and the ten seconds within which IGMPv1 answers.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(135);
-/// A member repeats its join within ten seconds (RFC 2236, section 8.10). A report after a longer pause is an answer.
+/// A member repeats its join within ten seconds (RFC 2236, section 8.10). A report after a longer
+/// pause is an answer.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The group of all routers. It also stands for the groups of a port beyond the limit.
@@ -68,14 +72,22 @@ struct Membership {
 
 impl Querier {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { ports: BTreeMap::new(), incomplete_until: Some(now + ANSWER_TIMEOUT), due: Some(now) }
+        Self {
+            ports: BTreeMap::new(),
+            incomplete_until: Some(now + ANSWER_TIMEOUT),
+            due: Some(now),
+        }
     }
 
     /// Replaces the ports. A new one is queried at once.
     pub(crate) fn set_ports(&mut self, macs: &BTreeSet<MacAddr>, now: Instant) {
         self.ports.retain(|mac, _| macs.contains(mac));
         for mac in macs {
-            let new = || Port { groups: BTreeMap::new(), query_at: now, interval: FIRST_INTERVAL };
+            let new = || Port {
+                groups: BTreeMap::new(),
+                query_at: now,
+                interval: FIRST_INTERVAL,
+            };
             self.ports.entry(*mac).or_insert_with(new);
         }
         self.due = Some(now);
@@ -83,7 +95,9 @@ impl Querier {
 
     /// Handles a report. Those from other hosts are ignored.
     pub(crate) fn handle_report(&mut self, report: &Report, now: Instant) {
-        let Some(port) = self.ports.get_mut(&report.sender) else { return };
+        let Some(port) = self.ports.get_mut(&report.sender) else {
+            return;
+        };
         let matters = |group: &IpAddr| !is_always_flooded(*group) || ROUTER_GROUPS.contains(group);
         for (group, interest) in report.groups.iter().filter(|(group, _)| matters(group)) {
             match interest {
@@ -94,8 +108,8 @@ impl Querier {
         }
     }
 
-    /// Handles the loss of reports. It waits for the regular queries, because asking all ports at once could cause the
-    /// next loss.
+    /// Handles the loss of reports. It waits for the regular queries, because asking all ports at
+    /// once could cause the next loss.
     pub(crate) fn handle_loss(&mut self, now: Instant) {
         self.incomplete_until = Some(now + QUERY_INTERVAL + ANSWER_TIMEOUT);
         self.due = Some(now);
@@ -105,23 +119,31 @@ impl Querier {
         self.due
     }
 
-    /// Expires memberships, and returns the ports to query now. [`Self::wanted`] may have changed afterwards.
+    /// Expires memberships, and returns the ports to query now. [`Self::wanted`] may have changed
+    /// afterwards.
     pub(crate) fn handle_timeout(&mut self, now: Instant) -> Vec<MacAddr> {
         self.incomplete_until.take_if(|until| *until <= now);
         let mut queried = Vec::new();
         for (mac, port) in &mut self.ports {
-            port.groups.retain(|_, member| member.expiry().is_none_or(|expiry| expiry > now));
+            port.groups
+                .retain(|_, member| member.expiry().is_none_or(|expiry| expiry > now));
             if port.query_at <= now {
                 port.query_at = now + port.interval;
                 port.interval = QUERY_INTERVAL.min(4 * port.interval);
                 queried.push(*mac);
             }
         }
-        let expiries =
-            self.ports.values().flat_map(|port| port.groups.values()).filter_map(Membership::expiry);
+        let expiries = self
+            .ports
+            .values()
+            .flat_map(|port| port.groups.values())
+            .filter_map(Membership::expiry);
         let queries = self.ports.values().map(|port| port.query_at);
-        self.due =
-            expiries.chain(queries).chain(self.incomplete_until).min().map(|due| due.max(now + COLLECT));
+        self.due = expiries
+            .chain(queries)
+            .chain(self.incomplete_until)
+            .min()
+            .map(|due| due.max(now + COLLECT));
         queried
     }
 
@@ -143,18 +165,39 @@ impl Port {
         let fits = self.groups.len() < GROUP_LIMIT || self.groups.contains_key(&group);
         let group = if fits { group } else { ALL_ROUTERS };
         let has_answered = self.groups.get(&group).is_some_and(|before| {
-            before.is_confirmed || (before.leaves_at.is_none() && now > before.heard_at + REPEAT_TIMEOUT)
+            before.is_confirmed
+                || (before.leaves_at.is_none() && now > before.heard_at + REPEAT_TIMEOUT)
         });
         let is_confirmed = has_answered || interest == Interest::Confirmed;
-        if self.groups.insert(group, Membership { heard_at: now, is_confirmed, leaves_at: None }).is_none() {
+        if self
+            .groups
+            .insert(
+                group,
+                Membership {
+                    heard_at: now,
+                    is_confirmed,
+                    leaves_at: None,
+                },
+            )
+            .is_none()
+        {
             self.query_by(now + FIRST_INTERVAL);
         }
     }
 
-    /// Asks the port again, because it may still want another source of the group, or other groups beyond the limit.
+    /// Asks the port again, because it may still want another source of the group, or other groups
+    /// beyond the limit.
     fn leave(&mut self, group: IpAddr, now: Instant) {
-        let group = if self.groups.contains_key(&group) { group } else { ALL_ROUTERS };
-        if let Some(member) = self.groups.get_mut(&group).filter(|member| member.leaves_at.is_none()) {
+        let group = if self.groups.contains_key(&group) {
+            group
+        } else {
+            ALL_ROUTERS
+        };
+        if let Some(member) = self
+            .groups
+            .get_mut(&group)
+            .filter(|member| member.leaves_at.is_none())
+        {
             member.leaves_at = Some(now + ANSWER_TIMEOUT);
             self.query_by(now);
         }
@@ -168,7 +211,9 @@ impl Port {
 
 impl Membership {
     fn expiry(&self) -> Option<Instant> {
-        self.leaves_at.or(self.is_confirmed.then(|| self.heard_at + MEMBERSHIP_TIMEOUT))
+        self.leaves_at.or(self
+            .is_confirmed
+            .then(|| self.heard_at + MEMBERSHIP_TIMEOUT))
     }
 }
 

@@ -18,14 +18,17 @@ pub struct Receivers {
 }
 
 impl Containers {
-    /// Returns the host, and the containers whose ports are open. Those without a spoof check get all groups anyway.
+    /// Returns the host, and the containers whose ports are open. Those without a spoof check get
+    /// all groups anyway.
     pub(crate) fn receivers(&self) -> Receivers {
         let checked = self.connected().filter(|one| one.spoof_check);
         let ports = checked.filter_map(|one| Some((one.mac, one.key.host_veth(&self.settings)?)));
         Receivers {
             bridge: self.settings.kernel.bridge.clone(),
             host: self.settings.bridge_mac(),
-            containers: ports.filter(|(_, host_veth)| !self.closed.contains(host_veth)).collect(),
+            containers: ports
+                .filter(|(_, host_veth)| !self.closed.contains(host_veth))
+                .collect(),
         }
     }
 }

@@ -1,8 +1,10 @@
-//! Gives running containers their identity back after the state was lost, or restored from an older copy.
+//! Gives running containers their identity back after the state was lost, or restored from an older
+//! copy.
 //!
-//! The host veth has a container's id, its first address and the time of its lease. A former record that lists the same
-//! lease describes the same container, and has the rest. The later names win, so records may arrive in any order and at
-//! any time, and one that is older than the state changes nothing.
+//! The host veth has a container's id, its first address and the time of its lease. A former record
+//! that lists the same lease describes the same container, and has the rest. The later names win,
+//! so records may arrive in any order and at any time, and one that is older than the state changes
+//! nothing.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -25,12 +27,18 @@ impl Containers {
     }
 
     /// Takes the later names from a record of an earlier run of this router.
-    pub(crate) fn recover_names(&mut self, former: &RecordEntries, addresses: &mut Addresses, now: Instant) {
+    pub(crate) fn recover_names(
+        &mut self,
+        former: &RecordEntries,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
         self.recover(former, |_| true, addresses, now);
     }
 
-    /// Looks for lost names in the record of this host's former identity, if that has `changed`. Any member can copy a
-    /// lease, so the record must be of the router that has set up the bridge. It never replaces known names.
+    /// Looks for lost names in the record of this host's former identity, if that has `changed`.
+    /// Any member can copy a lease, so the record must be of the router that has set up the bridge.
+    /// It never replaces known names.
     pub(crate) fn recover_names_of_former_peer(
         &mut self,
         changed: &BTreeSet<PeerName>,
@@ -41,7 +49,9 @@ impl Containers {
         let former = changed
             .iter()
             .filter(|peer| Some(MacAddr::from_peer(peer.as_u64())) == self.host.former_bridge_mac);
-        if let Some(record) = former.filter(|peer| !mesh.reaches(**peer)).find_map(|peer| mesh.record(*peer))
+        if let Some(record) = former
+            .filter(|peer| !mesh.reaches(**peer))
+            .find_map(|peer| mesh.record(*peer))
         {
             self.recover(&record.entries, Attachment::is_adopted, addresses, now);
         }
@@ -57,17 +67,26 @@ impl Containers {
         let mut restored = Vec::new();
         for attachment in self.attachments.values_mut().filter(|one| may_change(one)) {
             let found = Former::find(record, attachment);
-            let Some(former) = found.filter(|former| Some(former.naming.at) > attachment.named_at) else {
+            let Some(former) = found.filter(|former| Some(former.naming.at) > attachment.named_at)
+            else {
                 continue;
             };
             if attachment.is_adopted() {
                 former.restore_link(attachment);
                 restored.push(attachment.key.clone());
                 let id = attachment.key.allocation_id();
-                attachment.addresses.iter().skip(1).for_each(|net| addresses.adopt(&id, net.addr(), now));
+                attachment
+                    .addresses
+                    .iter()
+                    .skip(1)
+                    .for_each(|net| addresses.adopt(&id, net.addr(), now));
             }
             former.restore_names(attachment);
-            tracing::info!(id = attachment.key.id, name = attachment.name(), "recovered a container's names");
+            tracing::info!(
+                id = attachment.key.id,
+                name = attachment.name(),
+                "recovered a container's names"
+            );
             self.changes.any = true;
         }
         restored.iter().for_each(|key| self.claim_ports(key));
@@ -75,9 +94,15 @@ impl Containers {
 
     /// Withdraws a recovered pod's host ports if a later pod has published one of them.
     fn claim_ports(&mut self, key: &LinkKey) {
-        let Err(error) = published::claim(key, self.attachments[key].ports(), self.iter()) else { return };
+        let Err(error) = published::claim(key, self.attachments[key].ports(), self.iter()) else {
+            return;
+        };
         tracing::warn!(id = key.id, %error, "cannot publish a recovered pod's host ports");
-        if let Some(pod) = self.attachments.get_mut(key).and_then(|one| one.pod.as_mut()) {
+        if let Some(pod) = self
+            .attachments
+            .get_mut(key)
+            .and_then(|one| one.pod.as_mut())
+        {
             pod.ports.clear();
         }
     }
@@ -96,18 +121,36 @@ impl<'a> Former<'a> {
     /// Finds the container that had the same first address, leased at the same time.
     fn find(record: &'a RecordEntries, attachment: &Attachment) -> Option<Self> {
         let address = attachment.addresses.first()?.addr();
-        record.get::<Lease>(&address).readable().filter(|lease| lease.since == attachment.since)?;
+        record
+            .get::<Lease>(&address)
+            .readable()
+            .filter(|lease| lease.since == attachment.since)?;
         let is_same = |(_, container): &(MacAddr, Container)| {
-            let first = container.naming.as_ref().and_then(|naming| naming.addresses.first());
+            let first = container
+                .naming
+                .as_ref()
+                .and_then(|naming| naming.addresses.first());
             first.is_some_and(|first| first.addr() == address)
         };
-        let by_mac = record.get(&attachment.mac).readable().map(|container| (attachment.mac, container));
-        let (mac, container) = by_mac.filter(is_same).or_else(|| record.readable().find(is_same))?;
+        let by_mac = record
+            .get(&attachment.mac)
+            .readable()
+            .map(|container| (attachment.mac, container));
+        let (mac, container) = by_mac
+            .filter(is_same)
+            .or_else(|| record.readable().find(is_same))?;
         let names = names::checked(&Vec::from_iter(container.names)).ok()?;
-        Some(Self { record, mac, naming: container.naming?, names, labels: container.labels })
+        Some(Self {
+            record,
+            mac,
+            naming: container.naming?,
+            names,
+            labels: container.labels,
+        })
     }
 
-    /// Restores what the host veth does not show. One with a spoof check shows the MAC and all addresses.
+    /// Restores what the host veth does not show. One with a spoof check shows the MAC and all
+    /// addresses.
     fn restore_link(&self, attachment: &mut Attachment) {
         if !attachment.spoof_check {
             attachment.mac = self.mac;

@@ -21,8 +21,8 @@ type Route = (Ipv4Net, Option<Ipv4Addr>);
 /// The validated arguments of an attach call.
 #[derive(Debug, Default)]
 pub(crate) struct AttachRequest {
-    /// The requested attachment. If `addresses` is empty, one is allocated; if `names` or `labels` is empty, the
-    /// current ones are kept.
+    /// The requested attachment. If `addresses` is empty, one is allocated; if `names` or `labels`
+    /// is empty, the current ones are kept.
     pub(crate) attachment: Attachment,
     /// See [`CniAdd::pod_uid`].
     pub(crate) pod_uid: Option<String>,
@@ -44,7 +44,10 @@ impl AttachRequest {
     /// Checks the arguments of `weft attach`.
     pub(crate) fn container(attach: &Attach, settings: &Settings) -> Result<Self, ApiError> {
         let attachment = Attachment {
-            key: LinkKey { id: attach.id(), ifname: attach.ifname.clone() },
+            key: LinkKey {
+                id: attach.id(),
+                ifname: attach.ifname.clone(),
+            },
             netns: attach.netns.clone(),
             addresses: addresses(&attach.addresses, settings)?,
             names: names::checked(&attach.names)?,
@@ -55,7 +58,9 @@ impl AttachRequest {
         };
         Ok(Self {
             attachment,
-            default_names: weft_api::default_name(attach.netns.as_ref()).into_iter().collect(),
+            default_names: weft_api::default_name(attach.netns.as_ref())
+                .into_iter()
+                .collect(),
             ..Self::default()
         })
     }
@@ -64,7 +69,11 @@ impl AttachRequest {
     pub(crate) fn pod(add: &CniAdd, mtu: u32, settings: &Settings) -> Result<Self, ApiError> {
         let pod = checked_options(add, mtu, settings)?;
         let namespace = add.pod.as_ref().map(|pod| pod.namespace.as_str());
-        let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, namespace)).collect();
+        let names: Vec<String> = add
+            .names
+            .iter()
+            .map(|name| weft_api::full_name(name, namespace))
+            .collect();
         let attachment = Attachment {
             key: add.name.clone().into(),
             netns: add.netns.clone(),
@@ -75,7 +84,11 @@ impl AttachRequest {
             pod: Some(pod),
             ..Attachment::default()
         };
-        let routes = add.routes.as_ref().map(|routes| routes.iter().map(route).collect()).transpose()?;
+        let routes = add
+            .routes
+            .as_ref()
+            .map(|routes| routes.iter().map(route).collect())
+            .transpose()?;
         Ok(Self {
             attachment,
             pod_uid: add.pod_uid.clone(),
@@ -94,19 +107,22 @@ impl AttachRequest {
         self.attachment.addresses.is_empty() && self.within.is_none()
     }
 
-    /// Whether this request needs the host to have a bridge address: it publishes ports or has a route with no gateway.
+    /// Whether this request needs the host to have a bridge address: it publishes ports or has a
+    /// route with no gateway.
     pub(super) fn needs_host_address(&self) -> bool {
         !self.attachment.ports().is_empty()
             || self.gateway.is_none() && self.routes.iter().any(|(_, by)| by.is_none())
     }
 
-    /// Completes a repeated attach request with values from the existing attachment. Fails if they conflict.
+    /// Completes a repeated attach request with values from the existing attachment. Fails if they
+    /// conflict.
     pub(super) fn complete_from(&mut self, known: &Attachment) -> Result<(), ApiError> {
         let again = &mut self.attachment;
         let id = &known.key.id;
         if let Some(address) = known.conflicts.first() {
             let text = format!(
-                "{address} of {id} is a duplicate of an older lease on another host: detach {id} and attach it again"
+                "{address} of {id} is a duplicate of an older lease on another host: detach {id} \
+                 and attach it again"
             );
             return Err(ApiError::failed(text));
         }
@@ -121,7 +137,11 @@ impl AttachRequest {
         again.named_at = known.named_at;
         again.registration.clone_from(&known.registration);
         if again.names.is_empty() {
-            again.names.clone_from(if known.is_adopted() { &self.default_names } else { &known.names });
+            again.names.clone_from(if known.is_adopted() {
+                &self.default_names
+            } else {
+                &known.names
+            });
         }
         if again.labels.is_empty() {
             again.labels.clone_from(&known.labels);
@@ -131,7 +151,8 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Returns the link for the reconciler to create. The attachment must have its addresses already.
+    /// Returns the link for the reconciler to create. The attachment must have its addresses
+    /// already.
     pub(super) fn link(
         &self,
         host: &HostState,
@@ -141,13 +162,17 @@ impl AttachRequest {
     ) -> ContainerLink {
         let attachment = &self.attachment;
         let port = attachment.bridge_port(mtu);
-        let host_address =
-            attachment.addresses.first().and_then(|net| host.address_in(*net)).or(host.gateway());
+        let host_address = attachment
+            .addresses
+            .first()
+            .and_then(|net| host.address_in(*net))
+            .or(host.gateway());
         let (mut default_routes, mut routes) = (Vec::new(), Vec::new());
         if self.is_cni {
-            // Add only the requested routes, because every route is reported to the runtime. A pod needs no route to
-            // the DNS server, which it reaches through its gateway.
-            let is_on_link = |by: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(by));
+            // Add only the requested routes, because every route is reported to the runtime. A pod
+            // needs no route to the DNS server, which it reaches through its gateway.
+            let is_on_link =
+                |by: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(by));
             let usual = self.gateway.or(host_address).filter(is_on_link);
             for &(net, by) in &self.routes {
                 match net.prefix_len() {
@@ -181,23 +206,35 @@ impl AttachRequest {
             return settings.addresses_reply(&self.attachment.addresses);
         }
         let gateways = || link.default_routes.iter().filter_map(|(_, by)| *by);
-        let gateway = self.gateway.map(IpAddr::V4).or(gateways().find(IpAddr::is_ipv4));
+        let gateway = self
+            .gateway
+            .map(IpAddr::V4)
+            .or(gateways().find(IpAddr::is_ipv4));
         Response::CniAttached(Box::new(CniAttached {
             bridge: settings.kernel.bridge.to_string(),
             bridge_mac: settings.bridge_mac().to_string(),
             host_interface: self.attachment.key.host_veth(settings).unwrap_or_default(),
-            host_mac: link.host_mac().map(|mac| mac.to_string()).unwrap_or_default(),
+            host_mac: link
+                .host_mac()
+                .map(|mac| mac.to_string())
+                .unwrap_or_default(),
             mac: link.mac.to_string(),
             mtu: link.mtu,
             addresses: link.addresses.clone(),
             gateway,
             gateway6: gateways().find(IpAddr::is_ipv6),
-            routes: link.default_routes.iter().chain(&link.routes).map(cni_route).collect(),
+            routes: link
+                .default_routes
+                .iter()
+                .chain(&link.routes)
+                .map(cni_route)
+                .collect(),
         }))
     }
 }
 
-/// Returns the IPv4 default route via `gateway`, plus an IPv6 default route if the gateway has an IPv6 address.
+/// Returns the IPv4 default route via `gateway`, plus an IPv6 default route if the gateway has an
+/// IPv6 address.
 fn default_routes_by(gateway: Option<Ipv4Addr>, settings: &Settings) -> Vec<ContainerRoute> {
     let mut routes = vec![(Ipv4Net::default().into(), gateway.map(IpAddr::V4))];
     let gateway6 = gateway.and_then(|gateway| settings.ipv6?.of(gateway.into()));
@@ -206,10 +243,14 @@ fn default_routes_by(gateway: Option<Ipv4Addr>, settings: &Settings) -> Vec<Cont
 }
 
 fn cni_route((net, by): &ContainerRoute) -> CniRoute {
-    CniRoute { dst: net.to_string(), gw: by.map(|by| by.to_string()) }
+    CniRoute {
+        dst: net.to_string(),
+        gw: by.map(|by| by.to_string()),
+    }
 }
 
-/// Validates a pod's bridge, MTU and published ports. A pod name that is invalid in Kubernetes is dropped.
+/// Validates a pod's bridge, MTU and published ports. A pod name that is invalid in Kubernetes is
+/// dropped.
 fn checked_options(add: &CniAdd, largest: u32, settings: &Settings) -> Result<Pod, ApiError> {
     let kernel = &settings.kernel;
     let own = kernel.bridge.as_str();
@@ -220,10 +261,16 @@ fn checked_options(add: &CniAdd, largest: u32, settings: &Settings) -> Result<Po
     }
     let smallest = settings.smallest_mtu();
     if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=largest).contains(mtu)) {
-        return Err(ApiError::usage(format!("mtu {mtu} is not between {smallest} and {}", largest)));
+        return Err(ApiError::usage(format!(
+            "mtu {mtu} is not between {smallest} and {}",
+            largest
+        )));
     }
-    let is_valid =
-        |pod: &PodName| [&pod.namespace, &pod.name].iter().all(|part| (1..=NAME_LIMIT).contains(&part.len()));
+    let is_valid = |pod: &PodName| {
+        [&pod.namespace, &pod.name]
+            .iter()
+            .all(|part| (1..=NAME_LIMIT).contains(&part.len()))
+    };
     Ok(Pod {
         network: add.network.clone(),
         name: add.pod.clone().filter(is_valid),

@@ -1,8 +1,10 @@
-//! Static IPs: a pod keeps the address of the pod that it replaces, even if that pod ran on another node.
+//! Static IPs: a pod keeps the address of the pod that it replaces, even if that pod ran on another
+//! node.
 //!
-//! When the first pod with a given name is attached, its router publishes a [`Reservation`]. From then on no allocator
-//! hands out that address. The router of a replacement pod claims the address from the peer that owns it, like any
-//! explicitly requested address, so the address is never in use twice.
+//! When the first pod with a given name is attached, its router publishes a [`Reservation`]. From
+//! then on no allocator hands out that address. The router of a replacement pod claims the address
+//! from the peer that owns it, like any explicitly requested address, so the address is never in
+//! use twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -17,8 +19,8 @@ use super::entries::Reservation;
 use crate::api::Failure;
 use crate::peers::addresses::Addresses;
 
-/// How long a pod waits for its reserved address before it gets a new one, since the node that holds the address may
-/// never return. A pod with a strict reservation waits indefinitely.
+/// How long a pod waits for its reserved address before it gets a new one, since the node that
+/// holds the address may never return. A pod with a strict reservation waits indefinitely.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before a rejected claim is retried. Each claim is gossiped to all routers.
 const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -41,14 +43,19 @@ pub(crate) struct Reservations {
     /// The cluster id and the pods that want a static IP, as last reported by `weft-kube`.
     cluster: String,
     pods: BTreeMap<String, FixedAddress>,
-    /// `waits` holds the local pods that are waiting for their reserved address. `unused` records when each reservation
-    /// was left without a pod. Both are keyed by reservation name.
+    /// `waits` holds the local pods that are waiting for their reserved address. `unused` records
+    /// when each reservation was left without a pod. Both are keyed by reservation name.
     waits: BTreeMap<String, Wait>,
     unused: BTreeMap<String, Instant>,
 }
 
 impl Reservations {
-    pub(crate) fn new(range: Option<Ipv4Net>, mesh: &Mesh, addresses: &mut Addresses, now: Instant) -> Self {
+    pub(crate) fn new(
+        range: Option<Ipv4Net>,
+        mesh: &Mesh,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) -> Self {
         let mut reservations = Self {
             range,
             all: BTreeMap::new(),
@@ -63,16 +70,24 @@ impl Reservations {
 
     /// Reloads the reservations from the cluster entries, ignoring those outside the range.
     pub(crate) fn read(&mut self, mesh: &Mesh, addresses: &mut Addresses, now: Instant) {
-        let (Some(range), Some(allocator)) = (self.range, &mut addresses.allocator) else { return };
+        let (Some(range), Some(allocator)) = (self.range, &mut addresses.allocator) else {
+            return;
+        };
         let entries = mesh.cluster_entries();
-        self.all = entries.readable().filter(|(address, _)| range.contains(address)).collect();
+        self.all = entries
+            .readable()
+            .filter(|(address, _)| range.contains(address))
+            .collect();
         // An unreadable reservation keeps its address too.
-        let written = entries.of_kind(Reservation::KIND).filter(|entry| !entry.is_tombstone());
+        let written = entries
+            .of_kind(Reservation::KIND)
+            .filter(|entry| !entry.is_tombstone());
         let reserved = written.filter_map(ClusterEntry::id::<Reservation>);
         allocator.set_reserved(reserved.filter(|address| range.contains(address)), now);
     }
 
-    /// Stores the pod list that `weft-kube` sends at least once a minute, and deletes expired reservations.
+    /// Stores the pod list that `weft-kube` sends at least once a minute, and deletes expired
+    /// reservations.
     pub(crate) fn set_pods(&mut self, pods: &PodAddresses, mesh: &mut Mesh, now: Instant) {
         (self.cluster, self.pods) = (pods.cluster.clone(), pods.fixed.clone());
         let used: BTreeSet<&String> = pods.fixed.values().map(|fixed| &fixed.name).collect();
@@ -98,15 +113,16 @@ impl Reservations {
         self.pods.contains_key(pod)
     }
 
-    /// Returns the addresses reserved under `name`. There can be several if a pod with that name ran on both sides of a
-    /// network partition.
+    /// Returns the addresses reserved under `name`. There can be several if a pod with that name
+    /// ran on both sides of a network partition.
     fn named(&self, name: &str) -> impl Iterator<Item = Ipv4Addr> {
         let all = self.all.iter();
         all.filter(move |(_, one)| one.name == name && one.cluster == self.cluster)
             .map(|(address, _)| *address)
     }
 
-    /// Claims a pod's reserved address under the allocation `id`. Returns `None` if the pod should get a new address.
+    /// Claims a pod's reserved address under the allocation `id`. Returns `None` if the pod should
+    /// get a new address.
     pub(crate) fn claim(
         &mut self,
         pod: &str,
@@ -114,10 +130,21 @@ impl Reservations {
         addresses: &mut Addresses,
         now: Instant,
     ) -> Result<Option<Ipv4Addr>, Failure> {
-        let Some(fixed) = self.pods.get(pod) else { return Ok(None) };
-        let Some(address) = self.named(&fixed.name).next() else { return Ok(None) };
-        let wait = self.waits.entry(fixed.name.clone()).or_insert(Wait { since: now, refused: None });
-        let error = match wait.refused.clone().filter(|(at, _)| now < *at + CLAIM_RETRY_DELAY) {
+        let Some(fixed) = self.pods.get(pod) else {
+            return Ok(None);
+        };
+        let Some(address) = self.named(&fixed.name).next() else {
+            return Ok(None);
+        };
+        let wait = self.waits.entry(fixed.name.clone()).or_insert(Wait {
+            since: now,
+            refused: None,
+        });
+        let error = match wait
+            .refused
+            .clone()
+            .filter(|(at, _)| now < *at + CLAIM_RETRY_DELAY)
+        {
             Some((_, error)) => error,
             None => {
                 let Err(error) = addresses.allocator()?.claim(id, &[address], now) else {
@@ -132,13 +159,16 @@ impl Reservations {
                 "the static IP {address} of pod {pod} is not free: {error}"
             )));
         }
-        tracing::warn!(pod, %address, %error, "the pod's static IP is still unavailable; allocating a new address");
+        tracing::warn!(pod, %address, %error, "the pod's static IP is still unavailable; \
+                                               allocating a new address");
         Ok(None)
     }
 
     /// Reserves the address of a pod that wants a static IP, and deletes its other reservations.
     pub(crate) fn reserve(&mut self, pod: &str, address: Ipv4Addr, mesh: &mut Mesh, now: Instant) {
-        let Some((range, FixedAddress { name, .. })) = self.range.zip(self.pods.get(pod)) else { return };
+        let Some((range, FixedAddress { name, .. })) = self.range.zip(self.pods.get(pod)) else {
+            return;
+        };
         self.waits.remove(name);
         for other in self.named(name).filter(|other| *other != address) {
             set_reservation(other, None, mesh, now);
@@ -154,14 +184,22 @@ impl Reservations {
         }
         set_reservation(
             address,
-            Some(&Reservation { cluster: self.cluster.clone(), name: name.clone() }),
+            Some(&Reservation {
+                cluster: self.cluster.clone(),
+                name: name.clone(),
+            }),
             mesh,
             now,
         );
     }
 }
 
-fn set_reservation(address: Ipv4Addr, reservation: Option<&Reservation>, mesh: &mut Mesh, now: Instant) {
+fn set_reservation(
+    address: Ipv4Addr,
+    reservation: Option<&Reservation>,
+    mesh: &mut Mesh,
+    now: Instant,
+) {
     if let Err(reason) = mesh.set_cluster_entry(ClusterEntry::new(&address, reservation), now) {
         tracing::warn!(%address, %reason, "failed to update a static IP reservation");
     }

@@ -32,25 +32,62 @@ impl Schema for Container {
 }
 
 /// The states of health, in the order of their numbers.
-const HEALTH: [Health; 5] =
-    [Health::Ready, Health::Starting, Health::Unhealthy, Health::Paused, Health::Stopping];
+const HEALTH: [Health; 5] = [
+    Health::Ready,
+    Health::Starting,
+    Health::Unhealthy,
+    Health::Paused,
+    Health::Stopping,
+];
 
 impl Schema for Registered {
     type Wire = wire::Registration;
 
     fn to_wire(&self) -> Self::Wire {
-        let Registration { aliases, network, network_only, health, is_internal } = self.registration.clone();
-        let number = HEALTH.into_iter().zip(0..).find(|(known, _)| *known == health);
+        let Registration {
+            aliases,
+            network,
+            network_only,
+            health,
+            is_internal,
+        } = self.registration.clone();
+        let number = HEALTH
+            .into_iter()
+            .zip(0..)
+            .find(|(known, _)| *known == health);
         let health = number.map_or(u32::MAX, |(_, number)| number);
-        Self::Wire { aliases, network, network_only, health, cannot_serve: self.cannot_serve, is_internal }
+        Self::Wire {
+            aliases,
+            network,
+            network_only,
+            health,
+            cannot_serve: self.cannot_serve,
+            is_internal,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let health = HEALTH.into_iter().zip(0..).find(|(_, number)| *number == wire.health);
+        let health = HEALTH
+            .into_iter()
+            .zip(0..)
+            .find(|(_, number)| *number == wire.health);
         let health = health.map_or(Health::Unknown, |(health, _)| health);
-        let wire::Registration { aliases, network, network_only, cannot_serve, is_internal, .. } = wire;
+        let wire::Registration {
+            aliases,
+            network,
+            network_only,
+            cannot_serve,
+            is_internal,
+            ..
+        } = wire;
         Ok(Self {
-            registration: Registration { aliases, network, network_only, health, is_internal },
+            registration: Registration {
+                aliases,
+                network,
+                network_only,
+                health,
+                is_internal,
+            },
             cannot_serve,
         })
     }
@@ -84,7 +121,10 @@ impl Schema for Pod {
     fn to_wire(&self) -> Self::Wire {
         Self::Wire {
             network: self.network.clone(),
-            name: self.name.clone().map(|PodName { namespace, name }| wire::PodName { namespace, name }),
+            name: self
+                .name
+                .clone()
+                .map(|PodName { namespace, name }| wire::PodName { namespace, name }),
             mtu: self.mtu,
             hairpin: self.hairpin,
             ports: self.ports.iter().map(port_to_wire).collect(),
@@ -94,10 +134,17 @@ impl Schema for Pod {
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Ok(Self {
             network: wire.network,
-            name: wire.name.map(|pod| PodName { namespace: pod.namespace, name: pod.name }),
+            name: wire.name.map(|pod| PodName {
+                namespace: pod.namespace,
+                name: pod.name,
+            }),
             mtu: wire.mtu,
             hairpin: wire.hairpin,
-            ports: wire.ports.into_iter().map(port_from_wire).collect::<Result<_, _>>()?,
+            ports: wire
+                .ports
+                .into_iter()
+                .map(port_from_wire)
+                .collect::<Result<_, _>>()?,
         })
     }
 }
@@ -112,23 +159,34 @@ pub(crate) fn port_to_wire(port: &PublishedPort) -> wire::PublishedPort {
 }
 
 pub(crate) fn port_from_wire(wire: wire::PublishedPort) -> Result<PublishedPort, Unreadable> {
-    let protocol = Protocol::ALL.into_iter().find(|protocol| *protocol as u32 == wire.protocol);
+    let protocol = Protocol::ALL
+        .into_iter()
+        .find(|protocol| *protocol as u32 == wire.protocol);
     let host = HostPort {
         protocol: protocol.ok_or(Unreadable)?,
         address: Schema::from_wire(wire.host_address)?,
         port: Schema::from_wire(wire.host_port)?,
     };
-    Ok(PublishedPort { host, container: Schema::from_wire(wire.container_port)? })
+    Ok(PublishedPort {
+        host,
+        container: Schema::from_wire(wire.container_port)?,
+    })
 }
 
 impl Schema for Reservation {
     type Wire = wire::Reservation;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { cluster: self.cluster.clone(), name: self.name.clone() }
+        Self::Wire {
+            cluster: self.cluster.clone(),
+            name: self.name.clone(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { cluster: wire.cluster, name: wire.name })
+        Ok(Self {
+            cluster: wire.cluster,
+            name: wire.name,
+        })
     }
 }

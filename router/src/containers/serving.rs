@@ -1,7 +1,8 @@
-//! Decides which containers can serve. Only those are in DNS answers and behind VIPs, on every host.
+//! Decides which containers can serve. Only those are in DNS answers and behind VIPs, on every
+//! host.
 //!
-//! A container that can serve but is not ready, by the word of its runtime, is no backend either. It stays in DNS under
-//! the names that no ready container has.
+//! A container that can serve but is not ready, by the word of its runtime, is no backend either.
+//! It stays in DNS under the names that no ready container has.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +12,14 @@ use super::attachments::Attachment;
 use super::{Containers, names};
 
 impl Containers {
-    /// Whether clients may be sent to a container: its address is not a duplicate, and it has a permit.
+    /// Whether clients may be sent to a container: its address is not a duplicate, and it has a
+    /// permit.
     pub(crate) fn can_serve(&self, container: &Attachment) -> bool {
         let is_closed = !self.closed.is_empty()
-            && container.key.host_veth(&self.settings).is_some_and(|veth| self.closed.contains(&veth));
+            && container
+                .key
+                .host_veth(&self.settings)
+                .is_some_and(|veth| self.closed.contains(&veth));
         container.conflicts.is_empty() && !is_closed
     }
 
@@ -25,15 +30,28 @@ impl Containers {
     }
 
     /// Sets the aliases and the health of all attachments with this id.
-    pub(crate) fn register(&mut self, id: &str, registration: &Registration) -> Result<(), ApiError> {
-        if names::usable(registration.clone()) != *registration || registration.health == Health::Unknown {
+    pub(crate) fn register(
+        &mut self,
+        id: &str,
+        registration: &Registration,
+    ) -> Result<(), ApiError> {
+        if names::usable(registration.clone()) != *registration
+            || registration.health == Health::Unknown
+        {
             return Err(ApiError::usage(format!(
-                "cannot register {id}: expected at most {} lowercase DNS names, and a known state of health",
+                "cannot register {id}: expected at most {} lowercase DNS names, and a known state \
+                 of health",
                 Registration::ALIAS_LIMIT
             )));
         }
-        let mut attached = self.attachments.values_mut().filter(|one| one.key.id == id).peekable();
-        attached.peek().ok_or_else(|| ApiError::failed(format!("no attachment has the id {id}")))?;
+        let mut attached = self
+            .attachments
+            .values_mut()
+            .filter(|one| one.key.id == id)
+            .peekable();
+        attached
+            .peek()
+            .ok_or_else(|| ApiError::failed(format!("no attachment has the id {id}")))?;
         for attachment in attached.filter(|one| one.registration != *registration) {
             tracing::info!(id, name = attachment.name(), health = %registration.health, "container registered");
             attachment.registration.clone_from(registration);

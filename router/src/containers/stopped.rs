@@ -1,7 +1,8 @@
-//! Remembers the addresses of the Docker and Podman containers that have stopped, so that each gets its own again.
+//! Remembers the addresses of the Docker and Podman containers that have stopped, so that each gets
+//! its own again.
 //!
-//! The addresses are free meanwhile, but the allocator gives them to other containers last. A peer that has missed the
-//! stop would take such a container for the stopped one.
+//! The addresses are free meanwhile, but the allocator gives them to other containers last. A peer
+//! that has missed the stop would take such a container for the stopped one.
 
 use std::net::Ipv4Addr;
 
@@ -16,17 +17,22 @@ use crate::peers::addresses::Addresses;
 const LIMIT: usize = 256;
 
 impl Containers {
-    /// Returns the stopped containers whose addresses can be allocated from `within`, by default the whole range.
+    /// Returns the stopped containers whose addresses can be allocated from `within`, by default
+    /// the whole range.
     pub(crate) fn stopped(
         &self,
         within: Option<Ipv4Net>,
         addresses: &Addresses,
     ) -> impl Iterator<Item = &StoppedContainer> {
-        let is_free = addresses.allocator.as_ref().map(|allocator| allocator.allocatable(within));
-        self.host
-            .stopped
-            .iter()
-            .filter(move |stopped| is_free.as_ref().is_some_and(|is_free| is_free(stopped.address)))
+        let is_free = addresses
+            .allocator
+            .as_ref()
+            .map(|allocator| allocator.allocatable(within));
+        self.host.stopped.iter().filter(move |stopped| {
+            is_free
+                .as_ref()
+                .is_some_and(|is_free| is_free(stopped.address))
+        })
     }
 
     /// Returns the address that a starting container had before, if it is free.
@@ -37,12 +43,21 @@ impl Containers {
         addresses: &Addresses,
     ) -> Option<Ipv4Addr> {
         let id = short_id(starting)?;
-        Some(self.stopped(within, addresses).find(|stopped| stopped.id == id)?.address)
+        Some(
+            self.stopped(within, addresses)
+                .find(|stopped| stopped.id == id)?
+                .address,
+        )
     }
 
     pub(super) fn note_stopped(&mut self, ended: &Attachment) {
-        // A start that failed before Docker named the container leaves the address with its last user.
-        let Some(address) = ended.addresses.first().map(Ipv4Net::addr).filter(|_| !ended.awaits_docker())
+        // A start that failed before Docker named the container leaves the address with its last
+        // user.
+        let Some(address) = ended
+            .addresses
+            .first()
+            .map(Ipv4Net::addr)
+            .filter(|_| !ended.awaits_docker())
         else {
             return;
         };
@@ -59,12 +74,19 @@ impl Containers {
     }
 }
 
-/// Returns the ID that a container keeps across restarts. That of Docker is known only as one of the names.
+/// Returns the ID that a container keeps across restarts. That of Docker is known only as one of
+/// the names.
 fn short_id(container: &Attachment) -> Option<&str> {
     if container.is_podman() {
         return container.key.id.get(..12);
     }
-    let is_alias = |name: &str| container.registration.network_only.iter().any(|alias| alias == name);
+    let is_alias = |name: &str| {
+        container
+            .registration
+            .network_only
+            .iter()
+            .any(|alias| alias == name)
+    };
     let mut names = container.names.iter().map(|full| split_name(full).0);
     names.find(|name| container.is_docker() && is_short_id(name) && !is_alias(name))
 }

@@ -10,7 +10,8 @@ use crate::node::Node;
 use crate::status::io::http::metrics::encode;
 use crate::store::State;
 
-/// Returns the `/metrics` page of a control plane that has not started. Nothing on the host is touched.
+/// Returns the `/metrics` page of a control plane that has not started. Nothing on the host is
+/// touched.
 ///
 /// # Errors
 /// If the page cannot be encoded.
@@ -29,8 +30,14 @@ pub fn idle_metrics(config: &Config) -> anyhow::Result<String> {
         host_boot: None,
     };
     let (state, now) = (State::default(), clock::now());
-    let node = Node::new(node_config(config, Identity::from_secret([0; 32]), &state, kernel), state, now);
+    let node = Node::new(
+        node_config(config, Identity::from_secret([0; 32]), &state, kernel),
+        state,
+        now,
+    );
     let mut metrics = node.metrics(now);
-    metrics.counters.extend(crate::status::counters::on_demand());
+    metrics
+        .counters
+        .extend(crate::status::counters::on_demand());
     Ok(encode(metrics, Vec::new())?)
 }

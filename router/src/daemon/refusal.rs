@@ -1,7 +1,9 @@
-//! Finds the configurations and states that the router must refuse, before anything on the host is changed.
+//! Finds the configurations and states that the router must refuse, before anything on the host is
+//! changed.
 //!
-//! A refusal is a [`ConfigError`]: only an administrator can end it, so the service manager does not try again. Any
-//! other error, such as a port in use or a failed system call, may pass by itself.
+//! A refusal is a [`ConfigError`]: only an administrator can end it, so the service manager does
+//! not try again. Any other error, such as a port in use or a failed system call, may pass by
+//! itself.
 
 use std::os::unix::fs::FileTypeExt as _;
 
@@ -13,46 +15,65 @@ use super::settings::{installation, next_state};
 use crate::config::{Config, ConfigError, Ipv6Addresses};
 use crate::store::io::{self as store, StoreError, protection};
 
-/// Checks the configuration against the state and the host. It only reads, so a router may be running.
+/// Checks the configuration against the state and the host. It only reads, so a router may be
+/// running.
 ///
 /// # Errors
-/// A [`ConfigError`] if the router must refuse to start. Any other error means that the check is incomplete.
+/// A [`ConfigError`] if the router must refuse to start. Any other error means that the check is
+/// incomplete.
 pub fn check(config: &Config) -> anyhow::Result<()> {
     protection::check(config)?;
     if let Some(mtu) = config.mtu {
         check_mtu(config, mtu.get().into()).map_err(ConfigError)?;
     }
-    if config.socket.symlink_metadata().is_ok_and(|file| !file.file_type().is_socket()) {
+    if config
+        .socket
+        .symlink_metadata()
+        .is_ok_and(|file| !file.file_type().is_socket())
+    {
         let socket = config.socket.display();
-        return Err(ConfigError(format!("{socket} exists and is not a socket: correct `socket`")).into());
+        return Err(ConfigError(format!(
+            "{socket} exists and is not a socket: correct `socket`"
+        ))
+        .into());
     }
     store::identity(&config.state_dir).map_err(classify)?;
     let state = next_state(config, &store::load(&config.state_dir).map_err(classify)?)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(check_range(config, state.ipam.as_ref().map(|saved| saved.range)))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(check_range(
+        config,
+        state.ipam.as_ref().map(|saved| saved.range),
+    ))?;
     match state.ipam.filter(|saved| !saved.ring.is_empty()) {
         Some(saved) => Ok(check_ring_is_kept(config, saved.range)?),
         None => Ok(()),
     }
 }
 
-/// Rejects a range that would discard the ring of the `saved` one, unless the administrator has named that. In
-/// Kubernetes, the DaemonSet changes the range of all nodes, and the rollout's trial guards against a mistake.
+/// Rejects a range that would discard the ring of the `saved` one, unless the administrator has
+/// named that. In Kubernetes, the DaemonSet changes the range of all nodes, and the rollout's trial
+/// guards against a mistake.
 fn check_ring_is_kept(config: &Config, saved: Ipv4Net) -> Result<(), ConfigError> {
     let is_kept = config.range.is_some_and(|range| range.contains(&saved));
     if is_kept || config.managed || config.former_range == Some(saved) {
         return Ok(());
     }
-    let range = config.range.map_or_else(|| "none".to_owned(), |range| range.to_string());
+    let range = config
+        .range
+        .map_or_else(|| "none".to_owned(), |range| range.to_string());
     Err(ConfigError(format!(
-        "this host allocates from {saved}, which the range {range} does not contain: set `range` to {saved}; to \
-         give that range up, set `former-range` to it on every host"
+        "this host allocates from {saved}, which the range {range} does not contain: set `range` \
+         to {saved}; to give that range up, set `former-range` to it on every host"
     )))
 }
 
 fn classify(error: StoreError) -> anyhow::Error {
     match error {
-        StoreError::Identity { .. } | StoreError::Version { .. } => ConfigError(error.to_string()).into(),
+        StoreError::Identity { .. } | StoreError::Version { .. } => {
+            ConfigError(error.to_string()).into()
+        }
         StoreError::InUse { .. } | StoreError::System { .. } => error.into(),
     }
 }
@@ -68,8 +89,9 @@ pub(super) fn check_mtu(config: &Config, mtu: u32) -> Result<(), String> {
     Ok(())
 }
 
-/// Rejects a new IPAM range that overlaps a route of the host, because packets would go to the wrong network. `saved`
-/// is the range of the previous run. A range that is in use is accepted, and `weft status` reports the overlap.
+/// Rejects a new IPAM range that overlaps a route of the host, because packets would go to the
+/// wrong network. `saved` is the range of the previous run. A range that is in use is accepted, and
+/// `weft status` reports the overlap.
 async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<()> {
     if saved == config.range {
         return Ok(());
@@ -78,10 +100,20 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
     if saved.is_none() && !fastpath.attached_links().await?.is_empty() {
         return Ok(());
     }
-    let host = Host { nickname: config.nickname.to_string(), installation: installation(config) };
+    let host = Host {
+        nickname: config.nickname.to_string(),
+        installation: installation(config),
+    };
     let needs = Needs::before_launch(host, fastpath.bridge().clone(), config.ranges().collect());
-    match fastpath.prerequisites.overlapping_routes(&needs).await?.first() {
-        Some(problem) => Err(ConfigError(format!("{}: {}", problem.message, problem.remedy)).into()),
+    match fastpath
+        .prerequisites
+        .overlapping_routes(&needs)
+        .await?
+        .first()
+    {
+        Some(problem) => {
+            Err(ConfigError(format!("{}: {}", problem.message, problem.remedy)).into())
+        }
         None => Ok(()),
     }
 }

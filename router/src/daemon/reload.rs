@@ -13,7 +13,8 @@ use crate::store::io::protection;
 
 /// How often a managed router reads its secret file, which the kubelet replaces without a signal.
 pub(super) const SECRET_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a replaced Secret stays valid at most. A kubelet needs up to 90 s to deliver the new one.
+/// How long a replaced Secret stays valid at most. A kubelet needs up to 90 s to deliver the new
+/// one.
 const OVERLAP: Duration = Duration::from_secs(180);
 
 /// A valid configuration that was read while the router runs.
@@ -49,13 +50,25 @@ pub(super) struct Reloader {
 
 impl Reloader {
     pub(super) fn new(config: Config, source: ConfigSource) -> Self {
-        Self { config, source, problem: None, overlap_end: None }
+        Self {
+            config,
+            source,
+            problem: None,
+            overlap_end: None,
+        }
     }
 
     /// Applies a changed secret file, and retires a replaced secret once no running peer needs it.
     pub(super) fn follow_secret(&mut self, node: &mut Node) {
         const SUBJECT: &str = "secret";
-        let Some(path) = self.source.secret_file.as_ref().filter(|path| path.is_file()) else { return };
+        let Some(path) = self
+            .source
+            .secret_file
+            .as_ref()
+            .filter(|path| path.is_file())
+        else {
+            return;
+        };
         let text = std::fs::read_to_string(path).map_err(|error| ConfigError(error.to_string()));
         match text.and_then(|text| parse_keyring(&text)) {
             Ok(keyring) => {
@@ -63,14 +76,24 @@ impl Reloader {
                 self.set_secret(Some(keyring), node);
             }
             Err(error) => {
-                let text =
-                    format!("the Secret weft is invalid, so this router keeps the previous one: {error}");
+                let text = format!(
+                    "the Secret weft is invalid, so this router keeps the previous one: {error}"
+                );
                 let remedy = "correct the Secret before a router restarts";
-                self.problem = Some(Problem::error(Code::ConfigNotApplied, SUBJECT, text, remedy));
+                self.problem = Some(Problem::error(
+                    Code::ConfigNotApplied,
+                    SUBJECT,
+                    text,
+                    remedy,
+                ));
             }
         }
         let now = clock::now();
-        if self.overlap_end.take_if(|end| *end <= now || !node.needs_previous_secret(now)).is_some() {
+        if self
+            .overlap_end
+            .take_if(|end| *end <= now || !node.needs_previous_secret(now))
+            .is_some()
+        {
             node.set_keyring(self.config.keyring(), now);
         }
         node.show_config(&self.config, self.problem.clone());
@@ -86,7 +109,8 @@ impl Reloader {
         }
         let mut keyring = self.config.keyring();
         // The nodes get a new Secret at different times, so one step becomes the two of a rotation.
-        let is_replaced = keyring.previous.is_none() && before.keys().all(|key| key != keyring.current);
+        let is_replaced =
+            keyring.previous.is_none() && before.keys().all(|key| key != keyring.current);
         self.overlap_end = (self.config.managed && is_replaced).then(|| clock::now() + OVERLAP);
         if self.overlap_end.is_some() {
             keyring.previous = Some(before.current);
@@ -97,7 +121,10 @@ impl Reloader {
     /// Reads the configuration and applies it, unless it is invalid.
     pub(super) fn reload(&mut self, node: &mut Node) {
         self.problem = match (self.source.read)() {
-            Ok(Reloaded { config, needs_restart }) => {
+            Ok(Reloaded {
+                config,
+                needs_restart,
+            }) => {
                 self.apply(config, node);
                 tracing::info!("configuration reloaded on SIGHUP");
                 (!needs_restart.is_empty()).then(|| {
@@ -116,13 +143,24 @@ impl Reloader {
                 let text = format!("the reload failed and changed nothing: {error}");
                 tracing::error!("{text}");
                 let remedy = node.host().reload("correct the file, and reload");
-                Some(Problem::error(Code::ConfigNotApplied, "config", text, remedy))
+                Some(Problem::error(
+                    Code::ConfigNotApplied,
+                    "config",
+                    text,
+                    remedy,
+                ))
             }
         };
         node.show_config(&self.config, self.problem.clone());
     }
 
-    fn apply(&mut self, Config { secret, mut peers, .. }: Config, node: &mut Node) {
+    fn apply(
+        &mut self,
+        Config {
+            secret, mut peers, ..
+        }: Config,
+        node: &mut Node,
+    ) {
         self.set_secret(secret, node);
         let config = &mut self.config;
         // QUIC targets wait for the restart that makes this router a gateway.

@@ -1,9 +1,11 @@
-//! The host resources that a router acquires before it changes anything: sockets, the bridge claim and netlink.
+//! The host resources that a router acquires before it changes anything: sockets, the bridge claim
+//! and netlink.
 //!
-//! A launch that cannot succeed fails in this module. All resources are released on drop, so the host stays unchanged.
+//! A launch that cannot succeed fails in this module. All resources are released on drop, so the
+//! host stays unchanged.
 //!
-//! The checks are fatal only at the first launch. On later launches, containers may depend on the router, so it starts
-//! even if the host has changed, and `weft status` reports the problems.
+//! The checks are fatal only at the first launch. On later launches, containers may depend on the
+//! router, so it starts even if the host has changed, and `weft status` reports the problems.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -23,7 +25,8 @@ use crate::reconcile::io::taken_ports::TakenPorts;
 use crate::status::io::http::MetricsServer;
 use weft_sleeve::io::udp::Sockets;
 
-/// The capacity of the API call queue. The queue rarely fills, because the servers limit their connections.
+/// The capacity of the API call queue. The queue rarely fills, because the servers limit their
+/// connections.
 const CALLS: usize = 64;
 
 /// The host resources that this router has acquired, and what it has detected about the host.
@@ -34,7 +37,8 @@ pub(super) struct HostResources {
     pub(super) servers: LocalServers,
     /// The UDP sockets of sleeve and QUIC, until the data plane takes them.
     pub(super) udp: Option<Sockets>,
-    /// The local address of the UDP sockets, with an ephemeral port if the configured port is in use.
+    /// The local address of the UDP sockets, with an ephemeral port if the configured port is in
+    /// use.
     pub(super) listen: SocketAddr,
     pub(super) taken: TakenPorts,
     /// The containers' MTU, unless the cluster has another.
@@ -50,7 +54,11 @@ pub(super) struct HostResources {
 impl HostResources {
     /// Acquires all host resources. The error says why the router cannot run on this host.
     pub(super) async fn acquire(config: &Config, has_run_before: bool) -> anyhow::Result<Self> {
-        let taken = if has_run_before { TakenPorts::find(config) } else { TakenPorts::default() };
+        let taken = if has_run_before {
+            TakenPorts::find(config)
+        } else {
+            TakenPorts::default()
+        };
         let servers = LocalServers::bind(config, taken).await?;
         let claim = BridgeClaim::take(config.bridge.as_str())?;
         let bridge: BridgeName = config.bridge.as_str().parse()?;
@@ -59,26 +67,37 @@ impl HostResources {
         let kernel_was_clean = actual.ours(&bridge).is_empty();
         let has_containers = !fastpath.attached_links().await?.is_empty();
         let has_leftovers = has_containers
-            || actual.links.get(bridge.as_str()).is_some_and(|link| matches!(link.owner, Owner::Ours(_)));
-        let in_use = actual.links.get(bridge.as_str()).filter(|_| has_containers).map(|link| link.mtu);
+            || actual
+                .links
+                .get(bridge.as_str())
+                .is_some_and(|link| matches!(link.owner, Owner::Ours(_)));
+        let in_use = actual
+            .links
+            .get(bridge.as_str())
+            .filter(|_| has_containers)
+            .map(|link| link.mtu);
         let mtu = container_mtu(&fastpath, config, in_use).await?;
-        let mut listen =
-            SocketAddr::new(config.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), config.ports.mesh);
+        let mut listen = SocketAddr::new(
+            config.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+            config.ports.mesh,
+        );
         if taken.is_address_missing() {
             listen.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         let spare = SocketAddr::new(listen.ip(), 0);
         let transport = listen_on(if taken.mesh.is_some() { spare } else { listen }).await?;
         if taken.mesh.is_some() {
-            // The mesh port is in use, so the listener has an ephemeral port. Accept no connections there, because the
-            // firewall does not block containers from that port.
+            // The mesh port is in use, so the listener has an ephemeral port. Accept no connections
+            // there, because the firewall does not block containers from that port.
             transport.stop_listening();
         }
         if taken.sleeve.is_some() {
             listen = spare;
         }
         let udp = config.sleeve.then(|| Sockets::bind(listen));
-        let udp = udp.transpose().with_context(|| format!("UDP {listen} cannot be bound"))?;
+        let udp = udp
+            .transpose()
+            .with_context(|| format!("UDP {listen} cannot be bound"))?;
         if let Some(udp) = &udp {
             listen.set_port(udp.port()?);
         }
@@ -97,7 +116,8 @@ impl HostResources {
         })
     }
 
-    /// Removes the kernel objects that a failed launch created. Does nothing if Weft objects existed before the launch.
+    /// Removes the kernel objects that a failed launch created. Does nothing if Weft objects
+    /// existed before the launch.
     pub(super) async fn undo(&mut self) {
         if self.kernel_was_clean {
             for error in self.fastpath.teardown().await.errors {
@@ -111,7 +131,8 @@ impl HostResources {
 pub(super) struct LocalServers {
     metrics: Option<MetricsServer>,
     attach: AttachSocket,
-    /// The API socket. It is bound first and dropped last, so that its directory is empty by then and can be removed.
+    /// The API socket. It is bound first and dropped last, so that its directory is empty by then
+    /// and can be removed.
     api: Api,
 }
 
@@ -120,10 +141,16 @@ impl LocalServers {
         let api = Api::bind(&config.socket)?;
         let attach = AttachSocket::bind(&config.socket)?;
         let metrics = match config.metrics.filter(|_| taken.metrics.is_none()) {
-            Some(address) => Some(MetricsServer::bind(address, config.bridge.as_str().parse()?).await?),
+            Some(address) => {
+                Some(MetricsServer::bind(address, config.bridge.as_str().parse()?).await?)
+            }
             None => None,
         };
-        Ok(Self { metrics, attach, api })
+        Ok(Self {
+            metrics,
+            attach,
+            api,
+        })
     }
 
     /// Starts the servers. Calls arrive in the returned queue.
@@ -149,12 +176,20 @@ async fn listen_on(listen: SocketAddr) -> std::io::Result<Transport> {
     Transport::bind(listen).await
 }
 
-/// Returns `--mtu`, else `in_use`, the MTU of running containers, else the underlay MTU minus the VXLAN overhead.
-async fn container_mtu(fastpath: &Fastpath, config: &Config, in_use: Option<u32>) -> anyhow::Result<u32> {
+/// Returns `--mtu`, else `in_use`, the MTU of running containers, else the underlay MTU minus the
+/// VXLAN overhead.
+async fn container_mtu(
+    fastpath: &Fastpath,
+    config: &Config,
+    in_use: Option<u32>,
+) -> anyhow::Result<u32> {
     let mtu = match config.mtu.map(|mtu| u32::from(mtu.get())).or(in_use) {
         Some(mtu) => mtu,
         None => {
-            let peers = config.peers.iter().filter_map(|peer| Some(peer.address()?.ip()));
+            let peers = config
+                .peers
+                .iter()
+                .filter_map(|peer| Some(peer.address()?.ip()));
             fastpath
                 .inspector()
                 .container_mtu(&peers.collect::<Vec<_>>())

@@ -1,4 +1,5 @@
-//! Restores the control plane from the saved state and from what an earlier run has left in the kernel.
+//! Restores the control plane from the saved state and from what an earlier run has left in the
+//! kernel.
 
 use ipnet::IpNet;
 use weft_api::DNS_ADDRESS;
@@ -36,23 +37,36 @@ pub(super) async fn restore(
     let found = kernel_findings(&resources.fastpath).await?;
     // This must be on disk before the reconciler gives the bridge a new MAC address.
     state.host.note_bridge(found.bridge_mac, identity.name());
-    // Save the new incarnation before contacting any peer, so that it is never reused. If the save fails, start
-    // anyway: a reused incarnation is raised through gossip, as after restoring a snapshot.
+    // Save the new incarnation before contacting any peer, so that it is never reused. If the save
+    // fails, start anyway: a reused incarnation is raised through gossip, as after restoring a
+    // snapshot.
     let is_saved = store.save(&state.encode()).is_ok();
     let incarnation = state.launch.incarnation;
 
     node_config.datapaths.sleeve = config.sleeve.then_some(resources.listen.port());
     node_config.mesh.directory = store.directory();
-    // Tables without a bridge are not those of the previous run. They were loaded at boot, and may be of any age.
-    let stamp = found.bridge_mac.and_then(|_| resources.fastpath.firewall.stamp());
-    node_config.policies = PolicyStart { awaits_kubernetes: config.managed, stamp };
+    // Tables without a bridge are not those of the previous run. They were loaded at boot, and may
+    // be of any age.
+    let stamp = found
+        .bridge_mac
+        .and_then(|_| resources.fastpath.firewall.stamp());
+    node_config.policies = PolicyStart {
+        awaits_kubernetes: config.managed,
+        stamp,
+    };
     let mut node = Node::new(node_config, state, clock::now());
     log_start(config, identity.name(), incarnation, node.psk());
     node.set_clock(clock::unix_time(), clock::now());
     node.restore_pods(&store.pods());
     node.adopt_kernel(&found, clock::now());
-    node.handle_underlay(&resources.fastpath.inspector().underlay().await?, clock::now());
-    node.find_own_addresses(|peer| host::address_towards(peer, resources.listen.ip()), clock::now());
+    node.handle_underlay(
+        &resources.fastpath.inspector().underlay().await?,
+        clock::now(),
+    );
+    node.find_own_addresses(
+        |peer| host::address_towards(peer, resources.listen.ip()),
+        clock::now(),
+    );
     if !is_saved {
         node.handle_unsaved_start();
     }
@@ -65,7 +79,10 @@ pub(super) async fn restore(
 /// Reads the container links and the bridge addresses that an earlier run has left in the kernel.
 async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> {
     let interfaces = fastpath.observe_links().await?.links;
-    let on_bridge = interfaces.get(fastpath.bridge().as_str()).into_iter().flat_map(|link| &link.addresses);
+    let on_bridge = interfaces
+        .get(fastpath.bridge().as_str())
+        .into_iter()
+        .flat_map(|link| &link.addresses);
     let exposed = on_bridge.filter_map(|net| match net {
         IpNet::V4(net) if ![DNS_ADDRESS, PROBE_ADDRESS].contains(&net.addr()) => Some(*net),
         IpNet::V4(_) | IpNet::V6(_) => None,
@@ -73,7 +90,9 @@ async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> 
     Ok(KernelFindings {
         exposed: exposed.collect(),
         is_open: fastpath.firewall.is_host_open(),
-        bridge_mac: interfaces.get(fastpath.bridge().as_str()).and_then(|link| link.mac),
+        bridge_mac: interfaces
+            .get(fastpath.bridge().as_str())
+            .and_then(|link| link.mac),
         links: fastpath.attached_links().await?.into_iter().collect(),
         interfaces: interfaces.into_keys().collect(),
     })

@@ -10,7 +10,8 @@ use crate::io::or_never;
 
 /// How often the watchdog is fed within its timeout.
 const FEEDS: u32 = 8;
-/// How long the control loop may wait for the disk, in microseconds. It is systemd's default limit for a start.
+/// How long the control loop may wait for the disk, in microseconds. It is systemd's default limit
+/// for a start.
 const DISK_TIMEOUT: u32 = 90_000_000;
 
 /// Notifies systemd. `Ready` means that the API is up; IPAM may still wait for peers.
@@ -20,8 +21,9 @@ pub(super) fn notify_service_manager(state: NotifyState<'_>) {
     }
 }
 
-/// The timer for the unit's `WatchdogSec`. The control loop polls it, and it pings the other threads, so systemd restarts a
-/// router if any of them hangs. The state writer is exempt, because a restart cures no slow disk.
+/// The timer for the unit's `WatchdogSec`. The control loop polls it, and it pings the other
+/// threads, so systemd restarts a router if any of them hangs. The state writer is exempt, because
+/// a restart cures no slow disk.
 pub(super) struct Watchdog(Option<Interval>);
 
 impl Watchdog {
@@ -51,7 +53,8 @@ impl Watchdog {
 }
 
 impl Drop for Watchdog {
-    /// The router saves its state after the control loop, and again if it restarts to bind a freed port.
+    /// The router saves its state after the control loop, and again if it restarts to bind a freed
+    /// port.
     fn drop(&mut self) {
         self.allow_for_disk();
     }
@@ -63,7 +66,9 @@ async fn feed(timer: &mut Interval) -> Infallible {
         match supervisor::ping(timer.period()).first() {
             None => notify_service_manager(NotifyState::Watchdog),
             Some(thread) => {
-                tracing::warn!("{thread} does not respond; systemd restarts the router if that lasts")
+                tracing::warn!(
+                    "{thread} does not respond; systemd restarts the router if that lasts"
+                )
             }
         }
     }

@@ -26,14 +26,18 @@ use crate::store::io::{self as store, Loaded, Store};
 /// Decodes the saved state, and increments the incarnation.
 pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, ConfigError> {
     let dir = config.state_dir.display();
-    let mut state = loaded.state(&config.state_dir).map_err(|error| ConfigError(error.to_string()))?;
-    // A managed router keeps serving the pods of its old cluster, and `weft-kube` resets it once they are gone.
+    let mut state = loaded
+        .state(&config.state_dir)
+        .map_err(|error| ConfigError(error.to_string()))?;
+    // A managed router keeps serving the pods of its old cluster, and `weft-kube` resets it once
+    // they are gone.
     if let Some((given, saved)) = config.cluster_id.zip(state.launch.cluster_id)
         && given != saved
         && !config.managed
     {
         return Err(ConfigError(format!(
-            "the state in {dir} belongs to the cluster {saved}, not to {given}: set `cluster-id` to {saved}"
+            "the state in {dir} belongs to the cluster {saved}, not to {given}: set `cluster-id` \
+             to {saved}"
         )));
     }
     state.launch.cluster_id = state.launch.cluster_id.or(config.cluster_id);
@@ -48,7 +52,10 @@ pub(super) fn log_start(config: &Config, me: PeerName, incarnation: u64, psk: &P
         incarnation, encrypted, "router starts"
     );
     if !encrypted {
-        tracing::warn!("{}: anyone who reaches the mesh port can join", without_secret(psk));
+        tracing::warn!(
+            "{}: anyone who reaches the mesh port can join",
+            without_secret(psk)
+        );
     }
 }
 
@@ -58,7 +65,11 @@ pub(super) fn name_server(config: &Config) -> std::io::Result<Option<NameServer>
     config
         .dns
         .then(|| {
-            NameServer::spawn(config.bridge.as_str().to_owned(), zone(), config.dns_pending_limit.into())
+            NameServer::spawn(
+                config.bridge.as_str().to_owned(),
+                zone(),
+                config.dns_pending_limit.into(),
+            )
         })
         .transpose()
 }
@@ -66,24 +77,48 @@ pub(super) fn name_server(config: &Config) -> std::io::Result<Option<NameServer>
 /// Returns the ports that this router listens on.
 pub(super) fn reserved_ports(config: &Config) -> Reserved {
     let address = config.listen.filter(|address| !address.is_unspecified());
-    let mesh_port = |protocol, port| HostPort { protocol, address, port };
+    let mesh_port = |protocol, port| HostPort {
+        protocol,
+        address,
+        port,
+    };
     let mut mesh = vec![mesh_port(Protocol::Tcp, config.ports.mesh)];
-    mesh.extend(config.sleeve.then_some(mesh_port(Protocol::Udp, config.ports.mesh)));
-    mesh.extend(config.fastpath.then_some(mesh_port(Protocol::Udp, config.ports.vxlan)));
+    mesh.extend(
+        config
+            .sleeve
+            .then_some(mesh_port(Protocol::Udp, config.ports.mesh)),
+    );
+    mesh.extend(
+        config
+            .fastpath
+            .then_some(mesh_port(Protocol::Udp, config.ports.vxlan)),
+    );
     let mut local = Vec::new();
     if let Some(metrics) = config.metrics {
-        local.push(HostPort { protocol: Protocol::Tcp, address: Some(metrics.ip()), port: metrics.port() });
+        local.push(HostPort {
+            protocol: Protocol::Tcp,
+            address: Some(metrics.ip()),
+            port: metrics.port(),
+        });
     }
     if config.dns {
         let address = Some(weft_api::DNS_ADDRESS.into());
-        local.extend([Protocol::Tcp, Protocol::Udp].map(|protocol| HostPort { protocol, address, port: 53 }));
+        local.extend([Protocol::Tcp, Protocol::Udp].map(|protocol| HostPort {
+            protocol,
+            address,
+            port: 53,
+        }));
     }
     Reserved { mesh, local }
 }
 
-/// Returns the native routing state; `None` if it is disabled. `neighbours` holds the MAC addresses of the hosts whose
-/// natively routed packets the kernel already accepts.
-pub(super) fn native(config: &Config, me: PeerName, neighbours: BTreeSet<MacAddr>) -> Option<NativeRouting> {
+/// Returns the native routing state; `None` if it is disabled. `neighbours` holds the MAC addresses
+/// of the hosts whose natively routed packets the kernel already accepts.
+pub(super) fn native(
+    config: &Config,
+    me: PeerName,
+    neighbours: BTreeSet<MacAddr>,
+) -> Option<NativeRouting> {
     let interface = config.native_routing.as_ref()?.to_string();
     let new = NativeRouting::new(interface, config.range?, MacAddr::vxlan_of(me.as_u64()));
     Some(NativeRouting { neighbours, ..new })
@@ -108,20 +143,28 @@ pub(super) fn identity(config: &Config, store: &Store) -> anyhow::Result<Identit
     Ok(Identity::from_secret(key))
 }
 
-/// Finds out how this router is run. The DaemonSet names its pod in the environment, and systemd its main process.
+/// Finds out how this router is run. The DaemonSet names its pod in the environment, and systemd
+/// its main process.
 pub(super) fn installation(config: &Config) -> Installation {
     let pid = std::process::id();
-    if let (Ok(namespace), Ok(pod)) = (std::env::var("WEFT_POD_NAMESPACE"), std::env::var("WEFT_POD_NAME")) {
+    if let (Ok(namespace), Ok(pod)) = (
+        std::env::var("WEFT_POD_NAMESPACE"),
+        std::env::var("WEFT_POD_NAME"),
+    ) {
         return Installation::DaemonSet { namespace, pod };
     }
     if std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|main| main == pid.to_string()) {
         return Installation::Service;
     }
     let socket = config.socket.display().to_string();
-    Installation::Manual { pid, socket: (socket != weft_api::DEFAULT_SOCKET).then_some(socket) }
+    Installation::Manual {
+        pid,
+        socket: (socket != weft_api::DEFAULT_SOCKET).then_some(socket),
+    }
 }
 
-/// Returns how many routers have crashed in this container; `None` unless `weft-kube launch` supervises them.
+/// Returns how many routers have crashed in this container; `None` unless `weft-kube launch`
+/// supervises them.
 pub(super) fn crashes() -> Option<u64> {
     std::env::var("WEFT_POD_CRASHES").ok()?.parse().ok()
 }
@@ -159,7 +202,11 @@ pub(super) fn node_config(
         keyring: config.keyring(),
         unix_time: clock::unix_time(),
         membership: weft_gossip::SavedMembership::default(),
-        addresses: config.listen.map(|ip| SocketAddr::new(ip, config.ports.mesh)).into_iter().collect(),
+        addresses: config
+            .listen
+            .map(|ip| SocketAddr::new(ip, config.ports.mesh))
+            .into_iter()
+            .collect(),
         listen_port: config.ports.mesh,
         gateway: config.gateway.then_some(config.ports.mesh),
         discovery: config.discovery,
@@ -168,9 +215,10 @@ pub(super) fn node_config(
         known_addresses: Vec::new(),
         directory: Vec::new(),
     };
-    let ipam = config
-        .range
-        .map(|range| weft_ipam::AllocatorConfig { range, voters: config.init.voters.map(NonZero::get) });
+    let ipam = config.range.map(|range| weft_ipam::AllocatorConfig {
+        range,
+        voters: config.init.voters.map(NonZero::get),
+    });
     let datapaths = DatapathConfig {
         sleeve: config.sleeve.then_some(config.ports.mesh),
         fastpath: config.fastpath.then_some(config.ports.vxlan),
@@ -183,7 +231,10 @@ pub(super) fn node_config(
         mesh,
         ipam,
         remove_after: config.remove_after,
-        link_rates: LinkRates { uplink: config.uplink_rate, downlink: config.downlink_rate },
+        link_rates: LinkRates {
+            uplink: config.uplink_rate,
+            downlink: config.downlink_rate,
+        },
         ipv6: config.ipv6,
         datapaths,
         kernel,

@@ -30,9 +30,13 @@ pub(super) fn spawn(
     identity: &Identity,
     events: mpsc::Sender<Event>,
 ) -> anyhow::Result<Option<DataplaneHandle>> {
-    let Some(mut sockets) = resources.udp.take() else { return Ok(None) };
+    let Some(mut sockets) = resources.udp.take() else {
+        return Ok(None);
+    };
     if config.gateway {
-        sockets.start_quic(&mut resources.transport, identity).context("cannot start QUIC")?;
+        sockets
+            .start_quic(&mut resources.transport, identity)
+            .context("cannot start QUIC")?;
     }
     let settings = DataplaneConfig {
         me: identity.name(),
@@ -47,7 +51,10 @@ pub(super) fn spawn(
     if let Some(rate) = config.uplink_rate {
         data.send(Command::UplinkRate(rate))?;
     }
-    data.send(Command::DownlinkRate { peer: identity.name(), rate: config.downlink_rate })?;
+    data.send(Command::DownlinkRate {
+        peer: identity.name(),
+        rate: config.downlink_rate,
+    })?;
     Ok(Some(data))
 }
 

@@ -14,8 +14,8 @@ use crate::containers::entries::{Container, Registered, Reservation};
 use crate::containers::mtu::ContainerMtu;
 use crate::peers::datapath::Offer;
 use crate::peers::entries::{
-    Endpoint, HostProblems, LinkQuality, LinkRates, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
-    Software, VxlanSource,
+    Endpoint, HostProblems, LinkQuality, LinkRates, MulticastGroups, RelayedPeer, RemovalVote,
+    RemoveAfter, Software, VxlanSource,
 };
 use crate::peers::network::Network;
 use crate::policy::entries::{AppliedPolicy, Denied, PolicyState};
@@ -27,10 +27,13 @@ use crate::vip::entries::{Egress, EgressUsers, Inquiry, Published};
 /// The most peers and the most cluster entries that `weft status` reports as unreadable.
 const REPORT_LIMIT: usize = 10;
 
-/// Decodes an entry, and returns its value as this version would encode it; `None` for an unknown kind.
+/// Decodes an entry, and returns its value as this version would encode it; `None` for an unknown
+/// kind.
 #[must_use]
 pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
-    let Ok(kind) = Kind::try_from(i32::from(entry.kind)) else { return entry.reencode_mesh_kind() };
+    let Ok(kind) = Kind::try_from(i32::from(entry.kind)) else {
+        return entry.reencode_mesh_kind();
+    };
     Some(match kind {
         Kind::Offer => entry.reencode::<Offer>(),
         Kind::Endpoint => entry.reencode::<Endpoint>(),
@@ -69,35 +72,59 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
 
 /// Reports the records and cluster entries that this router cannot read.
 pub(super) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
-    let records = network.mesh.records().filter_map(|record| unreadable_record(network, record));
-    records.take(REPORT_LIMIT).chain(unreadable_cluster_entries(network))
+    let records = network
+        .mesh
+        .records()
+        .filter_map(|record| unreadable_record(network, record));
+    records
+        .take(REPORT_LIMIT)
+        .chain(unreadable_cluster_entries(network))
 }
 
 /// Reports the cluster entries that this router cannot read.
 pub(crate) fn unreadable_cluster_entries(network: &Network) -> impl Iterator<Item = Problem> {
-    network.mesh.cluster_entries().in_force().filter_map(unreadable_cluster_entry).take(REPORT_LIMIT)
+    network
+        .mesh
+        .cluster_entries()
+        .in_force()
+        .filter_map(unreadable_cluster_entry)
+        .take(REPORT_LIMIT)
 }
 
-/// A record entry of an unknown kind is no problem: it describes its owner, and asks nothing of this router.
+/// A record entry of an unknown kind is no problem: it describes its owner, and asks nothing of
+/// this router.
 fn unreadable_record(network: &Network, record: &Record) -> Option<Problem> {
     let kinds = network.unreadable_kinds.get(&record.name)?.get_or_init(|| {
-        let unreadable = record.entries.iter().filter(|entry| reencode(*entry) == Some(Err(Unreadable)));
+        let unreadable = record
+            .entries
+            .iter()
+            .filter(|entry| reencode(*entry) == Some(Err(Unreadable)));
         unreadable.map(|entry| entry.kind).collect::<BTreeSet<_>>()
     });
     if kinds.is_empty() || network.is_other_cluster(record.name) {
         return None;
     }
     let names: Vec<String> = kinds.iter().copied().map(kind_name).collect();
-    let text =
-        format!("{}: this router cannot read part of its record ({})", record.nickname, names.join(", "));
+    let text = format!(
+        "{}: this router cannot read part of its record ({})",
+        record.nickname,
+        names.join(", ")
+    );
     let advice = match Software::version_of(record) {
-        Some(version) => format!("upgrade this host to Weft {version}, or roll {} back", record.nickname),
-        None => format!("run the same version of Weft here and on {}", record.nickname),
+        Some(version) => format!(
+            "upgrade this host to Weft {version}, or roll {} back",
+            record.nickname
+        ),
+        None => format!(
+            "run the same version of Weft here and on {}",
+            record.nickname
+        ),
     };
     Some(Problem::error(Code::EntryUnreadable, &record.nickname, text, advice).about([record.name]))
 }
 
-/// A cluster entry is configuration, so one of an unknown kind is a problem too. Policies have a problem of their own.
+/// A cluster entry is configuration, so one of an unknown kind is a problem too. Policies have a
+/// problem of their own.
 fn unreadable_cluster_entry(entry: &ClusterEntry) -> Option<Problem> {
     let raw = entry.raw().filter(|raw| raw.kind != AppliedPolicy::KIND)?;
     if matches!(reencode(raw), Some(Ok(_))) {
@@ -105,14 +132,16 @@ fn unreadable_cluster_entry(entry: &ClusterEntry) -> Option<Problem> {
     }
     let name = super::name(entry);
     let author = super::author(entry);
-    let text =
-        format!("this router cannot read the cluster entry {name}, so it is not in force on this host");
+    let text = format!(
+        "this router cannot read the cluster entry {name}, so it is not in force on this host"
+    );
     let advice = format!("upgrade this host to the version of {author}, or remove the entry there");
     Some(Problem::error(Code::EntryUnreadable, name, text, advice))
 }
 
 fn kind_name(number: u16) -> String {
-    Kind::try_from(i32::from(number)).map_or_else(|_| format!("kind {number}"), |kind| format!("{kind:?}"))
+    Kind::try_from(i32::from(number))
+        .map_or_else(|_| format!("kind {number}"), |kind| format!("{kind:?}"))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Drops the capabilities that the router does not need; see capabilities(7).
 //!
-//! The systemd unit and the DaemonSet grant only the network capabilities. A router that root starts by hand begins
-//! with all of them.
+//! The systemd unit and the DaemonSet grant only the network capabilities. A router that root
+//! starts by hand begins with all of them.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,14 +10,19 @@ use caps::errors::CapsError;
 use caps::{CapSet, Capability, CapsHashSet};
 
 /// For links, addresses and nftables; for capturing and injecting frames; and for DNS on port 53.
-const NETWORK: [Capability; 3] =
-    [Capability::CAP_NET_ADMIN, Capability::CAP_NET_RAW, Capability::CAP_NET_BIND_SERVICE];
+const NETWORK: [Capability; 3] = [
+    Capability::CAP_NET_ADMIN,
+    Capability::CAP_NET_RAW,
+    Capability::CAP_NET_BIND_SERVICE,
+];
 
-/// For opening and entering a container's network namespace. These are effective only while the router does that.
+/// For opening and entering a container's network namespace. These are effective only while the
+/// router does that.
 const NAMESPACES: [Capability; 2] = [Capability::CAP_SYS_PTRACE, Capability::CAP_SYS_ADMIN];
 
-/// Restricts the calling thread, its future threads and its child processes. `paths` lists the paths that the router
-/// opens later; it keeps `CAP_DAC_OVERRIDE` if one of them is below another user's directory.
+/// Restricts the calling thread, its future threads and its child processes. `paths` lists the
+/// paths that the router opens later; it keeps `CAP_DAC_OVERRIDE` if one of them is below another
+/// user's directory.
 ///
 /// # Errors
 /// Fails if the kernel refuses to read or change the capabilities.
@@ -44,7 +49,11 @@ pub(crate) fn restrict(paths: &[&Path]) -> anyhow::Result<()> {
 /// Fails if the kernel refuses to read or change the capabilities.
 pub(crate) fn with_namespace_access<T>(enter: impl FnOnce() -> T) -> Result<T, CapsError> {
     let before = caps::read(None, CapSet::Effective)?;
-    caps::set(None, CapSet::Effective, &caps::read(None, CapSet::Permitted)?)?;
+    caps::set(
+        None,
+        CapSet::Effective,
+        &caps::read(None, CapSet::Permitted)?,
+    )?;
     let result = enter();
     caps::set(None, CapSet::Effective, &before)?;
     Ok(result)
@@ -52,5 +61,6 @@ pub(crate) fn with_namespace_access<T>(enter: impl FnOnce() -> T) -> Result<T, C
 
 fn is_below_foreign_directory(path: &Path) -> bool {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    path.ancestors().any(|directory| directory.metadata().is_ok_and(|found| found.uid() != 0))
+    path.ancestors()
+        .any(|directory| directory.metadata().is_ok_and(|found| found.uid() != 0))
 }

@@ -1,4 +1,5 @@
-//! The clocks of the control plane. State machines never read them: they take the time as an argument.
+//! The clocks of the control plane. State machines never read them: they take the time as an
+//! argument.
 
 use std::time::{Duration, Instant};
 
@@ -25,7 +26,10 @@ pub fn unix_time() -> Duration {
 }
 
 /// Blocks the calling thread. For CLI commands that poll; the router never calls it.
-#[expect(clippy::disallowed_methods, reason = "the router has no event for what these commands wait for")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the router has no event for what these commands wait for"
+)]
 pub fn pause(time: Duration) {
     std::thread::sleep(time);
 }

@@ -18,7 +18,9 @@ pub struct Signals {
 ///
 /// If the runtime or the signal handlers cannot be set up, or if a supervised thread dies.
 pub fn wait() -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
     runtime.block_on(async {
         let mut signals = Signals::new()?;
         tokio::select! {
@@ -35,7 +37,10 @@ impl Signals {
     ///
     /// If a handler cannot be installed.
     pub fn new() -> io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
     }
 
     /// Waits for the next signal and returns its name. This is cancel-safe.

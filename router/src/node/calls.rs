@@ -1,8 +1,8 @@
 //! Handlers for the calls of the local API.
 //!
-//! [`Calls::execute`] dispatches on the [`Request`], and the handlers follow in the same order. The two calls that
-//! attach a container complete in the reconciler, so they are handled by `Node::begin_attach` instead. The handlers for
-//! cluster entries are in `entries.rs`.
+//! [`Calls::execute`] dispatches on the [`Request`], and the handlers follow in the same order. The
+//! two calls that attach a container complete in the reconciler, so they are handled by
+//! `Node::begin_attach` instead. The handlers for cluster entries are in `entries.rs`.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{
-    ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, PolicyUpdate, Problem,
-    Request, Response, SentPolicies, ServiceAddress, Vips, selectable_labels,
+    ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, PolicyUpdate,
+    Problem, Request, Response, SentPolicies, ServiceAddress, Vips, selectable_labels,
 };
 use weft_gossip::TokenOptions;
 use weft_sleeve::dataplane::Command;
@@ -59,7 +59,8 @@ impl Success {
 /// The result of one attempt to execute a call.
 pub(super) type Attempt = Result<Success, Failure>;
 
-/// The context of an API handler: the call and the state it may use. Handlers return a [`Success`] instead of replying.
+/// The context of an API handler: the call and the state it may use. Handlers return a [`Success`]
+/// instead of replying.
 pub(super) struct Calls<'a> {
     pub(super) peers: &'a mut Peers,
     pub(super) local: &'a mut LocalHost,
@@ -83,18 +84,34 @@ impl Calls<'_> {
             Request::Settings => reject("only the daemon knows how it was launched"),
             Request::Doctor => Ok(self.inspect(Inspection::Doctor(self.overview().doctor()))),
             Request::Plan => Ok(self.inspect(Inspection::Plan)),
-            Request::Ping { peer, .. } => Ok(PassedOn(self.peers.ping(self.call, peer, self.now)?.into())),
+            Request::Ping { peer, .. } => {
+                Ok(PassedOn(self.peers.ping(self.call, peer, self.now)?.into()))
+            }
             Request::PeerAdd { peers, replace } => self.add_targets(peers, *replace),
             Request::PeerForget { peers } => self.forget_targets(peers),
-            Request::PeerRemove { name, force, may_return } => self.remove_peer(name, *force, *may_return),
+            Request::PeerRemove {
+                name,
+                force,
+                may_return,
+            } => self.remove_peer(name, *force, *may_return),
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
             Request::PeerResolve { name } => {
-                let former =
-                    |error| self.local.routes.former_announcer(name, &self.peers.network).ok_or(error);
-                Ok(Now(Response::PeerName(self.peers.resolve(name).or_else(former)?.to_string())))
+                let former = |error| {
+                    self.local
+                        .routes
+                        .former_announcer(name, &self.peers.network)
+                        .ok_or(error)
+                };
+                Ok(Now(Response::PeerName(
+                    self.peers.resolve(name).or_else(former)?.to_string(),
+                )))
             }
             Request::PeerAuthorize => self.decide(Peers::authorize_pending),
-            Request::TokenIssue { ttl_ms, reusable, admin } => self.issue_token(*ttl_ms, *reusable, *admin),
+            Request::TokenIssue {
+                ttl_ms,
+                reusable,
+                admin,
+            } => self.issue_token(*ttl_ms, *reusable, *admin),
             Request::TokenList => Ok(Now(self.peers.list_tokens())),
             Request::TokenRevoke { id } => self.decide(|peers, now| peers.revoke_token(id, now)),
             Request::Join { keys, hints } => self.join(keys, hints),
@@ -102,17 +119,27 @@ impl Calls<'_> {
             Request::SetClusterEntries { entries } => self.set_cluster_entries(entries),
             Request::VerifyClusterEntries { entries } => self.verify_cluster_entries(entries),
             Request::ClusterEntries => self.list_cluster_entries(),
-            Request::RenewClusterEntries { without, force } => self.renew_cluster_entries(without, *force),
+            Request::RenewClusterEntries { without, force } => {
+                self.renew_cluster_entries(without, *force)
+            }
             Request::KeepClusterEntry { name } => self.keep_cluster_entry(name),
             Request::Attach(_) | Request::CniAdd(_) => reject("only `Node` can attach a container"),
-            Request::Detach { id, netns, netns_inode } => self.detach(id.clone(), netns, *netns_inode),
+            Request::Detach {
+                id,
+                netns,
+                netns_inode,
+            } => self.detach(id.clone(), netns, *netns_inode),
             Request::SetNames { id, names, labels } => self.set_names(id, names, labels),
             Request::Register { id, registration } => self.register(id, registration),
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
-            Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(self.local.docker.namespaces()))),
+            Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(
+                self.local.docker.namespaces(),
+            ))),
             Request::DockerPorts => Ok(Now(Response::DockerPorts(self.local.docker.ports()))),
             Request::CniDel(name) => Ok(self.detach_pod(&name.clone().into())),
-            Request::CniCheck(name) => Ok(Now(self.local.containers.check(&name.clone().into())?)),
+            Request::CniCheck(name) => {
+                Ok(Now(self.local.containers.check(&name.clone().into())?))
+            }
             Request::CniGc { network, valid } => Ok(self.collect_garbage(network, valid)),
             Request::CniStatus { addresses } => self.check_takes_pods(*addresses),
             Request::CniInstalled => self.prepare_for_pods(),
@@ -128,7 +155,11 @@ impl Calls<'_> {
             Request::Found { force } => self.found(*force),
             Request::Prime { .. } => self.prime(),
             Request::UpdatePolicies(update) => self.update_policies(update),
-            Request::SetPolicies { policies, confirmed, nodes } => self.update_policies(&PolicyUpdate {
+            Request::SetPolicies {
+                policies,
+                confirmed,
+                nodes,
+            } => self.update_policies(&PolicyUpdate {
                 policies: Some(policies.clone()),
                 nodes: nodes.clone(),
                 confirmed: confirmed.clone(),
@@ -136,25 +167,38 @@ impl Calls<'_> {
             }),
             Request::SetProblems { problems } => Ok(self.set_problems(problems)),
             Request::SetApiServers { addresses } => {
-                self.local.routes.set_api_servers(addresses.iter().copied().collect());
+                self.local
+                    .routes
+                    .set_api_servers(addresses.iter().copied().collect());
                 Ok(Success::applied(done()))
             }
             Request::SetServiceRanges { ranges } => Ok(self.set_service_ranges(ranges)),
             Request::SetServices { services } => Ok(self.set_services(services)),
             Request::SetPodAddresses(pods) => Ok(self.set_pod_addresses(pods)),
-            Request::PolicyDrops => Ok(Now(Response::Denied(self.local.denials.all(&self.peers.network)))),
+            Request::PolicyDrops => Ok(Now(Response::Denied(
+                self.local.denials.all(&self.peers.network),
+            ))),
             Request::PolicyVerify => self.verify_policies(),
             Request::PolicyShow => Ok(self.show_policies()),
             Request::AppliedPolicies => self.applied_policies(),
             Request::PolicyTest { from, to, port } => self.test_policies(from, to, port),
             Request::Stop => Ok(Success::Stop),
             Request::Reset { force: true } => Ok(Success::Leave),
-            Request::Reset { .. } => self.peers.check_can_leave(self.call, self.now).map(|()| Success::Leave),
+            Request::Reset { .. } => self
+                .peers
+                .check_can_leave(self.call, self.now)
+                .map(|()| Success::Leave),
         }
     }
 
     fn overview(&self) -> Overview<'_> {
-        self.local.overview(self.peers, self.updates, self.observed, self.durability.is_failing(), self.now)
+        self.local.overview(
+            self.peers,
+            self.updates,
+            self.observed,
+            self.durability.is_failing(),
+            self.now,
+        )
     }
 
     /// Marks the state as changed, and defers the reply until it is on disk.
@@ -177,8 +221,8 @@ impl Calls<'_> {
 
     /// Executes a request with a secret that the router does not keep.
     fn execute_with(&mut self, secret: &str, request: &Request) -> Attempt {
-        let keyring =
-            parse_keyring(secret).map_err(|error| ApiError::usage(format!("--key-file: {error}")))?;
+        let keyring = parse_keyring(secret)
+            .map_err(|error| ApiError::usage(format!("--key-file: {error}")))?;
         self.peers
             .network
             .mesh
@@ -190,13 +234,20 @@ impl Calls<'_> {
     }
 
     /// Changes who belongs to the cluster, and replies once that is on disk.
-    fn decide(&mut self, change: impl FnOnce(&mut Peers, Instant) -> Result<Response, Failure>) -> Attempt {
+    fn decide(
+        &mut self,
+        change: impl FnOnce(&mut Peers, Instant) -> Result<Response, Failure>,
+    ) -> Attempt {
         let response = change(self.peers, self.now)?;
         Ok(self.save(response))
     }
 
     fn issue_token(&mut self, ttl_ms: u64, is_reusable: bool, is_admin: bool) -> Attempt {
-        let options = TokenOptions { ttl: Duration::from_millis(ttl_ms), is_reusable, is_admin };
+        let options = TokenOptions {
+            ttl: Duration::from_millis(ttl_ms),
+            is_reusable,
+            is_admin,
+        };
         self.decide(|peers, now| peers.issue_token(options, now))
     }
 
@@ -216,53 +267,90 @@ impl Calls<'_> {
     }
 
     fn remove_lost_peers(&mut self, names: &[String]) -> Attempt {
-        self.peers.remove_if_lost(names, self.call.since == self.now, self.now).map(Success::Saved)
+        self.peers
+            .remove_if_lost(names, self.call.since == self.now, self.now)
+            .map(Success::Saved)
     }
 
     // Calls that manage containers and pods.
 
-    /// Detaches all interfaces of a container id. A namespace that no longer exists is matched by its path.
+    /// Detaches all interfaces of a container id. A namespace that no longer exists is matched by
+    /// its path.
     fn detach(&mut self, id: Option<String>, netns: &str, inode: Option<u64>) -> Attempt {
         let name = id.as_deref().unwrap_or(netns).to_owned();
         let id = id.or(inode.map(weft_api::attachment_id));
-        let is_meant = |one: &Attachment| id.as_ref().map_or(one.netns == netns, |id| one.key.id == *id);
-        if !self.local.containers.detach(is_meant, &mut self.peers.addresses, self.now).is_empty() {
+        let is_meant = |one: &Attachment| {
+            id.as_ref()
+                .map_or(one.netns == netns, |id| one.key.id == *id)
+        };
+        if !self
+            .local
+            .containers
+            .detach(is_meant, &mut self.peers.addresses, self.now)
+            .is_empty()
+        {
             return Ok(Success::applied(done()));
         }
         if let Some(other) = self.local.containers.iter().find(|one| one.netns == netns) {
             let id = &other.key.id;
-            return reject(format!("{netns} is attached under the id {id}: use --id {id}"));
+            return reject(format!(
+                "{netns} is attached under the id {id}: use --id {id}"
+            ));
         }
-        let text = format!("nothing is attached as {name}; `weft status attachments` lists the attachments");
+        let text = format!(
+            "nothing is attached as {name}; `weft status attachments` lists the attachments"
+        );
         Ok(Success::Saved(Response::Done(vec![text])))
     }
 
     fn set_names(&mut self, id: &str, names: &[String], labels: &ContainerLabels) -> Attempt {
-        self.local.containers.set_names(id, &names::checked(names)?, &selectable_labels(labels), self.now)?;
+        self.local.containers.set_names(
+            id,
+            &names::checked(names)?,
+            &selectable_labels(labels),
+            self.now,
+        )?;
         Ok(Success::Saved(done()))
     }
 
     fn register(&mut self, id: &str, registration: &weft_api::Registration) -> Attempt {
         self.local.containers.register(id, registration)?;
-        // The plugin repeats a registration that a crash has lost, so the reply need not wait for the disk.
+        // The plugin repeats a registration that a crash has lost, so the reply need not wait for
+        // the disk.
         Ok(Success::Now(done()))
     }
 
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {
-        self.local.docker.handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
+        self.local
+            .docker
+            .handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
         let asked = &heartbeat.with_host_resolver;
         self.local.policies.follow_docker(heartbeat);
-        Success::Now(Response::RestrictedDns(asked & &self.local.policies.resolved().restricted_dns))
+        Success::Now(Response::RestrictedDns(
+            asked & &self.local.policies.resolved().restricted_dns,
+        ))
     }
 
     fn detach_pod(&mut self, key: &LinkKey) -> Success {
-        let gone = self.local.containers.detach(|one| one.key == *key, &mut self.peers.addresses, self.now);
-        if gone.is_empty() { Success::Saved(done()) } else { Success::applied(done()) }
+        let gone = self.local.containers.detach(
+            |one| one.key == *key,
+            &mut self.peers.addresses,
+            self.now,
+        );
+        if gone.is_empty() {
+            Success::Saved(done())
+        } else {
+            Success::applied(done())
+        }
     }
 
     /// Handles CNI GC: removes the pods and leases of `network` that are not listed in `valid`.
     fn collect_garbage(&mut self, network: &str, valid: &[CniName]) -> Success {
-        let (containers, addresses, now) = (&mut self.local.containers, &mut self.peers.addresses, self.now);
+        let (containers, addresses, now) = (
+            &mut self.local.containers,
+            &mut self.peers.addresses,
+            self.now,
+        );
         let leased: BTreeSet<String> = valid.iter().map(CniName::lease_id).collect();
         let used: BTreeSet<LinkKey> = valid.iter().cloned().map(LinkKey::from).collect();
         let is_garbage = |one: &Attachment| {
@@ -271,8 +359,12 @@ impl Calls<'_> {
         let is_unused = |id: &str, of: &str| of == network && !leased.contains(id);
         let pods = containers.detach(is_garbage, addresses, now);
         let leases = containers.edit_host(|host| host.end_leases(is_unused, addresses, now));
-        let pods = pods.iter().map(|key| format!("removed {} of {}", key.ifname, key.id));
-        let leases = leases.iter().map(|id| format!("released the addresses of {id}"));
+        let pods = pods
+            .iter()
+            .map(|key| format!("removed {} of {}", key.ifname, key.id));
+        let leases = leases
+            .iter()
+            .map(|id| format!("released the addresses of {id}"));
         Success::Saved(Response::Done(pods.chain(leases).collect()))
     }
 
@@ -284,7 +376,11 @@ impl Calls<'_> {
     }
 
     fn remove_peer(&mut self, name: &str, force: bool, may_return: bool) -> Attempt {
-        let removal = Removal { force, may_return, since: self.call.since };
+        let removal = Removal {
+            force,
+            may_return,
+            since: self.call.since,
+        };
         self.decide(|peers, now| peers.remove(name, removal, now))
     }
 
@@ -295,17 +391,19 @@ impl Calls<'_> {
 
     // Calls that manage the host's own addresses and leases.
 
-    /// Gives the host a bridge address before its first pod is attached. The host also uses this address as the source
-    /// of its connections to services.
+    /// Gives the host a bridge address before its first pod is attached. The host also uses this
+    /// address as the source of its connections to services.
     fn prepare_for_pods(&mut self) -> Attempt {
-        // Skip the allocation while no peer is reachable: it would bootstrap a separate IPAM ring that cannot merge
-        // with the cluster's. There are no remote pods to reach yet anyway.
+        // Skip the allocation while no peer is reachable: it would bootstrap a separate IPAM ring
+        // that cannot merge with the cluster's. There are no remote pods to reach yet anyway.
         let is_alone = self.peers.network.reachable().next().is_none();
         self.local.containers.edit_host(|host| {
             host.outward = true;
             host.is_hidden = false;
             if is_alone && host.lacks_address_in_range(&self.local.settings) {
-                return Err(Failure::NotYet("the host has no address on the bridge yet".to_owned()));
+                return Err(Failure::NotYet(
+                    "the host has no address on the bridge yet".to_owned(),
+                ));
             }
             host.get_address_in_range(&mut self.peers.addresses, &self.local.settings, self.now)
         })?;
@@ -313,15 +411,21 @@ impl Calls<'_> {
     }
 
     fn lease(&mut self, lease: &CniLease) -> Attempt {
-        let (addresses, settings, now) = (&mut self.peers.addresses, &self.local.settings, self.now);
-        let given = self.local.containers.edit_host(|host| host.lease(lease, addresses, settings, now))?;
+        let (addresses, settings, now) =
+            (&mut self.peers.addresses, &self.local.settings, self.now);
+        let given = self
+            .local
+            .containers
+            .edit_host(|host| host.lease(lease, addresses, settings, now))?;
         Ok(Success::Saved(settings.addresses_reply(&given)))
     }
 
     fn end_lease(&mut self, name: &CniName) -> Success {
         let (containers, addresses) = (&mut self.local.containers, &mut self.peers.addresses);
-        containers.edit_host(|host| host.end_leases(|id, _| id == name.lease_id(), addresses, self.now));
-        // A lease that was recovered from this router's former record is known only to the allocator.
+        containers
+            .edit_host(|host| host.end_leases(|id, _| id == name.lease_id(), addresses, self.now));
+        // A lease that was recovered from this router's former record is known only to the
+        // allocator.
         if !containers.uses(&name.lease_id()) {
             addresses.release(&name.lease_id(), None, self.now);
         }
@@ -330,23 +434,33 @@ impl Calls<'_> {
 
     fn expose(&mut self, cidr: Option<&str>) -> Attempt {
         let (addresses, settings) = (&mut self.peers.addresses, &self.local.settings);
-        let wanted = cidr.map(|cidr| with_length_of(settings.range, cidr)).transpose()?;
+        let wanted = cidr
+            .map(|cidr| with_length_of(settings.range, cidr))
+            .transpose()?;
         let containers = &mut self.local.containers;
         let is_replaceable = containers.is_hidden() && !containers.is_gateway_in_use();
         containers.edit_host(|host| host.expose(wanted, addresses, settings, self.now))?;
         // The kernel would go on using the address that the host has taken by itself as its source.
         if let Some(wanted) = wanted.filter(|_| is_replaceable) {
-            containers.edit_host(|host| host.keep_only(Some(wanted.addr()), false, addresses, self.now));
+            containers
+                .edit_host(|host| host.keep_only(Some(wanted.addr()), false, addresses, self.now));
         }
-        Ok(Success::applied(settings.addresses_reply(&self.local.containers.host().exposed)))
+        Ok(Success::applied(
+            settings.addresses_reply(&self.local.containers.host().exposed),
+        ))
     }
 
     fn hide(&mut self) -> Attempt {
         let containers = &mut self.local.containers;
         let has_vips = self.local.vips.needs_gateway(containers);
-        let kept = self.local.settings.range.and_then(|range| containers.host().address_in(range));
+        let kept = self
+            .local
+            .settings
+            .range
+            .and_then(|range| containers.host().address_in(range));
         if has_vips && kept.is_none() {
-            let text = "this host needs its bridge address for the VIPs that `weft publish` and `weft egress` list: remove those first";
+            let text = "this host needs its bridge address for the VIPs that `weft publish` and \
+                        `weft egress` list: remove those first";
             return reject(text);
         }
         let is_in_use = containers.is_gateway_in_use();
@@ -355,11 +469,14 @@ impl Calls<'_> {
             host.is_hidden = true;
             host.outward = has_vips;
         });
-        let mut lines = Vec::from_iter(kept.map(|address| format!("{address} accepts no new connections")));
+        let mut lines =
+            Vec::from_iter(kept.map(|address| format!("{address} accepts no new connections")));
         if has_vips {
             lines.push("containers keep their external access, which VIPs need".to_owned());
         } else if is_in_use {
-            lines.push("containers have no external access now; `weft expose` restores it".to_owned());
+            lines.push(
+                "containers have no external access now; `weft expose` restores it".to_owned(),
+            );
         }
         Ok(Success::applied(Response::Done(lines)))
     }
@@ -368,29 +485,46 @@ impl Calls<'_> {
 
     fn allocate(&mut self, id: &str, within: Option<Ipv4Net>) -> Attempt {
         let within = within.map(|net| net.trunc());
-        let address = self.peers.addresses.allocator()?.allocate(id, within, self.now)?;
+        let address = self
+            .peers
+            .addresses
+            .allocator()?
+            .allocate(id, within, self.now)?;
         Ok(self.addresses(&[address]))
     }
 
     fn claim(&mut self, id: &str, address: Ipv4Addr) -> Attempt {
-        self.peers.addresses.allocator()?.claim(id, &[address], self.now)?;
+        self.peers
+            .addresses
+            .allocator()?
+            .claim(id, &[address], self.now)?;
         Ok(self.addresses(&[address]))
     }
 
     fn release(&mut self, id: &str, cidr: Option<&str>) -> Attempt {
         if self.local.containers.uses(id) {
-            return reject(format!("{id} is attached and uses its addresses: detach it first"));
+            return reject(format!(
+                "{id} is attached and uses its addresses: detach it first"
+            ));
         }
         let address = optional(cidr)?.map(|net| net.addr());
-        self.peers.addresses.allocator()?.release(id, address, self.now);
+        self.peers
+            .addresses
+            .allocator()?
+            .release(id, address, self.now);
         Ok(Success::Saved(done()))
     }
 
     /// Finds the addresses that this host holds for an id, including those of its attachments.
     fn look_up(&mut self, id: &str, within: Option<Ipv4Net>) -> Attempt {
         let mut addresses: BTreeSet<_> = self.peers.addresses.allocator()?.lookup(id).collect();
-        let attached = self.local.containers.connected().filter(|attachment| attachment.key.id == id);
-        addresses.extend(attached.flat_map(|attachment| attachment.addresses.iter().map(Ipv4Net::addr)));
+        let attached = self
+            .local
+            .containers
+            .connected()
+            .filter(|attachment| attachment.key.id == id);
+        addresses
+            .extend(attached.flat_map(|attachment| attachment.addresses.iter().map(Ipv4Net::addr)));
         addresses.retain(|address| within.is_none_or(|net| net.contains(address)));
         if addresses.is_empty() {
             return reject(format!("no address is held for {id} on this host"));
@@ -410,7 +544,11 @@ impl Calls<'_> {
 
     /// Replies with these addresses once they are on disk.
     fn addresses(&self, addresses: &[Ipv4Addr]) -> Success {
-        Success::Saved(self.local.settings.addresses_reply(&self.local.settings.with_length(addresses)))
+        Success::Saved(
+            self.local
+                .settings
+                .addresses_reply(&self.local.settings.with_length(addresses)),
+        )
     }
 
     // Calls from `weft-kube`, and policy queries.
@@ -420,11 +558,16 @@ impl Calls<'_> {
             None => None,
             Some(SentPolicies::Readable(policies)) => Some(&**policies),
             Some(SentPolicies::Unreadable(json)) => {
-                if self.local.policies.set_unreadable(json.to_string().into_bytes()) {
+                if self
+                    .local
+                    .policies
+                    .set_unreadable(json.to_string().into_bytes())
+                {
                     self.durability.change();
                 }
                 return reject(
-                    "the router cannot read these policies: run the same version of Weft and weft-kube",
+                    "the router cannot read these policies: run the same version of Weft and \
+                     weft-kube",
                 );
             }
         };
@@ -453,55 +596,85 @@ impl Calls<'_> {
 
     fn set_services(&mut self, services: &[ServiceAddress]) -> Success {
         let egress = self.local.vips.kubernetes().egress.clone();
-        self.set_vips(Vips { services: services.to_vec(), egress })
+        self.set_vips(Vips {
+            services: services.to_vec(),
+            egress,
+        })
     }
 
     fn set_pod_addresses(&mut self, pods: &PodAddresses) -> Success {
-        self.local.reservations.set_pods(pods, &mut self.peers.network.mesh, self.now);
+        self.local
+            .reservations
+            .set_pods(pods, &mut self.peers.network.mesh, self.now);
         self.observed.annotation_problems.clone_from(&pods.problems);
         let services = self.local.vips.kubernetes().services.clone();
-        self.set_vips(Vips { services, egress: pods.egress.clone() })
+        self.set_vips(Vips {
+            services,
+            egress: pods.egress.clone(),
+        })
     }
 
     /// Sets the VIPs that Kubernetes requests.
     fn set_vips(&mut self, addresses: Vips) -> Success {
         if *self.local.vips.kubernetes() != addresses {
-            self.local.vips.set_config(addresses, &self.peers.network.mesh);
+            self.local
+                .vips
+                .set_config(addresses, &self.peers.network.mesh);
             self.durability.change();
         }
         Success::Saved(done())
     }
 
     fn show_policies(&self) -> Success {
-        Success::Now(Response::Policies(self.local.policies.resolved().views(&self.local.workloads())))
+        Success::Now(Response::Policies(
+            self.local
+                .policies
+                .resolved()
+                .views(&self.local.workloads()),
+        ))
     }
 
-    /// Returns the applied policies. A backup or a removal must not miss those that this router has yet to receive.
+    /// Returns the applied policies. A backup or a removal must not miss those that this router has
+    /// yet to receive.
     fn applied_policies(&self) -> Attempt {
-        if self.peers.network.is_catching_up() || !self.peers.network.mesh.startup().stage.has_entries() {
-            return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
+        if self.peers.network.is_catching_up()
+            || !self.peers.network.mesh.startup().stage.has_entries()
+        {
+            return Err(Failure::NotYet(
+                "the router has not synced with the cluster yet".to_owned(),
+            ));
         }
         let policies = self.local.policies.applied().current();
         let are_lost = self.local.policies.known_hash().is_none();
-        Ok(Success::Now(Response::AppliedPolicies { policies, are_lost }))
+        Ok(Success::Now(Response::AppliedPolicies {
+            policies,
+            are_lost,
+        }))
     }
 
     fn test_policies(&self, from: &str, to: &str, port: &str) -> Attempt {
         let (policies, network) = (&self.local.policies, &self.peers.network);
         let (verdict, ends) = verdict::evaluate(&self.overview(), from, to, port)?;
         let lagging = self.wait_for(policies.lagging(network).hosting(&ends, network))?;
-        Ok(Success::Now(Response::PolicyVerdict(lagging.qualify(verdict))))
+        Ok(Success::Now(Response::PolicyVerdict(
+            lagging.qualify(verdict),
+        )))
     }
 
     fn verify_policies(&self) -> Attempt {
         let lagging = self.wait_for(self.local.policies.lagging(&self.peers.network))?;
-        Ok(Success::Now(Response::Done(Vec::from_iter(lagging.describe()))))
+        Ok(Success::Now(Response::Done(Vec::from_iter(
+            lagging.describe(),
+        ))))
     }
 
-    /// Retries the call while a lagging host may catch up, and then returns the hosts that still lag.
+    /// Retries the call while a lagging host may catch up, and then returns the hosts that still
+    /// lag.
     fn wait_for(&self, lagging: Lagging) -> Result<Lagging, Failure> {
         if lagging.may_catch_up() && self.now < self.call.since + LAGGING_TIMEOUT {
-            return Err(Failure::NotYet("the policies are not in force on every host yet".to_owned()));
+            return Err(Failure::NotYet(
+                "the policies are not in force on every host yet".to_owned(),
+            ));
         }
         Ok(lagging)
     }

@@ -51,7 +51,10 @@ impl NodeConfig {
             version: self.version.clone(),
             me: self.mesh.identity.name(),
             nickname: self.mesh.nickname.clone(),
-            host: Host { nickname: self.mesh.nickname.clone(), installation: self.installation.clone() },
+            host: Host {
+                nickname: self.mesh.nickname.clone(),
+                installation: self.installation.clone(),
+            },
             site: self.mesh.site.clone(),
             gateway: self.mesh.gateway.is_some(),
         }

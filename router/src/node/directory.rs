@@ -1,5 +1,5 @@
-//! When the directory of peers is saved. It holds the addresses by which a router finds its cluster again, and the
-//! tombstones that keep removed peers out.
+//! When the directory of peers is saved. It holds the addresses by which a router finds its cluster
+//! again, and the tombstones that keep removed peers out.
 
 use std::time::Instant;
 
@@ -7,14 +7,18 @@ use weft_gossip::MemberChange;
 
 use super::Node;
 
-/// With more peers than this, one more address is not urgent, and peers that start together share a write.
+/// With more peers than this, one more address is not urgent, and peers that start together share a
+/// write.
 const FEW_PEERS: usize = 8;
 
 impl Node {
-    /// Schedules a write of the directory if the members have changed. The reply to a removal waits for it.
+    /// Schedules a write of the directory if the members have changed. The reply to a removal waits
+    /// for it.
     pub(super) fn save_members(&mut self, now: Instant) {
         let mesh = &mut self.peers.network.mesh;
-        let Some(change) = mesh.take_member_change() else { return };
+        let Some(change) = mesh.take_member_change() else {
+            return;
+        };
         self.durability.include_directory();
         if change == MemberChange::Address {
             self.save_addresses(now);
@@ -41,10 +45,12 @@ impl Node {
     /// Returns the [`Self::directory`] if it has changed and its next periodic write is due.
     pub fn poll_directory(&mut self, now: Instant) -> Option<Vec<u8>> {
         let mesh = &self.peers.network.mesh;
-        self.directory_pacer.poll(mesh.directory_hash(), || mesh.directory(), now)
+        self.directory_pacer
+            .poll(mesh.directory_hash(), || mesh.directory(), now)
     }
 
-    /// Returns the [`Self::directory`] if the write that [`super::Output::Persist`] asks for must include it.
+    /// Returns the [`Self::directory`] if the write that [`super::Output::Persist`] asks for must
+    /// include it.
     #[must_use]
     pub fn directory_to_save(&self) -> Option<Vec<u8>> {
         self.durability.writes_directory().then(|| self.directory())

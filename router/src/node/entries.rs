@@ -32,11 +32,18 @@ impl Calls<'_> {
             } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
                 let egress = egress.into_result().map_err(|_| unreadable())?;
                 lines.extend(self.check_vip(egress.map(|Egress(address)| (address, name)))?);
-            } else if entry.id::<RouteApproval>().is_none() && entry.id::<RouteWithdrawal>().is_none() {
+            } else if entry.id::<RouteApproval>().is_none()
+                && entry.id::<RouteWithdrawal>().is_none()
+            {
                 return Err(unreadable().into());
             }
         }
-        lines.extend(self.local.policies.applied().check(&policies, &self.local.workloads())?);
+        lines.extend(
+            self.local
+                .policies
+                .applied()
+                .check(&policies, &self.local.workloads())?,
+        );
         let mesh = &mut self.peers.network.mesh;
         // A router that lacks entries cannot tell that a tombstone deletes nothing.
         if self.local.policies.known_hash().is_some() {
@@ -44,36 +51,52 @@ impl Calls<'_> {
         }
         let changed = !entries.is_empty();
         if changed {
-            mesh.set_cluster_entries(entries, self.now).map_err(refused)?;
+            mesh.set_cluster_entries(entries, self.now)
+                .map_err(refused)?;
         }
-        let response = Response::Written { changed, messages: lines };
+        let response = Response::Written {
+            changed,
+            messages: lines,
+        };
         if policies.is_empty() {
             return Ok(Success::applied(response));
         }
         Ok(Success::Applied(Pending::Policies(response)))
     }
 
-    /// Fails if one of these entries, which were submitted to this router, has lost against a concurrent write.
+    /// Fails if one of these entries, which were submitted to this router, has lost against a
+    /// concurrent write.
     pub(super) fn verify_cluster_entries(&self, texts: &[String]) -> Attempt {
         let mesh = &self.peers.network.mesh;
         let submitted = decode(texts)?;
-        let winners =
-            submitted.iter().filter_map(|one| mesh.cluster_entries().winner_against(one, mesh.name()));
+        let winners = submitted
+            .iter()
+            .filter_map(|one| mesh.cluster_entries().winner_against(one, mesh.name()));
         let conflicts: Vec<String> = winners.filter_map(conflict).collect();
         if conflicts.is_empty() {
             return Ok(Success::Now(done()));
         }
-        Err(ApiError::failed(format!("{}; to overwrite it, run the command again", conflicts.join("; ")))
-            .into())
+        Err(ApiError::failed(format!(
+            "{}; to overwrite it, run the command again",
+            conflicts.join("; ")
+        ))
+        .into())
     }
 
-    /// Validates a new VIP for the containers with a given name, and returns hints. A deletion (`None`) needs no check.
+    /// Validates a new VIP for the containers with a given name, and returns hints. A deletion
+    /// (`None`) needs no check.
     fn check_vip(&mut self, new: Option<(IpAddr, String)>) -> Result<Vec<String>, Failure> {
-        let Some((address, name)) = new else { return Ok(Vec::new()) };
+        let Some((address, name)) = new else {
+            return Ok(Vec::new());
+        };
         if parse_full_name(&name).as_ref() != Some(&name) {
-            return Err(ApiError::usage(format!("'{name:.80}' is not a valid container name")).into());
+            return Err(
+                ApiError::usage(format!("'{name:.80}' is not a valid container name")).into(),
+            );
         }
-        self.local.vips.check_address(address, self.call.since, &self.peers.network, self.now)?;
+        self.local
+            .vips
+            .check_address(address, self.call.since, &self.peers.network, self.now)?;
         let mut lines = Vec::new();
         if !self.local.names.has(&name) {
             lines.push(format!("no container is called {name} yet"));
@@ -92,22 +115,31 @@ impl Calls<'_> {
             author: author(entry),
             awaits_signature: !mesh.cluster_entries().is_trusted(entry),
         };
-        let entries =
-            mesh.cluster_entries().in_force().filter(|entry| !entry.is_tombstone()).map(listed).collect();
+        let entries = mesh
+            .cluster_entries()
+            .in_force()
+            .filter(|entry| !entry.is_tombstone())
+            .map(listed)
+            .collect();
         let cluster_id = mesh.cluster_id().map(|id| id.to_string());
-        Ok(Success::Now(Response::ClusterEntries(EntryState { cluster_id, entries })))
+        Ok(Success::Now(Response::ClusterEntries(EntryState {
+            cluster_id,
+            entries,
+        })))
     }
 
-    /// Signs the cluster entries again. Unless `force` is set, it waits for every peer, whose changes would be lost.
+    /// Signs the cluster entries again. Unless `force` is set, it waits for every peer, whose
+    /// changes would be lost.
     pub(super) fn renew_cluster_entries(&mut self, without: &[String], force: bool) -> Attempt {
         self.check_is_admin()?;
         let lost = unreachable_peer(&self.peers.network).map(str::to_owned);
         let mesh = &mut self.peers.network.mesh;
-        let unsynced = || joining::first_silent(mesh).filter(|_| !mesh.startup().stage.has_entries());
+        let unsynced =
+            || joining::first_silent(mesh).filter(|_| !mesh.startup().stage.has_entries());
         if let Some(silent) = lost.or_else(unsynced).filter(|_| !force) {
             return Err(Failure::NotYet(format!(
-                "{silent} does not answer, and changes made there would be lost: start its router, remove the peer, or \
-                 use --force"
+                "{silent} does not answer, and changes made there would be lost: start its router, \
+                 remove the peer, or use --force"
             )));
         }
         mesh.renew_cluster_entries(|entry| !without.contains(&entries::name(entry)), self.now)
@@ -116,29 +148,42 @@ impl Calls<'_> {
         Ok(Success::applied(done()))
     }
 
-    /// Ends the conflict about one entry, by writing it again as it is in force. The write could outrank a change that
-    /// this router has not seen, so it waits for every peer. Without a conflict, it writes nothing.
+    /// Ends the conflict about one entry, by writing it again as it is in force. The write could
+    /// outrank a change that this router has not seen, so it waits for every peer. Without a
+    /// conflict, it writes nothing.
     pub(super) fn keep_cluster_entry(&mut self, name: &str) -> Attempt {
         self.check_is_admin()?;
         self.wait_for_sync()?;
         let network = &mut self.peers.network;
         let replica = network.mesh.cluster_entries();
-        let Some(entry) = replica.in_force().find(|entry| entries::name(entry) == name).cloned() else {
+        let Some(entry) = replica
+            .in_force()
+            .find(|entry| entries::name(entry) == name)
+            .cloned()
+        else {
             return Err(ApiError::failed(format!(
                 "no cluster entry is called {name}; `weft entries` lists them"
             ))
             .into());
         };
         if conflict(&entry).is_none() {
-            return Ok(Success::Now(Response::Done(vec![format!("nothing to do: {name} has no conflict")])));
+            return Ok(Success::Now(Response::Done(vec![format!(
+                "nothing to do: {name} has no conflict"
+            )])));
         }
         if let Some(silent) = unreachable_peer(network) {
             return Err(Failure::NotYet(format!(
-                "{silent} does not answer, and may have a later change: start its router, or remove the peer"
+                "{silent} does not answer, and may have a later change: start its router, or \
+                 remove the peer"
             )));
         }
-        network.mesh.set_cluster_entry(entry, self.now).map_err(refused)?;
-        Ok(Success::applied(Response::Done(vec![format!("kept {name} as it is in force")])))
+        network
+            .mesh
+            .set_cluster_entry(entry, self.now)
+            .map_err(refused)?;
+        Ok(Success::applied(Response::Done(vec![format!(
+            "kept {name} as it is in force"
+        )])))
     }
 
     fn check_is_admin(&self) -> Result<(), Failure> {
@@ -152,7 +197,9 @@ impl Calls<'_> {
 
     fn wait_for_sync(&self) -> Result<(), Failure> {
         if self.peers.network.is_catching_up() {
-            return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
+            return Err(Failure::NotYet(
+                "the router has not synced with the cluster yet".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -174,7 +221,9 @@ fn refused(error: EntryError) -> Failure {
     let advice = match error {
         EntryError::NotAdmin | EntryError::Malformed => "",
         EntryError::Full => ": `weft entries renew` frees the room of deleted ones",
-        EntryError::VersionsExhausted => ": treat the secret as stolen, and run `weft secret rotate`",
+        EntryError::VersionsExhausted => {
+            ": treat the secret as stolen, and run `weft secret rotate`"
+        }
         EntryError::Rotating => ": finish that as `weft status` says, then try again",
     };
     ApiError::failed(format!("{error}{advice}")).into()

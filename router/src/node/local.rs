@@ -1,4 +1,5 @@
-//! The features that concern this host: containers, names, policies and VIPs, and the glue between them.
+//! The features that concern this host: containers, names, policies and VIPs, and the glue between
+//! them.
 
 mod multicast;
 
@@ -34,7 +35,8 @@ use crate::status::{Overview, drops};
 use crate::store::State;
 use crate::vip::{PlanContext, VipController};
 
-/// The longest time that a new pod waits for `weft-kube`. Usually its policies are known before it is attached.
+/// The longest time that a new pod waits for `weft-kube`. Usually its policies are known before it
+/// is attached.
 const POLICIES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The part of the control plane that manages this host.
@@ -114,29 +116,46 @@ impl LocalHost {
         }
         match self.pod_with_fixed_address(&request) {
             Some(pod) => self.add_at_fixed_address(call, &pod, request, peers, now),
-            None => self.containers.add(call.id, request, &mut peers.addresses, now),
+            None => self
+                .containers
+                .add(call.id, request, &mut peers.addresses, now),
         }
     }
 
-    /// Checks that `weft-kube` has sent a pod's policies, so that it can talk once it is attached. If not, the router
-    /// retries the call, and the runtime gets the error after `POLICIES_TIMEOUT`.
-    fn check_pod_is_confirmed(&self, request: &AttachRequest, waited: Duration) -> Result<(), Failure> {
+    /// Checks that `weft-kube` has sent a pod's policies, so that it can talk once it is attached.
+    /// If not, the router retries the call, and the runtime gets the error after
+    /// `POLICIES_TIMEOUT`.
+    fn check_pod_is_confirmed(
+        &self,
+        request: &AttachRequest,
+        waited: Duration,
+    ) -> Result<(), Failure> {
         let may_wait = waited < POLICIES_TIMEOUT;
         if let Some(pod) = request.attachment.pod_name()
             && !self.policies.lets_start(pod, request.pod_uid.as_deref())
         {
             let text = format!(
-                "the network policies of pod {pod} are not known yet; if this lasts, read the log of weft-kube on this node"
+                "the network policies of pod {pod} are not known yet; if this lasts, read the log \
+                 of weft-kube on this node"
             );
-            return Err(if may_wait { Failure::NotYet(text) } else { ApiError::not_now(text).into() });
+            return Err(if may_wait {
+                Failure::NotYet(text)
+            } else {
+                ApiError::not_now(text).into()
+            });
         }
         Ok(())
     }
 
-    /// Returns the name of a new pod that wants a static IP and has not asked for a particular address or subnet.
+    /// Returns the name of a new pod that wants a static IP and has not asked for a particular
+    /// address or subnet.
     fn pod_with_fixed_address(&self, request: &AttachRequest) -> Option<String> {
         let pod = request.attachment.pod_name()?.to_string();
-        let is_new = || self.containers.iter().all(|known| known.key != request.attachment.key);
+        let is_new = || {
+            self.containers
+                .iter()
+                .all(|known| known.key != request.attachment.key)
+        };
         (self.reservations.is_for(&pod) && request.takes_any_address() && is_new()).then_some(pod)
     }
 
@@ -150,11 +169,16 @@ impl LocalHost {
         now: Instant,
     ) -> Result<ContainerLink, Failure> {
         let id = request.attachment.key.allocation_id();
-        let fixed = self.reservations.claim(pod, &id, &mut peers.addresses, now)?;
+        let fixed = self
+            .reservations
+            .claim(pod, &id, &mut peers.addresses, now)?;
         request.attachment.addresses = self.settings.with_length(fixed.as_slice());
-        let link = self.containers.add(call.id, request, &mut peers.addresses, now)?;
+        let link = self
+            .containers
+            .add(call.id, request, &mut peers.addresses, now)?;
         if let Some(IpNet::V4(net)) = link.addresses.first() {
-            self.reservations.reserve(pod, net.addr(), &mut peers.network.mesh, now);
+            self.reservations
+                .reserve(pod, net.addr(), &mut peers.network.mesh, now);
         }
         Ok(link)
     }
@@ -170,8 +194,10 @@ impl LocalHost {
             return Ok(());
         }
         let stays_hidden = self.containers.is_hidden();
-        self.containers.edit_host(|host| host.expose(None, addresses, &self.settings, now))?;
-        self.containers.edit_host(|host| host.is_hidden = stays_hidden);
+        self.containers
+            .edit_host(|host| host.expose(None, addresses, &self.settings, now))?;
+        self.containers
+            .edit_host(|host| host.is_hidden = stays_hidden);
         self.add_default_routes(outputs);
         Ok(())
     }
@@ -184,14 +210,20 @@ impl LocalHost {
         now: Instant,
     ) {
         let has_routes = self.has_routes();
-        let has_ring = peers.addresses.allocator.as_ref().is_some_and(|ipam| ipam.cluster().is_some());
-        // Without a ring, an allocation starts an election. Only routes are worth that, and never on
-        // a router that is still alone, which would found a cluster of its own.
+        let has_ring = peers
+            .addresses
+            .allocator
+            .as_ref()
+            .is_some_and(|ipam| ipam.cluster().is_some());
+        // Without a ring, an allocation starts an election. Only routes are worth that, and never
+        // on a router that is still alone, which would found a cluster of its own.
         let may_allocate = has_ring || has_routes && peers.network.mesh.records().next().is_some();
-        if may_allocate && self.containers.host().is_unnumbered() && !peers.network.is_catching_up() {
+        if may_allocate && self.containers.host().is_unnumbered() && !peers.network.is_catching_up()
+        {
             // A later pass tries again. Meanwhile `range-full` or `no-ring` says what is wrong.
-            let allocate =
-                |host: &mut HostState| host.get_address_in_range(&mut peers.addresses, &self.settings, now);
+            let allocate = |host: &mut HostState| {
+                host.get_address_in_range(&mut peers.addresses, &self.settings, now)
+            };
             let _ = self.containers.edit_host(allocate);
         }
         if self.containers.set_next_hop(has_routes) {
@@ -204,7 +236,10 @@ impl LocalHost {
     }
 
     fn add_default_routes(&self, outputs: &mut VecDeque<Output>) {
-        let lacking = self.containers.connected().filter(|attachment| attachment.lacks_default_route());
+        let lacking = self
+            .containers
+            .connected()
+            .filter(|attachment| attachment.lacks_default_route());
         outputs.extend(lacking.map(|attachment| self.attach_again(attachment)));
     }
 
@@ -213,10 +248,17 @@ impl LocalHost {
         Output::AttachAgain(Box::new(attachment.shown(&self.settings)))
     }
 
-    /// Tells the allocator which addresses the records list. This precedes every retry of a call that allocates.
-    pub(super) fn follow_leases(&mut self, changes: &ClusterChanges, peers: &mut Peers, now: Instant) {
+    /// Tells the allocator which addresses the records list. This precedes every retry of a call
+    /// that allocates.
+    pub(super) fn follow_leases(
+        &mut self,
+        changes: &ClusterChanges,
+        peers: &mut Peers,
+        now: Instant,
+    ) {
         if let Some(former) = &changes.former_leases {
-            self.containers.recover_leases(former, &mut peers.addresses, now);
+            self.containers
+                .recover_leases(former, &mut peers.addresses, now);
         }
         for former in &changes.earlier_records {
             peers.addresses.recall(former, &peers.network.mesh, now);
@@ -230,15 +272,22 @@ impl LocalHost {
     fn recover_names(&mut self, changes: &ClusterChanges, peers: &mut Peers, now: Instant) {
         let mesh = &mut peers.network.mesh;
         for former in &changes.earlier_records {
-            self.containers.recover_names(former, &mut peers.addresses, now);
+            self.containers
+                .recover_names(former, &mut peers.addresses, now);
         }
-        self.containers.recover_names_of_former_peer(&changes.peers, mesh, &mut peers.addresses, now);
+        self.containers.recover_names_of_former_peer(
+            &changes.peers,
+            mesh,
+            &mut peers.addresses,
+            now,
+        );
         if mesh.is_recovering() {
             mesh.set_recovering(self.containers.lacks_names(), now);
         }
     }
 
-    /// Logs the changed cluster entries, and reloads reservations, VIPs and applied policies from them.
+    /// Logs the changed cluster entries, and reloads reservations, VIPs and applied policies from
+    /// them.
     pub(super) fn reload_cluster_entries(
         &mut self,
         changes: &ClusterChanges,
@@ -252,7 +301,8 @@ impl LocalHost {
         self.reservations.read(mesh, &mut peers.addresses, now);
         self.routes.inputs_changed();
         self.vips.set_config(self.vips.kubernetes().clone(), mesh);
-        self.policies.cluster_entries_changed(mesh.cluster_entries());
+        self.policies
+            .cluster_entries_changed(mesh.cluster_entries());
     }
 
     /// Advances the VIP elections. Returns whether anything has changed.
@@ -262,29 +312,51 @@ impl LocalHost {
         outputs: &mut VecDeque<Output>,
         now: Instant,
     ) -> bool {
-        self.vips.set_has_policies(self.policies.known_hash().is_some());
-        let has_changed = self.vips.advance(&self.containers, &mut peers.network.mesh, now);
+        self.vips
+            .set_has_policies(self.policies.known_hash().is_some());
+        let has_changed = self
+            .vips
+            .advance(&self.containers, &mut peers.network.mesh, now);
         outputs.extend(std::iter::from_fn(|| self.vips.poll_output()).map(Output::from));
         let must_be_gateway =
             !self.containers.host().is_gateway() && self.vips.needs_gateway(&self.containers);
-        // If no address is free locally, the allocator requests space from a peer, and a later pass tries again.
-        must_be_gateway && self.become_gateway(&mut peers.addresses, outputs, now).is_ok() || has_changed
+        // If no address is free locally, the allocator requests space from a peer, and a later pass
+        // tries again.
+        must_be_gateway
+            && self
+                .become_gateway(&mut peers.addresses, outputs, now)
+                .is_ok()
+            || has_changed
     }
 
     /// Returns the link of each port and address for which drops are counted.
     pub(super) fn drop_subjects(&self) -> BTreeMap<Subject, &LinkKey> {
-        drops::subjects(&self.containers, self.policies.other_interfaces(), &self.settings)
+        drops::subjects(
+            &self.containers,
+            self.policies.other_interfaces(),
+            &self.settings,
+        )
     }
 
     /// Records the connections that policies denied at `time`, with the policy that denied each.
-    pub(super) fn record_denials(&mut self, time: &str, connections: Vec<(u8, SocketAddr, SocketAddr)>) {
+    pub(super) fn record_denials(
+        &mut self,
+        time: &str,
+        connections: Vec<(u8, SocketAddr, SocketAddr)>,
+    ) {
         let workloads = Workloads::new(&self.containers, &self.names, &self.settings);
         for one in connections {
-            self.denials.add(one, (time, &self.settings.nickname), &self.policies, &workloads);
+            self.denials.add(
+                one,
+                (time, &self.settings.nickname),
+                &self.policies,
+                &workloads,
+            );
         }
     }
 
-    /// Updates DNS, policies and VIPs for the routers whose containers have `changed`, possibly including this one.
+    /// Updates DNS, policies and VIPs for the routers whose containers have `changed`, possibly
+    /// including this one.
     pub(super) fn update_names(
         &mut self,
         changed: BTreeSet<PeerName>,
@@ -301,7 +373,9 @@ impl LocalHost {
         for peer in changed {
             outputs.push_back(Output::Reachable(peer, !network.lacks_datapath(peer)));
             self.neighbours.follow_unnamed(peer, network);
-            let Some(difference) = self.names.update(peer, network) else { continue };
+            let Some(difference) = self.names.update(peer, network) else {
+                continue;
+            };
             self.neighbours.handle_difference(&difference);
             outputs.push_back(Output::Names(peer, self.names.for_dns(peer)));
             if peer != self.settings.me {
@@ -316,7 +390,10 @@ impl LocalHost {
 
     /// Returns the DNS server's list of clients if it has changed.
     pub(super) fn changed_dns_clients(&mut self) -> Option<Clients> {
-        self.settings.kernel.dns.then(|| self.dns_clients.poll_update(&self.containers, &self.policies))?
+        self.settings.kernel.dns.then(|| {
+            self.dns_clients
+                .poll_update(&self.containers, &self.policies)
+        })?
     }
 
     /// Recomputes the VIP plan and the policies if their inputs have changed.
@@ -324,8 +401,17 @@ impl LocalHost {
         for (address, mac) in self.neighbours.take_corrections() {
             updates.announce_neighbour(address, mac);
         }
-        let (containers, names, others) = (&self.containers, &self.names, self.policies.other_interfaces());
-        let context = PlanContext { network, containers, names, others };
+        let (containers, names, others) = (
+            &self.containers,
+            &self.names,
+            self.policies.other_interfaces(),
+        );
+        let context = PlanContext {
+            network,
+            containers,
+            names,
+            others,
+        };
         let routes_have_changed = self.routes.update_plan(&context);
         if let Some(previous) = self.vips.update_plan(&context) {
             let plan = self.vips.plan();
@@ -343,9 +429,12 @@ impl LocalHost {
         }
         let policies_have_changed = self.policies.is_changed();
         if policies_have_changed {
-            self.policies
-                .update(&self.settings.kernel.bridge, &Workloads::new(containers, names, &self.settings));
-            self.containers.set_closed(self.policies.resolved().closed_ports());
+            self.policies.update(
+                &self.settings.kernel.bridge,
+                &Workloads::new(containers, names, &self.settings),
+            );
+            self.containers
+                .set_closed(self.policies.resolved().closed_ports());
         }
         if routes_have_changed || policies_have_changed {
             updates.change_host();
@@ -354,7 +443,12 @@ impl LocalHost {
 
     /// Returns the desired links and firewall of this host.
     pub(super) fn desired(&self) -> DesiredHost {
-        let Self { containers, policies, vips, .. } = self;
+        let Self {
+            containers,
+            policies,
+            vips,
+            ..
+        } = self;
         let lan = vips.plan().kernel.clone();
         let rules = containers.firewall(
             policies.other_interfaces(),
@@ -364,21 +458,37 @@ impl LocalHost {
         );
         let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
         let links = Desired {
-            // Policies see the packets between containers only if the bridge passes them to the firewall. So does
-            // kube-proxy, which must translate the replies of a service's pods.
+            // Policies see the packets between containers only if the bridge passes them to the
+            // firewall. So does kube-proxy, which must translate the replies of a service's pods.
             netfilter: !enforcement.is_empty() || policies.has_kubernetes(),
             has_egress: vips.plan().has_egress_users || !rules.subnets.announcers.is_empty(),
             routes_loopback: rules.nat.uses_loopback(),
             ..containers.desired_links()
         };
-        let names = containers.iter().filter_map(|one| Some((one.key.port()?, one.name()))).collect();
-        DesiredHost { host: self.settings.host.clone(), links, names, rules, enforcement, policy_hash }
+        let names = containers
+            .iter()
+            .filter_map(|one| Some((one.key.port()?, one.name())))
+            .collect();
+        DesiredHost {
+            host: self.settings.host.clone(),
+            links,
+            names,
+            rules,
+            enforcement,
+            policy_hash,
+        }
     }
 
     /// Returns the output that reports a detached container.
     pub(super) fn detached(&self, ended: &Attachment) -> Output {
-        let was_last = self.containers.iter().all(|other| other.netns != ended.netns);
-        Output::Detached { attachment: Box::new(ended.shown(&self.settings)), was_last }
+        let was_last = self
+            .containers
+            .iter()
+            .all(|other| other.netns != ended.netns);
+        Output::Detached {
+            attachment: Box::new(ended.shown(&self.settings)),
+            was_last,
+        }
     }
 
     /// Returns a read-only view of all features, for status, doctor and metrics.
@@ -390,7 +500,15 @@ impl LocalHost {
         cannot_save: bool,
         now: Instant,
     ) -> Overview<'a> {
-        let Self { settings, containers, names, policies, denials, vips, .. } = self;
+        let Self {
+            settings,
+            containers,
+            names,
+            policies,
+            denials,
+            vips,
+            ..
+        } = self;
         let (network, allocator) = (&peers.network, peers.addresses.allocator.as_ref());
         Overview {
             settings,

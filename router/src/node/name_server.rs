@@ -19,7 +19,9 @@ impl Node {
                 self.observed.name_server = Some(result);
             }
             weft_dns::Event::Refused(queries) => {
-                self.observed.drops.add(refused_queries(queries), &self.local.drop_subjects(), now);
+                self.observed
+                    .drops
+                    .add(refused_queries(queries), &self.local.drop_subjects(), now);
             }
         }
     }

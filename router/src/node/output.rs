@@ -26,13 +26,15 @@ pub enum Output {
     Data(Command),
     /// Write the state to disk and report with [`super::Node::handle_persisted`].
     Persist,
-    /// Write to the journal of pods. [`super::Node::restore_pods`] gets its records at the next start.
+    /// Write to the journal of pods. [`super::Node::restore_pods`] gets its records at the next
+    /// start.
     SavePods(JournalWrite),
-    /// Pass this update to the reconciler, which reports [`Applied`](crate::reconcile::KernelReport::Applied).
+    /// Pass this update to the reconciler, which reports
+    /// [`Applied`](crate::reconcile::KernelReport::Applied).
     KernelUpdate(KernelUpdate),
     /// Connect a container, using the namespace descriptors that came with the call, and report
-    /// [`Attached`](crate::reconcile::KernelReport::Attached). The container's anti-spoofing rules and policies are in
-    /// an earlier `KernelUpdate`.
+    /// [`Attached`](crate::reconcile::KernelReport::Attached). The container's anti-spoofing rules
+    /// and policies are in an earlier `KernelUpdate`.
     Connect(CallId, Box<ContainerLink>),
     /// Record that a container was detached, by a call or because its namespace is gone.
     Detached {
@@ -41,7 +43,8 @@ pub enum Output {
         /// Whether this was the last attachment in its network namespace.
         was_last: bool,
     },
-    /// Probe a path to a peer. The peer's kernel replies, and the reply is passed to [`super::Node::handle_probe`].
+    /// Probe a path to a peer. The peer's kernel replies, and the reply is passed to
+    /// [`super::Node::handle_probe`].
     Probe {
         /// The MAC address of the peer's VXLAN device.
         mac: MacAddr,
@@ -57,11 +60,13 @@ pub enum Output {
         /// The peer's underlay address.
         address: IpAddr,
     },
-    /// Listen for ARP and NDP about exactly these addresses, and report to [`super::Node::handle_address_claims`].
+    /// Listen for ARP and NDP about exactly these addresses, and report to
+    /// [`super::Node::handle_address_claims`].
     Listen(BTreeSet<Listener>),
     /// Send a frame on the NIC of a listener.
     Frame(Listener, Vec<u8>),
-    /// Follow the multicast groups of these receivers, and report to [`super::Node::handle_groups`].
+    /// Follow the multicast groups of these receivers, and report to
+    /// [`super::Node::handle_groups`].
     Snoop(Receivers),
     /// Reattach a container to give it a default route, provided that its namespace can be entered.
     AttachAgain(Box<weft_api::Attachment>),
@@ -79,7 +84,8 @@ pub enum Output {
     Reply(CallId, Result<Response, ApiError>),
     /// Exit, leaving the kernel and the state file as they are for the next start.
     Stop,
-    /// Remove the kernel objects, call [`Node::leave`](super::Node::leave), erase the state and exit.
+    /// Remove the kernel objects, call [`Node::leave`](super::Node::leave), erase the state and
+    /// exit.
     Leave(CallId),
 }
 
@@ -90,7 +96,15 @@ impl From<peers::Output> for Output {
             peers::Output::Data(command) => Self::Data(command),
             peers::Output::Sites(sites) => Self::Sites(sites),
             peers::Output::FindRoute { peer, address } => Self::FindRoute { peer, address },
-            peers::Output::Probe { mac, size, datapath } => Self::Probe { mac, size, datapath },
+            peers::Output::Probe {
+                mac,
+                size,
+                datapath,
+            } => Self::Probe {
+                mac,
+                size,
+                datapath,
+            },
         }
     }
 }

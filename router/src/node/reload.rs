@@ -21,12 +21,15 @@ impl Node {
         self.peers.network.mesh.psk()
     }
 
-    /// Whether a reachable peer lacks the current key, or this router is cut off and would retire the old key with
-    /// stale entries.
+    /// Whether a reachable peer lacks the current key, or this router is cut off and would retire
+    /// the old key with stale entries.
     pub(crate) fn needs_previous_secret(&self, now: Instant) -> bool {
         let network = &self.peers.network;
         !Electorate::new(&network.mesh, None).is_majority_reachable()
-            || network.peers_with_previous_key(now).iter().any(|peer| network.mesh.reaches(peer.name))
+            || network
+                .peers_with_previous_key(now)
+                .iter()
+                .any(|peer| network.mesh.reaches(peer.name))
     }
 
     /// Replaces the configured peers. Targets from `weft peer add` stay.
@@ -36,7 +39,9 @@ impl Node {
         dropped.retain(|target| !peers.contains(target) && !network.joining.added.contains(target));
         network.mesh.forget_targets(&dropped, now);
         network.mesh.add_targets(peers, now);
-        self.peers.addresses.peers_changed(&[].into(), &network.mesh, now);
+        self.peers
+            .addresses
+            .peers_changed(&[].into(), &network.mesh, now);
         self.reporter.inputs_changed(now);
         self.durability.change();
         self.last_input = Some(now);
@@ -47,7 +52,8 @@ impl Node {
         &self.local.settings.host
     }
 
-    /// Sets the configuration that `weft report` shows, and the problem of the latest reload for `weft status`.
+    /// Sets the configuration that `weft report` shows, and the problem of the latest reload for
+    /// `weft status`.
     pub fn show_config(&mut self, config: &Config, problem: Option<Problem>) {
         self.observed.configuration = config.describe();
         self.observed.reload_problem = problem;

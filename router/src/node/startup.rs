@@ -12,10 +12,11 @@ use super::Node;
 use crate::containers::KernelFindings;
 
 impl Node {
-    /// Looks up this host's source address towards each peer at startup, before any gossip session is established.
+    /// Looks up this host's source address towards each peer at startup, before any gossip session
+    /// is established.
     ///
-    /// Some peers accept unencrypted frames only from certain source networks. The kernel keeps sending those frames
-    /// while the router restarts, so the source address is needed right away.
+    /// Some peers accept unencrypted frames only from certain source networks. The kernel keeps
+    /// sending those frames while the router restarts, so the source address is needed right away.
     pub fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
         self.peers.network.find_own_addresses(towards, now);
     }
@@ -29,7 +30,9 @@ impl Node {
             is_tunnel,
             is_trusted: plaintext.allows(Some(address.addr())),
         };
-        network.mesh.set_nics(addresses.iter().map(nic).collect(), now);
+        network
+            .mesh
+            .set_nics(addresses.iter().map(nic).collect(), now);
     }
 
     /// Returns the current metrics, without asking the data plane for fresh counters.
@@ -37,7 +40,8 @@ impl Node {
         self.overview(now).metrics()
     }
 
-    /// Sets the Unix time, for leases and tokens. Call it before [`Self::start`], and again to follow a clock step.
+    /// Sets the Unix time, for leases and tokens. Call it before [`Self::start`], and again to
+    /// follow a clock step.
     pub fn set_clock(&mut self, unix_time: Duration, now: Instant) {
         self.local.containers.set_clock(unix_time, now);
         self.peers.network.mesh.set_clock(unix_time, now);
@@ -45,20 +49,25 @@ impl Node {
 
     /// Corrects the saved state with what the kernel has. Call it before [`Self::start`].
     pub fn adopt_kernel(&mut self, found: &KernelFindings, now: Instant) {
-        self.local.containers.adopt_kernel(found, &mut self.peers.addresses, now);
+        self.local
+            .containers
+            .adopt_kernel(found, &mut self.peers.addresses, now);
     }
 
-    /// Restores the pods of other nodes from the records of [`super::Output::SavePods`]. Call it before [`Self::start`].
+    /// Restores the pods of other nodes from the records of [`super::Output::SavePods`]. Call it
+    /// before [`Self::start`].
     pub fn restore_pods(&mut self, records: &[Vec<u8>]) {
         self.local.policies.restore_pods(records);
     }
 
-    /// Notes that the state of this start is not on disk. The write is retried, and reported while it fails.
+    /// Notes that the state of this start is not on disk. The write is retried, and reported while
+    /// it fails.
     pub fn handle_unsaved_start(&mut self) {
         self.durability.change();
     }
 
-    /// Sets the host's NICs before [`Self::start`], so that VIPs left on them by the previous run are kept.
+    /// Sets the host's NICs before [`Self::start`], so that VIPs left on them by the previous run
+    /// are kept.
     pub fn handle_nics(&mut self, nics: Nics) {
         self.local.vips.set_nics(Some(nics), None);
     }
@@ -81,6 +90,10 @@ impl Node {
     /// Records that the kernel rules out fastpath for as long as this router runs.
     pub(crate) fn handle_no_fastpath(&mut self, reason: &str, now: Instant) {
         tracing::info!(reason, "fastpath is unavailable");
-        self.peers.network.forwarding.datapaths.handle_kernel(Err(reason.to_owned()), now);
+        self.peers
+            .network
+            .forwarding
+            .datapaths
+            .handle_kernel(Err(reason.to_owned()), now);
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of a single node: what must be on disk before a reply, and what is rolled back after a failure.
+//! Tests of a single node: what must be on disk before a reply, and what is rolled back after a
+//! failure.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -76,7 +77,8 @@ impl Bench {
         Self::of(state, None, None)
     }
 
-    /// A router that waits for `electors` peers before it allocates, and optionally adds IPv6 addresses.
+    /// A router that waits for `electors` peers before it allocates, and optionally adds IPv6
+    /// addresses.
     fn of(state: State, electors: Option<usize>, ipv6: Option<Ipv6Addresses>) -> Self {
         Self::launched(state, electors, ipv6, |mesh| mesh)
     }
@@ -87,7 +89,10 @@ impl Bench {
         ipv6: Option<Ipv6Addresses>,
         adjust: impl FnOnce(MeshConfig) -> MeshConfig,
     ) -> Self {
-        #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "any instant will do, time is moved by hand"
+        )]
         let now = Instant::now();
         let identity = Identity::from_secret([7; 32]);
         let mesh = MeshConfig {
@@ -112,7 +117,10 @@ impl Bench {
         let range = "10.32.0.0/24".parse().unwrap();
         let config = NodeConfig {
             mesh: adjust(mesh),
-            ipam: Some(AllocatorConfig { range, voters: Some(electors.unwrap_or(1)) }),
+            ipam: Some(AllocatorConfig {
+                range,
+                voters: Some(electors.unwrap_or(1)),
+            }),
             remove_after: None,
             link_rates: crate::peers::entries::LinkRates::default(),
             ipv6,
@@ -144,7 +152,12 @@ impl Bench {
             mesh_entropy: Entropy::seeded(1),
             sleeve_entropy: Entropy::seeded(2),
         };
-        let mut bench = Self { node: Node::new(config, state, now), now, calls: 0, generation: 0 };
+        let mut bench = Self {
+            node: Node::new(config, state, now),
+            now,
+            calls: 0,
+            generation: 0,
+        };
         bench.node.start(now);
         bench.quiet();
         bench
@@ -162,17 +175,33 @@ impl Bench {
 
     /// Reports that the last kernel update is applied, optionally with a problem.
     fn applied(&mut self, problem: Option<(Component, &str)>) {
-        let mut status = KernelStatus { applied: self.generation, ..KernelStatus::default() };
+        let mut status = KernelStatus {
+            applied: self.generation,
+            ..KernelStatus::default()
+        };
         if let Some((part, what)) = problem {
-            status.problems.set(part, [weft_api::Problem::error(Code::KernelFailed, "weft", what, "")]);
+            status.problems.set(
+                part,
+                [weft_api::Problem::error(
+                    Code::KernelFailed,
+                    "weft",
+                    what,
+                    "",
+                )],
+            );
         }
-        self.node.handle_kernel(KernelReport::Applied(status), self.now);
+        self.node
+            .handle_kernel(KernelReport::Applied(status), self.now);
     }
 
     /// Reports that these container links exist.
     fn links(&mut self, links: &[AttachedLink]) {
-        let status = KernelStatus { links: Some(links.to_vec()), ..KernelStatus::default() };
-        self.node.handle_kernel(KernelReport::Applied(status), self.now);
+        let status = KernelStatus {
+            links: Some(links.to_vec()),
+            ..KernelStatus::default()
+        };
+        self.node
+            .handle_kernel(KernelReport::Applied(status), self.now);
     }
 
     /// Lets time pass, confirms every write, and returns all outputs.
@@ -207,7 +236,8 @@ impl Bench {
     fn attached(&mut self, id: &str) {
         let call = self.attach(id);
         self.quiet();
-        self.node.handle_kernel(KernelReport::Attached(call, Ok(())), self.now);
+        self.node
+            .handle_kernel(KernelReport::Attached(call, Ok(())), self.now);
         self.quiet();
     }
 
@@ -216,7 +246,11 @@ impl Bench {
     fn assert_problem(&self, code: Code) -> weft_api::Problem {
         let metrics = self.node.metrics(self.now);
         let json = serde_json::to_value(&metrics.status).unwrap();
-        let at = json["problems"].as_array().unwrap().iter().position(|one| one["code"] == code.as_str());
+        let at = json["problems"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .position(|one| one["code"] == code.as_str());
         let problem = metrics.status.problems
             [at.unwrap_or_else(|| panic!("no {code}: {:#}", json["problems"]))]
         .clone();
@@ -225,12 +259,22 @@ impl Bench {
             "weft_problems{{code=\"{code}\",severity=\"{}\"}}",
             problem.severity.as_str()
         )));
-        assert!(code.has_commands() || problem.remedy.commands.is_empty(), "mark its code: {problem:?}");
+        assert!(
+            code.has_commands() || problem.remedy.commands.is_empty(),
+            "mark its code: {problem:?}"
+        );
         problem
     }
 
     fn held(&self, id: &str) -> Vec<Ipv4Addr> {
-        self.node.peers.addresses.allocator.as_ref().unwrap().lookup(id).collect()
+        self.node
+            .peers
+            .addresses
+            .allocator
+            .as_ref()
+            .unwrap()
+            .lookup(id)
+            .collect()
     }
 }
 
@@ -240,10 +284,16 @@ fn an_attachment_is_answered_when_it_is_on_disk_and_the_kernel_does_not_wait_for
     bench.attached("early");
     let call = bench.attach("c1");
     assert_eq!(words(&bench.drain()), ["attach", "persist"]);
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     assert!(words(&bench.drain()).is_empty());
     bench.node.handle_persisted(Ok(()), bench.now);
-    assert_eq!(words(&bench.drain()), ["yes"], "a restart would find the link in the kernel");
+    assert_eq!(
+        words(&bench.drain()),
+        ["yes"],
+        "a restart would find the link in the kernel"
+    );
     let soon = bench.node.poll_timeout().unwrap();
     assert!(soon <= bench.now + Duration::from_secs(1));
     bench.node.handle_timeout(soon);
@@ -256,10 +306,16 @@ fn a_detach_ends_an_attach_that_is_under_way_and_its_address_is_free() {
     let attach = bench.attach("c1");
     bench.quiet();
     assert_eq!(bench.held("c1").len(), 1);
-    bench.call(Request::Detach { id: Some("c1".into()), netns: String::new(), netns_inode: None });
+    bench.call(Request::Detach {
+        id: Some("c1".into()),
+        netns: String::new(),
+        netns_inode: None,
+    });
     let outputs = bench.quiet();
     assert!(words(&outputs).contains(&"detach"), "{outputs:?}");
-    bench.node.handle_kernel(KernelReport::Attached(attach, Ok(())), bench.now);
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(attach, Ok(())), bench.now);
     assert_eq!(words(&bench.quiet()), ["no"]);
     assert!(bench.held("c1").is_empty() && bench.node.status(bench.now).attachments.is_empty());
 }
@@ -269,13 +325,21 @@ fn a_detach_that_finds_nothing_says_so_and_names_the_id_that_is_attached() {
     let mut bench = Bench::new();
     bench.attached("c1");
     let netns = "/run/netns/c1".to_owned();
-    bench.call(Request::Detach { id: Some("c2".into()), netns, netns_inode: None });
+    bench.call(Request::Detach {
+        id: Some("c2".into()),
+        netns,
+        netns_inode: None,
+    });
     let refused = bench
         .quiet()
         .iter()
         .any(|output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("--id c1")));
     assert!(refused);
-    bench.call(Request::Detach { id: None, netns: "/run/netns/c9".into(), netns_inode: None });
+    bench.call(Request::Detach {
+        id: None,
+        netns: "/run/netns/c9".into(),
+        netns_inode: None,
+    });
     let said = bench.quiet().iter().any(
         |output| matches!(output, Output::Reply(_, Ok(Response::Done(lines))) if lines[0].contains("nothing")),
     );
@@ -288,9 +352,10 @@ fn a_failed_attach_leaves_no_address_and_no_attachment() {
     let call = bench.attach("c1");
     bench.quiet();
     assert_eq!(bench.held("c1").len(), 1);
-    bench
-        .node
-        .handle_kernel(KernelReport::Attached(call, Err(ApiError::failed("no such device"))), bench.now);
+    bench.node.handle_kernel(
+        KernelReport::Attached(call, Err(ApiError::failed("no such device"))),
+        bench.now,
+    );
     assert_eq!(words(&bench.quiet()), ["no", "persist"]);
     assert!(bench.held("c1").is_empty());
     assert!(bench.node.status(bench.now).attachments.is_empty());
@@ -302,18 +367,32 @@ fn with_a_full_disk_attaching_is_refused_and_later_it_works_again() {
     bench.attached("early");
     let call = bench.attach("late");
     bench.drain();
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    bench.node.handle_persisted(Err(io::Error::other("No space left on device")), bench.now);
-    assert_eq!(words(&bench.drain()), ["detach"], "the call is answered when the link is removed");
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    bench
+        .node
+        .handle_persisted(Err(io::Error::other("No space left on device")), bench.now);
+    assert_eq!(
+        words(&bench.drain()),
+        ["detach"],
+        "the call is answered when the link is removed"
+    );
     assert!(bench.held("late").is_empty());
     bench.applied(None);
     let refused = bench.drain().iter().find_map(|output| {
-        let Output::Reply(_, Err(error)) = output else { return None };
+        let Output::Reply(_, Err(error)) = output else {
+            return None;
+        };
         Some(error.clone())
     });
     let refused = refused.unwrap();
     assert_eq!(refused.code, ErrorCode::NotNow);
-    assert!(refused.message.contains("No space left"), "{}", refused.message);
+    assert!(
+        refused.message.contains("No space left"),
+        "{}",
+        refused.message
+    );
     bench.assert_problem(Code::StateUnwritable);
     bench.quiet();
     bench.attached("late");
@@ -327,8 +406,12 @@ fn attaching_again_with_a_full_disk_does_not_disturb_the_container() {
     let held = bench.held("c1");
     let call = bench.attach("c1");
     assert_eq!(words(&bench.drain()), ["attach", "persist"]);
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    bench.node.handle_persisted(Err(io::Error::other("No space left on device")), bench.now);
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    bench
+        .node
+        .handle_persisted(Err(io::Error::other("No space left on device")), bench.now);
     assert_eq!(words(&bench.drain()), ["no"]);
     assert_eq!(bench.held("c1"), held);
     assert!(!words(&bench.quiet()).contains(&"detach"));
@@ -382,9 +465,18 @@ fn a_restart_keeps_what_was_wired_and_undoes_what_was_left_half_made() {
     ];
     again.links(&links);
     let outputs = again.quiet();
-    let gone =
-        |output: &Output| if let Output::KernelUpdate(update) = output { update.gone.len() } else { 0 };
-    assert_eq!(outputs.iter().map(gone).sum::<usize>(), 2, "only the half-made links go");
+    let gone = |output: &Output| {
+        if let Output::KernelUpdate(update) = output {
+            update.gone.len()
+        } else {
+            0
+        }
+    };
+    assert_eq!(
+        outputs.iter().map(gone).sum::<usize>(),
+        2,
+        "only the half-made links go"
+    );
     assert_eq!([again.held("wired"), again.held("finished")], kept);
     assert!(again.held("half-made").is_empty());
 }
@@ -396,7 +488,10 @@ fn with_the_state_lost_the_address_of_a_running_container_is_claimed_again() {
     bench.links(&[standing("old", true, Some(running))]);
     bench.quiet();
     assert_eq!(bench.held("old"), [running]);
-    assert!(!bench.node.status(bench.now).ready, "a running container is a trace of a cluster");
+    assert!(
+        !bench.node.status(bench.now).ready,
+        "a running container is a trace of a cluster"
+    );
     bench.call(Request::Found { force: false });
     bench.quiet();
     bench.attached("new");
@@ -409,20 +504,27 @@ fn an_address_that_was_reassigned_just_before_a_crash_has_one_owner_afterwards()
     let mut bench = Bench::new();
     bench.attached("first");
     let address = bench.held("first")[0];
-    // The address of the first container is given to the second, and the router crashes before the kernel is changed.
+    // The address of the first container is given to the second, and the router crashes before the
+    // kernel is changed.
     bench.call(Request::Detach {
         id: Some("first".into()),
         netns: "/run/netns/first".into(),
         netns_inode: None,
     });
     bench.quiet();
-    bench.call(Request::Attach(Attach { addresses: vec![format!("{address}/24")], ..attach("second") }));
+    bench.call(Request::Attach(Attach {
+        addresses: vec![format!("{address}/24")],
+        ..attach("second")
+    }));
     bench.quiet();
     assert_eq!(bench.held("second"), [address]);
     let mut again = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
     again.links(&[standing("first", true, Some(address))]);
     again.quiet();
-    assert_eq!((again.held("first"), again.held("second")), (vec![address], vec![]));
+    assert_eq!(
+        (again.held("first"), again.held("second")),
+        (vec![address], vec![])
+    );
     again.attached("third");
     assert_ne!(again.held("third"), [address]);
 }
@@ -432,7 +534,10 @@ fn the_address_of_an_attachment_cannot_be_released_under_it() {
     let mut bench = Bench::new();
     bench.attached("c1");
     let held = bench.held("c1");
-    bench.call(Request::IpamRelease { id: "c1".into(), cidr: None });
+    bench.call(Request::IpamRelease {
+        id: "c1".into(),
+        cidr: None,
+    });
     assert_eq!(words(&bench.quiet()), ["no"]);
     assert_eq!(bench.held("c1"), held);
 }
@@ -444,7 +549,10 @@ fn attaching_again_answers_the_same_and_other_addresses_are_refused() {
     let first = bench.held("c1");
     bench.attached("c1");
     assert_eq!(bench.held("c1"), first);
-    bench.call(Request::Attach(Attach { addresses: vec!["10.32.0.77/24".into()], ..attach("c1") }));
+    bench.call(Request::Attach(Attach {
+        addresses: vec!["10.32.0.77/24".into()],
+        ..attach("c1")
+    }));
     assert_eq!(words(&bench.quiet()), ["no"]);
     assert_eq!(bench.held("c1"), first);
 }
@@ -478,8 +586,17 @@ fn a_router_that_has_left_accepts_no_connections() {
 #[test]
 fn a_router_that_is_no_gateway_refuses_a_target_over_quic_and_says_what_to_do() {
     let mut bench = Bench::new();
-    bench.call(Request::PeerAdd { peers: vec!["far".into(), "quic://far".into()], replace: false });
-    let refusal = |output| if let Output::Reply(_, Err(error)) = output { Some(error) } else { None };
+    bench.call(Request::PeerAdd {
+        peers: vec!["far".into(), "quic://far".into()],
+        replace: false,
+    });
+    let refusal = |output| {
+        if let Output::Reply(_, Err(error)) = output {
+            Some(error)
+        } else {
+            None
+        }
+    };
     let refused = bench.quiet().into_iter().find_map(refusal).unwrap();
     assert_eq!(refused.code, ErrorCode::Failed);
     assert!(
@@ -493,31 +610,59 @@ fn a_router_that_is_no_gateway_refuses_a_target_over_quic_and_says_what_to_do() 
 fn a_router_of_another_version_and_a_missing_secret_are_problems() {
     let mut bench = Bench::new();
     bench.assert_problem(Code::NoSecret);
-    bench.call(Request::PeerAdd { peers: vec!["10.99.0.2".into()], replace: false });
+    bench.call(Request::PeerAdd {
+        peers: vec!["10.99.0.2".into()],
+        replace: false,
+    });
     for output in bench.drain() {
-        let Output::Transport(weft_gossip::Output::Dial { connection, .. }) = output else { continue };
+        let Output::Transport(weft_gossip::Output::Dial { connection, .. }) = output else {
+            continue;
+        };
         let connected = Connected::tcp("10.99.0.2:6783".parse().unwrap(), None);
-        bench.node.handle_transport(Input::Dialed { connection, connected }, bench.now);
+        bench.node.handle_transport(
+            Input::Dialed {
+                connection,
+                connected,
+            },
+            bench.now,
+        );
         let bytes = b"WEFT\0\x01\0\x01\0\0\0\0".to_vec();
-        bench.node.handle_transport(Input::Received { connection, bytes }, bench.now);
+        bench
+            .node
+            .handle_transport(Input::Received { connection, bytes }, bench.now);
     }
-    assert_eq!(bench.assert_problem(Code::VersionMismatch).subject, "10.99.0.2:6783");
+    assert_eq!(
+        bench.assert_problem(Code::VersionMismatch).subject,
+        "10.99.0.2:6783"
+    );
 }
 
 #[test]
 fn one_failed_dial_is_not_reported_as_a_problem() {
     let mut bench = Bench::new();
     let mut dials = 0;
-    bench.call(Request::PeerAdd { peers: vec!["10.99.0.2".into()], replace: false });
+    bench.call(Request::PeerAdd {
+        peers: vec!["10.99.0.2".into()],
+        replace: false,
+    });
     while dials < 3 {
         for output in bench.drain() {
-            let Output::Transport(weft_gossip::Output::Dial { connection, .. }) = output else { continue };
+            let Output::Transport(weft_gossip::Output::Dial { connection, .. }) = output else {
+                continue;
+            };
             let error = "Connection refused".into();
-            bench.node.handle_transport(Input::DialFailed { connection, error }, bench.now);
+            bench
+                .node
+                .handle_transport(Input::DialFailed { connection, error }, bench.now);
             dials += 1;
             let problems = bench.node.status(bench.now).problems;
-            let is_reported = problems.iter().any(|problem| problem.code == Code::TargetUnreachable);
-            assert!(dials == 2 || is_reported != (dials == 1), "after {dials} dials: {problems:?}");
+            let is_reported = problems
+                .iter()
+                .any(|problem| problem.code == Code::TargetUnreachable);
+            assert!(
+                dials == 2 || is_reported != (dials == 1),
+                "after {dials} dials: {problems:?}"
+            );
         }
         bench.now = bench.node.poll_timeout().unwrap().max(bench.now);
         bench.node.handle_timeout(bench.now);

@@ -25,7 +25,12 @@ impl Node {
     pub fn state(&self) -> State {
         State {
             launch: self.peers.launch(self.observed.incarnation),
-            ipam: self.peers.addresses.allocator.as_ref().map(Allocator::snapshot),
+            ipam: self
+                .peers
+                .addresses
+                .allocator
+                .as_ref()
+                .map(Allocator::snapshot),
             attachments: self.local.containers.iter().cloned().collect(),
             host: self.local.containers.host().clone(),
             cluster_entries: self.peers.network.mesh.cluster_entries().snapshot(),
@@ -55,14 +60,30 @@ impl Node {
         let network = &self.peers.network;
         let settings = &self.local.settings;
         let mut names = NameIndex::new(settings.me);
-        for peer in network.mesh.records().map(|record| record.name).chain([settings.me]) {
+        for peer in network
+            .mesh
+            .records()
+            .map(|record| record.name)
+            .chain([settings.me])
+        {
             names.update(peer, network);
         }
         if names != self.local.names {
             return Some("names");
         }
-        let LocalHost { containers, policies, vips, routes, .. } = &self.local;
-        let context = PlanContext { network, containers, names: &names, others: policies.other_interfaces() };
+        let LocalHost {
+            containers,
+            policies,
+            vips,
+            routes,
+            ..
+        } = &self.local;
+        let context = PlanContext {
+            network,
+            containers,
+            names: &names,
+            others: policies.other_interfaces(),
+        };
         if vips.compute_plan(&context) != *vips.plan() {
             return Some("VIPs");
         }
@@ -81,6 +102,12 @@ impl Node {
     }
 
     pub(super) fn overview(&self, now: Instant) -> Overview<'_> {
-        self.local.overview(&self.peers, &self.updates, &self.observed, self.durability.is_failing(), now)
+        self.local.overview(
+            &self.peers,
+            &self.updates,
+            &self.observed,
+            self.durability.is_failing(),
+            now,
+        )
     }
 }

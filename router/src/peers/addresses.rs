@@ -1,4 +1,5 @@
-//! Connects IPAM to gossip: feeds peer records to the allocator, and publishes its record entries once they are saved.
+//! Connects IPAM to gossip: feeds peer records to the allocator, and publishes its record entries
+//! once they are saved.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -11,15 +12,16 @@ use weft_ipam::{Allocator, AllocatorEntries, IpamError, Member};
 use super::network::Network;
 use crate::api::Failure;
 
-/// Membership changes are batched for this long per known peer. Without batching, the allocator would scan all peers a
-/// thousand times when a thousand peers start together.
+/// Membership changes are batched for this long per known peer. Without batching, the allocator
+/// would scan all peers a thousand times when a thousand peers start together.
 const DELAY_PER_PEER: Duration = Duration::from_micros(100);
 /// An inheritance takes a disk write on each router, which can take seconds on a busy host.
 const INHERITANCE_TIME: Duration = Duration::from_secs(10);
 
 /// Why a cloned router allocates no addresses, and the cure.
 pub(crate) const CLONE_REASON: &str = "cloned machine: another running router has this identity";
-pub(crate) const CLONE_ADVICE: &str = "run `weft reset --force` on this host, and start the router again";
+pub(crate) const CLONE_ADVICE: &str =
+    "run `weft reset --force` on this host, and start the router again";
 
 impl From<IpamError> for Failure {
     fn from(error: IpamError) -> Self {
@@ -47,19 +49,23 @@ pub(crate) struct Addresses {
     published: AllocatorEntries,
     /// Whether the allocator's current record entries may differ from `published`.
     has_unpublished: bool,
-    /// The allocator's record entries that are being written to disk. They are published when the write completes.
+    /// The allocator's record entries that are being written to disk. They are published when the
+    /// write completes.
     being_saved: Option<AllocatorEntries>,
     /// Since when addresses of departed routers have been on the way to their heirs.
     inheriting_since: Option<Instant>,
 }
 
 impl Addresses {
-    /// Wraps the allocator and publishes its restored entries, so that the first record gossiped contains them.
+    /// Wraps the allocator and publishes its restored entries, so that the first record gossiped
+    /// contains them.
     pub(crate) fn new(allocator: Option<Allocator>, network: &mut Network, now: Instant) -> Self {
         let known = network.mesh.records().map(|record| record.name);
         let mut addresses = Self {
             allocator,
-            changed_peers: known.chain(network.mesh.departed().map(|(peer, _)| peer)).collect(),
+            changed_peers: known
+                .chain(network.mesh.departed().map(|(peer, _)| peer))
+                .collect(),
             update_at: None,
             cluster: None,
             is_clone: false,
@@ -78,7 +84,9 @@ impl Addresses {
         if self.is_clone {
             return Err(ApiError::failed(format!("{CLONE_REASON}; {CLONE_ADVICE}")));
         }
-        self.allocator.as_mut().ok_or_else(|| ApiError::failed("address allocation is off (--range none)"))
+        self.allocator
+            .as_mut()
+            .ok_or_else(|| ApiError::failed("address allocation is off (--range none)"))
     }
 
     /// Returns the allocator's leases, with their ids.
@@ -88,14 +96,20 @@ impl Addresses {
 
     /// Whether the record of `peer` claims an address that has since passed to another router.
     pub(crate) fn has_outdated_claim(&self, peer: PeerName, address: Ipv4Addr) -> bool {
-        self.allocator.as_ref().is_some_and(|allocator| allocator.has_outdated_claim(peer, address))
+        self.allocator
+            .as_ref()
+            .is_some_and(|allocator| allocator.has_outdated_claim(peer, address))
     }
 
-    /// Passes the start-up state and the changed leases of all routers to the allocator. Unlike membership changes, they
-    /// are never delayed.
+    /// Passes the start-up state and the changed leases of all routers to the allocator. Unlike
+    /// membership changes, they are never delayed.
     pub(crate) fn follow_leases(&mut self, network: &mut Network, now: Instant) {
         let startup = network.mesh.startup();
-        if self.allocator.as_ref().is_some_and(|allocator| allocator.startup() != startup) {
+        if self
+            .allocator
+            .as_ref()
+            .is_some_and(|allocator| allocator.startup() != startup)
+        {
             self.update_members(network, now);
         }
         let changed = network.take_changed_leases();
@@ -106,8 +120,8 @@ impl Addresses {
 
     /// Tells the allocator what a record of an earlier run of this router has granted.
     pub(crate) fn recall(&mut self, former: &RecordEntries, mesh: &Mesh, now: Instant) {
-        let former =
-            AllocatorEntries::read(former).filter(|former| former.summary.cluster == mesh.cluster_id());
+        let former = AllocatorEntries::read(former)
+            .filter(|former| former.summary.cluster == mesh.cluster_id());
         if let Some((allocator, former)) = self.allocator.as_mut().zip(former) {
             allocator.recall(former, now);
         }
@@ -115,46 +129,65 @@ impl Addresses {
 
     /// Notes the addresses that removed hosts used, which are allocated last.
     pub(crate) fn abandon(&mut self, addresses: &[Ipv4Addr], now: Instant) {
-        self.allocator.iter_mut().for_each(|allocator| allocator.abandon(addresses, now));
+        self.allocator
+            .iter_mut()
+            .for_each(|allocator| allocator.abandon(addresses, now));
     }
 
     /// Marks as allocated an address that a running container already uses.
     pub(crate) fn adopt(&mut self, id: &str, address: Ipv4Addr, now: Instant) {
-        self.allocator.iter_mut().for_each(|allocator| allocator.adopt(id, address, now));
+        self.allocator
+            .iter_mut()
+            .for_each(|allocator| allocator.adopt(id, address, now));
     }
 
     /// Releases `address`, or all addresses allocated to `id` if `address` is `None`.
     pub(crate) fn release(&mut self, id: &str, address: Option<Ipv4Addr>, now: Instant) {
-        self.allocator.iter_mut().for_each(|allocator| allocator.release(id, address, now));
+        self.allocator
+            .iter_mut()
+            .for_each(|allocator| allocator.release(id, address, now));
     }
 
     /// Makes this router the owner of every address that has none. Returns their number.
     pub(crate) fn found(&mut self, cluster: ClusterId, network: &Network, now: Instant) -> u64 {
         self.update_members(network, now);
-        self.allocator.as_mut().map_or(0, |allocator| allocator.found(cluster, now))
+        self.allocator
+            .as_mut()
+            .map_or(0, |allocator| allocator.found(cluster, now))
     }
 
     /// Claims the addresses of a peer that this router has removed.
     pub(crate) fn inherit(&mut self, peer: PeerName, now: Instant) {
-        self.allocator.iter_mut().for_each(|allocator| allocator.inherit(peer, now));
+        self.allocator
+            .iter_mut()
+            .for_each(|allocator| allocator.inherit(peer, now));
     }
 
     /// Returns the routers that own addresses.
     pub(crate) fn owners(&self) -> impl Iterator<Item = PeerName> + '_ {
-        self.allocator.iter().flat_map(|allocator| allocator.owners().into_keys())
+        self.allocator
+            .iter()
+            .flat_map(|allocator| allocator.owners().into_keys())
     }
 
-    /// Notes that peers or dial targets have changed, and schedules a batched update of the allocator.
+    /// Notes that peers or dial targets have changed, and schedules a batched update of the
+    /// allocator.
     pub(crate) fn peers_changed(&mut self, peers: &BTreeSet<PeerName>, mesh: &Mesh, now: Instant) {
         self.changed_peers.extend(peers);
         let count = || u32::try_from(mesh.records().count()).unwrap_or(u32::MAX);
-        self.update_at.get_or_insert_with(|| now + DELAY_PER_PEER.saturating_mul(count()));
+        self.update_at
+            .get_or_insert_with(|| now + DELAY_PER_PEER.saturating_mul(count()));
     }
 
     fn update_members(&mut self, network: &Network, now: Instant) {
         let changed = std::mem::take(&mut self.changed_peers);
-        let Some(allocator) = &mut self.allocator else { return };
-        if changed.iter().any(|peer| network.mesh.record(*peer).is_none() || allocator.has_departed(*peer)) {
+        let Some(allocator) = &mut self.allocator else {
+            return;
+        };
+        if changed
+            .iter()
+            .any(|peer| network.mesh.record(*peer).is_none() || allocator.has_departed(*peer))
+        {
             allocator.set_departed(network.mesh.departed().collect(), now);
         }
         if let Some(cluster) = network.mesh.cluster_id() {
@@ -177,27 +210,39 @@ impl Addresses {
     /// Advances the allocator. Returns whether it made progress.
     pub(crate) fn advance(&mut self, network: &Network, now: Instant) -> bool {
         self.is_clone = network.mesh.is_refused_as_clone();
-        let has_joined = std::mem::replace(&mut self.cluster, network.mesh.cluster_id()) != self.cluster;
+        let has_joined =
+            std::mem::replace(&mut self.cluster, network.mesh.cluster_id()) != self.cluster;
         if self.update_at.take_if(|at| *at <= now).is_some() || has_joined {
             self.update_members(network, now);
         }
-        let Some(allocator) = self.allocator.as_mut() else { return false };
+        let Some(allocator) = self.allocator.as_mut() else {
+            return false;
+        };
         if !allocator.advance(now) {
             return false;
         }
-        self.inheriting_since = allocator.is_inheriting().then(|| self.inheriting_since.unwrap_or(now));
+        self.inheriting_since = allocator
+            .is_inheriting()
+            .then(|| self.inheriting_since.unwrap_or(now));
         self.has_unpublished = true;
         true
     }
 
-    /// Whether an inheritance has taken longer than healthy routers need to save and acknowledge it.
+    /// Whether an inheritance has taken longer than healthy routers need to save and acknowledge
+    /// it.
     pub(crate) fn is_inheritance_overdue(&self, now: Instant) -> bool {
-        self.inheriting_since.is_some_and(|since| since + INHERITANCE_TIME <= now)
+        self.inheriting_since
+            .is_some_and(|since| since + INHERITANCE_TIME <= now)
     }
 
-    /// Snapshots the allocator's record entries when a state write starts, to publish them once the write completes.
+    /// Snapshots the allocator's record entries when a state write starts, to publish them once the
+    /// write completes.
     pub(crate) fn begin_saving(&mut self) {
-        self.being_saved = self.allocator.as_ref().filter(|_| self.has_unpublished).map(Allocator::published);
+        self.being_saved = self
+            .allocator
+            .as_ref()
+            .filter(|_| self.has_unpublished)
+            .map(Allocator::published);
     }
 
     /// Publishes the record entries captured by `begin_saving`, now that they are on disk.
@@ -207,16 +252,21 @@ impl Addresses {
         }
     }
 
-    /// Publishes the allocator's current record entries. Call this only when all state changes are on disk.
+    /// Publishes the allocator's current record entries. Call this only when all state changes are
+    /// on disk.
     pub(crate) fn publish_saved(&mut self, mesh: &mut Mesh, now: Instant) {
-        if let Some(allocator) = self.allocator.as_ref().filter(|_| std::mem::take(&mut self.has_unpublished))
+        if let Some(allocator) = self
+            .allocator
+            .as_ref()
+            .filter(|_| std::mem::take(&mut self.has_unpublished))
         {
             self.publish(allocator.published(), mesh, now);
         }
     }
 
     fn publish(&mut self, entries: AllocatorEntries, mesh: &mut Mesh, now: Instant) {
-        // The mesh learns the ID of an elected ring only now, so that no peer gets an ID whose ring a crash can lose.
+        // The mesh learns the ID of an elected ring only now, so that no peer gets an ID whose ring
+        // a crash can lose.
         if let Some(cluster) = entries.summary.cluster {
             mesh.found_cluster_as(cluster, now);
         }
@@ -227,12 +277,20 @@ impl Addresses {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        [self.allocator.as_ref().map(Allocator::poll_timeout), self.update_at].into_iter().flatten().min()
+        [
+            self.allocator.as_ref().map(Allocator::poll_timeout),
+            self.update_at,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 }
 
 fn member(mesh: &Mesh, peer: PeerName, now: Instant) -> Option<Member> {
-    let record = mesh.record(peer).filter(|_| !mesh.is_of_other_cluster(peer))?;
+    let record = mesh
+        .record(peer)
+        .filter(|_| !mesh.is_of_other_cluster(peer))?;
     Some(Member {
         is_admin: mesh.is_admin(record.name),
         nickname: record.nickname.clone(),

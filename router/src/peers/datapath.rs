@@ -1,7 +1,8 @@
-//! Datapath selection: for each peer, which datapaths are allowed, which work, which one is used, and why.
+//! Datapath selection: for each peer, which datapaths are allowed, which work, which one is used,
+//! and why.
 //!
-//! The sender decides alone. A peer accepts frames on every datapath that its record offers, so a switch needs no
-//! coordination and loses no frames.
+//! The sender decides alone. A peer accepts frames on every datapath that its record offers, so a
+//! switch needs no coordination and loses no frames.
 //!
 //! ```text
 //!  record, session ───► profile.rs: what is allowed ──┐
@@ -9,11 +10,13 @@
 //!  data plane events ─► paths.rs: does sleeve work? ──┘                     data plane and the kernel
 //! ```
 //!
-//! Fastpath is preferred. It is used if both records allow plaintext between the two addresses and the peer's kernel
-//! answers full-size probes. Otherwise frames take sleeve: directly, or through relays while the direct path is down.
+//! Fastpath is preferred. It is used if both records allow plaintext between the two addresses and
+//! the peer's kernel answers full-size probes. Otherwise frames take sleeve: directly, or through
+//! relays while the direct path is down.
 //!
-//! With `--native-routing`, fastpath peers in the same subnet are also probed without encapsulation. While those probes
-//! succeed, IPv4 packets are routed natively (`weft_fastpath::native`), and VXLAN carries everything else.
+//! With `--native-routing`, fastpath peers in the same subnet are also probed without
+//! encapsulation. While those probes succeed, IPv4 packets are routed natively
+//! (`weft_fastpath::native`), and VXLAN carries everything else.
 
 mod costs;
 mod links;
@@ -45,7 +48,8 @@ pub(crate) use profile::Profiles;
 pub use profile::{DatapathConfig, Profile};
 pub use reason::{Choice, Datapath, Reason};
 
-/// How long a probe received from a peer counts as evidence that inbound VXLAN from that peer works.
+/// How long a probe received from a peer counts as evidence that inbound VXLAN from that peer
+/// works.
 const RECENT_PROBE: Duration = Duration::from_secs(3);
 
 /// An effect that the state machine requests.
@@ -72,7 +76,8 @@ pub enum DatapathOutput {
         /// The peer.
         peer: PeerName,
     },
-    /// Look up the route to this peer again. A changed source address would explain why its probes are lost.
+    /// Look up the route to this peer again. A changed source address would explain why its probes
+    /// are lost.
     FindRoute {
         /// The peer.
         peer: PeerName,
@@ -103,12 +108,17 @@ pub struct Datapaths {
 }
 
 impl Datapaths {
-    /// Creates a selector without peers. The initial offer includes VXLAN, because the previous run's kernel state
-    /// stays in use. If VXLAN is unavailable, the offer is corrected before any peer sees this router's record.
+    /// Creates a selector without peers. The initial offer includes VXLAN, because the previous
+    /// run's kernel state stays in use. If VXLAN is unavailable, the offer is corrected before any
+    /// peer sees this router's record.
     #[must_use]
     pub fn new(config: DatapathConfig) -> Self {
         Self {
-            local: LocalHost { config, kernel: Ok(()), native: None },
+            local: LocalHost {
+                config,
+                kernel: Ok(()),
+                native: None,
+            },
             peers: BTreeMap::new(),
             devices: BTreeMap::new(),
             timers: Timers::default(),
@@ -121,25 +131,38 @@ impl Datapaths {
     /// Adds a peer or updates its profile.
     pub fn set_peer(&mut self, name: PeerName, profile: Profile, now: Instant) {
         self.devices.insert(MacAddr::vxlan_of(name.as_u64()), name);
-        let peer = self.peers.entry(name).or_insert_with(|| Peer::new(name, &self.local));
+        let peer = self
+            .peers
+            .entry(name)
+            .or_insert_with(|| Peer::new(name, &self.local));
         let before = std::mem::replace(&mut peer.profile, profile);
-        // The first record of a restarted router lacks the source address, from which its kernel keeps sending.
+        // The first record of a restarted router lacks the source address, from which its kernel
+        // keeps sending.
         if peer.is_probed() && before.address == peer.profile.address {
             peer.profile.source = peer.profile.source.or(before.source);
         }
         if before.sleeve != peer.profile.sleeve {
-            self.outputs.push_back(DatapathOutput::Data(Command::Address {
-                peer: name,
-                address: peer.profile.sleeve,
-            }));
+            self.outputs
+                .push_back(DatapathOutput::Data(Command::Address {
+                    peer: name,
+                    address: peer.profile.sleeve,
+                }));
         }
         if before.unused != peer.profile.unused {
             let addresses = peer.profile.unused.clone();
-            self.outputs.push_back(DatapathOutput::Data(Command::UnusedAddresses { peer: name, addresses }));
+            self.outputs
+                .push_back(DatapathOutput::Data(Command::UnusedAddresses {
+                    peer: name,
+                    addresses,
+                }));
         }
         if before.downlink != peer.profile.downlink {
             let rate = peer.profile.downlink;
-            self.outputs.push_back(DatapathOutput::Data(Command::DownlinkRate { peer: name, rate }));
+            self.outputs
+                .push_back(DatapathOutput::Data(Command::DownlinkRate {
+                    peer: name,
+                    rate,
+                }));
         }
         if before.other_site != peer.profile.other_site {
             self.outputs.extend(peer.measure());
@@ -154,20 +177,32 @@ impl Datapaths {
             self.timers.set(name, None);
             self.devices.remove(&MacAddr::vxlan_of(name.as_u64()));
             if peer.paths.is_some() {
-                self.outputs.push_back(DatapathOutput::SleeveEnded { peer: name });
+                self.outputs
+                    .push_back(DatapathOutput::SleeveEnded { peer: name });
             }
             if peer.profile.downlink.is_some() {
                 self.outputs
-                    .push_back(DatapathOutput::Data(Command::DownlinkRate { peer: name, rate: None }));
+                    .push_back(DatapathOutput::Data(Command::DownlinkRate {
+                        peer: name,
+                        rate: None,
+                    }));
             }
             if !peer.profile.unused.is_empty() {
-                let command = Command::UnusedAddresses { peer: name, addresses: Vec::new() };
+                let command = Command::UnusedAddresses {
+                    peer: name,
+                    addresses: Vec::new(),
+                };
                 self.outputs.push_back(DatapathOutput::Data(command));
             }
             if peer.profile.sleeve.is_some() {
-                self.outputs.push_back(DatapathOutput::Data(Command::Address { peer: name, address: None }));
+                self.outputs
+                    .push_back(DatapathOutput::Data(Command::Address {
+                        peer: name,
+                        address: None,
+                    }));
             }
-            self.outputs.push_back(DatapathOutput::Changed { peer: name });
+            self.outputs
+                .push_back(DatapathOutput::Changed { peer: name });
         }
     }
 
@@ -184,35 +219,47 @@ impl Datapaths {
         }
     }
 
-    /// Handles a change of the NIC for native routing. An error gives the reason why native routing is unavailable.
+    /// Handles a change of the NIC for native routing. An error gives the reason why native routing
+    /// is unavailable.
     pub(crate) fn handle_native(&mut self, nic: Result<Nic, String>, now: Instant) {
         if self.local.native.as_ref() != Some(&nic) {
             self.local.native = Some(nic);
             self.offer_changed(now);
-            // Even if a peer's datapath is unchanged, the kernel needs rules that accept its natively routed packets.
-            self.outputs.extend(self.peers.keys().map(|peer| DatapathOutput::Changed { peer: *peer }));
+            // Even if a peer's datapath is unchanged, the kernel needs rules that accept its
+            // natively routed packets.
+            self.outputs.extend(
+                self.peers
+                    .keys()
+                    .map(|peer| DatapathOutput::Changed { peer: *peer }),
+            );
         }
     }
 
     fn offer_changed(&mut self, now: Instant) {
         self.outputs.push_back(DatapathOutput::OfferChanged);
-        self.peers.values_mut().for_each(|peer| peer.start_allowed_probes(&self.local, now));
+        self.peers
+            .values_mut()
+            .for_each(|peer| peer.start_allowed_probes(&self.local, now));
         for name in self.peers.keys().copied().collect::<Vec<_>>() {
             self.update(name, now);
         }
     }
 
-    /// Holds back the first probes to a peer until the kernel has this generation of the desired state. Without the
-    /// peer's FDB entry, they would be flooded to all other peers.
+    /// Holds back the first probes to a peer until the kernel has this generation of the desired
+    /// state. Without the peer's FDB entry, they would be flooded to all other peers.
     pub(crate) fn wait_for_kernel(&mut self, name: PeerName, generation: u64) {
         if self.schedule_first_probes(name, None) {
             self.awaiting_kernel.insert(name, generation);
         }
     }
 
-    /// Releases the probes that have waited for this generation of the desired state, or for an earlier one.
+    /// Releases the probes that have waited for this generation of the desired state, or for an
+    /// earlier one.
     pub(crate) fn handle_applied(&mut self, generation: u64, now: Instant) {
-        let ready = Vec::from_iter(self.awaiting_kernel.extract_if(.., |_, awaited| *awaited <= generation));
+        let ready = Vec::from_iter(
+            self.awaiting_kernel
+                .extract_if(.., |_, awaited| *awaited <= generation),
+        );
         for (name, _) in ready {
             self.schedule_first_probes(name, Some(now));
         }
@@ -220,9 +267,16 @@ impl Datapaths {
 
     /// Returns whether the peer has a datapath that has not been probed yet.
     fn schedule_first_probes(&mut self, name: PeerName, now: Option<Instant>) -> bool {
-        let Some(peer) = self.peers.get_mut(&name) else { return false };
+        let Some(peer) = self.peers.get_mut(&name) else {
+            return false;
+        };
         let mut has_any = false;
-        for probe in peer.probe.iter_mut().chain(&mut peer.native_probe).filter(|probe| probe.is_new()) {
+        for probe in peer
+            .probe
+            .iter_mut()
+            .chain(&mut peer.native_probe)
+            .filter(|probe| probe.is_new())
+        {
             probe.schedule_first(now);
             has_any = true;
         }
@@ -242,14 +296,17 @@ impl Datapaths {
                 self.paused_until = Some(now + probe::BURST_PAUSE);
                 break;
             }
-            let Some(peer) = self.peers.get_mut(&name) else { continue };
+            let Some(peer) = self.peers.get_mut(&name) else {
+                continue;
+            };
             peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + RECENT_PROBE);
             let mac = MacAddr::vxlan_of(name.as_u64());
             for probe in peer.probe.iter_mut().chain(&mut peer.native_probe) {
                 let due = probe.handle_timeout(interval, now);
                 sent += usize::from(due.is_some());
                 if due.is_some() && probe.is_failing() {
-                    self.outputs.push_back(DatapathOutput::FindRoute { peer: name });
+                    self.outputs
+                        .push_back(DatapathOutput::FindRoute { peer: name });
                 }
                 self.outputs.extend(due.map(|size| DatapathOutput::Probe {
                     mac,
@@ -257,8 +314,13 @@ impl Datapaths {
                     datapath: probe.datapath,
                 }));
             }
-            if peer.paths.as_mut().is_some_and(|paths| paths.handle_timeout(now)) {
-                self.outputs.push_back(DatapathOutput::FindRelays { peer: name });
+            if peer
+                .paths
+                .as_mut()
+                .is_some_and(|paths| paths.handle_timeout(now))
+            {
+                self.outputs
+                    .push_back(DatapathOutput::FindRelays { peer: name });
             }
             self.update(name, now);
         }
@@ -266,9 +328,15 @@ impl Datapaths {
 
     /// Handles a probe reply from a peer's kernel, or a probe that the peer sent.
     pub fn handle_probe(&mut self, event: ProbeEvent, now: Instant) {
-        let (ProbeEvent::Reply(device) | ProbeEvent::Reflected(device) | ProbeEvent::Request(device)) = event;
-        let Some(name) = self.devices.get(&device).copied() else { return };
-        let Some(peer) = self.peers.get_mut(&name) else { return };
+        let (ProbeEvent::Reply(device)
+        | ProbeEvent::Reflected(device)
+        | ProbeEvent::Request(device)) = event;
+        let Some(name) = self.devices.get(&device).copied() else {
+            return;
+        };
+        let Some(peer) = self.peers.get_mut(&name) else {
+            return;
+        };
         let probe = match event {
             ProbeEvent::Reply(_) => &mut peer.probe,
             ProbeEvent::Reflected(_) => &mut peer.native_probe,
@@ -285,7 +353,11 @@ impl Datapaths {
 
     /// Handles a path measurement from the data plane.
     pub fn handle_path(&mut self, name: PeerName, path: Path, state: PathState, now: Instant) {
-        if let Some(paths) = self.peers.get_mut(&name).and_then(|peer| peer.paths.as_mut()) {
+        if let Some(paths) = self
+            .peers
+            .get_mut(&name)
+            .and_then(|peer| peer.paths.as_mut())
+        {
             paths.handle_path(path, state, now);
             self.update(name, now);
         }
@@ -293,24 +365,30 @@ impl Datapaths {
 
     /// Re-evaluates a peer: starts or stops sleeve, and selects the datapath.
     fn update(&mut self, name: PeerName, now: Instant) {
-        let Some(peer) = self.peers.get_mut(&name) else { return };
+        let Some(peer) = self.peers.get_mut(&name) else {
+            return;
+        };
         peer.start_or_end_sleeve(&mut self.outputs, now);
-        // The data plane needs a path even while fastpath is in use, for frames captured just before the switch.
+        // The data plane needs a path even while fastpath is in use, for frames captured just
+        // before the switch.
         let path = peer.paths.as_ref().and_then(Paths::used);
         if path != peer.path_in_use {
             peer.path_in_use = path;
-            self.outputs.push_back(DatapathOutput::Data(Command::Use { peer: name, path }));
+            self.outputs
+                .push_back(DatapathOutput::Data(Command::Use { peer: name, path }));
         }
         let choice = peer.choose(&self.local);
         if choice != peer.choice {
             tracing::debug!(peer = %name, datapath = ?choice.datapath, reason = choice.reason.to_string(), "datapath chosen");
             peer.choice = choice;
-            self.outputs.push_back(DatapathOutput::Changed { peer: name });
+            self.outputs
+                .push_back(DatapathOutput::Changed { peer: name });
         }
         self.timers.set(name, peer.deadline());
     }
 
-    /// Handles [`DatapathOutput::FindRelays`]. `find` takes the relays to avoid and returns relayed paths, best first.
+    /// Handles [`DatapathOutput::FindRelays`]. `find` takes the relays to avoid and returns relayed
+    /// paths, best first.
     pub fn find_relays(
         &mut self,
         name: PeerName,
@@ -320,8 +398,12 @@ impl Datapaths {
         let unreached = self.peers.iter().filter(|(_, peer)| peer.is_unreached());
         let unreached = unreached.map(|(name, _)| *name).collect();
         let all_paths = self.peers.values().filter_map(|peer| peer.paths.as_ref());
-        let silent_peers = all_paths.filter(|paths| !paths.answers() && paths.has_direct()).count();
-        let Some(peer) = self.peers.get_mut(&name) else { return };
+        let silent_peers = all_paths
+            .filter(|paths| !paths.answers() && paths.has_direct())
+            .count();
+        let Some(peer) = self.peers.get_mut(&name) else {
+            return;
+        };
         let Some(paths) = &mut peer.paths else { return };
         paths.silent_peers = u32::try_from(silent_peers).unwrap_or(u32::MAX);
         let before = paths.all();
@@ -332,9 +414,14 @@ impl Datapaths {
         }
     }
 
-    /// Restarts the path search, with its backoff reset, for a peer that has become reachable again.
+    /// Restarts the path search, with its backoff reset, for a peer that has become reachable
+    /// again.
     pub fn handle_return(&mut self, name: PeerName, now: Instant) {
-        if let Some(paths) = self.peers.get_mut(&name).and_then(|peer| peer.paths.as_mut()) {
+        if let Some(paths) = self
+            .peers
+            .get_mut(&name)
+            .and_then(|peer| peer.paths.as_mut())
+        {
             paths.restart_search(now);
             self.update(name, now);
         }
@@ -343,7 +430,9 @@ impl Datapaths {
     /// Returns when [`Datapaths::handle_timeout`] is next due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next().map(|due| self.paused_until.map_or(due, |until| until.max(due)))
+        self.timers
+            .next()
+            .map(|due| self.paused_until.map_or(due, |until| until.max(due)))
     }
 
     /// Returns the next effect to execute.
@@ -360,7 +449,9 @@ impl Datapaths {
     /// Returns the number of peers that wait for the first answer on a direct sleeve path.
     pub(crate) fn count_untried(&self) -> usize {
         let paths = self.peers.values().filter_map(|peer| peer.paths.as_ref());
-        paths.filter(|paths| paths.has_direct() && paths.is_untried()).count()
+        paths
+            .filter(|paths| paths.has_direct() && paths.is_untried())
+            .count()
     }
 
     /// Returns the local datapath configuration.
@@ -378,12 +469,21 @@ impl Datapaths {
     /// Returns the peers that are relayed because their preferred direct path is down.
     #[must_use]
     pub fn relayed(&self) -> BTreeSet<PeerName> {
-        self.peers.iter().filter(|(_, peer)| peer.is_relayed()).map(|(name, _)| *name).collect()
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.is_relayed())
+            .map(|(name, _)| *name)
+            .collect()
     }
 
-    /// Returns the candidate sleeve paths to a peer, best first. The list is empty while sleeve is not needed.
+    /// Returns the candidate sleeve paths to a peer, best first. The list is empty while sleeve is
+    /// not needed.
     #[must_use]
     pub fn paths(&self, name: PeerName) -> Vec<Path> {
-        self.peers.get(&name).and_then(|peer| peer.paths.as_ref()).map(Paths::all).unwrap_or_default()
+        self.peers
+            .get(&name)
+            .and_then(|peer| peer.paths.as_ref())
+            .map(Paths::all)
+            .unwrap_or_default()
     }
 }

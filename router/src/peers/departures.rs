@@ -1,7 +1,9 @@
-//! The calls and timers that make a router depart: `weft peer remove`, Kubernetes, `--remove-after` and `weft reset`.
+//! The calls and timers that make a router depart: `weft peer remove`, Kubernetes, `--remove-after`
+//! and `weft reset`.
 //!
-//! Each ends in a tombstone that names an heir. A router writes its own tombstone when it is reset. Any other needs a
-//! majority (see `removals`), or an admin that locks a member out or uses `--force`.
+//! Each ends in a tombstone that names an heir. A router writes its own tombstone when it is reset.
+//! Any other needs a majority (see `removals`), or an admin that locks a member out or uses
+//! `--force`.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -23,27 +25,48 @@ pub(crate) struct Removal {
 }
 
 impl Peers {
-    /// Removes the peers whose `--remove-after` has expired. `changed` holds the peers updated since the last call.
+    /// Removes the peers whose `--remove-after` has expired. `changed` holds the peers updated
+    /// since the last call.
     pub(crate) fn remove_overdue(&mut self, changed: &BTreeSet<PeerName>, now: Instant) {
         for peer in self.removals.update(changed, &mut self.network.mesh, now) {
             self.remove_by_vote(peer, now);
         }
     }
 
-    /// Handles `weft peer remove`. Refuses to remove a peer that may still be running and allocating addresses.
-    pub(crate) fn remove(&mut self, name: &str, removal: Removal, now: Instant) -> Result<Response, Failure> {
-        let Removal { force, may_return, since } = removal;
+    /// Handles `weft peer remove`. Refuses to remove a peer that may still be running and
+    /// allocating addresses.
+    pub(crate) fn remove(
+        &mut self,
+        name: &str,
+        removal: Removal,
+        now: Instant,
+    ) -> Result<Response, Failure> {
+        let Removal {
+            force,
+            may_return,
+            since,
+        } = removal;
         let refuse = |text: String| Err(ApiError::failed(text).into());
         if self.network.is_catching_up() && self.electorate().reachable > 1 {
-            return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
+            return Err(Failure::NotYet(
+                "the router has not synced with the cluster yet".to_owned(),
+            ));
         }
         let mesh = &self.network.mesh;
         let members = self.members();
-        let owners = self.addresses.owners().map(|owner| (owner, owner.to_string()));
-        let peer =
-            naming::resolve_departed(mesh, name, &Vec::from_iter(owners.chain(members.iter().cloned())))?;
+        let owners = self
+            .addresses
+            .owners()
+            .map(|owner| (owner, owner.to_string()));
+        let peer = naming::resolve_departed(
+            mesh,
+            name,
+            &Vec::from_iter(owners.chain(members.iter().cloned())),
+        )?;
         if peer == self.settings.me {
-            return refuse(format!("{name} is this peer; to leave the cluster, run `weft reset`"));
+            return refuse(format!(
+                "{name} is this peer; to leave the cluster, run `weft reset`"
+            ));
         }
         if mesh.reaches(peer) && !mesh.can_sign() {
             return refuse(format!(
@@ -52,21 +75,30 @@ impl Peers {
             ));
         }
         if mesh.reaches(peer) && !force {
-            return refuse(format!("{name} is reachable: stop it first, or use --force"));
+            return refuse(format!(
+                "{name} is reachable: stop it first, or use --force"
+            ));
         }
         if mesh.reaches(peer) && mesh.is_admin(peer) && !mesh.psk().is_open() && !may_return {
             return Err(self.refuse_running_admin(peer, since, now));
         }
         let site = mesh.record(peer).map(|record| record.site.as_str());
-        if let Some(site) = site.filter(|site| !force && self.network.unreachable_sites().contains_key(site))
+        if let Some(site) =
+            site.filter(|site| !force && self.network.unreachable_sites().contains_key(site))
         {
             return refuse(format!(
-                "the whole site {site} is unreachable, so {name} may still be running and its addresses could be allocated twice: \
-                 use --force only if that host is gone for good"
+                "the whole site {site} is unreachable, so {name} may still be running and its \
+                 addresses could be allocated twice: use --force only if that host is gone for good"
             ));
         }
-        let listed = members.into_iter().find(|(member, _)| *member == peer).map(|(_, nickname)| nickname);
-        let nickname = mesh.record(peer).map(|record| record.nickname.clone()).or(listed);
+        let listed = members
+            .into_iter()
+            .find(|(member, _)| *member == peer)
+            .map(|(_, nickname)| nickname);
+        let nickname = mesh
+            .record(peer)
+            .map(|record| record.nickname.clone())
+            .or(listed);
         let is_known = site.is_some() || mesh.suspended().any(|record| record.name == peer);
         let member = nickname.filter(|_| !mesh.is_admin(peer));
         let how_to_lock_out = match member {
@@ -74,7 +106,10 @@ impl Peers {
                 format!("it can come back; `weft peer remove {peer}` on an admin locks it out")
             }
             Some(nickname) if mesh.can_sign() => return self.lock_out(peer, &nickname, now),
-            Some(_) => format!("it can come back; to lock it out, {}", self.network.admin_advice(now)),
+            Some(_) => format!(
+                "it can come back; to lock it out, {}",
+                self.network.admin_advice(now)
+            ),
             None => self.network.why_an_admin_returns(),
         };
         let removed = Response::Removed {
@@ -85,17 +120,22 @@ impl Peers {
             },
             messages: vec![self.removal_line(peer), how_to_lock_out],
         };
-        // The other routers accept a member's tombstone only from a majority, so `--force` cannot skip the vote there.
+        // The other routers accept a member's tombstone only from a majority, so `--force` cannot
+        // skip the vote there.
         if force && (mesh.can_sign() || !is_known) {
             self.evict(peer, now);
             return Ok(removed);
         }
         self.removals.request(peer, &mut self.network.mesh, now);
-        if self.remove_by_vote(peer, now) { Ok(removed) } else { Err(self.no_majority(name, now)) }
+        if self.remove_by_vote(peer, now) {
+            Ok(removed)
+        } else {
+            Err(self.no_majority(name, now))
+        }
     }
 
-    /// A running admin would be back within a second. A session can outlive its host, so the refusal
-    /// is final only once the peer has been heard during the call.
+    /// A running admin would be back within a second. A session can outlive its host, so the
+    /// refusal is final only once the peer has been heard during the call.
     fn refuse_running_admin(&mut self, peer: PeerName, since: Instant, now: Instant) -> Failure {
         let network = &mut self.network;
         let text = format!(
@@ -110,25 +150,54 @@ impl Peers {
         Failure::NotYet(text)
     }
 
-    /// Returns the hosts that can be locked out even without a record: the suspended ones, and all that have joined.
+    /// Returns the hosts that can be locked out even without a record: the suspended ones, and all
+    /// that have joined.
     fn members(&self) -> Vec<(PeerName, String)> {
         let mesh = &self.network.mesh;
-        let (of_admins, of_members): (Vec<_>, Vec<_>) =
-            mesh.tokens().into_iter().partition(|token| token.terms.is_admin);
-        let admins: BTreeSet<_> =
-            of_admins.iter().flat_map(|token| &token.hosts).map(|(peer, _)| peer).collect();
-        let joined =
-            of_members.into_iter().flat_map(|token| token.hosts).filter(|(peer, _)| !admins.contains(peer));
-        joined.chain(mesh.suspended().map(|record| (record.name, record.nickname.clone()))).collect()
+        let (of_admins, of_members): (Vec<_>, Vec<_>) = mesh
+            .tokens()
+            .into_iter()
+            .partition(|token| token.terms.is_admin);
+        let admins: BTreeSet<_> = of_admins
+            .iter()
+            .flat_map(|token| &token.hosts)
+            .map(|(peer, _)| peer)
+            .collect();
+        let joined = of_members
+            .into_iter()
+            .flat_map(|token| token.hosts)
+            .filter(|(peer, _)| !admins.contains(peer));
+        joined
+            .chain(
+                mesh.suspended()
+                    .map(|record| (record.name, record.nickname.clone())),
+            )
+            .collect()
     }
 
-    fn lock_out(&mut self, peer: PeerName, nickname: &str, now: Instant) -> Result<Response, Failure> {
+    fn lock_out(
+        &mut self,
+        peer: PeerName,
+        nickname: &str,
+        now: Instant,
+    ) -> Result<Response, Failure> {
         let network = &mut self.network;
-        let tokens = network.mesh.lock_out(peer, now).map_err(|error| network.admin_failure(error, now))?;
+        let tokens = network
+            .mesh
+            .lock_out(peer, now)
+            .map_err(|error| network.admin_failure(error, now))?;
         tracing::info!(%peer, nickname, "peer locked out");
         self.addresses.inherit(peer, now);
-        let mut lines = vec![format!("removed {} ({peer}), and locked it out", nickname.escape_debug())];
-        for view in network.mesh.tokens().iter().filter(|view| tokens.contains(&view.terms.id)) {
+        let mut lines = vec![format!(
+            "removed {} ({peer}), and locked it out",
+            nickname.escape_debug()
+        )];
+        for view in network
+            .mesh
+            .tokens()
+            .iter()
+            .filter(|view| tokens.contains(&view.terms.id))
+        {
             let id = view.terms.id;
             if !view.is_closed && !view.is_expired {
                 lines.push(format!(
@@ -137,7 +206,8 @@ impl Peers {
             }
             if view.terms.is_admin {
                 lines.push(
-                    "its token contains the secret, which only `weft secret rotate` takes back".to_owned(),
+                    "its token contains the secret, which only `weft secret rotate` takes back"
+                        .to_owned(),
                 );
             }
         }
@@ -147,12 +217,20 @@ impl Peers {
                 admin.nickname
             )
         }));
-        let peer = RemovedPeer { name: peer.to_string(), nickname: nickname.to_owned(), locked_out: true };
-        Ok(Response::Removed { peer, messages: lines })
+        let peer = RemovedPeer {
+            name: peer.to_string(),
+            nickname: nickname.to_owned(),
+            locked_out: true,
+        };
+        Ok(Response::Removed {
+            peer,
+            messages: lines,
+        })
     }
 
-    /// Removes each peer in `names` that a majority has lost. On the first attempt (`is_first`), also starts a liveness
-    /// check of each peer, because a very recent failure may not have been detected yet.
+    /// Removes each peer in `names` that a majority has lost. On the first attempt (`is_first`),
+    /// also starts a liveness check of each peer, because a very recent failure may not have been
+    /// detected yet.
     pub(crate) fn remove_if_lost(
         &mut self,
         names: &[String],
@@ -163,8 +241,14 @@ impl Peers {
         let mut lines = Vec::new();
         for peer in gone.map_err(|error| ApiError::usage(error.to_string()))? {
             let mesh = &self.network.mesh;
-            let known = mesh.records().chain(mesh.suspended()).map(|record| record.name);
-            if !known.chain(self.addresses.owners()).any(|known| known == peer) {
+            let known = mesh
+                .records()
+                .chain(mesh.suspended())
+                .map(|record| record.name);
+            if !known
+                .chain(self.addresses.owners())
+                .any(|known| known == peer)
+            {
                 continue;
             }
             if is_first {
@@ -192,7 +276,9 @@ impl Peers {
 
     /// Removes a peer if a majority has voted for this router's proposal. Returns whether it did.
     fn remove_by_vote(&mut self, peer: PeerName, now: Instant) -> bool {
-        self.removals.has_majority(peer, &self.network.mesh, self.electorate()) && self.evict(peer, now)
+        self.removals
+            .has_majority(peer, &self.network.mesh, self.electorate())
+            && self.evict(peer, now)
     }
 
     /// Explains why a vote has not removed a peer.
@@ -207,7 +293,8 @@ impl Peers {
             format!("a majority of the {size} routers must have lost it{duration}")
         } else {
             format!(
-                "this router reaches only {reachable} of {size} routers, itself included, which is no majority"
+                "this router reaches only {reachable} of {size} routers, itself included, which is \
+                 no majority"
             )
         };
         Failure::NotYet(format!(
@@ -225,24 +312,34 @@ impl Peers {
         is_removed
     }
 
-    /// Checks that a peer will receive this router's tombstone, unless the router has no addresses to pass on. A
-    /// session can outlive its path, so the peer must have been heard since the call began.
+    /// Checks that a peer will receive this router's tombstone, unless the router has no addresses
+    /// to pass on. A session can outlive its path, so the peer must have been heard since the call
+    /// began.
     pub(crate) fn check_can_leave(&mut self, call: &Call, now: Instant) -> Result<(), Failure> {
         let records = self.network.mesh.records().map(|record| record.name);
-        let others: Vec<PeerName> = records.filter(|peer| !self.network.is_other_cluster(*peer)).collect();
-        let is_owner = self.addresses.owners().any(|owner| owner == self.settings.me);
+        let others: Vec<PeerName> = records
+            .filter(|peer| !self.network.is_other_cluster(*peer))
+            .collect();
+        let is_owner = self
+            .addresses
+            .owners()
+            .any(|owner| owner == self.settings.me);
         let mesh = &mut self.network.mesh;
         if !is_owner
             || others.is_empty()
             || mesh.is_refused_as_clone()
-            || others.iter().any(|peer| mesh.last_heard(*peer) >= Some(call.since))
+            || others
+                .iter()
+                .any(|peer| mesh.last_heard(*peer) >= Some(call.since))
         {
             return Ok(());
         }
         if call.since == now {
             others.iter().for_each(|peer| mesh.verify(*peer, now));
         }
-        Err(Failure::NotYet("no peer answers, so none can inherit this host's addresses".to_owned()))
+        Err(Failure::NotYet(
+            "no peer answers, so none can inherit this host's addresses".to_owned(),
+        ))
     }
 
     /// Gossips this router's own tombstone and closes all connections.

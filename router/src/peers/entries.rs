@@ -22,11 +22,14 @@ impl RecordEntry for Offer {
 pub struct Endpoint {
     /// The IP addresses of the endpoint.
     pub addresses: BTreeSet<IpAddr>,
-    /// How often this MAC address has moved between routers. The router that announces the highest count owns it.
+    /// How often this MAC address has moved between routers. The router that announces the highest
+    /// count owns it.
     pub moves: u32,
-    /// True if the MAC address belongs to an attached container, false if the bridge learned it on a local port.
+    /// True if the MAC address belongs to an attached container, false if the bridge learned it on
+    /// a local port.
     pub attached: bool,
-    /// Whether the IP addresses cannot move to another MAC address. Only then may peers answer ARP requests for them.
+    /// Whether the IP addresses cannot move to another MAC address. Only then may peers answer ARP
+    /// requests for them.
     pub is_pinned: bool,
     /// Whether this is the bridge of a host that accepts connections there.
     pub is_exposed: bool,
@@ -37,8 +40,9 @@ impl RecordEntry for Endpoint {
     type Id = MacAddr;
 }
 
-/// The multicast groups that the publishing router's pinned endpoints have joined, except link-local ones. Without this
-/// entry, or with an endpoint that is not pinned, a router wants all groups.
+/// The multicast groups that the publishing router's pinned endpoints have joined, except
+/// link-local ones. Without this entry, or with an endpoint that is not pinned, a router wants all
+/// groups.
 #[derive(Debug)]
 pub struct MulticastGroups(pub BTreeSet<IpAddr>);
 
@@ -47,7 +51,8 @@ impl RecordEntry for MulticastGroups {
     type Id = ();
 }
 
-/// The quality of the link between two gateways of different sites. Small changes are not published.
+/// The quality of the link between two gateways of different sites. Small changes are not
+/// published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LinkQuality {
     /// The RTT in milliseconds.
@@ -77,7 +82,8 @@ impl RecordEntry for LinkRates {
     type Id = ();
 }
 
-/// A record entry stating that the publishing router reaches a peer (the entry's key) only through relays.
+/// A record entry stating that the publishing router reaches a peer (the entry's key) only through
+/// relays.
 #[derive(Debug)]
 pub struct RelayedPeer;
 
@@ -86,8 +92,9 @@ impl RecordEntry for RelayedPeer {
     type Id = PeerName;
 }
 
-/// The address from which the publishing host sends VXLAN to a peer (the entry's key). It is published only if the peer
-/// knows the host by another address. The kernel takes it from the routing table, and cannot set it per peer.
+/// The address from which the publishing host sends VXLAN to a peer (the entry's key). It is
+/// published only if the peer knows the host by another address. The kernel takes it from the
+/// routing table, and cannot set it per peer.
 #[derive(Debug)]
 pub struct VxlanSource(pub IpAddr);
 
@@ -108,9 +115,11 @@ impl RecordEntry for RemoveAfter {
 /// A vote to remove a peer (the entry's key) that the publishing router cannot reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemovalVote {
-    /// Whether the publishing router proposes the removal, rather than supporting another router's proposal.
+    /// Whether the publishing router proposes the removal, rather than supporting another router's
+    /// proposal.
     pub is_proposal: bool,
-    /// The incarnation in the peer's record; `None` if the publishing router has no record of the peer.
+    /// The incarnation in the peer's record; `None` if the publishing router has no record of the
+    /// peer.
     pub incarnation: Option<Incarnation>,
     /// The publishing router has not reached the peer for at least this long.
     pub silence: Duration,
@@ -132,7 +141,11 @@ impl Software {
     /// Returns the version in a record, cut and escaped for display.
     pub(crate) fn version_of(record: &Record) -> Option<String> {
         let software: Self = record.entries.get(&()).readable()?;
-        Some(format!("{:.32}", software.version).escape_debug().to_string())
+        Some(
+            format!("{:.32}", software.version)
+                .escape_debug()
+                .to_string(),
+        )
     }
 }
 
@@ -141,7 +154,8 @@ impl RecordEntry for Software {
     type Id = ();
 }
 
-/// The codes of a host's own problems, causes first. A router that is still starting has no such entry.
+/// The codes of a host's own problems, causes first. A router that is still starting has no such
+/// entry.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HostProblems {
     /// The codes of the errors.
@@ -156,16 +170,29 @@ impl HostProblems {
     /// The most bytes in a code.
     const CODE_LIMIT: usize = 40;
 
-    /// Returns the problems in a record. A code of a later version keeps its name, if that has the form of a code.
+    /// Returns the problems in a record. A code of a later version keeps its name, if that has the
+    /// form of a code.
     pub(crate) fn of(record: &Record) -> Vec<PeerProblem> {
         let Self { errors, warnings } = record.entries.get(&()).readable().unwrap_or_default();
         let errors = errors.into_iter().map(|code| (code, Severity::Error));
         let warnings = warnings.into_iter().map(|code| (code, Severity::Warning));
-        let problems = errors.chain(warnings).take(Self::LIMIT).map(|(code, severity)| {
-            let is_code = (1..=Self::CODE_LIMIT).contains(&code.len())
-                && code.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-            PeerProblem { code: if is_code { code } else { Code::Unknown.to_string() }, severity }
-        });
+        let problems = errors
+            .chain(warnings)
+            .take(Self::LIMIT)
+            .map(|(code, severity)| {
+                let is_code = (1..=Self::CODE_LIMIT).contains(&code.len())
+                    && code
+                        .bytes()
+                        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+                PeerProblem {
+                    code: if is_code {
+                        code
+                    } else {
+                        Code::Unknown.to_string()
+                    },
+                    severity,
+                }
+            });
         problems.collect()
     }
 }

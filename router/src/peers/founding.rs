@@ -10,17 +10,24 @@ use super::network::{Network, joining};
 use crate::api::Failure;
 
 impl Peers {
-    /// Handles `weft found`. Unless `force` is set, it waits for every peer, because a silent one may still know the
-    /// cluster, or run containers whose addresses this router would allocate again.
-    pub(crate) fn found_on_request(&mut self, force: bool, now: Instant) -> Result<Response, Failure> {
+    /// Handles `weft found`. Unless `force` is set, it waits for every peer, because a silent one
+    /// may still know the cluster, or run containers whose addresses this router would allocate
+    /// again.
+    pub(crate) fn found_on_request(
+        &mut self,
+        force: bool,
+        now: Instant,
+    ) -> Result<Response, Failure> {
         if let Some(silent) = joining::first_silent(&self.network.mesh).filter(|_| !force) {
             return Err(Failure::NotYet(format!(
-                "{silent} does not answer, and may still know the cluster: start its router, or use --force if that \
-                 host is gone for good"
+                "{silent} does not answer, and may still know the cluster: start its router, or \
+                 use --force if that host is gone for good"
             )));
         }
         if self.network.is_catching_up() {
-            return Err(Failure::NotYet("the router has not synced with its peers yet".to_owned()));
+            return Err(Failure::NotYet(
+                "the router has not synced with its peers yet".to_owned(),
+            ));
         }
         let was_member = self.network.mesh.cluster_id().is_some();
         let (id, taken) = self.found(now);
@@ -37,8 +44,8 @@ impl Peers {
         }))
     }
 
-    /// Founds a cluster on this router alone, unless it belongs to one, and takes every address that has no owner.
-    /// Returns the ID of the cluster and the number of these addresses.
+    /// Founds a cluster on this router alone, unless it belongs to one, and takes every address
+    /// that has no owner. Returns the ID of the cluster and the number of these addresses.
     pub(crate) fn found(&mut self, now: Instant) -> (ClusterId, u64) {
         let id = self.network.mesh.found_cluster(now);
         (id, self.addresses.found(id, &self.network, now))
@@ -48,16 +55,20 @@ impl Peers {
 impl Network {
     /// Says how a router gets what only the members of its cluster have.
     ///
-    /// The last resort, such as `weft found`, is never a command, because no router can rule out a member that it has
-    /// not heard of. It is not even mentioned while a known peer or a dial target is silent.
+    /// The last resort, such as `weft found`, is never a command, because no router can rule out a
+    /// member that it has not heard of. It is not even mentioned while a known peer or a dial
+    /// target is silent.
     pub(crate) fn joining_advice(&self, last_resort: &str) -> String {
         match joining::first_silent(&self.mesh) {
-            Some(silent) => format!("connect this host to {silent}, or to another member of the cluster"),
+            Some(silent) => {
+                format!("connect this host to {silent}, or to another member of the cluster")
+            }
             None => {
                 let is_node = matches!(self.host().installation, Installation::DaemonSet { .. });
                 let how = if is_node { "" } else { ", as `weft join` does" };
                 format!(
-                    "connect this host to a member of the cluster{how}; only if every host has lost its state, {last_resort}"
+                    "connect this host to a member of the cluster{how}; only if every host has \
+                     lost its state, {last_resort}"
                 )
             }
         }

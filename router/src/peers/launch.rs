@@ -11,7 +11,8 @@ pub struct Launch {
     pub incarnation: u64,
     /// The targets from `weft peer add`. The configured peers are not saved.
     pub targets: Vec<String>,
-    /// The targets whose peer has left the cluster. They are dialled, but their silence is no problem.
+    /// The targets whose peer has left the cluster. They are dialled, but their silence is no
+    /// problem.
     pub vacant_targets: Vec<String>,
     /// The addresses of a token, until a peer has answered.
     pub hints: Vec<Target>,

@@ -1,11 +1,13 @@
-//! The overlay as seen from this router: its peers, the endpoints behind each, and the datapath to each.
+//! The overlay as seen from this router: its peers, the endpoints behind each, and the datapath to
+//! each.
 //!
 //! ```text
 //!  record ─┬─► Forwarding: the datapath to each peer ───┬─► distribute ──► data plane, then kernel
 //!          └─► Locator: the owner of each MAC address ──┘
 //! ```
 //!
-//! [`Network`] routes events between these parts. `network/status.rs` and `network/doctor.rs` present them to users.
+//! [`Network`] routes events between these parts. `network/status.rs` and `network/doctor.rs`
+//! present them to users.
 
 pub(crate) mod doctor;
 mod endpoints;
@@ -28,7 +30,8 @@ use std::time::Instant;
 use weft_api::Host;
 use weft_fastpath::{MacAddr, Remote, Uplink};
 use weft_gossip::{
-    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record, RecordEntries,
+    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record,
+    RecordEntries,
 };
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
@@ -47,9 +50,11 @@ pub(crate) use secrets::without_secret;
 /// What has changed since [`Network::advance`] was last called.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterChanges {
-    /// The peers that were added or removed, updated their record, or became reachable or unreachable.
+    /// The peers that were added or removed, updated their record, or became reachable or
+    /// unreachable.
     pub(crate) peers: BTreeSet<PeerName>,
-    /// Whether the state of a dial target may have changed, as when it turns out to be this router or a connected peer.
+    /// Whether the state of a dial target may have changed, as when it turns out to be this router
+    /// or a connected peer.
     pub(crate) targets: bool,
     /// Whether this router has founded or joined a cluster.
     pub(crate) joined: bool,
@@ -65,7 +70,8 @@ pub(crate) struct ClusterChanges {
     pub(crate) changed_entries: Vec<EntryChange>,
     /// The leases of a run of this router that its state file does not know.
     pub(crate) former_leases: Option<LeaseList>,
-    /// The entries of records of this router's earlier runs, which may be older or newer than its state file.
+    /// The entries of records of this router's earlier runs, which may be older or newer than its
+    /// state file.
     pub(crate) earlier_records: Vec<RecordEntries>,
     /// The addresses that were in use on the hosts that have just been removed.
     pub(crate) abandoned: Vec<Ipv4Addr>,
@@ -84,7 +90,8 @@ pub(crate) struct Network {
     pub(crate) mesh: Mesh,
     pub(crate) joining: Joining,
     pub(crate) forwarding: Forwarding,
-    /// The kinds with unreadable entries in the record of each peer. They are looked for when problems are listed.
+    /// The kinds with unreadable entries in the record of each peer. They are looked for when
+    /// problems are listed.
     pub(crate) unreadable_kinds: BTreeMap<PeerName, OnceCell<BTreeSet<u16>>>,
     locator: Locator,
     cluster_changes: ClusterChanges,
@@ -113,16 +120,26 @@ impl Network {
             changed: BTreeSet::new(),
             outputs: VecDeque::new(),
         };
-        for peer in network.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
+        for peer in network
+            .mesh
+            .records()
+            .map(|record| record.name)
+            .collect::<Vec<_>>()
+        {
             network.record_changed(peer, now);
         }
         network
     }
 
     /// Looks up this host's source address for reaching each peer, before there are sessions.
-    pub(crate) fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
+    pub(crate) fn find_own_addresses(
+        &mut self,
+        towards: impl Fn(IpAddr) -> Option<IpAddr>,
+        now: Instant,
+    ) {
         let peers = self.mesh.records().map(|record| record.name);
-        let sources = peers.filter_map(|peer| Some((peer, towards(self.forwarding.address(peer)?)?)));
+        let sources =
+            peers.filter_map(|peer| Some((peer, towards(self.forwarding.address(peer)?)?)));
         for (peer, source) in sources.collect::<Vec<_>>() {
             self.handle_route(peer, source, now);
         }
@@ -130,7 +147,9 @@ impl Network {
 
     /// Handles the source address of the route to a peer. Returns whether it has changed.
     pub(crate) fn handle_route(&mut self, peer: PeerName, source: IpAddr, now: Instant) -> bool {
-        let has_changed = self.forwarding.handle_route(peer, source, &mut self.mesh, now);
+        let has_changed = self
+            .forwarding
+            .handle_route(peer, source, &mut self.mesh, now);
         if has_changed {
             self.forwarding.follow_record(peer, &self.mesh, now);
             self.changed.insert(peer);
@@ -142,27 +161,39 @@ impl Network {
     pub(crate) fn handle_transport(&mut self, input: Input, now: Instant) {
         let before = self.mesh.counters().ourselves;
         self.mesh.handle_input(input, now);
-        // Ring bootstrap waits for dial targets to answer. Meanwhile, notify the allocator of every transport event.
-        let summary = self.mesh.own_record().entries.get::<AllocatorSummary>(&()).readable();
+        // Ring bootstrap waits for dial targets to answer. Meanwhile, notify the allocator of every
+        // transport event.
+        let summary = self
+            .mesh
+            .own_record()
+            .entries
+            .get::<AllocatorSummary>(&())
+            .readable();
         let awaits_targets = summary.is_some_and(|summary| !summary.awaited.is_empty());
         self.cluster_changes.targets |= awaits_targets || self.mesh.counters().ourselves != before;
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        self.mesh.note_delay(self.poll_timeout().unwrap_or(now), now);
+        self.mesh
+            .note_delay(self.poll_timeout().unwrap_or(now), now);
         self.mesh.handle_timeout(now);
         self.forwarding.handle_timeout(&self.mesh, now);
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        [self.mesh.poll_timeout(), self.forwarding.poll_timeout()].into_iter().flatten().min()
+        [self.mesh.poll_timeout(), self.forwarding.poll_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Routes pending outputs between the mesh and the datapath selector. Returns what has changed.
     pub(crate) fn advance(&mut self, now: Instant) -> ClusterChanges {
         // After the first sync, another record under our name can only come from a clone.
-        let former =
-            self.mesh.take_former_entries().filter(|_| self.mesh.startup().catch_up != CatchUp::Done);
+        let former = self
+            .mesh
+            .take_former_entries()
+            .filter(|_| self.mesh.startup().catch_up != CatchUp::Done);
         self.cluster_changes.former_leases = former.map(|entries| entries.readable().collect());
         self.cluster_changes.earlier_records = self.mesh.take_earlier_entries();
         self.locator.confirm_cached(&mut self.mesh, now);
@@ -170,10 +201,16 @@ impl Network {
             while let Some(output) = self.mesh.poll_output() {
                 self.follow_mesh(output, now);
             }
-            let Some(output) = self.forwarding.datapaths.poll_output() else { break };
-            self.changed.extend(self.forwarding.follow_datapaths(output, &mut self.mesh, now));
+            let Some(output) = self.forwarding.datapaths.poll_output() else {
+                break;
+            };
+            self.changed.extend(
+                self.forwarding
+                    .follow_datapaths(output, &mut self.mesh, now),
+            );
         }
-        self.outputs.extend(std::iter::from_fn(|| self.forwarding.poll_output()));
+        self.outputs
+            .extend(std::iter::from_fn(|| self.forwarding.poll_output()));
         std::mem::take(&mut self.cluster_changes)
     }
 
@@ -189,7 +226,11 @@ impl Network {
             };
             // Frames for a peer whose endpoints are unknown would be flooded to all others.
             if let Command::Measure { peer, .. } = command {
-                commands.push(Command::Endpoints { peer, macs: self.macs(peer).collect(), flooded: true });
+                commands.push(Command::Endpoints {
+                    peer,
+                    macs: self.macs(peer).collect(),
+                    flooded: true,
+                });
             }
             commands.push(command);
         }
@@ -205,7 +246,12 @@ impl Network {
     fn joined(&mut self, id: ClusterId, now: Instant) {
         tracing::info!(%id, "the router is now a member of a cluster");
         self.cluster_changes.joined = true;
-        for peer in self.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
+        for peer in self
+            .mesh
+            .records()
+            .map(|record| record.name)
+            .collect::<Vec<_>>()
+        {
             self.record_changed(peer, now);
         }
     }
@@ -216,11 +262,19 @@ impl Network {
             Mesh::Dial { .. } | Mesh::Send { .. } | Mesh::Close { .. } => {
                 self.outputs.push_back(Output::Transport(output));
             }
-            Mesh::Established { peer, connected, outbound } => {
+            Mesh::Established {
+                peer,
+                connected,
+                outbound,
+            } => {
                 self.established(peer, connected, outbound, now);
             }
-            // A planned restart is no cause for alarm. A target that stays away gets its own warning.
-            Mesh::Lost { peer, reason: reason @ (ConnectionError::Closed | ConnectionError::Removed) } => {
+            // A planned restart is no cause for alarm. A target that stays away gets its own
+            // warning.
+            Mesh::Lost {
+                peer,
+                reason: reason @ (ConnectionError::Closed | ConnectionError::Removed),
+            } => {
                 tracing::info!(%peer, nickname = self.nickname(peer), reason = reason.to_string(), "session lost");
             }
             Mesh::Lost { peer, reason } => {
@@ -270,19 +324,35 @@ impl Network {
         self.cluster_changes.peers.insert(name);
     }
 
-    /// Applies pending peer changes to the data plane and the desired kernel state. Returns the changed peers, possibly
-    /// including this router. The data plane is updated first, so it is usually ready when the kernel sends it frames.
+    /// Applies pending peer changes to the data plane and the desired kernel state. Returns the
+    /// changed peers, possibly including this router. The data plane is updated first, so it is
+    /// usually ready when the kernel sends it frames.
     pub(crate) fn distribute(&mut self, updates: &mut UpdateTracker) -> BTreeSet<PeerName> {
         let mut changed = std::mem::take(&mut self.changed);
         changed.append(&mut self.locator.take_changed());
-        for peer in changed.iter().copied().filter(|peer| *peer != self.settings.me) {
+        for peer in changed
+            .iter()
+            .copied()
+            .filter(|peer| *peer != self.settings.me)
+        {
             let remote = self.remote(peer);
-            if self.forwarding.datapaths.peer(peer).is_some_and(Peer::has_sleeve) {
-                self.outputs.push_back(Output::Data(Command::Groups { peer, groups: self.groups(peer) }));
-                self.outputs.push_back(Output::Data(endpoints_command(peer, remote.as_ref())));
+            if self
+                .forwarding
+                .datapaths
+                .peer(peer)
+                .is_some_and(Peer::has_sleeve)
+            {
+                self.outputs.push_back(Output::Data(Command::Groups {
+                    peer,
+                    groups: self.groups(peer),
+                }));
+                self.outputs
+                    .push_back(Output::Data(endpoints_command(peer, remote.as_ref())));
             }
             updates.change_remote(peer, remote);
-            self.forwarding.datapaths.wait_for_kernel(peer, updates.next_generation());
+            self.forwarding
+                .datapaths
+                .wait_for_kernel(peer, updates.next_generation());
         }
         if !changed.is_empty() {
             // The local containers may have cached the MAC address of the loser.
@@ -293,7 +363,8 @@ impl Network {
         changed
     }
 
-    /// Returns the desired kernel state for a peer; `None` if the peer is gone or belongs to another cluster.
+    /// Returns the desired kernel state for a peer; `None` if the peer is gone or belongs to
+    /// another cluster.
     fn remote(&self, peer: PeerName) -> Option<Remote> {
         let entries = &self.mesh.record(peer)?.entries;
         let mut endpoints: BTreeMap<_, _> = self.macs(peer).map(|mac| (mac, Vec::new())).collect();
@@ -307,17 +378,27 @@ impl Network {
         self.forwarding.datapaths.peer(peer)?.remote(endpoints)
     }
 
-    /// Returns the multicast groups to send to a peer; `None` for all. An endpoint that is not pinned may bridge or route
-    /// for receivers that its router cannot see.
+    /// Returns the multicast groups to send to a peer; `None` for all. An endpoint that is not
+    /// pinned may bridge or route for receivers that its router cannot see.
     fn groups(&self, peer: PeerName) -> Option<BTreeSet<IpAddr>> {
-        let entries = &self.mesh.record(peer).filter(|_| self.is_in_other_site(peer))?.entries;
+        let entries = &self
+            .mesh
+            .record(peer)
+            .filter(|_| self.is_in_other_site(peer))?
+            .entries;
         let MulticastGroups(groups) = entries.get(&()).readable()?;
-        entries.readable::<Endpoint>().all(|(_, endpoint)| endpoint.is_pinned).then_some(groups)
+        entries
+            .readable::<Endpoint>()
+            .all(|(_, endpoint)| endpoint.is_pinned)
+            .then_some(groups)
     }
 
     /// Returns the desired kernel state for every peer.
     pub(crate) fn remotes(&self) -> BTreeMap<PeerName, Remote> {
-        self.mesh.records().filter_map(|record| Some((record.name, self.remote(record.name)?))).collect()
+        self.mesh
+            .records()
+            .filter_map(|record| Some((record.name, self.remote(record.name)?)))
+            .collect()
     }
 
     fn reachability_changed(&mut self, peer: PeerName, now: Instant) {
@@ -334,7 +415,9 @@ impl Network {
         self.forwarding.forget(peer, &mut self.mesh, now);
         // A router that leaves by itself disconnects its containers.
         if !is_suspended && !self.mesh.has_left_by_itself(peer) {
-            self.cluster_changes.abandoned.extend(self.locator.arbiter.listed_by(peer));
+            self.cluster_changes
+                .abandoned
+                .extend(self.locator.arbiter.listed_by(peer));
         }
         self.locator.arbitrate(peer, &mut self.mesh, now);
         self.changed.insert(peer);
@@ -348,14 +431,18 @@ impl Network {
 
     /// Lists the addresses in use on this host in our record.
     pub(crate) fn set_leases(&mut self, leases: LeaseList, now: Instant) {
-        // The kernel has no trace of an external lease, so only the peers can restore it if the state is lost.
+        // The kernel has no trace of an external lease, so only the peers can restore it if the
+        // state is lost.
         let listed = &self.mesh.own_record().entries;
-        let mut external = leases.iter().filter(|(_, lease)| matches!(lease.lessee, Lessee::External(_)));
+        let mut external = leases
+            .iter()
+            .filter(|(_, lease)| matches!(lease.lessee, Lessee::External(_)));
         if external.any(|(address, _)| !listed.contains::<Lease>(address)) {
             self.mesh.expedite_record(now);
         }
         self.mesh.set_all(leases, now);
-        self.locator.arbitrate(self.settings.me, &mut self.mesh, now);
+        self.locator
+            .arbitrate(self.settings.me, &mut self.mesh, now);
     }
 
     /// Returns the leases of all routers, and the verdicts on them.
@@ -373,8 +460,14 @@ impl Network {
         self.locator.arbiter.take_changed()
     }
 
-    /// Handles the MAC addresses that the bridge has learned on local ports (true) or has forgotten.
-    pub(crate) fn learned(&mut self, macs: &BTreeMap<MacAddr, bool>, is_complete: bool, now: Instant) {
+    /// Handles the MAC addresses that the bridge has learned on local ports (true) or has
+    /// forgotten.
+    pub(crate) fn learned(
+        &mut self,
+        macs: &BTreeMap<MacAddr, bool>,
+        is_complete: bool,
+        now: Instant,
+    ) {
         self.locator.learn(macs, is_complete, &mut self.mesh, now);
     }
 
@@ -383,7 +476,8 @@ impl Network {
         self.endpoint(peer, MacAddr::from_peer(peer.as_u64()))
     }
 
-    /// Returns the endpoint that a peer announces for a MAC address; `None` unless that peer owns the address.
+    /// Returns the endpoint that a peer announces for a MAC address; `None` unless that peer owns
+    /// the address.
     pub(crate) fn endpoint(&self, peer: PeerName, mac: MacAddr) -> Option<Endpoint> {
         let endpoint = self.mesh.record_entries(peer)?.get(&mac).readable();
         endpoint.filter(|_| self.locator.locations.owner(mac) == Some(peer))
@@ -396,10 +490,14 @@ impl Network {
 
     /// Returns all endpoints in the network, starting with the local ones.
     pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = (PeerName, MacAddr, Endpoint)> {
-        [self.mesh.own_record()].into_iter().chain(self.mesh.records()).flat_map(|record| {
-            let known = |mac: MacAddr| Some((record.name, mac, record.entries.get(&mac).readable()?));
-            self.locator.locations.behind(record.name).filter_map(known)
-        })
+        [self.mesh.own_record()]
+            .into_iter()
+            .chain(self.mesh.records())
+            .flat_map(|record| {
+                let known =
+                    |mac: MacAddr| Some((record.name, mac, record.entries.get(&mac).readable()?));
+                self.locator.locations.behind(record.name).filter_map(known)
+            })
     }
 
     /// Reports each MAC address that a local container shares with a container on another host.
@@ -407,7 +505,8 @@ impl Network {
         self.locator.locations.shared(self.settings.me).map(|(mac, peer)| {
             let text = format!("{mac} is used by containers on this host and on {}", self.nickname(peer));
             let advice =
-                "if the same container runs on both hosts, stop one copy; otherwise give one another address";
+                "if the same container runs on both hosts, stop one copy; otherwise give one \
+                 another address";
             weft_api::Problem::warning(weft_api::Code::DuplicateMac, mac, text, advice).about([peer])
         })
     }
@@ -425,7 +524,10 @@ impl Network {
     /// Whether no datapath reaches a peer. The gossip session does not count, because a host's
     /// kernel keeps forwarding while its router is stopped.
     pub(crate) fn lacks_datapath(&self, peer: PeerName) -> bool {
-        self.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none())
+        self.forwarding
+            .datapaths
+            .peer(peer)
+            .is_some_and(|peer| peer.choice().datapath.is_none())
     }
 
     /// Whether neither frames nor gossip reach a peer.
@@ -435,13 +537,23 @@ impl Network {
 
     /// Whether the peer is reached over a kernel datapath, which works without a running router.
     pub(crate) fn is_reached_by_kernel(&self, peer: PeerName) -> bool {
-        let datapath = self.forwarding.datapaths.peer(peer).and_then(|peer| peer.choice().datapath.as_ref());
-        matches!(datapath, Some(datapath::Datapath::Native | datapath::Datapath::Fastpath))
+        let datapath = self
+            .forwarding
+            .datapaths
+            .peer(peer)
+            .and_then(|peer| peer.choice().datapath.as_ref());
+        matches!(
+            datapath,
+            Some(datapath::Datapath::Native | datapath::Datapath::Fastpath)
+        )
     }
 
     /// Returns the peers that can be reached.
     pub(crate) fn reachable(&self) -> impl Iterator<Item = PeerName> + '_ {
-        self.mesh.records().map(|record| record.name).filter(|peer| self.mesh.reaches(*peer))
+        self.mesh
+            .records()
+            .map(|record| record.name)
+            .filter(|peer| self.mesh.reaches(*peer))
     }
 
     /// Whether a peer is in another site.
@@ -449,11 +561,15 @@ impl Network {
         forwarding::is_in_other_site(peer, &self.mesh)
     }
 
-    /// Returns the other sites that have no reachable router, with their routers. The usual cause is a failed
-    /// inter-site link.
+    /// Returns the other sites that have no reachable router, with their routers. The usual cause
+    /// is a failed inter-site link.
     pub(crate) fn unreachable_sites(&self) -> BTreeMap<&str, Vec<&Record>> {
         let mut sites: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-        for record in self.mesh.records().filter(|record| record.site != self.settings.site) {
+        for record in self
+            .mesh
+            .records()
+            .filter(|record| record.site != self.settings.site)
+        {
             sites.entry(&record.site).or_default().push(record);
         }
         sites.retain(|_, routers| routers.iter().all(|router| !self.mesh.reaches(router.name)));
@@ -470,15 +586,24 @@ impl Network {
         if peer == self.settings.me {
             return self.settings.nickname.clone();
         }
-        let record =
-            self.mesh.record(peer).or_else(|| self.mesh.suspended().find(|record| record.name == peer));
+        let record = self
+            .mesh
+            .record(peer)
+            .or_else(|| self.mesh.suspended().find(|record| record.name == peer));
         record.map_or_else(|| peer.to_string(), |record| record.nickname.clone())
     }
 }
 
-/// Builds the command that sends a peer's endpoints to the data plane, which keeps them until the sleeve session ends.
+/// Builds the command that sends a peer's endpoints to the data plane, which keeps them until the
+/// sleeve session ends.
 fn endpoints_command(peer: PeerName, remote: Option<&Remote>) -> Command {
-    let macs = remote.map(|remote| remote.endpoints.keys().copied().collect()).unwrap_or_default();
+    let macs = remote
+        .map(|remote| remote.endpoints.keys().copied().collect())
+        .unwrap_or_default();
     let flooded = remote.is_some_and(|remote| remote.is_flooded_by(Uplink::Sleeve));
-    Command::Endpoints { peer, macs, flooded }
+    Command::Endpoints {
+        peer,
+        macs,
+        flooded,
+    }
 }

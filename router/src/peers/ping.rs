@@ -1,7 +1,7 @@
 //! `weft ping`: tests the datapath to a peer.
 //!
-//! On a kernel datapath, the peer's kernel answers a probe. On sleeve, its router answers a heartbeat. A reply
-//! therefore proves that frames arrive, not only that the router is alive.
+//! On a kernel datapath, the peer's kernel answers a probe. On sleeve, its router answers a
+//! heartbeat. A reply therefore proves that frames arrive, not only that the router is alive.
 
 use std::time::{Duration, Instant};
 
@@ -39,29 +39,57 @@ impl Pings {
         timeout: Duration,
         now: Instant,
     ) -> Result<Output, ApiError> {
-        let choice = network.forwarding.datapaths.peer(peer).map(|peer| peer.choice().clone());
-        let probe =
-            |datapath| Output::Probe { mac: MacAddr::vxlan_of(peer.as_u64()), size: Size::Full, datapath };
+        let choice = network
+            .forwarding
+            .datapaths
+            .peer(peer)
+            .map(|peer| peer.choice().clone());
+        let probe = |datapath| Output::Probe {
+            mac: MacAddr::vxlan_of(peer.as_u64()),
+            size: Size::Full,
+            datapath,
+        };
         let request = match choice.as_ref().and_then(|choice| choice.datapath.as_ref()) {
             Some(Datapath::Native) => probe(ProbeDatapath::Native),
             Some(Datapath::Fastpath) => probe(ProbeDatapath::Vxlan),
             Some(Datapath::Sleeve(_)) => Output::Data(Command::Ping { peer }),
             None => {
-                let reason = choice
-                    .map_or_else(|| "the peer is unreachable".to_owned(), |choice| choice.reason.to_string());
-                let text = format!("no working datapath to {}: {reason}", network.nickname(peer));
+                let reason = choice.map_or_else(
+                    || "the peer is unreachable".to_owned(),
+                    |choice| choice.reason.to_string(),
+                );
+                let text = format!(
+                    "no working datapath to {}: {reason}",
+                    network.nickname(peer)
+                );
                 return Err(ApiError::failed(text));
             }
         };
-        self.0.push(Ping { call, peer, sent: now, deadline: now + timeout });
+        self.0.push(Ping {
+            call,
+            peer,
+            sent: now,
+            deadline: now + timeout,
+        });
         Ok(request)
     }
 
     /// Handles a probe reply. Returns the API replies for the pings of that peer.
-    pub(crate) fn handle_probe(&mut self, probe: ProbeEvent, network: &Network, now: Instant) -> Vec<Reply> {
-        let (ProbeEvent::Reply(device) | ProbeEvent::Reflected(device)) = probe else { return Vec::new() };
-        let answered = self.0.extract_if(.., |ping| MacAddr::vxlan_of(ping.peer.as_u64()) == device);
-        answered.map(|ping| pong(&ping, now.saturating_duration_since(ping.sent), network)).collect()
+    pub(crate) fn handle_probe(
+        &mut self,
+        probe: ProbeEvent,
+        network: &Network,
+        now: Instant,
+    ) -> Vec<Reply> {
+        let (ProbeEvent::Reply(device) | ProbeEvent::Reflected(device)) = probe else {
+            return Vec::new();
+        };
+        let answered = self
+            .0
+            .extract_if(.., |ping| MacAddr::vxlan_of(ping.peer.as_u64()) == device);
+        answered
+            .map(|ping| pong(&ping, now.saturating_duration_since(ping.sent), network))
+            .collect()
     }
 
     /// Handles a heartbeat reply. Returns the API replies for the pings of that peer.
@@ -72,7 +100,9 @@ impl Pings {
         network: &Network,
     ) -> Vec<Reply> {
         let answered = self.0.extract_if(.., |ping| ping.peer == peer);
-        answered.map(|ping| pong(&ping, round_trip, network)).collect()
+        answered
+            .map(|ping| pong(&ping, round_trip, network))
+            .collect()
     }
 
     /// Returns error replies for the pings that have timed out.
@@ -96,7 +126,11 @@ fn pong(ping: &Ping, round_trip: Duration, network: &Network) -> Reply {
     let answer = reach.datapath.map(|datapath| Pong {
         nickname: network.nickname(ping.peer),
         datapath,
-        path: reach.path.iter().map(|relay| network.nickname(*relay)).collect(),
+        path: reach
+            .path
+            .iter()
+            .map(|relay| network.nickname(*relay))
+            .collect(),
         rtt_us: microseconds(round_trip),
     });
     let gone = || ApiError::not_now("the datapath to the peer failed during the ping");

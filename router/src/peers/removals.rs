@@ -1,9 +1,10 @@
 //! Majority votes on removing unreachable peers.
 //!
-//! A removed peer that still runs can cause duplicate addresses, so only one side of a partition may remove peers.
-//! Sessions still look alive for a few seconds after a partition starts, so a removal needs explicit votes. A router
-//! proposes a removal by publishing a [`RemovalVote`], and every other router that has lost the peer publishes its own
-//! for as long as the proposal stands. The rule is the same for `weft peer remove`, Kubernetes and `--remove-after`.
+//! A removed peer that still runs can cause duplicate addresses, so only one side of a partition
+//! may remove peers. Sessions still look alive for a few seconds after a partition starts, so a
+//! removal needs explicit votes. A router proposes a removal by publishing a [`RemovalVote`], and
+//! every other router that has lost the peer publishes its own for as long as the proposal stands.
+//! The rule is the same for `weft peer remove`, Kubernetes and `--remove-after`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,11 +14,12 @@ use weft_ipam::Allocator;
 
 use super::entries::{RemovalVote, RemoveAfter};
 
-/// How often the votes are renewed while any proposal stands. A requested proposal ends after this time, unless the
-/// call is retried.
+/// How often the votes are renewed while any proposal stands. A requested proposal ends after this
+/// time, unless the call is retried.
 const VOTE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The routers that a majority is counted of: all that have not departed, including the one to be removed.
+/// The routers that a majority is counted of: all that have not departed, including the one to be
+/// removed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Electorate {
     pub(crate) size: usize,
@@ -30,11 +32,16 @@ impl Electorate {
         // After a crash, a router may know its peers only as owners in its saved ring.
         let unknown = allocator.into_iter().flat_map(|allocator| {
             let owners = allocator.owners().into_keys();
-            owners.filter(|owner| mesh.record_entries(*owner).is_none() && !allocator.has_departed(*owner))
+            owners.filter(|owner| {
+                mesh.record_entries(*owner).is_none() && !allocator.has_departed(*owner)
+            })
         });
         Self {
             size: 1 + mesh.records().count() + unknown.count(),
-            reachable: 1 + mesh.records().filter(|record| mesh.reaches(record.name)).count(),
+            reachable: 1 + mesh
+                .records()
+                .filter(|record| mesh.reaches(record.name))
+                .count(),
         }
     }
 
@@ -48,9 +55,11 @@ impl Electorate {
 pub(crate) struct Removals {
     /// The peers whose removal a call has requested, and when the request expires.
     requested: BTreeMap<PeerName, Instant>,
-    /// The unreachable peers that set `--remove-after`, each with that duration and the time at which it expires.
+    /// The unreachable peers that set `--remove-after`, each with that duration and the time at
+    /// which it expires.
     removable: BTreeMap<PeerName, (Duration, Instant)>,
-    /// The proposals of the reachable routers: the peers to remove, and how long each must have been unreachable.
+    /// The proposals of the reachable routers: the peers to remove, and how long each must have
+    /// been unreachable.
     proposals: BTreeMap<PeerName, Vec<(PeerName, Duration)>>,
     /// This router's published votes.
     votes: BTreeMap<PeerName, RemovalVote>,
@@ -64,19 +73,24 @@ impl Removals {
         self.vote(mesh, now);
     }
 
-    /// Whether this router proposes the removal of a peer, and a majority has voted for it. Votes on another
-    /// incarnation do not count, because a tombstone for an outdated record would have no effect.
+    /// Whether this router proposes the removal of a peer, and a majority has voted for it. Votes
+    /// on another incarnation do not count, because a tombstone for an outdated record would have
+    /// no effect.
     pub(crate) fn has_majority(&self, peer: PeerName, mesh: &Mesh, electorate: Electorate) -> bool {
-        let Some(ours) = self.votes.get(&peer).filter(|ours| ours.is_proposal) else { return false };
+        let Some(ours) = self.votes.get(&peer).filter(|ours| ours.is_proposal) else {
+            return false;
+        };
         let reachable = mesh.records().filter(|record| mesh.reaches(record.name));
-        let votes = reachable.filter_map(|record| record.entries.get::<RemovalVote>(&peer).readable());
-        let agreeing =
-            votes.filter(|vote| vote.incarnation == ours.incarnation && vote.silence >= ours.silence);
+        let votes =
+            reachable.filter_map(|record| record.entries.get::<RemovalVote>(&peer).readable());
+        let agreeing = votes
+            .filter(|vote| vote.incarnation == ours.incarnation && vote.silence >= ours.silence);
         is_majority(1 + agreeing.count(), electorate.size)
     }
 
-    /// Handles `changed` peers and expired timers. Returns the peers whose `--remove-after` has expired and that this
-    /// router must remove if a majority agrees. It defers to any router with a lower name that proposes the same.
+    /// Handles `changed` peers and expired timers. Returns the peers whose `--remove-after` has
+    /// expired and that this router must remove if a majority agrees. It defers to any router with
+    /// a lower name that proposes the same.
     pub(crate) fn update(
         &mut self,
         changed: &BTreeSet<PeerName>,
@@ -90,9 +104,16 @@ impl Removals {
             self.note_peer(*peer, mesh, now);
         }
         self.vote(mesh, now);
-        let deferred: BTreeSet<PeerName> =
-            self.proposals.range(..mesh.name()).flat_map(|(_, all)| all).map(|(peer, _)| *peer).collect();
-        self.overdue(now).map(|(peer, _)| peer).filter(|peer| !deferred.contains(peer)).collect()
+        let deferred: BTreeSet<PeerName> = self
+            .proposals
+            .range(..mesh.name())
+            .flat_map(|(_, all)| all)
+            .map(|(peer, _)| *peer)
+            .collect();
+        self.overdue(now)
+            .map(|(peer, _)| peer)
+            .filter(|peer| !deferred.contains(peer))
+            .collect()
     }
 
     fn overdue(&self, now: Instant) -> impl Iterator<Item = (PeerName, Duration)> {
@@ -100,19 +121,29 @@ impl Removals {
         overdue.map(|(peer, (after, _))| (*peer, *after))
     }
 
-    /// Publishes a vote for each proposed peer that this router has lost, and withdraws all other votes.
+    /// Publishes a vote for each proposed peer that this router has lost, and withdraws all other
+    /// votes.
     fn vote(&mut self, mesh: &mut Mesh, now: Instant) {
         self.requested.retain(|_, until| now < *until);
         let me = mesh.name();
         let requested = self.requested.keys().map(|peer| (*peer, Duration::ZERO));
-        let ours = requested.chain(self.overdue(now)).map(|proposal| (proposal, me));
-        let theirs = self.proposals.iter().flat_map(|(by, all)| all.iter().map(|proposal| (*proposal, *by)));
+        let ours = requested
+            .chain(self.overdue(now))
+            .map(|proposal| (proposal, me));
+        let theirs = self
+            .proposals
+            .iter()
+            .flat_map(|(by, all)| all.iter().map(|proposal| (*proposal, *by)));
         let mut votes = BTreeMap::new();
         for ((peer, silence), proposer) in ours.chain(theirs) {
             if has_lost(mesh, peer, silence, now) && mesh.may_be_removed(peer, proposer, now) {
                 let is_proposal = proposer == me;
                 let incarnation = mesh.record(peer).map(|record| record.incarnation);
-                let vote = votes.entry(peer).or_insert(RemovalVote { is_proposal, incarnation, silence });
+                let vote = votes.entry(peer).or_insert(RemovalVote {
+                    is_proposal,
+                    incarnation,
+                    silence,
+                });
                 if !vote.is_proposal {
                     vote.silence = vote.silence.max(silence);
                 }
@@ -123,9 +154,13 @@ impl Removals {
             self.votes = votes;
         }
         let is_voting = !self.requested.is_empty() || !self.proposals.is_empty();
-        let expiries =
-            self.removable.values().map(|(_, at)| if *at > now { *at } else { now + VOTE_INTERVAL });
-        self.due = expiries.chain(is_voting.then_some(now + VOTE_INTERVAL)).min();
+        let expiries = self
+            .removable
+            .values()
+            .map(|(_, at)| if *at > now { *at } else { now + VOTE_INTERVAL });
+        self.due = expiries
+            .chain(is_voting.then_some(now + VOTE_INTERVAL))
+            .min();
     }
 
     fn note_peer(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
@@ -136,12 +171,19 @@ impl Removals {
             return;
         };
         if mesh.reaches(peer) {
-            let proposals = record.entries.readable::<RemovalVote>().filter(|(_, vote)| vote.is_proposal);
+            let proposals = record
+                .entries
+                .readable::<RemovalVote>()
+                .filter(|(_, vote)| vote.is_proposal);
             let proposals: Vec<_> = proposals.map(|(lost, vote)| (lost, vote.silence)).collect();
-            for (lost, _) in proposals.iter().filter(|proposal| !before.contains(proposal)) {
+            for (lost, _) in proposals
+                .iter()
+                .filter(|proposal| !before.contains(proposal))
+            {
                 mesh.verify(*lost, now); // It may have died a moment ago.
             }
-            self.proposals.extend((!proposals.is_empty()).then_some((peer, proposals)));
+            self.proposals
+                .extend((!proposals.is_empty()).then_some((peer, proposals)));
         } else if let Some(RemoveAfter(after)) = record.entries.get(&()).readable() {
             let expiry = now.checked_add(after.saturating_sub(mesh.silent_for(peer, now)));
             self.removable.extend(expiry.map(|at| (peer, (after, at))));
@@ -155,8 +197,12 @@ impl Removals {
 
 /// Whether this router has not reached a peer for `silence`.
 fn has_lost(mesh: &Mesh, peer: PeerName, silence: Duration, now: Instant) -> bool {
-    // A router that started after the peer was lost only allows its first dial to succeed. Otherwise a fleet that
-    // replaces its hosts quickly would never have a majority.
-    let silence = if mesh.lost_since(peer).is_some() { silence } else { silence.min(VOTE_INTERVAL) };
+    // A router that started after the peer was lost only allows its first dial to succeed.
+    // Otherwise a fleet that replaces its hosts quickly would never have a majority.
+    let silence = if mesh.lost_since(peer).is_some() {
+        silence
+    } else {
+        silence.min(VOTE_INTERVAL)
+    };
     peer != mesh.name() && !mesh.reaches(peer) && mesh.silent_for(peer, now) >= silence
 }

@@ -9,8 +9,8 @@ use weft_sleeve::suite::Suites;
 
 use super::datapath::{Fastpath, Offer, Plaintext};
 use super::entries::{
-    Endpoint, HostProblems, LinkQuality, LinkRates, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
-    Software, VxlanSource,
+    Endpoint, HostProblems, LinkQuality, LinkRates, MulticastGroups, RelayedPeer, RemovalVote,
+    RemoveAfter, Software, VxlanSource,
 };
 
 weft_gossip::empty_schema!(RelayedPeer);
@@ -19,11 +19,15 @@ impl Schema for Software {
     type Wire = wire::Software;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { version: self.version.clone() }
+        Self::Wire {
+            version: self.version.clone(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { version: wire.version })
+        Ok(Self {
+            version: wire.version,
+        })
     }
 }
 
@@ -31,11 +35,17 @@ impl Schema for HostProblems {
     type Wire = wire::HostProblems;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { errors: self.errors.clone(), warnings: self.warnings.clone() }
+        Self::Wire {
+            errors: self.errors.clone(),
+            warnings: self.warnings.clone(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { errors: wire.errors, warnings: wire.warnings })
+        Ok(Self {
+            errors: wire.errors,
+            warnings: wire.warnings,
+        })
     }
 }
 
@@ -50,9 +60,9 @@ impl Schema for Offer {
         };
         let plaintext = match &self.plaintext {
             Plaintext::Everywhere => wire::Plaintext::Everywhere(()),
-            Plaintext::Within(subnets) => {
-                wire::Plaintext::Within(wire::Subnets { subnets: subnets.to_wire() })
-            }
+            Plaintext::Within(subnets) => wire::Plaintext::Within(wire::Subnets {
+                subnets: subnets.to_wire(),
+            }),
         };
         Self::Wire {
             sleeve: self.sleeve.to_wire(),
@@ -76,7 +86,9 @@ impl Schema for Offer {
         };
         let plaintext = match wire.plaintext {
             Some(wire::Plaintext::Everywhere(())) => Plaintext::Everywhere,
-            Some(wire::Plaintext::Within(within)) => Plaintext::Within(Schema::from_wire(within.subnets)?),
+            Some(wire::Plaintext::Within(within)) => {
+                Plaintext::Within(Schema::from_wire(within.subnets)?)
+            }
             None => Plaintext::Within(Vec::new()),
         };
         let version = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
@@ -88,7 +100,8 @@ impl Schema for Offer {
             plaintext,
             native: Option::from_wire(wire.native)?.map(MacAddr::new),
             suites: Suites::from_bits(known_suites),
-            sleeve_versions: version(wire.lowest_sleeve_version)..=version(wire.highest_sleeve_version),
+            sleeve_versions: version(wire.lowest_sleeve_version)
+                ..=version(wire.highest_sleeve_version),
         })
     }
 }
@@ -97,7 +110,9 @@ impl Schema for MulticastGroups {
     type Wire = wire::MulticastGroups;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { groups: self.0.to_wire() }
+        Self::Wire {
+            groups: self.0.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -133,7 +148,11 @@ impl Schema for LinkQuality {
     type Wire = wire::LinkQuality;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { round_trip: self.round_trip.to_wire(), loss: self.loss.to_wire(), is_full: self.is_full }
+        Self::Wire {
+            round_trip: self.round_trip.to_wire(),
+            loss: self.loss.to_wire(),
+            is_full: self.is_full,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -168,7 +187,9 @@ impl Schema for VxlanSource {
     type Wire = wire::VxlanSource;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { address: self.0.to_wire() }
+        Self::Wire {
+            address: self.0.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -180,7 +201,9 @@ impl Schema for RemoveAfter {
     type Wire = wire::RemoveAfter;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { duration: self.0.to_wire() }
+        Self::Wire {
+            duration: self.0.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {

@@ -1,10 +1,12 @@
 //! The cluster-wide policies that `weft policy apply` has published from any host.
 //!
-//! An entry that this router cannot read in full, such as one from a later version, is never used in part. The version
-//! before it stays in force. If there is none, the containers that the entry could select get no permit.
+//! An entry that this router cannot read in full, such as one from a later version, is never used
+//! in part. The version before it stays in force. If there is none, the containers that the entry
+//! could select get no permit.
 //!
-//! The unreadable version may have taken over containers from another policy. So they stay isolated if that policy is
-//! removed or selects fewer, until every entry that could select them is readable.
+//! The unreadable version may have taken over containers from another policy. So they stay isolated
+//! if that policy is removed or selects fewer, until every entry that could select them is
+//! readable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +21,8 @@ use super::remote::{RemoteContainers, built_in_labels};
 use super::{LocalContainer, Workloads};
 use crate::containers::names::namespace;
 
-/// The last readable version of each entry that is now unreadable, by ID. It is part of the saved state.
+/// The last readable version of each entry that is now unreadable, by ID. It is part of the saved
+/// state.
 pub(crate) type Fallbacks = BTreeMap<String, AppliedPolicy>;
 
 /// The policy entries, by ID.
@@ -52,19 +55,31 @@ impl AppliedPolicies {
             let object = readable(&id, &policy).ok()?;
             Some((id, (policy, object)))
         });
-        let mut policies = Self { in_force: parsed.collect(), isolation, ..Self::default() };
+        let mut policies = Self {
+            in_force: parsed.collect(),
+            isolation,
+            ..Self::default()
+        };
         policies.read(cluster_entries);
         policies
     }
 
     /// Reloads the policies from the cluster entries. Returns whether they have changed.
     pub(super) fn read(&mut self, cluster_entries: &ClusterEntries) -> bool {
-        let entries = || cluster_entries.of_kind(AppliedPolicy::KIND).filter(|entry| !entry.is_tombstone());
+        let entries = || {
+            cluster_entries
+                .of_kind(AppliedPolicy::KIND)
+                .filter(|entry| !entry.is_tombstone())
+        };
         let hash = hash(entries());
         if std::mem::replace(&mut self.hash, hash) == hash {
             return false;
         }
-        let isolated: Vec<Object> = self.in_force.values().map(|(_, object)| isolation(object)).collect();
+        let isolated: Vec<Object> = self
+            .in_force
+            .values()
+            .map(|(_, object)| isolation(object))
+            .collect();
         let mut before = std::mem::take(&mut self.in_force);
         self.unreadable.clear();
         for entry in entries() {
@@ -97,7 +112,8 @@ impl AppliedPolicies {
         true
     }
 
-    /// Keeps what was `isolated` before a change, if no policy isolates it now and an unreadable entry could.
+    /// Keeps what was `isolated` before a change, if no policy isolates it now and an unreadable
+    /// entry could.
     fn keep_isolation(&mut self, isolated: Vec<Object>) {
         let mut kept = std::mem::take(&mut self.isolation);
         if self.are_readable() {
@@ -106,9 +122,13 @@ impl AppliedPolicies {
         kept.extend(isolated);
         let selection = |object: &Object| (object.namespace.clone(), object.spec.to_string());
         let in_force = self.in_force.values().map(|(_, object)| object);
-        let mut covered: BTreeSet<_> = in_force.map(|object| selection(&object.without_rules())).collect();
+        let mut covered: BTreeSet<_> = in_force
+            .map(|object| selection(&object.without_rules()))
+            .collect();
         kept.retain(|object| {
-            self.unreadable.keys().any(|id| could_select(id, &object.namespace))
+            self.unreadable
+                .keys()
+                .any(|id| could_select(id, &object.namespace))
                 && covered.insert(selection(object))
         });
         self.isolation = kept;
@@ -121,8 +141,12 @@ impl AppliedPolicies {
     }
 
     pub(super) fn fallbacks(&self) -> Fallbacks {
-        let kept = self.unreadable.keys().filter_map(|id| self.in_force.get_key_value(id));
-        kept.map(|(id, (policy, _))| (id.clone(), policy.clone())).collect()
+        let kept = self
+            .unreadable
+            .keys()
+            .filter_map(|id| self.in_force.get_key_value(id));
+        kept.map(|(id, (policy, _))| (id.clone(), policy.clone()))
+            .collect()
     }
 
     /// Returns the hash by which routers compare their policies.
@@ -142,17 +166,26 @@ impl AppliedPolicies {
     /// Whether an entry of which no version is readable could select a container of this namespace.
     pub(super) fn miss_policy_for(&self, namespace: Option<&str>) -> bool {
         let own = namespace_of(namespace);
-        let mut missing = self.unreadable.keys().filter(|id| !self.in_force.contains_key(*id));
+        let mut missing = self
+            .unreadable
+            .keys()
+            .filter(|id| !self.in_force.contains_key(*id));
         missing.any(|id| could_select(id, own))
     }
 
     /// Returns an error for each unreadable entry.
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.unreadable.iter().map(|(id, error)| {
-            let keeps_isolation = self.isolation.iter().any(|object| could_select(id, &object.namespace));
+            let keeps_isolation = self
+                .isolation
+                .iter()
+                .any(|object| could_select(id, &object.namespace));
             let effect = match (self.in_force.contains_key(id), keeps_isolation) {
                 (true, false) => "its previous version stays in force",
-                (true, true) => "its previous version stays in force, and the containers of removed policies stay isolated",
+                (true, true) => {
+                    "its previous version stays in force, and the containers of removed \
+                     policies stay isolated"
+                }
                 (false, _) => "the containers that it could select have no network",
             };
             Problem::error(
@@ -175,8 +208,9 @@ impl AppliedPolicies {
         all
     }
 
-    /// Appends these policies to the Kubernetes policies. Each local container gets a separate endpoint for
-    /// them to select. Returns the index of the first of these endpoints; `None` if there are no policies.
+    /// Appends these policies to the Kubernetes policies. Each local container gets a separate
+    /// endpoint for them to select. Returns the index of the first of these endpoints; `None` if
+    /// there are no policies.
     pub(super) fn add_to(
         &mut self,
         policies: &mut Policies,
@@ -196,7 +230,9 @@ impl AppliedPolicies {
         }
         let first = policies.endpoints.len();
         *policies = std::mem::take(policies).join(objects.resolve());
-        self.remote.addresses.fill(policies, first + workloads.here.len(), None);
+        self.remote
+            .addresses
+            .fill(policies, first + workloads.here.len(), None);
         Some(u32::try_from(first).unwrap_or(u32::MAX))
     }
 
@@ -208,14 +244,17 @@ impl AppliedPolicies {
 
     /// Returns the current version of each policy by ID; `None` if it is unreadable.
     pub(crate) fn current(&self) -> BTreeMap<String, Option<Object>> {
-        let mut all: BTreeMap<_, _> =
-            self.in_force.iter().map(|(id, (_, object))| (id.clone(), Some(object.clone()))).collect();
+        let mut all: BTreeMap<_, _> = self
+            .in_force
+            .iter()
+            .map(|(id, (_, object))| (id.clone(), Some(object.clone())))
+            .collect();
         all.extend(self.unreadable.keys().map(|id| (id.clone(), None)));
         all
     }
 
-    /// Validates a change as a whole: the new value of each entry, or `None` for its deletion. Returns hints for the
-    /// user.
+    /// Validates a change as a whole: the new value of each entry, or `None` for its deletion.
+    /// Returns hints for the user.
     pub(crate) fn check(
         &self,
         change: &BTreeMap<String, Option<AppliedPolicy>>,
@@ -223,76 +262,127 @@ impl AppliedPolicies {
     ) -> Result<Vec<String>, ApiError> {
         let mut new = Vec::new();
         for (id, policy) in change {
-            new.extend(policy.as_ref().map(|policy| parse(id, policy)).transpose()?);
+            new.extend(
+                policy
+                    .as_ref()
+                    .map(|policy| parse(id, policy))
+                    .transpose()?,
+            );
         }
         if new.is_empty() {
             return Ok(Vec::new());
         }
         let others = self.objects(|id| !change.contains_key(id));
-        let all =
-            with_containers([others, new.clone()].concat(), workloads, &mut RemoteContainers::default());
+        let all = with_containers(
+            [others, new.clone()].concat(),
+            workloads,
+            &mut RemoteContainers::default(),
+        );
         let together = all.resolve();
-        let alone = Objects { policies: new, ..all };
-        if let Some(problem) = alone.resolve().problems.first().or(together.too_large.first()) {
+        let alone = Objects {
+            policies: new,
+            ..all
+        };
+        if let Some(problem) = alone
+            .resolve()
+            .problems
+            .first()
+            .or(together.too_large.first())
+        {
             return Err(ApiError::failed(problem.clone()));
         }
         Ok(alone.unmatched())
     }
 }
 
-/// Hashes the bytes of the entries, so that the result does not depend on what this version can read.
+/// Hashes the bytes of the entries, so that the result does not depend on what this version can
+/// read.
 fn hash<'a>(entries: impl Iterator<Item = &'a ClusterEntry>) -> PolicyHash {
-    let hasher = entries.fold(Blake2s256::new(), |hasher, entry| hasher.chain_update(entry.encode()));
+    let hasher = entries.fold(Blake2s256::new(), |hasher, entry| {
+        hasher.chain_update(entry.encode())
+    });
     let digest: [u8; 32] = hasher.finalize().into();
     u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }
 
-/// Whether the entry with this ID can select containers in this namespace. An ID without one, from a later version,
-/// stands for all.
+/// Whether the entry with this ID can select containers in this namespace. An ID without one, from
+/// a later version, stands for all.
 fn could_select(id: &str, namespace: &str) -> bool {
-    id.split_once('/').is_none_or(|(own, _)| namespace_of(Some(own)) == namespace)
+    id.split_once('/')
+        .is_none_or(|(own, _)| namespace_of(Some(own)) == namespace)
 }
 
 /// Returns a policy without its rules, under a name that says so.
 fn isolation(object: &Object) -> Object {
-    Object { name: format!("removed:{}", object.name), ..object.without_rules() }
+    Object {
+        name: format!("removed:{}", object.name),
+        ..object.without_rules()
+    }
 }
 
-/// Combines `policies` with the local containers, in their original order, and then the identities of all others.
+/// Combines `policies` with the local containers, in their original order, and then the identities
+/// of all others.
 fn with_containers(
     policies: Vec<Object>,
     workloads: &Workloads<'_>,
     remote: &mut RemoteContainers,
 ) -> Objects {
     remote.set_policies(&policies, workloads.names);
-    let pods = workloads.here.iter().map(pod).chain(remote.identities.take_pods());
+    let pods = workloads
+        .here
+        .iter()
+        .map(pod)
+        .chain(remote.identities.take_pods());
     Objects::of_containers(pods.collect(), policies)
 }
 
-pub(super) fn pod(LocalContainer { id, names, labels, addresses, .. }: &LocalContainer) -> Pod {
-    Pod::container(id.clone(), namespace(names), built_in_labels(Some(id), names), labels, addresses.clone())
+pub(super) fn pod(
+    LocalContainer {
+        id,
+        names,
+        labels,
+        addresses,
+        ..
+    }: &LocalContainer,
+) -> Pod {
+    Pod::container(
+        id.clone(),
+        namespace(names),
+        built_in_labels(Some(id), names),
+        labels,
+        addresses.clone(),
+    )
 }
 
 /// Parses the policy of an entry, and checks that this version knows all its fields.
 fn readable(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
     let object = parse(id, policy)?;
-    let problems = Objects::of_containers(Vec::new(), vec![object.clone()]).resolve().problems;
-    problems.into_iter().next().map_or(Ok(object), |problem| Err(ApiError::failed(problem)))
+    let problems = Objects::of_containers(Vec::new(), vec![object.clone()])
+        .resolve()
+        .problems;
+    problems
+        .into_iter()
+        .next()
+        .map_or(Ok(object), |problem| Err(ApiError::failed(problem)))
 }
 
 /// Parses the policy of an entry, and checks that it is the one that the ID names.
 fn parse(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
-    let mut object: Object =
-        serde_json::from_str(&policy.0).map_err(|error| ApiError::usage(format!("{id}: {error}")))?;
+    let mut object: Object = serde_json::from_str(&policy.0)
+        .map_err(|error| ApiError::usage(format!("{id}: {error}")))?;
     if object.kind != Kind::NetworkPolicy
         || !(object.namespace.is_empty() || is_namespace(&object.namespace))
         || object.name.contains(['/', ':'])
     {
-        let text = "only a NetworkPolicy in a valid namespace can be applied, and its name must not contain '/' or ':'";
+        let text = "only a NetworkPolicy in a valid namespace can be applied, and its name must \
+                    not contain '/' or ':'";
         return Err(ApiError::failed(format!("{}: {text}", object.name)));
     }
     if id != AppliedPolicy::id_of(&object.namespace, &object.name) {
-        return Err(ApiError::failed(format!("{id} holds another policy, {}", object.full_name())));
+        return Err(ApiError::failed(format!(
+            "{id} holds another policy, {}",
+            object.full_name()
+        )));
     }
     object.namespace = namespace_of(Some(&object.namespace)).to_owned();
     Ok(object)

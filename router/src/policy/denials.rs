@@ -1,4 +1,5 @@
-//! The log of denied connections, annotated with container and policy names and gossiped so that any host can show it.
+//! The log of denied connections, annotated with container and policy names and gossiped so that
+//! any host can show it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -19,10 +20,11 @@ const GOSSIPED: usize = 32;
 const SHOWN: usize = 1000;
 /// The maximum length of a gossiped text field, in characters.
 const TEXT_LIMIT: usize = 200;
-/// The rate limit for gossiping denials. A router waits this long, times the number of routers, between updates, so
-/// that each router receives at most ten updates a second.
+/// The rate limit for gossiping denials. A router waits this long, times the number of routers,
+/// between updates, so that each router receives at most ten updates a second.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
-/// The policy and direction of a connection that the policies allow by now, as when its client was not known yet.
+/// The policy and direction of a connection that the policies allow by now, as when its client was
+/// not known yet.
 const UNKNOWN: &str = "unknown";
 /// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
 const ICMP: [u8; 2] = [1, 58];
@@ -49,7 +51,10 @@ impl Denials {
         workloads: &Workloads<'_>,
     ) {
         let denied = explain(engine, connection, (time, host), workloads);
-        *self.counts.entry((denied.policy.clone(), denied.direction.clone())).or_default() += 1;
+        *self
+            .counts
+            .entry((denied.policy.clone(), denied.direction.clone()))
+            .or_default() += 1;
         let number = self.kept.back().map_or(0, |(last, _)| last + 1);
         self.kept.push_back((number, denied));
         if self.kept.len() > KEPT {
@@ -73,63 +78,95 @@ impl Denials {
                     .map(|(number, denied)| (*number, Denied(denied.clone()))),
                 now,
             );
-            (self.has_unpublished, self.next_publish) =
-                (false, Some(now + mesh.records().map(|_| GOSSIP_INTERVAL).sum::<Duration>()));
+            (self.has_unpublished, self.next_publish) = (
+                false,
+                Some(now + mesh.records().map(|_| GOSSIP_INTERVAL).sum::<Duration>()),
+            );
         }
     }
 
     /// Returns the denials of all hosts, oldest first.
     pub(crate) fn all(&self, network: &Network) -> Vec<DeniedConnection> {
-        let mut all: Vec<DeniedConnection> = self.kept.iter().map(|(_, denied)| denied.clone()).collect();
+        let mut all: Vec<DeniedConnection> =
+            self.kept.iter().map(|(_, denied)| denied.clone()).collect();
         for record in network.mesh.records() {
             let gossiped = record.entries.readable::<Denied>().take(GOSSIPED);
-            all.extend(
-                gossiped
-                    .map(|(_, Denied(denied))| DeniedConnection { host: record.nickname.clone(), ..denied }),
-            );
+            all.extend(gossiped.map(|(_, Denied(denied))| DeniedConnection {
+                host: record.nickname.clone(),
+                ..denied
+            }));
         }
         all.sort();
         all.split_off(all.len().saturating_sub(SHOWN))
     }
 
     pub(crate) fn counters(&self) -> impl Iterator<Item = Counter> {
-        self.counts.iter().map(|((policy, direction), count)| Self::counter(policy, direction, *count))
+        self.counts
+            .iter()
+            .map(|((policy, direction), count)| Self::counter(policy, direction, *count))
     }
 
     /// Returns the counter of one policy and direction.
     pub(crate) fn counter(policy: &str, direction: &str, value: u64) -> Counter {
         Counter {
             name: "denied_connections".to_owned(),
-            help: "Connections denied by network policies on this host, counting at most ten per second per client".to_owned(),
-            labels: [("policy".to_owned(), policy.to_owned()), ("direction".to_owned(), direction.to_owned())].into(),
+            help: "Connections denied by network policies on this host, counting at most ten per \
+                   second per client"
+                .to_owned(),
+            labels: [
+                ("policy".to_owned(), policy.to_owned()),
+                ("direction".to_owned(), direction.to_owned()),
+            ]
+            .into(),
             value,
         }
     }
 }
 
-/// Finds the policies that denied a connection. The kernel has dropped it, so it is reported even if none does.
+/// Finds the policies that denied a connection. The kernel has dropped it, so it is reported even
+/// if none does.
 fn explain(
     engine: &PolicyEngine,
     (protocol, client, server): (u8, SocketAddr, SocketAddr),
     (time, host): (&str, &str),
     workloads: &Workloads<'_>,
 ) -> DeniedConnection {
-    let known = Protocol::ALL.into_iter().find(|known| known.number() == protocol);
+    let known = Protocol::ALL
+        .into_iter()
+        .find(|known| known.number() == protocol);
     let resolved = engine.resolved();
     let ends = [client, server].map(|end| resolved.own_address(end.ip()));
     // A link-local address has the policies of its container, but no selector matches it.
     let owners = ends.map(|end| {
-        let owner = workloads.here.iter().find(|container| container.link_local == end);
-        owner.and_then(|owner| owner.addresses.last().copied()).unwrap_or(end)
+        let owner = workloads
+            .here
+            .iter()
+            .find(|container| container.link_local == end);
+        owner
+            .and_then(|owner| owner.addresses.last().copied())
+            .unwrap_or(end)
     });
     let port = known.map(|known| (known, server.port()));
-    let deny = |client, server| Connection { client, server, port }.evaluate(resolved.policies()).err();
+    let deny = |client, server| {
+        Connection {
+            client,
+            server,
+            port,
+        }
+        .evaluate(resolved.policies())
+        .err()
+    };
     let (policy, direction) = match deny(owners[0], ends[1]).or_else(|| deny(ends[0], owners[1])) {
         Some(denial) => (denial.policies.join(", "), denial.direction.as_str()),
         None => (UNKNOWN.to_owned(), UNKNOWN),
     };
-    let [from, to] =
-        owners.map(|end| resolved.name_of(end, workloads, engine.pods()).chars().take(TEXT_LIMIT).collect());
+    let [from, to] = owners.map(|end| {
+        resolved
+            .name_of(end, workloads, engine.pods())
+            .chars()
+            .take(TEXT_LIMIT)
+            .collect()
+    });
     let port = match known {
         Some(Protocol::Tcp) => server.port().to_string(),
         Some(known) => format!("{}/{}", server.port(), known.as_str().to_lowercase()),

@@ -1,5 +1,5 @@
-//! Tells the DNS server about the local containers, so that it can apply their egress policies to the queries that it
-//! forwards.
+//! Tells the DNS server about the local containers, so that it can apply their egress policies to
+//! the queries that it forwards.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use crate::containers::names::namespace;
 /// Tracks whether the DNS server's list of clients is current.
 #[derive(Debug, Default)]
 pub(crate) struct DnsClients {
-    /// The version of the policies in the last client list; `None` if the containers have changed since.
+    /// The version of the policies in the last client list; `None` if the containers have changed
+    /// since.
     sent: Option<u64>,
 }
 
@@ -23,27 +24,44 @@ impl DnsClients {
         self.sent = None;
     }
 
-    /// Returns the DNS server's list of clients, if the local containers or their policies have changed.
-    pub(crate) fn poll_update(&mut self, containers: &Containers, engine: &PolicyEngine) -> Option<Clients> {
+    /// Returns the DNS server's list of clients, if the local containers or their policies have
+    /// changed.
+    pub(crate) fn poll_update(
+        &mut self,
+        containers: &Containers,
+        engine: &PolicyEngine,
+    ) -> Option<Clients> {
         let policies = engine.resolved().policies();
         if self.sent.replace(engine.egress_version) == Some(engine.egress_version) {
             return None;
         }
         let client = |attachment: &Attachment| {
             let (names, pod) = (&attachment.names, attachment.pod_name());
-            // Until Docker describes a container, only a port on the gateway bridge shows that it is not internal.
-            let has_gateway = containers.gateway_check(attachment, engine.other_interfaces()).is_some();
+            // Until Docker describes a container, only a port on the gateway bridge shows that it
+            // is not internal.
+            let has_gateway = containers
+                .gateway_check(attachment, engine.other_interfaces())
+                .is_some();
             Client {
                 is_internal: attachment.registration.is_internal
                     || attachment.awaits_docker() && !has_gateway,
-                addresses: attachment.addresses.iter().map(|address| address.addr().into()).collect(),
+                addresses: attachment
+                    .addresses
+                    .iter()
+                    .map(|address| address.addr().into())
+                    .collect(),
                 spoof_check: attachment.spoof_check,
                 network: attachment.registration.network.clone(),
                 awaits_names: attachment.awaits_docker(),
                 awaits_policies: pod.is_some_and(|pod| !engine.knows(pod)),
-                namespace: namespace(names).or(pod.map(|pod| pod.namespace.as_str())).map(str::to_owned),
+                namespace: namespace(names)
+                    .or(pod.map(|pod| pod.namespace.as_str()))
+                    .map(str::to_owned),
             }
         };
-        Some(Clients::new(containers.connected().map(client), Arc::clone(policies)))
+        Some(Clients::new(
+            containers.connected().map(client),
+            Arc::clone(policies),
+        ))
     }
 }

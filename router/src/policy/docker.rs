@@ -16,34 +16,57 @@ pub(super) fn gateway_permits(
     members: &BTreeMap<String, Member>,
     others: &SecondaryInterfaces,
 ) -> BTreeMap<String, BTreeSet<IpAddr>> {
-    let on_bridge = members.iter().filter(|(host_veth, _)| others.gateway_port(host_veth).is_some());
-    on_bridge.map(|(host_veth, member)| (host_veth.clone(), member.addresses.clone())).collect()
+    let on_bridge = members
+        .iter()
+        .filter(|(host_veth, _)| others.gateway_port(host_veth).is_some());
+    on_bridge
+        .map(|(host_veth, member)| (host_veth.clone(), member.addresses.clone()))
+        .collect()
 }
 
-/// Returns the ids of the Docker containers that may not query every resolver. Only Docker knows which ones it uses.
+/// Returns the ids of the Docker containers that may not query every resolver. Only Docker knows
+/// which ones it uses.
 pub(super) fn restricted_dns(
     here: &[LocalContainer],
     policies: &Policies,
     members: &BTreeMap<String, Member>,
 ) -> BTreeSet<String> {
     let is_free = |one: &LocalContainer| {
-        let member = one.host_veth.as_ref().and_then(|host_veth| members.get(host_veth));
-        member.zip(one.addresses.first()).is_some_and(|(member, own)| may_query_all(policies, member, *own))
+        let member = one
+            .host_veth
+            .as_ref()
+            .and_then(|host_veth| members.get(host_veth));
+        member
+            .zip(one.addresses.first())
+            .is_some_and(|(member, own)| may_query_all(policies, member, *own))
     };
-    here.iter().filter(|one| one.is_docker && !is_free(one)).map(|one| one.id.clone()).collect()
+    here.iter()
+        .filter(|one| one.is_docker && !is_free(one))
+        .map(|one| one.id.clone())
+        .collect()
 }
 
 /// Whether a container may query the host's loopback address, by rules that have no exceptions.
 fn may_query_all(policies: &Policies, member: &Member, client: IpAddr) -> bool {
     let about = policies.about(&member.endpoints, Direction::Egress);
-    let rules = about.iter().flat_map(|(_, policy)| policy.rules(Direction::Egress).unwrap_or_default());
-    let mut blocks = rules.flat_map(|rule| &rule.peers).flat_map(|peers| &peers.blocks);
-    let query =
-        Connection { client, server: Ipv4Addr::LOCALHOST.into(), port: Some((Protocol::Udp, DNS_PORT)) };
+    let rules = about
+        .iter()
+        .flat_map(|(_, policy)| policy.rules(Direction::Egress).unwrap_or_default());
+    let mut blocks = rules
+        .flat_map(|rule| &rule.peers)
+        .flat_map(|peers| &peers.blocks);
+    let query = Connection {
+        client,
+        server: Ipv4Addr::LOCALHOST.into(),
+        port: Some((Protocol::Udp, DNS_PORT)),
+    };
     query.evaluate(policies).is_ok() && blocks.all(|block| block.except.is_empty())
 }
 
 /// Returns a gap for each of the containers with these ids.
 pub(super) fn resolver_gaps(here: &[LocalContainer], ids: &BTreeSet<String>) -> Vec<Gap> {
-    here.iter().filter(|one| ids.contains(&one.id)).map(|one| Gap::new(one, GapKind::HostResolver)).collect()
+    here.iter()
+        .filter(|one| ids.contains(&one.id))
+        .map(|one| Gap::new(one, GapKind::HostResolver))
+        .collect()
 }

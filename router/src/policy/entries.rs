@@ -11,7 +11,8 @@ use weft_schema::{Kind, record as wire};
 pub struct AppliedPolicy(pub String);
 
 impl AppliedPolicy {
-    /// The ID of no policy. Its tombstone tells the routers that have lost their policies that there are none.
+    /// The ID of no policy. Its tombstone tells the routers that have lost their policies that
+    /// there are none.
     pub const NONE: &str = "none";
 
     /// Returns the ID of a policy's entry, `NAMESPACE/NAME`. An empty namespace is `default`.
@@ -42,8 +43,8 @@ pub type PolicyHash = u64;
 pub struct PolicyState {
     /// The router's policies; `None` while it does not know those of the cluster.
     pub known: Option<PolicyHash>,
-    /// The policies that are both in the kernel and on disk; `None` if the kernel rejected the rules or has none yet, or
-    /// if the router cannot read a policy.
+    /// The policies that are both in the kernel and on disk; `None` if the kernel rejected the
+    /// rules or has none yet, or if the router cannot read a policy.
     pub enforced: Option<PolicyHash>,
     /// Whether the router cannot read one of its policies.
     pub has_unreadable: bool,
@@ -74,7 +75,9 @@ impl Schema for AppliedPolicy {
     type Wire = wire::AppliedPolicy;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { json: self.0.clone() }
+        Self::Wire {
+            json: self.0.clone(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -86,11 +89,19 @@ impl Schema for PolicyState {
     type Wire = wire::PolicyState;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { known: self.known, enforced: self.enforced, has_unreadable: self.has_unreadable }
+        Self::Wire {
+            known: self.known,
+            enforced: self.enforced,
+            has_unreadable: self.has_unreadable,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { known: wire.known, enforced: wire.enforced, has_unreadable: wire.has_unreadable })
+        Ok(Self {
+            known: wire.known,
+            enforced: wire.enforced,
+            has_unreadable: wire.has_unreadable,
+        })
     }
 }
 
@@ -98,13 +109,50 @@ impl Schema for Denied {
     type Wire = wire::Denied;
 
     fn to_wire(&self) -> Self::Wire {
-        let DeniedConnection { time, from, to, port, from_port, policy, direction, host } = self.0.clone();
-        Self::Wire { time, from, to, port, from_port: from_port.to_wire(), policy, direction, host }
+        let DeniedConnection {
+            time,
+            from,
+            to,
+            port,
+            from_port,
+            policy,
+            direction,
+            host,
+        } = self.0.clone();
+        Self::Wire {
+            time,
+            from,
+            to,
+            port,
+            from_port: from_port.to_wire(),
+            policy,
+            direction,
+            host,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let wire::Denied { time, from, to, port, from_port, policy, direction, host, .. } = wire;
+        let wire::Denied {
+            time,
+            from,
+            to,
+            port,
+            from_port,
+            policy,
+            direction,
+            host,
+            ..
+        } = wire;
         let from_port = Schema::from_wire(from_port)?;
-        Ok(Self(DeniedConnection { time, from, to, port, from_port, policy, direction, host }))
+        Ok(Self(DeniedConnection {
+            time,
+            from,
+            to,
+            port,
+            from_port,
+            policy,
+            direction,
+            host,
+        }))
     }
 }

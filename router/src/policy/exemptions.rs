@@ -1,7 +1,8 @@
 //! Policy exemptions for VIP ingress.
 //!
-//! When a VIP's owner forwards a client to a container on another host, SNAT hides the client's address. The owner
-//! therefore evaluates the container's ingress policies, and the container's host accepts the forwarded connections.
+//! When a VIP's owner forwards a client to a container on another host, SNAT hides the client's
+//! address. The owner therefore evaluates the container's ingress policies, and the container's
+//! host accepts the forwarded connections.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +16,8 @@ use weft_policy::{
 /// This host's role in enforcing policies on VIP ingress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Exemptions {
-    /// Whether any VIP port is published. After a restart, this is known before the backends are discovered.
+    /// Whether any VIP port is published. After a restart, this is known before the backends are
+    /// discovered.
     pub(crate) is_published: bool,
     /// The containers on other hosts to which this host may forward clients.
     pub(crate) backends: BTreeSet<IpAddr>,
@@ -23,7 +25,8 @@ pub(crate) struct Exemptions {
     pub(crate) trusted: Vec<Exemption>,
 }
 
-/// Allows `hosts`, identified by their bridge addresses, to forward client connections to one port of `containers`.
+/// Allows `hosts`, identified by their bridge addresses, to forward client connections to one port
+/// of `containers`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Exemption {
     pub(crate) hosts: BTreeSet<IpAddr>,
@@ -35,9 +38,15 @@ pub(crate) struct Exemption {
 
 impl Exemptions {
     /// Returns the remote backends whose ingress policies this host evaluates.
-    pub(super) fn backends(&self, policies: &Policies, local: &BTreeMap<String, Member>) -> Vec<Member> {
-        let elsewhere =
-            self.backends.iter().filter(|address| local.values().all(|one| !one.addresses.contains(address)));
+    pub(super) fn backends(
+        &self,
+        policies: &Policies,
+        local: &BTreeMap<String, Member>,
+    ) -> Vec<Member> {
+        let elsewhere = self
+            .backends
+            .iter()
+            .filter(|address| local.values().all(|one| !one.addresses.contains(address)));
         let member = |address: &IpAddr| Member {
             addresses: [*address].into(),
             other_ports: Vec::new(),
@@ -46,30 +55,54 @@ impl Exemptions {
         elsewhere.map(member).collect()
     }
 
-    /// Returns `policies` with an allow policy prepended for each exemption whose containers have ingress policies.
+    /// Returns `policies` with an allow policy prepended for each exemption whose containers have
+    /// ingress policies.
     pub(super) fn open<'a>(&self, policies: &'a Policies) -> Cow<'a, Policies> {
         let mut opened = Cow::Borrowed(policies);
         for (number, exemption) in self.trusted.iter().enumerate() {
-            let ends = exemption.containers.iter().map(|address| policies.at(*address));
-            let members: BTreeSet<u32> =
-                ends.filter(|ends| !policies.about(ends, Direction::Ingress).is_empty()).flatten().collect();
-            let protocol = Protocol::ALL.into_iter().find(|known| known.number() == exemption.protocol);
-            let Some(protocol) = protocol.filter(|_| !members.is_empty()) else { continue };
-            let blocks = exemption.hosts.iter().map(|host| Block { net: (*host).into(), except: Vec::new() });
+            let ends = exemption
+                .containers
+                .iter()
+                .map(|address| policies.at(*address));
+            let members: BTreeSet<u32> = ends
+                .filter(|ends| !policies.about(ends, Direction::Ingress).is_empty())
+                .flatten()
+                .collect();
+            let protocol = Protocol::ALL
+                .into_iter()
+                .find(|known| known.number() == exemption.protocol);
+            let Some(protocol) = protocol.filter(|_| !members.is_empty()) else {
+                continue;
+            };
+            let blocks = exemption.hosts.iter().map(|host| Block {
+                net: (*host).into(),
+                except: Vec::new(),
+            });
             let (all, name) = (opened.to_mut(), format!("{VIP_EXEMPTION}{number}"));
-            // A container may have several addresses. Open the port only on the addresses for which the forwarding
-            // hosts evaluate the policies.
+            // A container may have several addresses. Open the port only on the addresses for which
+            // the forwarding hosts evaluate the policies.
             let addresses = Group {
                 name: format!("addresses of {name}"),
                 members: [u32::try_from(all.endpoints.len()).unwrap_or(u32::MAX)].into(),
             };
-            all.endpoints.push(Endpoint { name: name.clone(), addresses: exemption.containers.clone() });
+            all.endpoints.push(Endpoint {
+                name: name.clone(),
+                addresses: exemption.containers.clone(),
+            });
             let at = Some(all.groups.len());
             all.groups.push(addresses);
             let rule = Rule {
                 action: Action::Accept,
-                peers: Some(Peers { groups: BTreeSet::new(), blocks: blocks.collect() }),
-                ports: Some(vec![Ports { protocol, first: exemption.port, last: exemption.port, at }]),
+                peers: Some(Peers {
+                    groups: BTreeSet::new(),
+                    blocks: blocks.collect(),
+                }),
+                ports: Some(vec![Ports {
+                    protocol,
+                    first: exemption.port,
+                    last: exemption.port,
+                    at,
+                }]),
             };
             let policy = Policy {
                 name: name.clone(),

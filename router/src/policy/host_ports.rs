@@ -1,5 +1,6 @@
-//! The record entry with a host's addresses and published ports, by which `weft policy test` follows a connection on
-//! any host. It exists only while there are policies, and no rule depends on it.
+//! The record entry with a host's addresses and published ports, by which `weft policy test`
+//! follows a connection on any host. It exists only while there are policies, and no rule depends
+//! on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +15,8 @@ use weft_schema::{Kind, record as wire};
 use super::{LocalContainer, others};
 use crate::containers::schema::{port_from_wire, port_to_wire};
 
-/// The most addresses, and the most ports, in a record. They bound what one change sends to every peer.
+/// The most addresses, and the most ports, in a record. They bound what one change sends to every
+/// peer.
 const GOSSIP_LIMIT: usize = 256;
 
 /// The addresses of a host, and the ports that its containers publish on them.
@@ -38,23 +40,36 @@ pub(crate) struct Publisher {
 }
 
 impl HostPorts {
-    /// Describes this host. `docker_ports` has the ports that Docker publishes, by container id, if they are known.
+    /// Describes this host. `docker_ports` has the ports that Docker publishes, by container id, if
+    /// they are known.
     pub(super) fn new(
         here: &[LocalContainer],
         docker_ports: Option<&BTreeMap<String, Vec<String>>>,
         others: &SecondaryInterfaces,
     ) -> Self {
-        let mut host = Self { addresses: others.host_addresses.clone(), ..Self::default() };
+        let mut host = Self {
+            addresses: others.host_addresses.clone(),
+            ..Self::default()
+        };
         for container in here {
             let mut ports = container.ports.clone();
             let mut proxy = None;
             host.is_truncated |= container.is_docker && docker_ports.is_none();
             if let Some(texts) = docker_ports.and_then(|ports| ports.get(&container.id)) {
-                ports.extend(texts.iter().filter_map(|text| text.parse::<PublishedPort>().ok()));
-                proxy = others::addresses(others, container).find_map(|address| host.on_link_with(address));
+                ports.extend(
+                    texts
+                        .iter()
+                        .filter_map(|text| text.parse::<PublishedPort>().ok()),
+                );
+                proxy = others::addresses(others, container)
+                    .find_map(|address| host.on_link_with(address));
             }
             if !ports.is_empty() {
-                host.publishers.push(Publisher { addresses: container.addresses.clone(), ports, proxy });
+                host.publishers.push(Publisher {
+                    addresses: container.addresses.clone(),
+                    ports,
+                    proxy,
+                });
             }
         }
         host
@@ -63,7 +78,11 @@ impl HostPorts {
     /// Returns the part that fits into the record.
     pub(super) fn truncated(&self) -> Self {
         let addresses = self.addresses.iter().copied().take(GOSSIP_LIMIT).collect();
-        let mut part = Self { addresses, publishers: Vec::new(), is_truncated: self.is_truncated };
+        let mut part = Self {
+            addresses,
+            publishers: Vec::new(),
+            is_truncated: self.is_truncated,
+        };
         let mut room = GOSSIP_LIMIT;
         for publisher in &self.publishers {
             if publisher.ports.len() > room {
@@ -78,14 +97,22 @@ impl HostPorts {
 
     /// Returns the host's address in the subnet of `other`.
     pub(crate) fn on_link_with(&self, other: IpAddr) -> Option<IpAddr> {
-        let subnets = self.addresses.iter().filter(|subnet| subnet.contains(&other));
-        subnets.max_by_key(|subnet| subnet.prefix_len()).map(IpNet::addr)
+        let subnets = self
+            .addresses
+            .iter()
+            .filter(|subnet| subnet.contains(&other));
+        subnets
+            .max_by_key(|subnet| subnet.prefix_len())
+            .map(IpNet::addr)
     }
 
     /// Returns the container that publishes a port, and the port in that container.
     pub(crate) fn publisher(&self, wanted: &HostPort) -> Option<(&Publisher, u16)> {
         self.publishers.iter().find_map(|publisher| {
-            let port = publisher.ports.iter().find(|port| port.host.covers(wanted))?;
+            let port = publisher
+                .ports
+                .iter()
+                .find(|port| port.host.covers(wanted))?;
             Some((publisher, port.container))
         })
     }
@@ -130,7 +157,11 @@ impl Schema for Publisher {
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Ok(Self {
             addresses: Schema::from_wire(wire.addresses)?,
-            ports: wire.ports.into_iter().map(port_from_wire).collect::<Result<_, _>>()?,
+            ports: wire
+                .ports
+                .into_iter()
+                .map(port_from_wire)
+                .collect::<Result<_, _>>()?,
             proxy: Schema::from_wire(wire.proxy)?,
         })
     }
@@ -147,7 +178,10 @@ mod tests {
             ports: vec!["80:80/tcp".parse().unwrap(); count],
             proxy: None,
         };
-        let host = HostPorts { publishers: [200, 100, 56].map(publisher).into(), ..HostPorts::default() };
+        let host = HostPorts {
+            publishers: [200, 100, 56].map(publisher).into(),
+            ..HostPorts::default()
+        };
         assert_eq!(host.truncated().publishers, [200, 56].map(publisher));
         assert!(host.truncated().is_truncated);
     }

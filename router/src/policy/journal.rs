@@ -1,7 +1,9 @@
-//! Encodes the pods of other nodes for the disk, so that a router restarts with them while the API server is down.
+//! Encodes the pods of other nodes for the disk, so that a router restarts with them while the API
+//! server is down.
 //!
-//! They are too many and change too often for the state file. The journal is a snapshot followed by changes, each a
-//! [`PodChanges`] in JSON. A new snapshot replaces it once the changes outnumber the pods.
+//! They are too many and change too often for the state file. The journal is a snapshot followed by
+//! changes, each a [`PodChanges`] in JSON. A new snapshot replaces it once the changes outnumber
+//! the pods.
 
 use weft_policy::{PodChanges, PodIndex};
 
@@ -33,19 +35,28 @@ impl Journal {
         }
         let is_snapshot = changes.count() > self.room;
         if is_snapshot {
-            changes = PodChanges { updated: pods.remote_pods().collect(), deleted: Vec::new() };
+            changes = PodChanges {
+                updated: pods.remote_pods().collect(),
+                deleted: Vec::new(),
+            };
             self.room = changes.count() + SPARE_CHANGES;
         } else {
             self.room -= changes.count();
         }
         let record = serde_json::to_vec(&changes).expect("pods have no maps");
-        self.writes.push(JournalWrite { is_snapshot, record });
+        self.writes.push(JournalWrite {
+            is_snapshot,
+            record,
+        });
     }
 }
 
 /// Applies the records of a journal, up to the first that this version cannot read.
 pub(super) fn replay(records: &[Vec<u8>], pods: &mut PodIndex) {
-    for changes in records.iter().map_while(|record| serde_json::from_slice(record).ok()) {
+    for changes in records
+        .iter()
+        .map_while(|record| serde_json::from_slice(record).ok())
+    {
         pods.update(&changes);
     }
 }

@@ -1,12 +1,14 @@
 //! The input from `weft-kube`: the Kubernetes policies, and the new pods that may start.
 //!
-//! `weft-kube` knows a pod's labels before the kubelet asks for its network, but not its address. The routers know the
-//! address first, because they allocate it. So `weft-kube` lists the pods by name, and the router fills in the addresses
-//! from its attachments and from the leases of its peers. A new pod waits until its policies are known
-//! (`node/local.rs`). If that times out, the kubelet retries.
+//! `weft-kube` knows a pod's labels before the kubelet asks for its network, but not its address.
+//! The routers know the address first, because they allocate it. So `weft-kube` lists the pods by
+//! name, and the router fills in the addresses from its attachments and from the leases of its
+//! peers. A new pod waits until its policies are known (`node/local.rs`). If that times out, the
+//! kubelet retries.
 //!
-//! Policies of a later version that cannot be read in full are not used at all. The previous ones stay in force. If
-//! there are none, as after a rollback, containers are closed until `weft-kube` sends readable ones.
+//! Policies of a later version that cannot be read in full are not used at all. The previous ones
+//! stay in force. If there are none, as after a rollback, containers are closed until `weft-kube`
+//! sends readable ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,7 +26,8 @@ use crate::peers::network::Network;
 /// The policies and confirmed pods from the latest `weft-kube` call.
 #[derive(Debug, Default)]
 pub(super) struct Kubernetes {
-    /// The Kubernetes policies; `None` if `weft-kube` has never sent any, as is the case outside Kubernetes.
+    /// The Kubernetes policies; `None` if `weft-kube` has never sent any, as is the case outside
+    /// Kubernetes.
     pub(super) policies: Option<Policies>,
     /// The router and the pods of each node.
     pub(super) nodes: Vec<Node>,
@@ -33,10 +36,11 @@ pub(super) struct Kubernetes {
     /// The pods of all nodes, and their addresses.
     pub(super) pods: PodIndex,
     pub(super) journal: Journal,
-    /// The peers whose leases in `pods` may be outdated; `None` while it has no leases, because there is no policy.
+    /// The peers whose leases in `pods` may be outdated; `None` while it has no leases, because
+    /// there is no policy.
     outdated: Option<BTreeSet<PeerName>>,
-    /// The UIDs of the pods that may start; `None` if pods start without waiting. The UIDs are not persisted, because
-    /// policies may change while the host is off.
+    /// The UIDs of the pods that may start; `None` if pods start without waiting. The UIDs are not
+    /// persisted, because policies may change while the host is off.
     pub(super) confirmed: Option<BTreeSet<String>>,
     /// The JSON of the latest policies, if it is unreadable.
     pub(super) unreadable: Option<Arc<[u8]>>,
@@ -45,26 +49,39 @@ pub(super) struct Kubernetes {
 impl Kubernetes {
     /// Reads the JSON in the saved state.
     pub(super) fn restore(json: Option<Arc<[u8]>>, nodes: Vec<Node>) -> Self {
-        let policies =
-            json.as_ref().and_then(|json| serde_json::from_slice(json).ok()).filter(Policies::is_sound);
+        let policies = json
+            .as_ref()
+            .and_then(|json| serde_json::from_slice(json).ok())
+            .filter(Policies::is_sound);
         let mut pods = PodIndex::default();
         if let Some(policies) = &policies {
             pods.set_endpoints(policies, &nodes);
         }
-        Self { unreadable: json.filter(|_| policies.is_none()), policies, nodes, pods, ..Self::default() }
+        Self {
+            unreadable: json.filter(|_| policies.is_none()),
+            policies,
+            nodes,
+            pods,
+            ..Self::default()
+        }
     }
 
-    /// Applies an update, whose `policies` are readable. Returns whether the policies or the nodes have changed.
+    /// Applies an update, whose `policies` are readable. Returns whether the policies or the nodes
+    /// have changed.
     pub(super) fn update(
         &mut self,
         policies: Option<&Policies>,
         update: &PolicyUpdate,
     ) -> Result<bool, ApiError> {
         if update.since.is_some() && update.since != self.revision {
-            return Err(ApiError::not_now("the router lacks an earlier update: send all policies and pods"));
+            return Err(ApiError::not_now(
+                "the router lacks an earlier update: send all policies and pods",
+            ));
         }
         if policies.is_none() && (update.since.is_none() || !update.nodes.is_empty()) {
-            return Err(ApiError::usage("a first update, and one with nodes, must have the policies"));
+            return Err(ApiError::usage(
+                "a first update, and one with nodes, must have the policies",
+            ));
         }
         if !policies.is_none_or(Policies::is_sound) {
             return Err(ApiError::usage("the policies refer to undefined groups"));
@@ -76,7 +93,8 @@ impl Kubernetes {
         if policies.is_some() {
             self.unreadable = None;
         }
-        let new = policies.filter(|new| self.policies.as_ref() != Some(new) || self.nodes != update.nodes);
+        let new = policies
+            .filter(|new| self.policies.as_ref() != Some(new) || self.nodes != update.nodes);
         if let Some(new) = new {
             self.policies = Some(new.clone());
             self.nodes.clone_from(&update.nodes);
@@ -99,12 +117,23 @@ impl Kubernetes {
 
     /// Reads the outdated leases. Returns whether a bridge address has changed.
     pub(super) fn follow_leases(&mut self, network: &Network, settings: &Settings) -> bool {
-        if self.policies.as_ref().is_none_or(|all| all.policies.is_empty()) {
+        if self
+            .policies
+            .as_ref()
+            .is_none_or(|all| all.policies.is_empty())
+        {
             self.outdated = None;
             self.pods = PodIndex::default();
             return false;
         }
-        let all = || network.mesh.records().map(|record| record.name).chain([settings.me]).collect();
+        let all = || {
+            network
+                .mesh
+                .records()
+                .map(|record| record.name)
+                .chain([settings.me])
+                .collect()
+        };
         let mut has_other_bridges = false;
         for peer in self.outdated.replace(BTreeSet::new()).unwrap_or_else(all) {
             let leases = leases::read(peer, network, settings).unwrap_or_default();
@@ -128,7 +157,9 @@ impl Kubernetes {
             Problem::error(
                 Code::PolicyUnreadable,
                 "weft-kube",
-                format!("cannot read the network policies from a later version of weft-kube; {effect}"),
+                format!(
+                    "cannot read the network policies from a later version of weft-kube; {effect}"
+                ),
                 "run the same version of Weft and weft-kube on this node",
             )
         })
@@ -136,11 +167,17 @@ impl Kubernetes {
 
     /// Whether all policies that apply to a pod are known.
     pub(super) fn knows(&self, pod: &PodName) -> bool {
-        let Some(all) = &self.policies else { return self.unreadable.is_none() };
+        let Some(all) = &self.policies else {
+            return self.unreadable.is_none();
+        };
         let full_name = pod.to_string();
-        // A namespaced policy applies to the pods of its namespace; a cluster-wide one can apply to any pod.
+        // A namespaced policy applies to the pods of its namespace; a cluster-wide one can apply to
+        // any pod.
         let concerns = |policy: &Policy| {
-            policy.name.split_once('/').is_none_or(|(namespace, _)| namespace == pod.namespace)
+            policy
+                .name
+                .split_once('/')
+                .is_none_or(|(namespace, _)| namespace == pod.namespace)
         };
         !all.policies.iter().any(concerns) || all.endpoints.iter().any(|one| one.name == full_name)
     }
@@ -166,11 +203,17 @@ impl Kubernetes {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.policies.as_ref().map_or(self.unreadable.is_none(), |all| all.policies.is_empty())
+        self.policies
+            .as_ref()
+            .map_or(self.unreadable.is_none(), |all| all.policies.is_empty())
     }
 
-    /// Returns the policies with the addresses that the routers know, and each local container's endpoint in them.
-    pub(super) fn with_containers(&mut self, here: &[LocalContainer]) -> (Policies, Vec<Option<u32>>) {
+    /// Returns the policies with the addresses that the routers know, and each local container's
+    /// endpoint in them.
+    pub(super) fn with_containers(
+        &mut self,
+        here: &[LocalContainer],
+    ) -> (Policies, Vec<Option<u32>>) {
         let mut policies = self.policies.clone().unwrap_or_default();
         if policies.policies.is_empty() {
             return (policies, vec![None; here.len()]);
@@ -185,7 +228,9 @@ impl Kubernetes {
         }
         for (container, at) in here.iter().zip(&endpoints) {
             if let Some(at) = *at {
-                policies.endpoints[at as usize].addresses.extend(&container.addresses);
+                policies.endpoints[at as usize]
+                    .addresses
+                    .extend(&container.addresses);
             }
         }
         (policies, endpoints)
@@ -194,15 +239,24 @@ impl Kubernetes {
 
 /// Returns each container's index in `policies.endpoints`, if it has one.
 fn find_endpoints(policies: &Policies, here: &[LocalContainer]) -> Vec<Option<u32>> {
-    let names: BTreeMap<&str, u32> =
-        policies.endpoints.iter().map(|one| one.name.as_str()).zip(0..).collect();
+    let names: BTreeMap<&str, u32> = policies
+        .endpoints
+        .iter()
+        .map(|one| one.name.as_str())
+        .zip(0..)
+        .collect();
     let indexed = policies.endpoints.iter().zip(0..);
-    let owners: BTreeMap<&IpAddr, u32> =
-        indexed.flat_map(|(one, at)| one.addresses.iter().map(move |address| (address, at))).collect();
+    let owners: BTreeMap<&IpAddr, u32> = indexed
+        .flat_map(|(one, at)| one.addresses.iter().map(move |address| (address, at)))
+        .collect();
     let find = |one: &LocalContainer| match &one.pod {
         Some(pod) => names.get(pod.to_string().as_str()).copied(),
         // A container that has no pod name is matched to an endpoint by its address.
-        None => one.addresses.iter().find_map(|address| owners.get(address)).copied(),
+        None => one
+            .addresses
+            .iter()
+            .find_map(|address| owners.get(address))
+            .copied(),
     };
     here.iter().map(find).collect()
 }
@@ -216,10 +270,18 @@ mod tests {
     #[test]
     fn an_address_of_ours_is_taken_from_all_pods_that_had_it_before() {
         let address = IpAddr::from([10, 32, 0, 7]);
-        let pod = |name: &str| Endpoint { name: name.to_owned(), addresses: [address].into() };
+        let pod = |name: &str| Endpoint {
+            name: name.to_owned(),
+            addresses: [address].into(),
+        };
         let endpoints = vec![pod("a/gone"), pod("a/new"), pod("a/gone-too")];
-        let policy =
-            Policy { name: "a/any".to_owned(), tier: Tier::Network, selects: 0, ingress: None, egress: None };
+        let policy = Policy {
+            name: "a/any".to_owned(),
+            tier: Tier::Network,
+            selects: 0,
+            ingress: None,
+            egress: None,
+        };
         let policies = Policies {
             endpoints,
             groups: vec![Group::default()],
@@ -230,7 +292,10 @@ mod tests {
             id: "new".to_owned(),
             names: Vec::new(),
             labels: weft_api::ContainerLabels::new(),
-            pod: Some(PodName { namespace: "a".to_owned(), name: "new".to_owned() }),
+            pod: Some(PodName {
+                namespace: "a".to_owned(),
+                name: "new".to_owned(),
+            }),
             host_veth: None,
             addresses: [address].into(),
             link_local: address,
@@ -240,10 +305,16 @@ mod tests {
             since: weft_ipam::arbiter::Timestamp::default(),
         };
         let mut kubernetes = Kubernetes::default();
-        kubernetes.update(Some(&policies), &PolicyUpdate::default()).unwrap();
+        kubernetes
+            .update(Some(&policies), &PolicyUpdate::default())
+            .unwrap();
         let (policies, endpoints) = kubernetes.with_containers(&[new]);
         assert_eq!(endpoints, [Some(1)]);
-        let counts: Vec<usize> = policies.endpoints.iter().map(|one| one.addresses.len()).collect();
+        let counts: Vec<usize> = policies
+            .endpoints
+            .iter()
+            .map(|one| one.addresses.len())
+            .collect();
         assert_eq!(counts, [0, 1, 0]);
     }
 }

@@ -1,5 +1,5 @@
-//! Finds the hosts whose kernels do not enforce this router's applied policies, by the hashes in their records,
-//! and those that may have missed policies of Kubernetes.
+//! Finds the hosts whose kernels do not enforce this router's applied policies, by the hashes in
+//! their records, and those that may have missed policies of Kubernetes.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,8 @@ use crate::peers::network::Network;
 /// The most hosts that a message names. `weft status -o json` lists all.
 const NAMED: usize = 10;
 
-/// The hosts that enforce other applied policies than this router has, or none. This host can be one of them.
+/// The hosts that enforce other applied policies than this router has, or none. This host can be
+/// one of them.
 #[derive(Debug, Default)]
 pub(crate) struct Lagging(Vec<Host>);
 
@@ -31,8 +32,9 @@ impl Lagging {
         let mesh = &network.mesh;
         let records = [mesh.own_record()].into_iter().chain(mesh.records());
         let behind = records.filter(|record| {
-            let is_stale =
-                HostProblems::of(record).iter().any(|problem| problem.code == Code::KubernetesStale.as_str());
+            let is_stale = HostProblems::of(record)
+                .iter()
+                .any(|problem| problem.code == Code::KubernetesStale.as_str());
             (is_stale || PolicyState::of(record).enforced != Some(hash))
                 && !network.is_other_cluster(record.name)
         });
@@ -54,7 +56,8 @@ impl Lagging {
             return self;
         }
         let endpoints = network.all_endpoints();
-        let owners = endpoints.filter(|(.., one)| addresses.iter().any(|own| one.addresses.contains(own)));
+        let owners =
+            endpoints.filter(|(.., one)| addresses.iter().any(|own| one.addresses.contains(own)));
         let owners: Vec<PeerName> = owners.map(|(peer, ..)| peer).collect();
         self.0.retain(|host| owners.contains(&host.name));
         self
@@ -62,7 +65,9 @@ impl Lagging {
 
     /// Whether waiting a moment may shorten the list.
     pub(crate) fn may_catch_up(&self) -> bool {
-        self.0.iter().any(|host| host.is_reachable && !host.cannot_read)
+        self.0
+            .iter()
+            .any(|host| host.is_reachable && !host.cannot_read)
     }
 
     pub(crate) fn nicknames(&self) -> Vec<String> {
@@ -73,30 +78,64 @@ impl Lagging {
     pub(crate) fn describe(&self) -> Option<String> {
         let (named, more) = self.0.split_at(self.0.len().min(NAMED));
         let name = |host: &Host| {
-            format!("{}{}", host.nickname, if host.is_reachable { "" } else { " (unreachable)" })
+            format!(
+                "{}{}",
+                host.nickname,
+                if host.is_reachable {
+                    ""
+                } else {
+                    " (unreachable)"
+                }
+            )
         };
         let names: Vec<String> = named.iter().map(name).collect();
-        let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+        let more = if more.is_empty() {
+            String::new()
+        } else {
+            format!(" and {} more", more.len())
+        };
         (!names.is_empty()).then(|| format!("not in force on {}{more}", names.join(", ")))
     }
 
     /// Marks a verdict as unverified if any host lags.
     pub(crate) fn qualify(&self, verdict: PolicyVerdict) -> PolicyVerdict {
-        let Some(hosts) = self.describe() else { return verdict };
-        let reason = format!("unknown: the policies are {hosts}\nonce they are: {}", verdict.reason);
-        PolicyVerdict { reason, lagging: self.nicknames(), ..verdict }
+        let Some(hosts) = self.describe() else {
+            return verdict;
+        };
+        let reason = format!(
+            "unknown: the policies are {hosts}\nonce they are: {}",
+            verdict.reason
+        );
+        PolicyVerdict {
+            reason,
+            lagging: self.nicknames(),
+            ..verdict
+        }
     }
 
     /// Reports the peers that cannot read a policy, and then the other hosts.
     pub(super) fn problems(self) -> impl Iterator<Item = Problem> {
         let (older, others) = self.0.into_iter().partition(|host| host.cannot_read);
-        [Self(older).unreadable_problem(), Self(others).stale_problem()].into_iter().flatten()
+        [
+            Self(older).unreadable_problem(),
+            Self(others).stale_problem(),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     fn unreadable_problem(&self) -> Option<Problem> {
-        let text = format!("a network policy is {}, whose version of Weft cannot read it", self.describe()?);
+        let text = format!(
+            "a network policy is {}, whose version of Weft cannot read it",
+            self.describe()?
+        );
         let advice = "upgrade Weft on those hosts; their status names the policy";
-        Some(Problem::error(Code::PolicyUnreadable, self.nicknames().join(", "), text, advice))
+        Some(Problem::error(
+            Code::PolicyUnreadable,
+            self.nicknames().join(", "),
+            text,
+            advice,
+        ))
     }
 
     fn stale_problem(&self) -> Option<Problem> {
@@ -105,6 +144,11 @@ impl Lagging {
             true => "if this lasts, solve the problems in the status of those hosts",
             false => "a host that is stopped or cut off catches up when it returns",
         };
-        Some(Problem::warning(Code::PoliciesStale, self.nicknames().join(", "), text, advice))
+        Some(Problem::warning(
+            Code::PoliciesStale,
+            self.nicknames().join(", "),
+            text,
+            advice,
+        ))
     }
 }

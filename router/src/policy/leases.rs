@@ -11,29 +11,43 @@ use crate::config::Settings;
 use crate::containers::entries::{Container, Naming};
 use crate::peers::network::Network;
 
-/// Returns the leases that a router has won. IPv6 addresses are derived from those, because the record could list any.
-/// Of this router's own leases, only the bridge addresses count.
+/// Returns the leases that a router has won. IPv6 addresses are derived from those, because the
+/// record could list any. Of this router's own leases, only the bridge addresses count.
 pub(super) fn read(peer: PeerName, network: &Network, settings: &Settings) -> Option<Leases> {
     let entries = network.mesh.record_entries(peer)?;
     let is_local = peer == settings.me;
     let mut pods = BTreeMap::<Ipv4Addr, String>::new();
-    for Naming { addresses, pod, .. } in entries.readable::<Container>().filter_map(|(_, entry)| entry.naming)
+    for Naming { addresses, pod, .. } in entries
+        .readable::<Container>()
+        .filter_map(|(_, entry)| entry.naming)
     {
-        let Some(name) = pod.and_then(|pod| pod.name) else { continue };
+        let Some(name) = pod.and_then(|pod| pod.name) else {
+            continue;
+        };
         pods.extend(addresses.iter().map(|net| (net.addr(), name.to_string())));
     }
     let mut addresses = BTreeMap::new();
-    let won =
-        entries.readable::<Lease>().filter(|(address, _)| network.arbiter().winner(*address) == Some(peer));
+    let won = entries
+        .readable::<Lease>()
+        .filter(|(address, _)| network.arbiter().winner(*address) == Some(peer));
     for (address, lease) in won {
         let lessee = match lease.lessee {
             arbiter::Lessee::Bridge => Lessee::Bridge,
             arbiter::Lessee::Container | arbiter::Lessee::External(_) if is_local => continue,
-            arbiter::Lessee::Container => pods.remove(&address).map_or(Lessee::Unnamed, Lessee::Pod),
+            arbiter::Lessee::Container => {
+                pods.remove(&address).map_or(Lessee::Unnamed, Lessee::Pod)
+            }
             arbiter::Lessee::External(_) => Lessee::Unnamed,
         };
-        addresses
-            .extend(settings.with_ipv6(&[address.into()]).iter().map(|net| (net.addr(), lessee.clone())));
+        addresses.extend(
+            settings
+                .with_ipv6(&[address.into()])
+                .iter()
+                .map(|net| (net.addr(), lessee.clone())),
+        );
     }
-    Some(Leases { is_current: is_local || network.mesh.reaches(peer), addresses })
+    Some(Leases {
+        is_current: is_local || network.mesh.reaches(peer),
+        addresses,
+    })
 }

@@ -1,4 +1,5 @@
-//! Extends policies to the containers' non-Weft interfaces, and reports the interfaces where that is not possible.
+//! Extends policies to the containers' non-Weft interfaces, and reports the interfaces where that
+//! is not possible.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,7 +32,11 @@ pub(super) enum GapKind {
 
 impl Gap {
     pub(super) fn new(container: &LocalContainer, kind: GapKind) -> Self {
-        Self { container: container.shown(), addresses: container.addresses.clone(), kind }
+        Self {
+            container: container.shown(),
+            addresses: container.addresses.clone(),
+            kind,
+        }
     }
 
     /// Says what closes the gap.
@@ -39,16 +44,18 @@ impl Gap {
         match self.kind {
             GapKind::Interface(_) => {
                 "remove that interface or filter it yourself; docs/network-policy.md says where \
-                                      policies are enforced"
+                 policies are enforced"
                     .to_owned()
             }
             GapKind::SharedGateway => {
-                "run Swarm, and the containers that `docker network inspect docker_gwbridge` \
-                                       lists outside Weft networks, on other hosts"
+                "run Swarm, and the containers that `docker network inspect docker_gwbridge` lists \
+                 outside Weft networks, on other hosts"
                     .to_owned()
             }
             GapKind::HostResolver => {
-                format!("recreate it with `--dns {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose")
+                format!(
+                    "recreate it with `--dns {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose"
+                )
             }
         }
     }
@@ -59,23 +66,31 @@ impl fmt::Display for Gap {
         let place = match &self.kind {
             GapKind::Interface(interface) => interface,
             GapKind::SharedGateway => {
-                "docker_gwbridge in the moment after each start (Swarm or another container shares that bridge)"
+                "docker_gwbridge in the moment after each start (Swarm or another container shares \
+                 that bridge)"
             }
             GapKind::HostResolver => {
-                "the DNS queries that Docker forwards from the host, until weft-docker has redirected them after each start"
+                "the DNS queries that Docker forwards from the host, until weft-docker has \
+                 redirected them after each start"
             }
         };
-        write!(f, "policies are not enforced for {} on {}", self.container, place)
+        write!(
+            f,
+            "policies are not enforced for {} on {}",
+            self.container, place
+        )
     }
 }
 
-/// Adds each container's ports and addresses on non-Weft bridges to `members`. An address that two ports claim is given
-/// to neither, so that one container's policies never apply to another.
+/// Adds each container's ports and addresses on non-Weft bridges to `members`. An address that two
+/// ports claim is given to neither, so that one container's policies never apply to another.
 pub(super) fn add_ports(members: &mut BTreeMap<String, Member>, others: &SecondaryInterfaces) {
     let mut claims = BTreeMap::<IpAddr, BTreeSet<&str>>::new();
     for (host_veth, member) in members.iter_mut() {
         for interface in others.containers.get(host_veth).into_iter().flatten() {
-            let SecondaryInterface::Bridged(port) = interface else { continue };
+            let SecondaryInterface::Bridged(port) = interface else {
+                continue;
+            };
             for address in &port.addresses {
                 claims.entry(*address).or_default().insert(&port.host_veth);
             }
@@ -92,10 +107,15 @@ pub(super) fn add_ports(members: &mut BTreeMap<String, Member>, others: &Seconda
 
 /// Returns a container's host veths on non-Weft bridges.
 pub(super) fn ports(others: &SecondaryInterfaces, host_veth: &str) -> impl Iterator<Item = String> {
-    others.containers.get(host_veth).into_iter().flatten().filter_map(|interface| match interface {
-        SecondaryInterface::Bridged(port) => Some(port.host_veth.clone()),
-        SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
-    })
+    others
+        .containers
+        .get(host_veth)
+        .into_iter()
+        .flatten()
+        .filter_map(|interface| match interface {
+            SecondaryInterface::Bridged(port) => Some(port.host_veth.clone()),
+            SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
+        })
 }
 
 /// Returns a container's addresses on non-Weft bridges.
@@ -103,25 +123,38 @@ pub(super) fn addresses(
     others: &SecondaryInterfaces,
     container: &LocalContainer,
 ) -> impl Iterator<Item = IpAddr> {
-    let interfaces = container.host_veth.as_ref().and_then(|host_veth| others.containers.get(host_veth));
-    let ports = interfaces.into_iter().flatten().filter_map(|interface| match interface {
-        SecondaryInterface::Bridged(port) => Some(port),
-        SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
-    });
+    let interfaces = container
+        .host_veth
+        .as_ref()
+        .and_then(|host_veth| others.containers.get(host_veth));
+    let ports = interfaces
+        .into_iter()
+        .flatten()
+        .filter_map(|interface| match interface {
+            SecondaryInterface::Bridged(port) => Some(port),
+            SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
+        });
     ports.flat_map(|port| &port.addresses).copied()
 }
 
-/// Maps the addresses of `members` on non-Weft bridges to their Weft addresses, of the same IP version if possible.
+/// Maps the addresses of `members` on non-Weft bridges to their Weft addresses, of the same IP
+/// version if possible.
 pub(super) fn aliases(
     here: &[LocalContainer],
     members: &BTreeMap<String, Member>,
 ) -> BTreeMap<IpAddr, IpAddr> {
     let mut aliases = BTreeMap::new();
     for container in here {
-        let member = container.host_veth.as_ref().and_then(|host_veth| members.get(host_veth));
+        let member = container
+            .host_veth
+            .as_ref()
+            .and_then(|host_veth| members.get(host_veth));
         let ports = member.into_iter().flat_map(|member| &member.other_ports);
         for alias in ports.flat_map(|port| &port.addresses) {
-            let own = container.addresses.iter().min_by_key(|own| own.is_ipv4() != alias.is_ipv4());
+            let own = container
+                .addresses
+                .iter()
+                .min_by_key(|own| own.is_ipv4() != alias.is_ipv4());
             aliases.extend(own.map(|own| (*alias, *own)));
         }
     }
@@ -136,8 +169,15 @@ pub(super) fn gaps(
 ) -> Vec<Gap> {
     let mut gaps = Vec::new();
     for one in here {
-        let isolated = one.host_veth.as_ref().filter(|end| enforcement.isolates(end));
-        for interface in isolated.and_then(|end| others.containers.get(end)).into_iter().flatten() {
+        let isolated = one
+            .host_veth
+            .as_ref()
+            .filter(|end| enforcement.isolates(end));
+        for interface in isolated
+            .and_then(|end| others.containers.get(end))
+            .into_iter()
+            .flatten()
+        {
             let interface = match interface {
                 SecondaryInterface::Unenforced(interface) => interface.clone(),
                 SecondaryInterface::Weft(end) if !enforcement.isolates(end) => {
@@ -147,7 +187,9 @@ pub(super) fn gaps(
             };
             gaps.push(Gap::new(one, GapKind::Interface(interface)));
         }
-        if others.gateway_bridge.is_shared && isolated.is_some_and(|end| others.gateway_port(end).is_some()) {
+        if others.gateway_bridge.is_shared
+            && isolated.is_some_and(|end| others.gateway_port(end).is_some())
+        {
             gaps.push(Gap::new(one, GapKind::SharedGateway));
         }
     }

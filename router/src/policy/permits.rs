@@ -1,7 +1,8 @@
 //! Decides which containers get a permit. The kernel closes the port of every other container.
 //!
-//! [`permit`] is the only function that makes one. Its two arguments are proofs that only this module can construct:
-//! that the container's identity is final, and that the policies for it are known.
+//! [`permit`] is the only function that makes one. Its two arguments are proofs that only this
+//! module can construct: that the container's identity is final, and that the policies for it are
+//! known.
 
 use weft_api::{Code, Installation, Problem};
 use weft_fastpath::Member;
@@ -59,7 +60,8 @@ impl Wait {
         }
     }
 
-    /// Says what ends the wait. Only the owner of a container knows its names, and a guess could open it.
+    /// Says what ends the wait. Only the owner of a container knows its names, and a guess could
+    /// open it.
     pub(crate) fn advice(self, network: &Network) -> String {
         let host = network.host();
         match (self, &host.installation) {
@@ -69,7 +71,9 @@ impl Wait {
             }
             (Self::Readable, _) => "upgrade Weft on this host".to_owned(),
             (Self::Kubernetes, Installation::DaemonSet { namespace, pod }) => {
-                format!("`kubectl -n {namespace} logs {pod} -c kube` shows what weft-kube waits for")
+                format!(
+                    "`kubectl -n {namespace} logs {pod} -c kube` shows what weft-kube waits for"
+                )
             }
             (Self::Kubernetes, _) => {
                 "check that weft-kube is running on this node, and read its log".to_owned()
@@ -87,22 +91,48 @@ impl Wait {
     /// Reports the containers that wait for this.
     pub(super) fn problem(self, containers: &[String], network: &Network) -> Problem {
         let (named, more) = containers.split_at(containers.len().min(NAMED));
-        let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
-        let text = format!("all traffic of {}{more} is dropped: {}", named.join(", "), self.reason());
-        Problem::error(Code::ContainerClosed, containers.join(", "), text, self.advice(network))
+        let more = if more.is_empty() {
+            String::new()
+        } else {
+            format!(" and {} more", more.len())
+        };
+        let text = format!(
+            "all traffic of {}{more} is dropped: {}",
+            named.join(", "),
+            self.reason()
+        );
+        Problem::error(
+            Code::ContainerClosed,
+            containers.join(", "),
+            text,
+            self.advice(network),
+        )
     }
 }
 
 /// A container of which the router knows everything that the policies can select on.
 struct Identified<'a>(&'a LocalContainer);
 
-/// A container's endpoints in policies that are known to be those of the cluster. There are none if no policy exists.
+/// A container's endpoints in policies that are known to be those of the cluster. There are none if
+/// no policy exists.
 struct KnownPolicies(Vec<u32>);
 
 /// Returns the kernel's entry for a container. A container that no policy selects gets one too.
-fn permit(Identified(container): &Identified<'_>, KnownPolicies(endpoints): KnownPolicies) -> Member {
-    let addresses = container.addresses.iter().copied().chain([container.link_local]).collect();
-    Member { addresses, other_ports: Vec::new(), endpoints }
+fn permit(
+    Identified(container): &Identified<'_>,
+    KnownPolicies(endpoints): KnownPolicies,
+) -> Member {
+    let addresses = container
+        .addresses
+        .iter()
+        .copied()
+        .chain([container.link_local])
+        .collect();
+    Member {
+        addresses,
+        other_ports: Vec::new(),
+        endpoints,
+    }
 }
 
 /// A container's indices in the resolved policies, by source.
@@ -126,16 +156,27 @@ pub(super) struct Admission<'a> {
 
 impl Admission<'_> {
     /// Returns a container's permit, or what it waits for.
-    pub(super) fn admit(&self, container: &LocalContainer, endpoints: Endpoints) -> Result<Member, Wait> {
+    pub(super) fn admit(
+        &self,
+        container: &LocalContainer,
+        endpoints: Endpoints,
+    ) -> Result<Member, Wait> {
         // Kubernetes identifies a pod by its address if the router has lost the pod's name.
-        let is_found = container.identity == Identification::Lost { has_all_addresses: true }
+        let is_found = container.identity
+            == Identification::Lost {
+                has_all_addresses: true,
+            }
             && endpoints.kubernetes.is_some();
         let is_pod = is_found || container.pod.is_some() && self.kubernetes.is_in_use();
         let policies = self.policies(container, is_pod, endpoints)?;
         Ok(permit(&self.identify(container, is_pod)?, policies))
     }
 
-    fn identify<'a>(&self, container: &'a LocalContainer, is_pod: bool) -> Result<Identified<'a>, Wait> {
+    fn identify<'a>(
+        &self,
+        container: &'a LocalContainer,
+        is_pod: bool,
+    ) -> Result<Identified<'a>, Wait> {
         match container.identity {
             Identification::Pending if self.has_policies => Err(Wait::Docker),
             Identification::Lost { .. } if self.has_policies && !is_pod => Err(Wait::Attach),
@@ -154,18 +195,32 @@ impl Admission<'_> {
         let is_lost = matches!(container.identity, Identification::Lost { .. });
         let lacks_all = self.had_policy && self.kubernetes.is_awaited() && (is_pod || is_lost);
         let lacks_pod = endpoints.kubernetes.is_none()
-            && container.pod.as_ref().is_some_and(|pod| !self.kubernetes.knows(pod));
+            && container
+                .pod
+                .as_ref()
+                .is_some_and(|pod| !self.kubernetes.knows(pod));
         // Unreadable policies may select any container, by its address.
         if lacks_all || lacks_pod || self.kubernetes.has_only_unreadable() {
             return Err(Wait::Kubernetes);
         }
-        // Applied policies do not select pods. A running container that the kernel never restricted stays as it is.
+        // Applied policies do not select pods. A running container that the kernel never restricted
+        // stays as it is.
         if let Some(wait) = self.missing_applied.filter(|_| self.had_policy && !is_pod) {
             return Err(wait);
         }
-        if !is_pod && self.applied.miss_policy_for(names::namespace(&container.names)) {
+        if !is_pod
+            && self
+                .applied
+                .miss_policy_for(names::namespace(&container.names))
+        {
             return Err(Wait::Readable);
         }
-        Ok(KnownPolicies(endpoints.kubernetes.into_iter().chain(endpoints.applied).collect()))
+        Ok(KnownPolicies(
+            endpoints
+                .kubernetes
+                .into_iter()
+                .chain(endpoints.applied)
+                .collect(),
+        ))
     }
 }

@@ -8,20 +8,44 @@ use super::{PolicyEngine, Workloads, applied};
 use crate::containers::index::Listed;
 
 impl PolicyEngine {
-    /// Whether the rules are those that the applied policies give if every container is resolved by itself, without
-    /// identities. The policies of Kubernetes are left out.
-    pub(crate) fn matches_full_computation(&self, bridge: &BridgeName, workloads: &Workloads<'_>) -> bool {
+    /// Whether the rules are those that the applied policies give if every container is resolved by
+    /// itself, without identities. The policies of Kubernetes are left out.
+    pub(crate) fn matches_full_computation(
+        &self,
+        bridge: &BridgeName,
+        workloads: &Workloads<'_>,
+    ) -> bool {
         let remote = |container: &Listed| {
-            let Listed { id, labels, named, .. } = container;
-            let own = labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+            let Listed {
+                id, labels, named, ..
+            } = container;
+            let own = labels
+                .iter()
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect();
             let built_in = built_in_labels(id.as_deref(), &named.names);
             let addresses = named.addresses.iter().copied().collect();
-            Pod::container(container.shown(), named.namespace(), built_in, &own, addresses)
+            Pod::container(
+                container.shown(),
+                named.namespace(),
+                built_in,
+                &own,
+                addresses,
+            )
         };
-        let pods = workloads.here.iter().map(applied::pod).chain(workloads.names.elsewhere().map(remote));
+        let pods = workloads
+            .here
+            .iter()
+            .map(applied::pod)
+            .chain(workloads.names.elsewhere().map(remote));
         let policies = Objects::of_containers(pods.collect(), self.applied.enforced()).resolve();
-        let (enforcement, _) =
-            self.compile(policies, vec![None; workloads.here.len()], Some(0), bridge, workloads);
+        let (enforcement, _) = self.compile(
+            policies,
+            vec![None; workloads.here.len()],
+            Some(0),
+            bridge,
+            workloads,
+        );
         enforcement.has_same_tables(&self.enforcement)
     }
 }

@@ -1,4 +1,5 @@
-//! The identities and addresses of the containers on other hosts, for the policies of `weft policy apply`.
+//! The identities and addresses of the containers on other hosts, for the policies of
+//! `weft policy apply`.
 
 use weft_api::split_name;
 use weft_policy::{AddressMap, Attributes, Identities, Object, Owner, namespace_of};
@@ -32,8 +33,14 @@ impl RemoteContainers {
     /// Follows a change on another host.
     pub(super) fn update(&mut self, difference: &Difference) {
         if self.is_active {
-            difference.added.iter().for_each(|container| self.add(container));
-            difference.removed.iter().for_each(|container| self.remove(container));
+            difference
+                .added
+                .iter()
+                .for_each(|container| self.add(container));
+            difference
+                .removed
+                .iter()
+                .for_each(|container| self.remove(container));
         }
     }
 
@@ -45,24 +52,37 @@ impl RemoteContainers {
     }
 
     fn remove(&mut self, container: &Listed) {
-        let Some(identity) = self.identities.find(&self.attributes(container)) else { return };
+        let Some(identity) = self.identities.find(&self.attributes(container)) else {
+            return;
+        };
         self.identities.remove(identity);
         for address in &container.named.addresses {
             self.addresses.remove(*address, Owner::Identity(identity));
         }
     }
 
-    fn attributes(&self, Listed { id, labels, named, .. }: &Listed) -> Attributes {
-        let all = labels.iter().chain(built_in_labels(id.as_deref(), &named.names));
-        self.identities.attributes(namespace_of(named.namespace()), all, labels.ports())
+    fn attributes(
+        &self,
+        Listed {
+            id, labels, named, ..
+        }: &Listed,
+    ) -> Attributes {
+        let all = labels
+            .iter()
+            .chain(built_in_labels(id.as_deref(), &named.names));
+        self.identities
+            .attributes(namespace_of(named.namespace()), all, labels.ports())
     }
 }
 
-/// Returns the labels that every container has: `id`, and `name` for each of its names, with and without the namespace.
+/// Returns the labels that every container has: `id`, and `name` for each of its names, with and
+/// without the namespace.
 pub(super) fn built_in_labels<'a>(
     id: Option<&'a str>,
     names: &'a [String],
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let names = names.iter().flat_map(|full| [("name", split_name(full).0), ("name", full.as_str())]);
+    let names = names
+        .iter()
+        .flat_map(|full| [("name", split_name(full).0), ("name", full.as_str())]);
     names.chain(id.map(|id| ("id", id)))
 }

@@ -12,12 +12,17 @@ impl PolicyEngine {
         PolicyStatus {
             hash: self.known_hash().map(|hash| format!("{hash:016x}")),
             lagging: self.lagging(network).nicknames(),
-            closed: self.resolved.closed.iter().map(|one| one.name.clone()).collect(),
+            closed: self
+                .resolved
+                .closed
+                .iter()
+                .map(|one| one.name.clone())
+                .collect(),
         }
     }
 
-    /// Returns the policy checks of `weft doctor`. `result` is the reconciler's status for the policy tables, and
-    /// `is_blocked` says whether another problem makes the router unready.
+    /// Returns the policy checks of `weft doctor`. `result` is the reconciler's status for the
+    /// policy tables, and `is_blocked` says whether another problem makes the router unready.
     pub(crate) fn doctor(
         &self,
         result: Option<Result<(), String>>,
@@ -26,26 +31,40 @@ impl PolicyEngine {
         network: &Network,
     ) -> Vec<Finding> {
         // A router that cannot attach containers yet already reports the peers that it waits for.
-        let knowledge = self.knowledge_problem(network).filter(|_| !is_blocked || self.had_policy);
-        let problems = knowledge.into_iter().chain(self.applied.problems()).chain(self.kubernetes.problem());
+        let knowledge = self
+            .knowledge_problem(network)
+            .filter(|_| !is_blocked || self.had_policy);
+        let problems = knowledge
+            .into_iter()
+            .chain(self.applied.problems())
+            .chain(self.kubernetes.problem());
         let problems = problems.chain(self.resolved.problems(network, now));
-        self.kernel_line(result).into_iter().chain(problems.map(Finding::from)).collect()
+        self.kernel_line(result)
+            .into_iter()
+            .chain(problems.map(Finding::from))
+            .collect()
     }
 
     /// Reports the peers that may not enforce the current policies.
     pub(crate) fn lagging_problems(&self, network: &Network) -> impl Iterator<Item = Problem> {
-        self.lagging(network).problems().filter(|_| self.missing_applied.is_none())
+        self.lagging(network)
+            .problems()
+            .filter(|_| self.missing_applied.is_none())
     }
 
     /// Reports whether the kernel has accepted the rules.
     fn kernel_line(&self, result: Option<Result<(), String>>) -> Option<Finding> {
-        let (all, here) = (self.resolved.policies().policies.len(), self.enforcement.count());
+        let (all, here) = (
+            self.resolved.policies().policies.len(),
+            self.enforcement.count(),
+        );
         Some(match result {
             Some(Err(error)) => Finding::error(
                 Code::PoliciesRejected,
                 "policies",
                 format!("{all} network policies are not in force: {error}"),
-                "until this is fixed, containers that these policies isolate cannot be attached; the router keeps trying",
+                "until this is fixed, containers that these policies isolate cannot be attached; \
+                 the router keeps trying",
             ),
             _ if all == 0 => return None,
             None if here > 0 => Finding::skipped(
@@ -67,17 +86,24 @@ impl PolicyEngine {
         // Pods do not wait for these policies.
         if let Some(wait) = self.missing_applied.filter(|_| !self.has_kubernetes()) {
             let text = format!("containers cannot be attached: {}", wait.reason());
-            return Some(Problem::error(Code::PoliciesUnknown, "policies", text, wait.advice(network)));
+            return Some(Problem::error(
+                Code::PoliciesUnknown,
+                "policies",
+                text,
+                wait.advice(network),
+            ));
         }
         let has_peers = network.mesh.records().next().is_some();
         let is_cut_off = has_peers && network.reachable().next().is_none();
-        let has_applied = self.had_policy && !(self.kubernetes.is_in_use() && self.applied.is_empty());
+        let has_applied =
+            self.had_policy && !(self.kubernetes.is_in_use() && self.applied.is_empty());
         (has_applied && is_cut_off).then(|| {
             Problem::warning(
                 Code::PoliciesStale,
                 network.nickname(network.mesh.name()),
                 "using the last saved network policies, because no peer is reachable",
-                "restore the connection to a peer; changes made elsewhere do not apply here until then",
+                "restore the connection to a peer; changes made elsewhere do not apply here until \
+                 then",
             )
         })
     }

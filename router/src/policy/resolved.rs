@@ -1,5 +1,5 @@
-//! The resolved policies, and the queries on them: `weft policy show`, `weft policy test` and the warnings of
-//! `weft doctor`.
+//! The resolved policies, and the queries on them: `weft policy show`, `weft policy test` and the
+//! warnings of `weft doctor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,8 @@ use super::permits::Wait;
 use super::{Listed, LocalContainer, Workloads};
 use crate::peers::network::Network;
 
-/// Every Docker container is closed until its names arrive. That is a problem only after this many milliseconds.
+/// Every Docker container is closed until its names arrive. That is a problem only after this many
+/// milliseconds.
 const NAMING_TIME: u64 = 3_000;
 
 /// The policies from which the kernel's rules were built, and the gaps in their enforcement.
@@ -63,9 +64,17 @@ pub(super) struct Closed {
 
 impl Resolved {
     /// Logs a new verdict about a container, unless it is the one in force.
-    pub(super) fn log_permit(&self, container: &LocalContainer, host_veth: &str, wait: Option<Wait>) {
-        let is_known =
-            |wait| self.closed.iter().any(|closed| closed.host_veth == host_veth && closed.wait == wait);
+    pub(super) fn log_permit(
+        &self,
+        container: &LocalContainer,
+        host_veth: &str,
+        wait: Option<Wait>,
+    ) {
+        let is_known = |wait| {
+            self.closed
+                .iter()
+                .any(|closed| closed.host_veth == host_veth && closed.wait == wait)
+        };
         match wait {
             None if !self.permitted.contains(host_veth) => {
                 tracing::debug!(container = container.shown(), host_veth, "permit granted");
@@ -77,16 +86,21 @@ impl Resolved {
         }
     }
 
-    /// Whether the owner of an address decides about rules, and not only about the elements of sets. The rules for IPv6
-    /// come with the first such address.
+    /// Whether the owner of an address decides about rules, and not only about the elements of
+    /// sets. The rules for IPv6 come with the first such address.
     pub(super) fn has_rules_for(&self, address: IpAddr) -> bool {
         self.local.contains(&address) || address.is_ipv6() && !self.policies.has_ipv6()
     }
 
     /// Returns a backend that needs the same rules as one with this address and these endpoints.
     pub(super) fn replica(&self, address: IpAddr, endpoints: &[u32]) -> Option<IpAddr> {
-        let mut same_version = self.backends.iter().filter(|(other, _)| other.is_ipv4() == address.is_ipv4());
-        same_version.find(|(_, others)| *others == endpoints).map(|(other, _)| *other)
+        let mut same_version = self
+            .backends
+            .iter()
+            .filter(|(other, _)| other.is_ipv4() == address.is_ipv4());
+        same_version
+            .find(|(_, others)| *others == endpoints)
+            .map(|(other, _)| *other)
     }
 
     pub(crate) fn policies(&self) -> &Arc<Policies> {
@@ -95,13 +109,19 @@ impl Resolved {
 
     /// Returns the host veths of the containers that have no permit.
     pub(crate) fn closed_ports(&self) -> BTreeSet<String> {
-        self.closed.iter().map(|one| one.host_veth.clone()).collect()
+        self.closed
+            .iter()
+            .map(|one| one.host_veth.clone())
+            .collect()
     }
 
     /// Returns all policies for `weft policy show`.
     pub(crate) fn views(&self, workloads: &Workloads<'_>) -> Vec<PolicyView> {
         let policies = &self.policies;
-        let here = workloads.here.iter().map(|container| (container.addresses.first(), container.shown()));
+        let here = workloads
+            .here
+            .iter()
+            .map(|container| (container.addresses.first(), container.shown()));
         let here = Listing::new(here, policies);
         let elsewhere = workloads
             .names
@@ -128,28 +148,56 @@ impl Resolved {
 
     /// Describes where policies are not enforced as written, or soon may not be.
     pub(crate) fn caveats(&self) -> Vec<String> {
-        let sizes = self.policies.too_large.iter().chain(&self.policies.near_limit);
-        sizes.cloned().chain(self.gaps.iter().map(ToString::to_string)).collect()
+        let sizes = self
+            .policies
+            .too_large
+            .iter()
+            .chain(&self.policies.near_limit);
+        sizes
+            .cloned()
+            .chain(self.gaps.iter().map(ToString::to_string))
+            .collect()
     }
 
     /// Reports the policies that are not enforced as written, and the closed containers.
     pub(super) fn problems(&self, network: &Network, now: Timestamp) -> Vec<Problem> {
-        let Self { policies, gaps, closed, .. } = self;
+        let Self {
+            policies,
+            gaps,
+            closed,
+            ..
+        } = self;
         let mut problems = Vec::new();
         problems.extend(policies.problems.iter().map(|text| {
             let advice =
-                "correct the policy, or upgrade Weft; a rule that Weft does not understand allows no traffic";
+                "correct the policy, or upgrade Weft; a rule that Weft does not understand allows \
+                 no traffic";
             Problem::warning(Code::PolicyInvalid, "policies", text, advice)
         }));
         let advice = "use fewer rules, selectors and ports; docs/network-policy.md has the limits";
         for text in &policies.too_large {
-            problems.push(Problem::error(Code::PolicyInvalid, "policies", text, advice));
+            problems.push(Problem::error(
+                Code::PolicyInvalid,
+                "policies",
+                text,
+                advice,
+            ));
         }
         for text in &policies.near_limit {
-            problems.push(Problem::warning(Code::PolicyNearLimit, "policies", text, advice));
+            problems.push(Problem::warning(
+                Code::PolicyNearLimit,
+                "policies",
+                text,
+                advice,
+            ));
         }
         problems.extend(gaps.iter().map(|gap| {
-            Problem::warning(Code::PolicyBypassed, &gap.container, gap.to_string(), gap.advice())
+            Problem::warning(
+                Code::PolicyBypassed,
+                &gap.container,
+                gap.to_string(),
+                gap.advice(),
+            )
         }));
         let is_starting =
             |one: &Closed| one.wait == Wait::Docker && now.0.abs_diff(one.since.0) < NAMING_TIME;
@@ -157,23 +205,33 @@ impl Resolved {
         for one in closed.iter().filter(|one| !is_starting(one)) {
             waiting.entry(one.wait).or_default().push(one.name.clone());
         }
-        problems.extend(waiting.iter().map(|(wait, containers)| wait.problem(containers, network)));
+        problems.extend(
+            waiting
+                .iter()
+                .map(|(wait, containers)| wait.problem(containers, network)),
+        );
         problems
     }
 
-    /// Maps a local container's address on another bridge to its Weft address. Other addresses are returned unchanged.
+    /// Maps a local container's address on another bridge to its Weft address. Other addresses are
+    /// returned unchanged.
     pub(crate) fn own_address(&self, address: IpAddr) -> IpAddr {
         self.aliases.get(&address).copied().unwrap_or(address)
     }
 
-    /// Computes the verdict that the client's and the server's hosts give a packet with these addresses.
+    /// Computes the verdict that the client's and the server's hosts give a packet with these
+    /// addresses.
     pub(crate) fn evaluate(&self, connection: Connection) -> Outcome {
         self.outcome(connection, connection.evaluate(&self.policies))
     }
 
-    /// Computes the verdict of the server's host alone, for a packet whose client has dialled another address.
+    /// Computes the verdict of the server's host alone, for a packet whose client has dialled
+    /// another address.
     pub(crate) fn evaluate_ingress(&self, connection: Connection) -> Outcome {
-        self.outcome(connection, connection.evaluate_direction(&self.policies, Direction::Ingress))
+        self.outcome(
+            connection,
+            connection.evaluate_direction(&self.policies, Direction::Ingress),
+        )
     }
 
     fn outcome(&self, connection: Connection, verdict: Result<(), Denial<'_>>) -> Outcome {
@@ -183,28 +241,54 @@ impl Resolved {
             return unfiltered;
         }
         let Err(denial) = verdict else {
-            return Outcome { deciding: vec![client, server], ..unfiltered };
+            return Outcome {
+                deciding: vec![client, server],
+                ..unfiltered
+            };
         };
-        let isolated = if denial.direction == Direction::Egress { client } else { server };
-        let applies = |gap: &&Gap| gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
-        let reason = match self.gaps.iter().filter(applies).find(|gap| gap.addresses.contains(&isolated)) {
+        let isolated = if denial.direction == Direction::Egress {
+            client
+        } else {
+            server
+        };
+        let applies =
+            |gap: &&Gap| gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
+        let reason = match self
+            .gaps
+            .iter()
+            .filter(applies)
+            .find(|gap| gap.addresses.contains(&isolated))
+        {
             Some(gap) => format!("only partly {denial}:\n{gap}"),
             None => denial.to_string(),
         };
-        Outcome { connection, denial: Some(reason), deciding: vec![isolated] }
+        Outcome {
+            connection,
+            denial: Some(reason),
+            deciding: vec![isolated],
+        }
     }
 
-    /// Computes the verdict for a packet to which no policy applies. It is denied only if one end has no permit.
+    /// Computes the verdict for a packet to which no policy applies. It is denied only if one end
+    /// has no permit.
     pub(crate) fn exempt(&self, connection: Connection) -> Outcome {
         let ends = [connection.client, connection.server];
-        let closed = self.closed.iter().find(|closed| ends.iter().any(|end| closed.addresses.contains(end)));
+        let closed = self
+            .closed
+            .iter()
+            .find(|closed| ends.iter().any(|end| closed.addresses.contains(end)));
         let denial = closed.map(|Closed { name, wait, .. }| {
             format!("denied, as is all traffic of {name}:\n{}", wait.reason())
         });
-        Outcome { connection, denial, deciding: Vec::new() }
+        Outcome {
+            connection,
+            denial,
+            deciding: Vec::new(),
+        }
     }
 
-    /// Resolves an address, container id, container name or pod name to the addresses of each container, IPv4 first.
+    /// Resolves an address, container id, container name or pod name to the addresses of each
+    /// container, IPv4 first.
     pub(crate) fn addresses_called(
         &self,
         word: &str,
@@ -214,12 +298,23 @@ impl Resolved {
         if let Ok(address) = word.parse() {
             return Ok([[address].into()].into());
         }
-        let here =
-            workloads.here.iter().filter(|one| one.id == word || one.names.iter().any(|name| name == word));
-        let is_meant =
-            |container: &&Listed| container.id.iter().chain(&container.named.names).any(|name| name == word);
+        let here = workloads
+            .here
+            .iter()
+            .filter(|one| one.id == word || one.names.iter().any(|name| name == word));
+        let is_meant = |container: &&Listed| {
+            container
+                .id
+                .iter()
+                .chain(&container.named.names)
+                .any(|name| name == word)
+        };
         let elsewhere = workloads.names.elsewhere().filter(is_meant);
-        let endpoints = self.policies.endpoints.iter().filter(|endpoint| endpoint.name == word);
+        let endpoints = self
+            .policies
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.name == word);
         let found: BTreeSet<BTreeSet<IpAddr>> = here
             .map(|container| container.addresses.clone())
             .chain(elsewhere.map(|container| container.named.addresses.iter().copied().collect()))
@@ -234,13 +329,26 @@ impl Resolved {
     }
 
     /// Returns the display name of the container with this address, or else the address itself.
-    pub(super) fn name_of(&self, address: IpAddr, workloads: &Workloads<'_>, pods: &PodIndex) -> String {
-        let here = workloads.here.iter().find(|one| one.addresses.contains(&address)).map(|one| one.shown());
+    pub(super) fn name_of(
+        &self,
+        address: IpAddr,
+        workloads: &Workloads<'_>,
+        pods: &PodIndex,
+    ) -> String {
+        let here = workloads
+            .here
+            .iter()
+            .find(|one| one.addresses.contains(&address))
+            .map(|one| one.shown());
         let elsewhere = || workloads.names.at(address).map(Listed::shown);
         let pod = || pods.name_of(address).map(str::to_owned);
-        let has_it = |endpoint: &&Endpoint| endpoint.addresses.contains(&address) && !endpoint.is_shared();
+        let has_it =
+            |endpoint: &&Endpoint| endpoint.addresses.contains(&address) && !endpoint.is_shared();
         let node = || Some(self.policies.endpoints.iter().find(has_it)?.name.clone());
-        here.or_else(elsewhere).or_else(pod).or_else(node).unwrap_or_else(|| address.to_string())
+        here.or_else(elsewhere)
+            .or_else(pod)
+            .or_else(node)
+            .unwrap_or_else(|| address.to_string())
     }
 }
 
@@ -253,19 +361,35 @@ struct Listing {
 
 impl Listing {
     /// Takes the first address and the name of each container.
-    fn new<'a>(containers: impl Iterator<Item = (Option<&'a IpAddr>, String)>, policies: &Policies) -> Self {
+    fn new<'a>(
+        containers: impl Iterator<Item = (Option<&'a IpAddr>, String)>,
+        policies: &Policies,
+    ) -> Self {
         let (addresses, names): (Vec<_>, Vec<_>) = containers.unzip();
         let positions: BTreeMap<Option<&IpAddr>, usize> = addresses.into_iter().zip(0..).collect();
         let of_endpoint = |endpoint: &Endpoint| {
-            endpoint.addresses.iter().filter_map(|address| positions.get(&Some(address)).copied()).collect()
+            endpoint
+                .addresses
+                .iter()
+                .filter_map(|address| positions.get(&Some(address)).copied())
+                .collect()
         };
-        Self { names, by_endpoint: policies.endpoints.iter().map(of_endpoint).collect() }
+        Self {
+            names,
+            by_endpoint: policies.endpoints.iter().map(of_endpoint).collect(),
+        }
     }
 
     fn names_in(&self, group: &Group) -> Vec<String> {
-        let positions: BTreeSet<&usize> =
-            group.members.iter().flat_map(|at| &self.by_endpoint[*at as usize]).collect();
-        positions.into_iter().map(|at| self.names[*at].clone()).collect()
+        let positions: BTreeSet<&usize> = group
+            .members
+            .iter()
+            .flat_map(|at| &self.by_endpoint[*at as usize])
+            .collect();
+        positions
+            .into_iter()
+            .map(|at| self.names[*at].clone())
+            .collect()
     }
 }
 
@@ -273,14 +397,17 @@ impl LocalContainer {
     /// Returns the container's display name: its pod name, else one of its names, else its id.
     pub(super) fn shown(&self) -> String {
         let pod = self.pod.as_ref().map(PodName::to_string);
-        pod.or_else(|| best_name(&self.names)).unwrap_or_else(|| self.id.clone())
+        pod.or_else(|| best_name(&self.names))
+            .unwrap_or_else(|| self.id.clone())
     }
 }
 
 impl Listed {
     /// Returns the container's display name: one of its names, else its id.
     pub(super) fn shown(&self) -> String {
-        best_name(&self.named.names).or_else(|| self.id.clone()).unwrap_or_default()
+        best_name(&self.named.names)
+            .or_else(|| self.id.clone())
+            .unwrap_or_default()
     }
 }
 

@@ -1,7 +1,8 @@
 //! The desired kernel state, as the reconciler keeps it.
 //!
-//! [`DesiredKernel`] is the result of all updates so far. Each update and each netlink notification marks in
-//! [`Changed`] the parts that may be out of date, and the reconciler's `apply` writes these:
+//! [`DesiredKernel`] is the result of all updates so far. Each update and each netlink notification
+//! marks in [`Changed`] the parts that may be out of date, and the reconciler's `apply` writes
+//! these:
 //!
 //! | change | mark | what is written |
 //! |---|---|---|
@@ -19,9 +20,9 @@ use std::sync::Arc;
 
 use weft_api::{Code, Host, Installation, Problem};
 use weft_fastpath::{
-    ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb, Filter,
-    Hidden, HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Remote,
-    RemoteId, Vxlan, tables,
+    ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb,
+    Filter, Hidden, HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs,
+    OwnTable, PortId, Remote, RemoteId, Vxlan, tables,
 };
 use weft_gossip::PeerName;
 
@@ -46,7 +47,8 @@ pub struct DesiredHost {
 }
 
 impl DesiredHost {
-    /// Names the containers whose `actual` MTU differs from the desired one, in one error per pair of values.
+    /// Names the containers whose `actual` MTU differs from the desired one, in one error per pair
+    /// of values.
     pub(super) fn mtu_problems(&self, actual: &BTreeMap<PortId, u32>) -> Vec<Problem> {
         let mut stale = BTreeMap::<_, Vec<&str>>::new();
         for (id, port) in &self.links.ports {
@@ -63,18 +65,21 @@ impl DesiredHost {
                 "restart a Docker container, or repeat `weft attach` for a namespace"
             }
         };
-        let problems = stale.into_iter().map(|((ifname, found, wanted), mut names)| {
-            names.sort_unstable();
-            let names = names.join(", ");
-            let text =
-                format!("MTU {found} instead of {wanted} on {ifname} of {names}: large packets are lost");
-            Problem::error(Code::ContainerMtu, names, text, remedy)
-        });
+        let problems = stale
+            .into_iter()
+            .map(|((ifname, found, wanted), mut names)| {
+                names.sort_unstable();
+                let names = names.join(", ");
+                let text = format!(
+                    "MTU {found} instead of {wanted} on {ifname} of {names}: large packets are lost"
+                );
+                Problem::error(Code::ContainerMtu, names, text, remedy)
+            });
         problems.collect()
     }
 
-    /// Whether `other` has a different bridge, bridge addresses or bridge settings. Container ports are ignored, so
-    /// that adding or removing a container does not trigger a full link resync.
+    /// Whether `other` has a different bridge, bridge addresses or bridge settings. Container ports
+    /// are ignored, so that adding or removing a container does not trigger a full link resync.
     fn needs_other_bridge(&self, other: &Self) -> bool {
         let bridge = |links: &Desired| Desired {
             ports: BTreeMap::new(),
@@ -103,12 +108,13 @@ pub struct DesiredKernel {
     pub remotes: Remotes,
     /// The FDB entries left by the router's previous run for peers that this run does not know yet.
     pub inherited: Fdb,
-    /// The native routing configuration, including the neighbours from which the previous run accepted packets; `None`
-    /// without `--native-routing`.
+    /// The native routing configuration, including the neighbours from which the previous run
+    /// accepted packets; `None` without `--native-routing`.
     pub native: Option<NativeRouting>,
 }
 
-/// The parts of the kernel that may differ from the desired state, after an update or a change by another process.
+/// The parts of the kernel that may differ from the desired state, after an update or a change by
+/// another process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changed {
     /// Container links that must be removed.
@@ -129,7 +135,8 @@ pub struct Changed {
     pub other_firewalls: bool,
     /// Whether all interfaces and addresses must be compared with the kernel.
     pub links: bool,
-    /// Whether all FDB and neighbour entries must be compared with the kernel. The cost grows with the cluster.
+    /// Whether all FDB and neighbour entries must be compared with the kernel. The cost grows with
+    /// the cluster.
     pub entries: bool,
     /// Whether the ARP entries that the host has resolved by itself are due for removal.
     pub resolved: bool,
@@ -148,7 +155,8 @@ pub struct Changed {
 }
 
 impl Changed {
-    /// Marks every part of the kernel state as changed, for the initial sync and the periodic resync.
+    /// Marks every part of the kernel state as changed, for the initial sync and the periodic
+    /// resync.
     #[must_use]
     pub fn everything() -> Self {
         Self {
@@ -167,8 +175,15 @@ impl Changed {
     /// Whether the native routing rules may differ.
     #[must_use]
     pub fn native(&self) -> bool {
-        let mut peers = self.peers.values().flat_map(|(before, after)| [before, after]).flatten();
-        self.links || self.entries || self.other_firewalls || peers.any(|remote| remote.native.is_some())
+        let mut peers = self
+            .peers
+            .values()
+            .flat_map(|(before, after)| [before, after])
+            .flatten();
+        self.links
+            || self.entries
+            || self.other_firewalls
+            || peers.any(|remote| remote.native.is_some())
     }
 }
 
@@ -194,15 +209,24 @@ impl DesiredKernel {
     }
 
     fn replace_host(&mut self, host: DesiredHost, changed: &mut Changed) {
-        // The bridge would answer ARP requests for a local address with the MAC address of its former, remote user.
+        // The bridge would answer ARP requests for a local address with the MAC address of its
+        // former, remote user.
         for address in &host.rules.local_addresses {
-            changed.entries |= self.inherited.neighbours.remove(&(*address).into()).is_some();
+            changed.entries |= self
+                .inherited
+                .neighbours
+                .remove(&(*address).into())
+                .is_some();
         }
         let (before, after) = (std::mem::replace(&mut self.local, host), &self.local);
         if before.links.neighbours != after.links.neighbours {
             // An entry from the previous run must not outlive its container.
-            self.inherited.neighbours.retain(|address, _| !before.links.neighbours.contains_key(address));
-            changed.old_local_neighbours.get_or_insert_with(|| before.links.neighbours.clone());
+            self.inherited
+                .neighbours
+                .retain(|address, _| !before.links.neighbours.contains_key(address));
+            changed
+                .old_local_neighbours
+                .get_or_insert_with(|| before.links.neighbours.clone());
         }
         changed.tables |= before.rules != after.rules || before.enforcement != after.enforcement;
         changed.tables |= before.policy_hash != after.policy_hash;
@@ -230,7 +254,8 @@ impl DesiredKernel {
         if self.inherited != Fdb::default() {
             self.inherited.forget(&self.remotes.entries_of(&[id]));
         }
-        // The VXLAN source filter in our nftables tables depends on each peer's address and fastpath permission.
+        // The VXLAN source filter in our nftables tables depends on each peer's address and
+        // fastpath permission.
         let source = |remote: &Remote| (remote.allows_fastpath, remote.address, remote.source);
         changed.tables |= before.as_ref().map(source) != after.as_ref().map(source);
         let (_, newest) = changed.peers.entry(id).or_insert((before, None));
@@ -241,14 +266,16 @@ impl DesiredKernel {
     pub fn handle_notification(&self, notification: KernelNotification, changed: &mut Changed) {
         match notification {
             KernelNotification::Links => changed.links = true,
-            KernelNotification::Firewall => (changed.tables, changed.other_firewalls) = (true, true),
+            KernelNotification::Firewall => {
+                (changed.tables, changed.other_firewalls) = (true, true)
+            }
             KernelNotification::Route(destination) => {
                 changed.routes |= self.needs().is_affected_by(destination);
                 changed.routes |= self.local.rules.subnets.is_affected_by(destination);
             }
             KernelNotification::RoutingRule => (changed.routes, changed.vips) = (true, true),
-            // Resync only if the FDB entry is still needed: the reconciler itself removes entries whenever a remote
-            // container is detached.
+            // Resync only if the FDB entry is still needed: the reconciler itself removes entries
+            // whenever a remote container is detached.
             KernelNotification::EntryRemoved(mac) => {
                 changed.entries |= self.remotes.entries().ports.contains_key(&mac)
             }
@@ -263,20 +290,25 @@ impl DesiredKernel {
         }
     }
 
-    /// Returns the remote MAC addresses whose IP addresses may have moved without notice: those of the peers whose
-    /// uplink or unpinned endpoints have changed, or all in a resync.
+    /// Returns the remote MAC addresses whose IP addresses may have moved without notice: those of
+    /// the peers whose uplink or unpinned endpoints have changed, or all in a resync.
     #[must_use]
     pub fn unpinned_macs(&self, changed: &Changed) -> BTreeSet<MacAddr> {
         fn unpinned(remote: &Remote) -> impl Iterator<Item = MacAddr> {
-            remote.endpoints.iter().filter(|(_, addresses)| addresses.is_empty()).map(|(mac, _)| *mac)
+            remote
+                .endpoints
+                .iter()
+                .filter(|(_, addresses)| addresses.is_empty())
+                .map(|(mac, _)| *mac)
         }
         if changed.resolved {
             return self.remotes.peers().values().flat_map(unpinned).collect();
         }
         let concerned = changed.peers.values().filter_map(|(before, after)| {
             let after = after.as_ref()?;
-            let differs =
-                |before: &Remote| before.uplink != after.uplink || unpinned(before).ne(unpinned(after));
+            let differs = |before: &Remote| {
+                before.uplink != after.uplink || unpinned(before).ne(unpinned(after))
+            };
             before.as_ref().is_none_or(differs).then_some(after)
         });
         concerned.flat_map(unpinned).collect()
@@ -285,22 +317,32 @@ impl DesiredKernel {
     /// Returns the MAC address of the container that has an IPv4 address, on any host.
     #[must_use]
     pub fn mac_of(&self, address: IpAddr) -> Option<MacAddr> {
-        let here = self.local.rules.spoof_checks.values().find(|own| own.addresses.contains(&address));
-        here.map(|own| own.mac).or_else(|| self.remotes.entries().neighbours.get(&address).copied())
+        let here = self
+            .local
+            .rules
+            .spoof_checks
+            .values()
+            .find(|own| own.addresses.contains(&address));
+        here.map(|own| own.mac)
+            .or_else(|| self.remotes.entries().neighbours.get(&address).copied())
     }
 
-    /// Returns the changes to the FDB and neighbour entries of the peers and local containers in `changed`.
+    /// Returns the changes to the FDB and neighbour entries of the peers and local containers in
+    /// `changed`.
     #[must_use]
     pub fn entry_changes(&self, changed: &Changed) -> EntryChanges {
         let local = &self.local.links.neighbours;
         let mut changes = Fdb::changes_for(&changed.peers, self.local.links.mac);
-        // An address that has moved to this host or away from it keeps the entry of its new container.
+        // An address that has moved to this host or away from it keeps the entry of its new
+        // container.
         changes.retain(
             |entry| !matches!(entry, Entry::Neighbour { address, .. } if local.contains_key(address)),
         );
         if let Some(old) = &changed.old_local_neighbours {
-            let [mut before, after] =
-                [old, local].map(|all| Fdb { neighbours: all.clone(), ..Fdb::default() });
+            let [mut before, after] = [old, local].map(|all| Fdb {
+                neighbours: all.clone(),
+                ..Fdb::default()
+            });
             for entry in &changes.writes {
                 if let Entry::Neighbour { address, .. } = entry {
                     before.neighbours.remove(address);
@@ -311,7 +353,9 @@ impl DesiredKernel {
             changes.removals.extend(removals);
         }
         // A peer that has not changed may need the same flood entry.
-        changes.removals.retain(|entry| !self.remotes.entries().contains(entry));
+        changes
+            .removals
+            .retain(|entry| !self.remotes.entries().contains(entry));
         changes
     }
 
@@ -320,14 +364,23 @@ impl DesiredKernel {
         let host = &self.local.host;
         let port = self.ports.vxlan;
         let mut remedy = format!(
-            "the router keeps trying; if something else needs UDP {port}, choose another port with {}",
+            "the router keeps trying; if something else needs UDP {port}, choose another port with \
+             {}",
             host.setting("vxlan-port")
         );
         // A router needs at least one datapath.
         if self.local.links.sleeve.is_some() {
-            remedy = format!("{remedy}; to stay with sleeve, set {}", host.setting("no-fastpath"));
+            remedy = format!(
+                "{remedy}; to stay with sleeve, set {}",
+                host.setting("no-fastpath")
+            );
         }
-        Problem::error(Code::VxlanFailed, format!("UDP {port}"), cause.message, remedy)
+        Problem::error(
+            Code::VxlanFailed,
+            format!("UDP {port}"),
+            cause.message,
+            remedy,
+        )
     }
 
     /// Returns the host prerequisites of this state.
@@ -336,7 +389,8 @@ impl DesiredKernel {
         Needs::of(&self.local.host, &self.local.links, &self.local.rules)
     }
 
-    /// Discards the FDB entries and native routing neighbours that the previous run left for still unknown peers.
+    /// Discards the FDB entries and native routing neighbours that the previous run left for still
+    /// unknown peers.
     pub fn forget_inherited(&mut self, changed: &mut Changed) {
         changed.entries |= std::mem::take(&mut self.inherited) != Fdb::default();
         if let Some(native) = &mut self.native {
@@ -347,11 +401,15 @@ impl DesiredKernel {
     /// Returns the desired [interfaces](Self::interfaces) and FDB entries.
     #[must_use]
     pub fn links(&self, guarded: bool) -> Desired {
-        Desired { remotes: self.remotes.peers().clone(), ..self.interfaces(guarded) }
+        Desired {
+            remotes: self.remotes.peers().clone(),
+            ..self.interfaces(guarded)
+        }
     }
 
-    /// Returns the desired links, without the endpoints of peers. Without a source filter (`guarded` is false) there
-    /// is no VXLAN device, because an open VXLAN port would accept frames from any sender.
+    /// Returns the desired links, without the endpoints of peers. Without a source filter
+    /// (`guarded` is false) there is no VXLAN device, because an open VXLAN port would accept
+    /// frames from any sender.
     #[must_use]
     pub fn interfaces(&self, guarded: bool) -> Desired {
         let vxlan = self.vni.filter(|_| guarded).map(|vni| Vxlan {
@@ -359,11 +417,24 @@ impl DesiredKernel {
             ..Vxlan::new(self.ports.vxlan, vni, MacAddr::vxlan_of(self.me.as_u64()))
         });
         // Only a peer with an IPv6 address can need another interface.
-        let over_ipv6 = self.remotes.peers().iter().filter(|(_, remote)| remote.address.is_ipv6());
-        let remotes = over_ipv6.map(|(id, remote)| (*id, Remote { endpoints: BTreeMap::new(), ..*remote }));
+        let over_ipv6 = self
+            .remotes
+            .peers()
+            .iter()
+            .filter(|(_, remote)| remote.address.is_ipv6());
+        let remotes = over_ipv6.map(|(id, remote)| {
+            (
+                *id,
+                Remote {
+                    endpoints: BTreeMap::new(),
+                    ..*remote
+                },
+            )
+        });
         Desired {
             vxlan,
-            // Enable loopback routing only with the source filter, which keeps containers away from 127.0.0.0/8.
+            // Enable loopback routing only with the source filter, which keeps containers away from
+            // 127.0.0.0/8.
             routes_loopback: guarded && self.local.links.routes_loopback,
             remotes: remotes.collect(),
             inherited: self.inherited.clone(),
@@ -381,9 +452,15 @@ impl DesiredKernel {
         Some(native)
     }
 
-    /// Returns the native routing rules for only the peers in `changed`, before and after the change.
+    /// Returns the native routing rules for only the peers in `changed`, before and after the
+    /// change.
     pub(super) fn native_change(&self, changed: &Changed) -> Option<[NativeRouting; 2]> {
-        let NativeRouting { interface, range, device, .. } = self.native.as_ref()?;
+        let NativeRouting {
+            interface,
+            range,
+            device,
+            ..
+        } = self.native.as_ref()?;
         let mut old = NativeRouting::new(interface.clone(), *range, *device);
         let mut new = old.clone();
         for (id, (before, after)) in &changed.peers {
@@ -395,30 +472,60 @@ impl DesiredKernel {
 
     /// Returns our nftables tables, given the source [`Self::filter`].
     #[must_use]
-    pub fn tables<'a>(&'a self, filter: &'a Filter, shares: Option<ConntrackLimits>) -> Vec<OwnTable<'a>> {
-        tables(&self.local.links.bridge, Some(filter), &self.local.rules, &self.local.enforcement, shares)
+    pub fn tables<'a>(
+        &'a self,
+        filter: &'a Filter,
+        shares: Option<ConntrackLimits>,
+    ) -> Vec<OwnTable<'a>> {
+        tables(
+            &self.local.links.bridge,
+            Some(filter),
+            &self.local.rules,
+            &self.local.enforcement,
+            shares,
+        )
     }
 
-    /// Returns the source filter, which accepts VXLAN only from peers that may send unencrypted frames.
+    /// Returns the source filter, which accepts VXLAN only from peers that may send unencrypted
+    /// frames.
     #[must_use]
     pub fn filter(&self) -> Filter {
-        let Self { ports, listen, vni, .. } = *self;
+        let Self {
+            ports, listen, vni, ..
+        } = *self;
         let mut filter = Filter::new(ports.vxlan);
         filter.mesh_tcp.insert(ports.mesh);
         filter.mesh_udp.extend([ports.mesh, ports.vxlan]);
         filter.sources = weft_fastpath::sources(self.remotes.peers().values(), &self.inherited);
         filter.destination = listen;
-        let Desired { bridge, ranges, addresses, .. } = &self.local.links;
+        let Desired {
+            bridge,
+            ranges,
+            addresses,
+            ..
+        } = &self.local.links;
         let rules = &self.local.rules;
         filter.outbound.exits = rules.subnets.admitted().collect();
         filter.outbound.hidden = rules.is_hidden.then(|| Hidden {
             name_server: rules.local_ports.and_then(|ports| ports.name_server),
             subnets: rules.subnets.routes.keys().copied().collect(),
-            proxied: rules.proxied.iter().map(|port| (port.protocol as u8, port.port)).collect(),
-            serves_containers: rules.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
+            proxied: rules
+                .proxied
+                .iter()
+                .map(|port| (port.protocol as u8, port.port))
+                .collect(),
+            serves_containers: rules
+                .masquerade
+                .as_ref()
+                .is_some_and(|masquerade| masquerade.outward),
             serves_egress: !rules.vips.egress.is_empty(),
         });
-        filter.inbound = Inbound::new(bridge, ranges, addresses, &Vec::from_iter(rules.subnets.approved()));
+        filter.inbound = Inbound::new(
+            bridge,
+            ranges,
+            addresses,
+            &Vec::from_iter(rules.subnets.approved()),
+        );
         filter.inbound.has_subnet_clients = !rules.subnets.clients.is_empty();
         filter.vxlan_port = filter.vxlan_port.filter(|_| vni.is_some());
         filter

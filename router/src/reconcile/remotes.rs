@@ -19,13 +19,20 @@ impl Remotes {
     /// Indexes the peers of the router whose bridge has the MAC address `own`.
     #[must_use]
     pub fn new(peers: BTreeMap<PeerName, Remote>, own: MacAddr) -> Self {
-        let peers: BTreeMap<_, _> =
-            peers.into_iter().map(|(peer, remote)| (RemoteId(peer.as_u64()), remote)).collect();
+        let peers: BTreeMap<_, _> = peers
+            .into_iter()
+            .map(|(peer, remote)| (RemoteId(peer.as_u64()), remote))
+            .collect();
         let entries = Fdb::of(peers.iter().map(|(id, remote)| (*id, remote)), Some(own));
-        Self { own, peers, entries }
+        Self {
+            own,
+            peers,
+            entries,
+        }
     }
 
-    /// Replaces or removes peers, all at once, because an address may move between them. Returns those that differ.
+    /// Replaces or removes peers, all at once, because an address may move between them. Returns
+    /// those that differ.
     pub(super) fn update(&mut self, peers: BTreeMap<PeerName, Option<Remote>>) -> ChangedRemotes {
         let mut changed = ChangedRemotes::new();
         for (peer, after) in peers {
@@ -39,7 +46,10 @@ impl Remotes {
         self.entries.apply(&Fdb::changes_for(&changed, self.own));
         // A host that comes back under a new name shares its flood entry with its former self.
         if changed.values().any(|(before, after)| {
-            before.as_ref().and_then(flood).is_some_and(|to| after.as_ref().and_then(flood) != Some(to))
+            before
+                .as_ref()
+                .and_then(flood)
+                .is_some_and(|to| after.as_ref().and_then(flood) != Some(to))
         }) {
             self.entries.floods = self.peers.values().filter_map(flood).collect();
         }
@@ -58,10 +68,16 @@ impl Remotes {
 
     /// Returns the entries of some peers.
     pub(super) fn entries_of(&self, peers: &[RemoteId]) -> Fdb {
-        Fdb::of(peers.iter().filter_map(|id| Some((*id, self.peers.get(id)?))), Some(self.own))
+        Fdb::of(
+            peers
+                .iter()
+                .filter_map(|id| Some((*id, self.peers.get(id)?))),
+            Some(self.own),
+        )
     }
 
-    /// Whether a VXLAN device needs an entry from `mac` to `vtep`. The flood entries have the all-zero address.
+    /// Whether a VXLAN device needs an entry from `mac` to `vtep`. The flood entries have the
+    /// all-zero address.
     pub(super) fn needs_vtep(&self, mac: MacAddr, vtep: IpAddr) -> bool {
         let wanted = if mac == MacAddr::ZERO {
             self.entries.floods.range(SocketAddr::new(vtep, 0)..).next()
@@ -74,5 +90,7 @@ impl Remotes {
 
 /// Returns the VTEP in a peer's flood entry, if it has one.
 fn flood(remote: &Remote) -> Option<SocketAddr> {
-    remote.socket().filter(|_| remote.is_flooded_by(Uplink::Fastpath))
+    remote
+        .socket()
+        .filter(|_| remote.is_flooded_by(Uplink::Fastpath))
 }

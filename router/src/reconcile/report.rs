@@ -10,8 +10,8 @@ use weft_fastpath::drops::Dropped;
 use super::KernelStatus;
 use crate::api::CallId;
 
-/// A diagnostic request that the reconciler completes with information about the host. The control plane has already
-/// filled in its own results.
+/// A diagnostic request that the reconciler completes with information about the host. The control
+/// plane has already filled in its own results.
 #[derive(Clone, Debug)]
 pub enum Inspection {
     /// Append the host checks to these `weft doctor` lines.

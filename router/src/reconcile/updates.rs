@@ -1,4 +1,5 @@
-//! Updates of the desired kernel state by generation, and the status of the last generation applied.
+//! Updates of the desired kernel state by generation, and the status of the last generation
+//! applied.
 //!
 //! ```text
 //!  containers, policies, peers ──► UpdateTracker ──► KernelUpdate ──► reconciler (`io/reconciler.rs`)
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use weft_api::{ApiError, Finding, Problem, Response};
 use weft_fastpath::vip::{DesiredVips, Nics};
 use weft_fastpath::{
-    AttachedLink, Component, Enforcement, MacAddr, Nic, PortId, Problems, Remote, SecondaryInterfaces,
+    AttachedLink, Component, Enforcement, MacAddr, Nic, PortId, Problems, Remote,
+    SecondaryInterfaces,
 };
 use weft_gossip::PeerName;
 
@@ -35,10 +37,11 @@ pub struct KernelUpdate {
     pub vips: Option<Box<DesiredVips>>,
     /// The peers that have changed; `None` for one that is gone.
     pub remotes: BTreeMap<PeerName, Option<Remote>>,
-    /// Container links to remove. Unknown links are never removed implicitly, because the state may have been lost
-    /// while their containers keep running.
+    /// Container links to remove. Unknown links are never removed implicitly, because the state may
+    /// have been lost while their containers keep running.
     pub gone: BTreeSet<PortId>,
-    /// Addresses for which local containers may have cached the wrong MAC address, each with the right one.
+    /// Addresses for which local containers may have cached the wrong MAC address, each with the
+    /// right one.
     pub neighbours: BTreeMap<IpAddr, MacAddr>,
 }
 
@@ -49,7 +52,8 @@ pub struct KernelStatus {
     pub applied: u64,
     /// The problems of the components that are not in the desired state.
     pub problems: Problems,
-    /// The hash of the applied policies that the kernel enforces; `None` if they are unknown, or the kernel rejected them.
+    /// The hash of the applied policies that the kernel enforces; `None` if they are unknown, or
+    /// the kernel rejected them.
     pub policy_hash: Option<u64>,
     /// Whether the VXLAN device is set up.
     pub has_vxlan: bool,
@@ -65,19 +69,28 @@ pub struct KernelStatus {
     pub underlay: Option<Vec<weft_fastpath::UnderlayAddress>>,
     /// How the host reaches each subnet that it announces.
     pub reach: BTreeMap<ipnet::IpNet, weft_fastpath::Reach>,
-    /// All container links in the kernel; `None` if the reconciler did not list them for this status.
+    /// All container links in the kernel; `None` if the reconciler did not list them for this
+    /// status.
     pub links: Option<Vec<AttachedLink>>,
 }
 
 impl KernelStatus {
-    /// Returns the lines for `weft doctor` and `weft status`. Bridge, policies and native routing are reported
-    /// elsewhere.
+    /// Returns the lines for `weft doctor` and `weft status`. Bridge, policies and native routing
+    /// are reported elsewhere.
     pub(crate) fn lines(&self) -> Vec<Finding> {
         let mut lines = Vec::new();
         if self.has_vxlan {
-            lines.push(Finding::passed("fastpath", "VXLAN and its source filter are set up"));
+            lines.push(Finding::passed(
+                "fastpath",
+                "VXLAN and its source filter are set up",
+            ));
         }
-        let is_listed = |part| !matches!(part, Component::Bridge | Component::Policies | Component::Native);
+        let is_listed = |part| {
+            !matches!(
+                part,
+                Component::Bridge | Component::Policies | Component::Native
+            )
+        };
         let problems = self.problems.iter().filter(|(part, _)| is_listed(*part));
         lines.extend(problems.map(|(_, problem)| Finding::from(problem.clone())));
         lines
@@ -85,17 +98,24 @@ impl KernelStatus {
 
     /// Returns whether a component is in the desired state, or the message of its first problem.
     pub(crate) fn check(&self, part: Component) -> Result<(), String> {
-        self.problems.of(part).map_or(Ok(()), |problem| Err(problem.message.clone()))
+        self.problems
+            .of(part)
+            .map_or(Ok(()), |problem| Err(problem.message.clone()))
     }
 
     /// Returns whether VXLAN works, or why not; `None` if it is disabled or could not be tried.
     pub(crate) fn fastpath(&self) -> Option<Result<(), String>> {
-        self.check(Component::Fastpath).map(|()| self.has_vxlan.then_some(())).transpose()
+        self.check(Component::Fastpath)
+            .map(|()| self.has_vxlan.then_some(()))
+            .transpose()
     }
 
-    /// Returns the NIC for native routing, or why there is none; `None` if it is disabled or could not be tried.
+    /// Returns the NIC for native routing, or why there is none; `None` if it is disabled or could
+    /// not be tried.
     pub(crate) fn native(&self) -> Option<Result<Nic, String>> {
-        self.check(Component::Native).map(|()| self.nic.clone()).transpose()
+        self.check(Component::Native)
+            .map(|()| self.nic.clone())
+            .transpose()
     }
 }
 
@@ -109,24 +129,31 @@ pub(crate) enum Pending {
 }
 
 impl Pending {
-    /// Builds the reply from the kernel status. Replies to policy changes include the warnings from `caveats`.
-    fn answer(self, status: &KernelStatus, caveats: impl Fn() -> Vec<String>) -> Result<Response, ApiError> {
+    /// Builds the reply from the kernel status. Replies to policy changes include the warnings from
+    /// `caveats`.
+    fn answer(
+        self,
+        status: &KernelStatus,
+        caveats: impl Fn() -> Vec<String>,
+    ) -> Result<Response, ApiError> {
         match (self, status.check(Component::Policies)) {
             (Self::Answer(answer), _) => answer,
             (Self::Policies(mut response), Ok(())) => {
-                if let Response::Done(messages) | Response::Written { messages, .. } = &mut response {
+                if let Response::Done(messages) | Response::Written { messages, .. } = &mut response
+                {
                     messages.extend(caveats());
                 }
                 Ok(response)
             }
-            (_, Err(why)) => {
-                Err(ApiError::failed(format!("the policies were saved, but are not in force: {why}")))
-            }
+            (_, Err(why)) => Err(ApiError::failed(format!(
+                "the policies were saved, but are not in force: {why}"
+            ))),
         }
     }
 }
 
-/// Accumulates the next update, holds the calls that wait for a generation, and keeps the last status.
+/// Accumulates the next update, holds the calls that wait for a generation, and keeps the last
+/// status.
 #[derive(Debug, Default)]
 pub(crate) struct UpdateTracker {
     /// The generation of the last update sent.
@@ -176,7 +203,8 @@ impl UpdateTracker {
         self.change_host();
     }
 
-    /// Forces an update with this host's links and rules, and holds a call until the reconciler has applied it.
+    /// Forces an update with this host's links and rules, and holds a call until the reconciler has
+    /// applied it.
     pub(crate) fn answer_when_applied(&mut self, call: CallId, answer: Pending) {
         self.waiting.push((self.sent + 1, call, answer));
         self.change_host();
@@ -203,7 +231,9 @@ impl UpdateTracker {
             // The reconciler must compare the new host with the last one, not with a part of it.
             self.next.enforcement = None;
             self.next.vips = None;
-        } else if self.next.enforcement.is_none() && self.next.vips.is_none() && self.next.remotes.is_empty()
+        } else if self.next.enforcement.is_none()
+            && self.next.vips.is_none()
+            && self.next.remotes.is_empty()
         {
             return None;
         }
@@ -217,23 +247,38 @@ impl UpdateTracker {
     }
 
     /// Stores a new status. Returns the replies to the calls whose generation is now applied.
-    pub(crate) fn applied(&mut self, status: KernelStatus, caveats: impl Fn() -> Vec<String>) -> Vec<Reply> {
+    pub(crate) fn applied(
+        &mut self,
+        status: KernelStatus,
+        caveats: impl Fn() -> Vec<String>,
+    ) -> Vec<Reply> {
         self.log_new_problems(&status);
-        let due = self.waiting.extract_if(.., |(generation, ..)| *generation <= status.applied);
-        let answers = due.map(|(_, call, pending)| (call, pending.answer(&status, &caveats))).collect();
+        let due = self
+            .waiting
+            .extract_if(.., |(generation, ..)| *generation <= status.applied);
+        let answers = due
+            .map(|(_, call, pending)| (call, pending.answer(&status, &caveats)))
+            .collect();
         self.status = Some(status);
         answers
     }
 
     fn log_new_problems(&self, status: &KernelStatus) {
-        for (_, problem) in status.problems.iter().filter(|(_, problem)| !self.knows(problem)) {
+        for (_, problem) in status
+            .problems
+            .iter()
+            .filter(|(_, problem)| !self.knows(problem))
+        {
             tracing::warn!(code = %problem.code, remedy = %problem.remedy, "{}", problem.message);
         }
     }
 
     /// Whether the last status had this problem.
     pub(crate) fn knows(&self, problem: &Problem) -> bool {
-        self.status.iter().flat_map(|status| status.problems.iter()).any(|(_, known)| known == problem)
+        self.status
+            .iter()
+            .flat_map(|status| status.problems.iter())
+            .any(|(_, known)| known == problem)
     }
 
     /// Returns the hash of the applied policies that the kernel enforces.
@@ -246,7 +291,8 @@ impl UpdateTracker {
         self.status.as_ref()
     }
 
-    /// Returns whether a component is in the desired state, or the reason it is not; `None` before the first status.
+    /// Returns whether a component is in the desired state, or the reason it is not; `None` before
+    /// the first status.
     pub(crate) fn check(&self, part: Component) -> Option<Result<(), String>> {
         Some(self.status.as_ref()?.check(part))
     }

@@ -1,4 +1,5 @@
-//! Decides which announcements this router follows. Every router decides for itself, and trusts no announcer.
+//! Decides which announcements this router follows. Every router decides for itself, and trusts no
+//! announcer.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,19 +7,31 @@ use ipnet::IpNet;
 
 /// The most subnets of one router.
 pub(super) const LIMIT: usize = 64;
-/// The shortest prefixes. With them and [`LIMIT`], a router cannot assemble a default route from pieces.
+/// The shortest prefixes. With them and [`LIMIT`], a router cannot assemble a default route from
+/// pieces.
 const SHORTEST_V4: u8 = 8;
 const SHORTEST_V6: u8 = 16;
-/// The networks that are never routed: unspecified, loopback, link-local, multicast and reserved addresses.
-const SPECIAL: [IpNet; 7] =
-    [v4(0, 0, 8), v4(127, 0, 8), v4(169, 254, 16), v4(224, 0, 3), v6(0, 16), v6(0xfe80, 10), v6(0xff00, 8)];
+/// The networks that are never routed: unspecified, loopback, link-local, multicast and reserved
+/// addresses.
+const SPECIAL: [IpNet; 7] = [
+    v4(0, 0, 8),
+    v4(127, 0, 8),
+    v4(169, 254, 16),
+    v4(224, 0, 3),
+    v6(0, 16),
+    v6(0xfe80, 10),
+    v6(0xff00, 8),
+];
 
 const fn v4(first: u8, second: u8, length: u8) -> IpNet {
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(first, second, 0, 0)), length)
 }
 
 const fn v6(first: u16, length: u8) -> IpNet {
-    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0)), length)
+    IpNet::new_assert(
+        IpAddr::V6(Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, 0)),
+        length,
+    )
 }
 
 /// Why an announcement is not followed.
@@ -45,13 +58,22 @@ pub(super) enum Objection {
 /// Checks a subnet against the container `ranges`.
 pub(super) fn check(subnet: IpNet, ranges: &[IpNet]) -> Result<(), Objection> {
     let overlaps = |other: &&IpNet| subnet.contains(*other) || other.contains(&subnet);
-    if subnet.prefix_len() < if subnet.addr().is_ipv4() { SHORTEST_V4 } else { SHORTEST_V6 } {
+    if subnet.prefix_len()
+        < if subnet.addr().is_ipv4() {
+            SHORTEST_V4
+        } else {
+            SHORTEST_V6
+        }
+    {
         Err(Objection::TooWide)
     } else if let Some(special) = SPECIAL.iter().find(overlaps) {
         Err(Objection::Special(*special))
     } else if let Some(range) = ranges.iter().find(overlaps) {
         Err(Objection::Range(*range))
-    } else if ranges.iter().all(|range| range.addr().is_ipv4() != subnet.addr().is_ipv4()) {
+    } else if ranges
+        .iter()
+        .all(|range| range.addr().is_ipv4() != subnet.addr().is_ipv4())
+    {
         Err(Objection::OtherVersion)
     } else {
         Ok(())
@@ -71,11 +93,18 @@ mod tests {
             ("0.0.0.0/0", Err(Objection::TooWide)),
             ("128.0.0.0/2", Err(Objection::TooWide)),
             ("2000::/3", Err(Objection::TooWide)),
-            ("169.254.169.254/32", Err(Objection::Special(v4(169, 254, 16)))),
+            (
+                "169.254.169.254/32",
+                Err(Objection::Special(v4(169, 254, 16))),
+            ),
             ("10.0.0.0/8", Err(Objection::Range(range))),
             ("10.33.0.9/32", Err(Objection::Range(range))),
         ] {
-            assert_eq!(check(subnet.parse().unwrap(), &[range]), verdict, "{subnet}");
+            assert_eq!(
+                check(subnet.parse().unwrap(), &[range]),
+                verdict,
+                "{subnet}"
+            );
         }
     }
 }

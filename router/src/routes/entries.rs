@@ -19,7 +19,9 @@ pub fn id_of(subnet: IpNet) -> SubnetId {
 
 /// Returns the subnet with this ID; `None` if the length is impossible or host bits are set.
 pub(super) fn subnet_of((address, length): SubnetId) -> Option<IpNet> {
-    IpNet::new(address, length).ok().filter(|subnet| subnet.network() == address)
+    IpNet::new(address, length)
+        .ok()
+        .filter(|subnet| subnet.network() == address)
 }
 
 /// A record entry: its router forwards packets to this subnet.
@@ -65,8 +67,8 @@ impl RecordEntry for RouteApproval {
 
 weft_gossip::empty_schema!(RouteApproval);
 
-/// A cluster entry: this router's announcement of this subnet is void, even if it is an admin or is gone. The tombstone
-/// of an approval could not say that, because it does not outlast a renewal.
+/// A cluster entry: this router's announcement of this subnet is void, even if it is an admin or is
+/// gone. The tombstone of an approval could not say that, because it does not outlast a renewal.
 #[derive(Debug)]
 pub struct RouteWithdrawal;
 

@@ -1,4 +1,5 @@
-//! What a router remembers about routed subnets, so that one without an announcer does not take the default route.
+//! What a router remembers about routed subnets, so that one without an announcer does not take the
+//! default route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,7 +10,8 @@ use weft_gossip::{PeerName, Record};
 /// The part of the subnet routes that is kept on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SavedRoutes {
-    /// The subnets that were admitted and not withdrawn since, each with the announcer that was last in use.
+    /// The subnets that were admitted and not withdrawn since, each with the announcer that was
+    /// last in use.
     pub(crate) known: BTreeMap<IpNet, Announcer>,
     /// The subnets of this host for which it has had a route other than the default route.
     pub(crate) linked: BTreeSet<IpNet>,
@@ -23,7 +25,8 @@ pub struct SavedRoutes {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Announcer {
     pub(crate) peer: PeerName,
-    /// An incarnation that had the announcement. After a crash, the saved record may be older, and withdraws nothing.
+    /// An incarnation that had the announcement. After a crash, the saved record may be older, and
+    /// withdraws nothing.
     pub(crate) incarnation: u64,
     pub(crate) nickname: String,
     pub(crate) site: String,

@@ -20,18 +20,30 @@ const REPAIR: &str = "check the cable and the address of that NIC, or add a rout
 impl Routes {
     pub(crate) fn problems(&self, network: &Network, containers: &Containers) -> Vec<Problem> {
         let known = || self.saved.known.iter();
-        let unreachable = known().filter_map(|(subnet, last)| self.unreachable(*subnet, last, network));
+        let unreachable =
+            known().filter_map(|(subnet, last)| self.unreachable(*subnet, last, network));
         let conflicts = known().filter_map(|(subnet, used)| self.conflict(*subnet, used, network));
         let mut refused = self.refused.clone();
         for (subnet, used) in known() {
-            let others = self.admitted.get(subnet).into_iter().flatten().filter(|peer| **peer != used.peer);
+            let others = self
+                .admitted
+                .get(subnet)
+                .into_iter()
+                .flatten()
+                .filter(|peer| **peer != used.peer);
             let cut_off = others.filter(|peer| self.reach(**peer, subnet) == Some(Reach::CutOff));
             refused.extend(cut_off.map(|peer| (*peer, *subnet, Objection::CutOff)));
         }
         refused.sort_by_key(|(peer, ..)| *peer != self.settings.me);
-        let refused = refused.into_iter().map(|(peer, subnet, why)| self.refusal(peer, subnet, why, network));
+        let refused = refused
+            .into_iter()
+            .map(|(peer, subnet, why)| self.refusal(peer, subnet, why, network));
         unreachable
-            .chain(containers.connected().filter_map(|container| self.unrouted(container)))
+            .chain(
+                containers
+                    .connected()
+                    .filter_map(|container| self.unrouted(container)),
+            )
             .take(REPORT_LIMIT)
             .chain(conflicts.take(REPORT_LIMIT))
             .chain(refused.take(REPORT_LIMIT))
@@ -39,16 +51,27 @@ impl Routes {
     }
 
     fn unreachable(&self, subnet: IpNet, last: &Announcer, network: &Network) -> Option<Problem> {
-        let Announcer { peer, nickname, site, .. } = last;
+        let Announcer {
+            peer,
+            nickname,
+            site,
+            ..
+        } = last;
         let replace = format!("let a host of site {site} announce it");
         let (reason, remedy) = if !self.is_admitted(*peer, &subnet) {
             ("is gone, or no longer approved", replace)
         } else if Distance::to(*peer, network).is_down && self.starting_until.is_none() {
             ("does not answer", format!("start its router, or {replace}"))
         } else if self.reach(*peer, &subnet) == Some(Reach::CutOff) {
-            ("has no working route there", format!("on {nickname}, {REPAIR}"))
+            (
+                "has no working route there",
+                format!("on {nickname}, {REPAIR}"),
+            )
         } else if self.plan.routes.get(&subnet) == Some(&NextHop::Nowhere) {
-            ("has no address on the bridge", format!("read `weft status` on {nickname}"))
+            (
+                "has no address on the bridge",
+                format!("read `weft status` on {nickname}"),
+            )
         } else {
             return None;
         };
@@ -57,19 +80,25 @@ impl Routes {
             subnet,
             format!("the route to {subnet} drops its packets: its announcer {nickname} {reason}"),
             format!(
-                "{remedy}; to send them unencrypted by the default route, run `weft route {subnet} {peer} --remove` on an admin"
+                "{remedy}; to send them unencrypted by the default route, run `weft route {subnet} \
+                 {peer} --remove` on an admin"
             ),
         ))
     }
 
-    /// Reports a namespace that was attached before the first route. The router may not be able to enter it again.
+    /// Reports a namespace that was attached before the first route. The router may not be able to
+    /// enter it again.
     fn unrouted(&self, container: &Attachment) -> Option<Problem> {
-        if self.plan.routes.is_empty() || !container.lacks_default_route() || container.has_lost_gateway {
+        if self.plan.routes.is_empty()
+            || !container.lacks_default_route()
+            || container.has_lost_gateway
+        {
             return None;
         }
         let name = container.name();
-        let text =
-            format!("{name} has no default route through this host, so it cannot use the subnet routes");
+        let text = format!(
+            "{name} has no default route through this host, so it cannot use the subnet routes"
+        );
         let remedy = Remedy::new("attach it again; it keeps its addresses")
             .with(container.attach_command(&self.settings)?);
         Some(Problem::warning(Code::RouteUnreachable, name, text, remedy))
@@ -77,24 +106,38 @@ impl Routes {
 
     fn conflict(&self, subnet: IpNet, used: &Announcer, network: &Network) -> Option<Problem> {
         let mesh = &network.mesh;
-        let mut others: BTreeSet<&str> =
-            self.announcers(&subnet, mesh).map(|record| record.site.as_str()).collect();
+        let mut others: BTreeSet<&str> = self
+            .announcers(&subnet, mesh)
+            .map(|record| record.site.as_str())
+            .collect();
         let site = used.site.as_str();
         others.remove(site);
         let text = if let Some(other) = others.first() {
-            format!("the sites {site} and {other} both use {subnet}; this host routes it only to {site}")
+            format!(
+                "the sites {site} and {other} both use {subnet}; this host routes it only to {site}"
+            )
         } else if site != mesh.own_record().site {
-            let neighbour = self.plan.neighbours.iter().find(|address| subnet.contains(*address))?;
+            let neighbour = self
+                .plan
+                .neighbours
+                .iter()
+                .find(|address| subnet.contains(*address))?;
             format!("site {site} announces {subnet}, which covers {neighbour} in this site")
         } else {
             return None;
         };
-        let remedy =
-            "renumber one of the networks, or announce only the parts that differ in `routed-subnets`";
+        let remedy = "renumber one of the networks, or announce only the parts that differ in \
+                      `routed-subnets`";
         Some(Problem::warning(Code::RouteConflict, subnet, text, remedy))
     }
 
-    fn refusal(&self, peer: PeerName, subnet: IpNet, objection: Objection, network: &Network) -> Problem {
+    fn refusal(
+        &self,
+        peer: PeerName,
+        subnet: IpNet,
+        objection: Objection,
+        network: &Network,
+    ) -> Problem {
         let name = network.nickname(peer);
         let setting = match peer == self.settings.me {
             true => self.settings.host.setting("routed-subnets"),
@@ -103,14 +146,20 @@ impl Routes {
         let remedy = match objection {
             Objection::Unapproved | Objection::Withdrawn => {
                 format!(
-                    "if {name} should get the traffic for this subnet, run `weft route {subnet} {peer}` on an admin"
+                    "if {name} should get the traffic for this subnet, run `weft route {subnet} \
+                     {peer}` on an admin"
                 )
             }
             Objection::CutOff => format!("on {name}, {REPAIR}"),
             Objection::OtherVersion => {
-                format!("give containers such addresses, or remove the subnet from {setting} on {name}")
+                format!(
+                    "give containers such addresses, or remove the subnet from {setting} on {name}"
+                )
             }
-            Objection::TooWide | Objection::Special(_) | Objection::Range(_) | Objection::TooMany => {
+            Objection::TooWide
+            | Objection::Special(_)
+            | Objection::Range(_)
+            | Objection::TooMany => {
                 format!("list only the subnets of the machines themselves in {setting} on {name}")
             }
         };

@@ -20,14 +20,20 @@ impl Overview<'_> {
         };
         if let IpamState::Waiting(obstacle) = allocator.state() {
             let (code, advice) = self.waiting_remedy(&obstacle);
-            let text = format!("no address can be allocated yet: {}", self.waiting_reason(&obstacle));
+            let text = format!(
+                "no address can be allocated yet: {}",
+                self.waiting_reason(&obstacle)
+            );
             return Finding::error(code, range, text, advice);
         }
         let status = allocator.status();
         if status.free > 0 {
             let text = match status.owners.is_empty() {
                 true => format!("{range} is divided among the peers at the first allocation"),
-                false => format!("{} of the {} addresses of this host are in use", status.used, status.owned),
+                false => format!(
+                    "{} of the {} addresses of this host are in use",
+                    status.used, status.owned
+                ),
             };
             return Finding::passed("addresses", text);
         }
@@ -35,9 +41,14 @@ impl Overview<'_> {
             Some(_) => "new containers",
             None => "this host's bridge and new containers",
         };
-        if status.unowned > 0 || allocator.is_inheriting() || !self.silent_owners(allocator).is_empty() {
-            let text = format!("no reachable host has a free address of {range}: {victims} get none");
-            let advice = "make the addresses of the missing hosts usable again, or detach containers that are not needed";
+        if status.unowned > 0
+            || allocator.is_inheriting()
+            || !self.silent_owners(allocator).is_empty()
+        {
+            let text =
+                format!("no reachable host has a free address of {range}: {victims} get none");
+            let advice = "make the addresses of the missing hosts usable again, or detach \
+                          containers that are not needed";
             return Finding::error(Code::RangeFull, range, text, advice);
         }
         let setting = self.settings.host.setting("range");
@@ -56,10 +67,11 @@ impl Overview<'_> {
             Obstacle::NoQuorum { .. } | Obstacle::Undecided => {
                 joining::waiting_reason(mesh, obstacle.to_string())
             }
-            Obstacle::NoRing | Obstacle::PeerHasNoRing(_) => joining::first_silent(mesh).map_or_else(
-                || obstacle.to_string(),
-                |silent| format!("{obstacle} ({silent} does not answer)"),
-            ),
+            Obstacle::NoRing | Obstacle::PeerHasNoRing(_) => joining::first_silent(mesh)
+                .map_or_else(
+                    || obstacle.to_string(),
+                    |silent| format!("{obstacle} ({silent} does not answer)"),
+                ),
             Obstacle::AwaitsRing(_) | Obstacle::AwaitsTargets { .. } => obstacle.to_string(),
         };
         match self.other_range() {
@@ -78,52 +90,78 @@ impl Overview<'_> {
             Obstacle::NoRing
             | Obstacle::PeerHasNoRing(_)
             | Obstacle::AwaitsRing(_)
-            | Obstacle::AwaitsTargets { .. } => format!("{reason}; {}", self.waiting_remedy(obstacle).1),
+            | Obstacle::AwaitsTargets { .. } => {
+                format!("{reason}; {}", self.waiting_remedy(obstacle).1)
+            }
         }
     }
 
-    /// Returns the code and the advice for a router without a ring. Going on without the missing peers founds a second
-    /// cluster, so that is never a command.
+    /// Returns the code and the advice for a router without a ring. Going on without the missing
+    /// peers founds a second cluster, so that is never a command.
     fn waiting_remedy(&self, obstacle: &Obstacle) -> (Code, String) {
         let (code, advice) = match obstacle {
-            Obstacle::NoRing | Obstacle::PeerHasNoRing(_) => (Code::NoRing, self.network.founding_advice()),
+            Obstacle::NoRing | Obstacle::PeerHasNoRing(_) => {
+                (Code::NoRing, self.network.founding_advice())
+            }
             Obstacle::AwaitsRing(peer) => (
                 Code::NoRing,
-                format!("if this lasts, connect this host to {peer}, or to another member of the cluster"),
+                format!(
+                    "if this lasts, connect this host to {peer}, or to another member of the \
+                     cluster"
+                ),
             ),
-            Obstacle::AwaitsTargets { router, nickname, .. } if *router != self.settings.me => {
-                (Code::NoQuorum, format!("connect {nickname} to its peers; see the status of {nickname}"))
-            }
-            Obstacle::AwaitsTargets { nickname, targets, .. } => {
-                let words = ["peer", "forget"].into_iter().chain(targets.iter().map(String::as_str));
+            Obstacle::AwaitsTargets {
+                router, nickname, ..
+            } if *router != self.settings.me => (
+                Code::NoQuorum,
+                format!("connect {nickname} to its peers; see the status of {nickname}"),
+            ),
+            Obstacle::AwaitsTargets {
+                nickname, targets, ..
+            } => {
+                let words = ["peer", "forget"]
+                    .into_iter()
+                    .chain(targets.iter().map(String::as_str));
                 let forget = self.settings.host.weft(words);
                 let advice = format!(
-                    "connect {nickname} to its peers; only to bootstrap a separate cluster, which can never join an existing one, run `{forget}` on {nickname}"
+                    "connect {nickname} to its peers; only to bootstrap a separate cluster, which \
+                     can never join an existing one, run `{forget}` on {nickname}"
                 );
                 (Code::NoQuorum, advice)
             }
             Obstacle::NoQuorum { .. } | Obstacle::Undecided => (
                 Code::NoQuorum,
-                "start the missing peers and connect them, or drop those that will never come".to_owned(),
+                "start the missing peers and connect them, or drop those that will never come"
+                    .to_owned(),
             ),
         };
         // That peer may have the cluster, so nothing else is suggested.
         let same_range = |(peer, range)| {
-            format!("give {} the value that {peer} has, {range}", self.settings.host.setting("range"))
+            format!(
+                "give {} the value that {peer} has, {range}",
+                self.settings.host.setting("range")
+            )
         };
         (code, self.other_range().map_or(advice, same_range))
     }
 
     /// Names a peer that IPAM ignores, and its range.
     fn other_range(&self) -> Option<(String, ipnet::Ipv4Net)> {
-        self.allocator?.other_ranges().next().map(|(peer, range)| (self.network.nickname(peer), range))
+        self.allocator?
+            .other_ranges()
+            .next()
+            .map(|(peer, range)| (self.network.nickname(peer), range))
     }
 
     /// Reports the parts of the range that no reachable router can allocate from.
     pub(super) fn unusable_addresses(&self) -> impl Iterator<Item = Problem> {
         let allocator = self.allocator.filter(|_| !self.network.is_catching_up());
         let problems = allocator.into_iter().flat_map(|allocator| {
-            [self.unowned(allocator), self.uninherited(allocator), self.held_by_silent_owners(allocator)]
+            [
+                self.unowned(allocator),
+                self.uninherited(allocator),
+                self.held_by_silent_owners(allocator),
+            ]
         });
         problems.flatten()
     }
@@ -134,11 +172,17 @@ impl Overview<'_> {
         let host = &self.settings.host;
         allocator.cluster()?;
         let mut owners = allocator.owners();
-        let gap = Span::from(range).size().saturating_sub(owners.values().sum());
+        let gap = Span::from(range)
+            .size()
+            .saturating_sub(owners.values().sum());
         owners.retain(|owner, _| {
             *owner != self.settings.me
                 && self.network.mesh.record(*owner).is_none()
-                && self.network.mesh.suspended().all(|record| record.name != *owner)
+                && self
+                    .network
+                    .mesh
+                    .suspended()
+                    .all(|record| record.name != *owner)
                 && !allocator.has_departed(*owner)
         });
         if owners.is_empty() {
@@ -146,9 +190,12 @@ impl Overview<'_> {
             let found = host.weft(["found"]);
             let advice = match joining::first_silent(&self.network.mesh) {
                 Some(silent) => format!("connect this host to {silent}, which may know the owner"),
-                None => format!("start the missing routers; only if they are gone for good, run `{found}`"),
+                None => format!(
+                    "start the missing routers; only if they are gone for good, run `{found}`"
+                ),
             };
-            return (gap > 0).then(|| Problem::warning(Code::AddressesUnowned, range, text, advice));
+            return (gap > 0)
+                .then(|| Problem::warning(Code::AddressesUnowned, range, text, advice));
         }
         let names = self.names(owners.keys());
         let text = format!(
@@ -157,32 +204,41 @@ impl Overview<'_> {
         );
         let mut remedy = Remedy::new("check this host's network, and start the missing routers");
         if self.electorate().is_majority_reachable() {
-            remedy =
-                Remedy::new("start the missing routers; or remove them, but only if they are gone for good");
-            remedy
-                .commands
-                .extend(owners.keys().map(|owner| host.weft(["peer", "remove", &owner.to_string()])));
+            remedy = Remedy::new(
+                "start the missing routers; or remove them, but only if they are gone for good",
+            );
+            remedy.commands.extend(
+                owners
+                    .keys()
+                    .map(|owner| host.weft(["peer", "remove", &owner.to_string()])),
+            );
         }
         Some(Problem::warning(Code::AddressesUnowned, names, text, remedy).about(owners.keys()))
     }
 
-    /// Reports addresses of departed routers that their heir has not claimed, or that a router has not acknowledged.
-    /// A reachable router does neither until it has saved its state.
+    /// Reports addresses of departed routers that their heir has not claimed, or that a router has
+    /// not acknowledged. A reachable router does neither until it has saved its state.
     fn uninherited(&self, allocator: &Allocator) -> Option<Problem> {
         let mesh = &self.network.mesh;
         let (mut count, mut awaited) = allocator.pending();
-        let silent: BTreeSet<PeerName> =
-            awaited.iter().copied().filter(|peer| !mesh.reaches(*peer)).collect();
+        let silent: BTreeSet<PeerName> = awaited
+            .iter()
+            .copied()
+            .filter(|peer| !mesh.reaches(*peer))
+            .collect();
         if !silent.is_empty() {
             let names = self.names(&silent);
             let text = format!(
-                "{count} addresses of removed hosts stay unused, because {names} may have received some"
+                "{count} addresses of removed hosts stay unused, because {names} may have received \
+                 some"
             );
             return Some(self.stranded(&silent, text));
         }
         let owners = allocator.owners();
         for (departed, heir) in mesh.departed() {
-            let Some(owned) = owners.get(&departed) else { continue };
+            let Some(owned) = owners.get(&departed) else {
+                continue;
+            };
             count += owned;
             awaited.extend(Some(heir).filter(|heir| mesh.record(*heir).is_some()));
         }
@@ -191,7 +247,8 @@ impl Overview<'_> {
         }
         let names = self.names(&awaited);
         let text = format!(
-            "{count} addresses of removed hosts stay unused, because {names} has not saved their new owner"
+            "{count} addresses of removed hosts stay unused, because {names} has not saved their \
+             new owner"
         );
         let advice = format!("solve the problems of {names}, such as a full or read-only disk");
         Some(Problem::warning(Code::AddressesStranded, names, text, advice).about(awaited))
@@ -208,10 +265,17 @@ impl Overview<'_> {
             .map(|(_, count)| count)
             .sum();
         // A single unreachable host has a problem of its own, which says enough.
-        let in_site = silent.iter().filter(|peer| !self.network.is_in_other_site(**peer)).count();
+        let in_site = silent
+            .iter()
+            .filter(|peer| !self.network.is_in_other_site(**peer))
+            .count();
         let is_most = count * 2 >= Span::from(range).size() && in_site > 1;
-        (is_most || count > 0 && allocator.status().free == 0)
-            .then(|| self.stranded(&silent, format!("unreachable hosts own {count} addresses of {range}")))
+        (is_most || count > 0 && allocator.status().free == 0).then(|| {
+            self.stranded(
+                &silent,
+                format!("unreachable hosts own {count} addresses of {range}"),
+            )
+        })
     }
 
     pub(super) fn silent_owners(&self, allocator: &Allocator) -> BTreeSet<PeerName> {
@@ -223,8 +287,8 @@ impl Overview<'_> {
         allocator.owners().into_keys().filter(is_silent).collect()
     }
 
-    /// Returns a problem about addresses that wait for unreachable peers. The problem about those peers knows whether
-    /// they can be removed, and has the command.
+    /// Returns a problem about addresses that wait for unreachable peers. The problem about those
+    /// peers knows whether they can be removed, and has the command.
     fn stranded(&self, silent: &BTreeSet<PeerName>, text: String) -> Problem {
         let names = self.names(silent);
         let advice = format!("this ends with the problem about {names} above");
@@ -232,7 +296,10 @@ impl Overview<'_> {
     }
 
     fn names<'a>(&self, peers: impl IntoIterator<Item = &'a PeerName>) -> String {
-        let names: Vec<String> = peers.into_iter().map(|peer| self.network.nickname(*peer)).collect();
+        let names: Vec<String> = peers
+            .into_iter()
+            .map(|peer| self.network.nickname(*peer))
+            .collect();
         let (named, more) = names.split_at(names.len().min(NAMED));
         match more.len() {
             0 => named.join(", "),

@@ -1,7 +1,7 @@
 //! The counters of `/metrics` and `weft report`: their names, labels and help texts.
 //!
-//! Names omit the prefix `weft_` and the suffix `_total`, which the encoder adds. All counters reset to zero when the
-//! router restarts. The gauges are in `io/http/metrics.rs`.
+//! Names omit the prefix `weft_` and the suffix `_total`, which the encoder adds. All counters
+//! reset to zero when the router restarts. The gauges are in `io/http/metrics.rs`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -25,18 +25,22 @@ pub(crate) struct Observations {
     pub(crate) drops: ReportedDrops,
     /// When any peer was last heard from.
     pub(crate) last_contact: Option<Instant>,
-    /// The latest counters of the data plane. `counting` holds the API calls that are waiting for fresh counters.
+    /// The latest counters of the data plane. `counting` holds the API calls that are waiting for
+    /// fresh counters.
     pub(crate) data: dataplane::Counters,
     pub(crate) counting: Vec<(CallId, Document)>,
     /// The number of times this router has started.
     pub(crate) incarnation: u64,
-    /// Whether the DNS server is listening, or why not; `None` before its first attempt and with `--no-dns`.
+    /// Whether the DNS server is listening, or why not; `None` before its first attempt and with
+    /// `--no-dns`.
     pub(crate) name_server: Option<Result<(), nix::errno::Errno>>,
     /// The problems that `weft-kube` has found.
     pub(crate) kube_problems: Vec<weft_api::Problem>,
-    /// The networks that may hold the cluster IPs of services; `None` until `weft-kube` has sent them.
+    /// The networks that may hold the cluster IPs of services; `None` until `weft-kube` has sent
+    /// them.
     pub(crate) service_ranges: Option<Vec<ipnet::IpNet>>,
-    /// When `weft-kube` last sent an update of the policies, or else the start; `None` unless the router is managed.
+    /// When `weft-kube` last sent an update of the policies, or else the start; `None` unless the
+    /// router is managed.
     pub(crate) kube_updated: Option<Instant>,
     /// The Kubernetes annotations that `weft-kube` cannot parse.
     pub(crate) annotation_problems: Vec<weft_api::Problem>,
@@ -48,7 +52,8 @@ pub(crate) struct Observations {
     pub(crate) logged_ready: bool,
 }
 
-/// The kind of document that an API call asked for. It is built once the data plane has reported its counters.
+/// The kind of document that an API call asked for. It is built once the data plane has reported
+/// its counters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Document {
     Report,
@@ -60,8 +65,14 @@ pub(crate) enum Document {
 impl Observations {
     pub(crate) fn new(incarnation: u64) -> Self {
         // Every series starts at zero, so that Prometheus sees the first failure as an increase.
-        let changes = ["attach", "bridge", "detach", "fastpath", "firewall", "native", "policies"];
-        Self { kernel_failures: changes.map(|change| (change, 0)).into(), incarnation, ..Self::default() }
+        let changes = [
+            "attach", "bridge", "detach", "fastpath", "firewall", "native", "policies",
+        ];
+        Self {
+            kernel_failures: changes.map(|change| (change, 0)).into(),
+            incarnation,
+            ..Self::default()
+        }
     }
 
     /// Counts a failed kernel change.
@@ -74,27 +85,38 @@ impl Observations {
 pub(crate) fn all(mesh: &weft_gossip::Counters, observed: &Observations) -> Vec<Counter> {
     let mut counters = gossip(mesh);
     counters.extend(sleeve(&observed.data));
-    counters.extend(
-        observed
-            .data
-            .rejects
-            .iter()
-            .map(|(reason, count)| rejected(serde_json::json!(reason).as_str().unwrap_or_default(), *count)),
-    );
-    let help =
-        "Sleeve handshake messages rejected, such as those of unknown peers or with a different secret";
-    counters.push(counter("sleeve_handshakes_rejected", help, &[], observed.handshakes_rejected));
+    counters.extend(observed.data.rejects.iter().map(|(reason, count)| {
+        rejected(
+            serde_json::json!(reason).as_str().unwrap_or_default(),
+            *count,
+        )
+    }));
+    let help = "Sleeve handshake messages rejected, such as those of unknown peers or with a \
+                different secret";
+    counters.push(counter(
+        "sleeve_handshakes_rejected",
+        help,
+        &[],
+        observed.handshakes_rejected,
+    ));
     counters.extend(observed.kernel_failures.iter().map(|(change, count)| {
         let help =
-            "Kernel changes that failed, by the part being reconciled; see `weft doctor` for the cause";
+            "Kernel changes that failed, by the part being reconciled; see `weft doctor` for the \
+             cause";
         counter("reconcile_failures", help, &[("part", change)], *count)
     }));
     counters
 }
 
 fn rejected(reason: &str, count: u64) -> Counter {
-    let help = "Datagrams that sleeve rejected, by reason; rises with forged, replayed or stale traffic";
-    counter("sleeve_rejected_datagrams", help, &[("reason", reason)], count)
+    let help =
+        "Datagrams that sleeve rejected, by reason; rises with forged, replayed or stale traffic";
+    counter(
+        "sleeve_rejected_datagrams",
+        help,
+        &[("reason", reason)],
+        count,
+    )
 }
 
 /// Replaces what would end a label's value, because the encoder does not escape it.
@@ -113,7 +135,8 @@ pub(crate) fn crashes(count: u64) -> Counter {
     counter("router_crashes", help, &[], count)
 }
 
-/// Returns an example of each counter that is exported only after its first event, for the reference.
+/// Returns an example of each counter that is exported only after its first event, for the
+/// reference.
 pub(crate) fn on_demand() -> [Counter; 4] {
     [
         crashes(0),
@@ -125,9 +148,16 @@ pub(crate) fn on_demand() -> [Counter; 4] {
 
 /// Returns the number of duplicate addresses, by settlement.
 pub(super) fn duplicates(duplicates: &Duplicates) -> [Counter; 4] {
-    let help = "Duplicate addresses that this host has won or lost, by what became of the losing lease";
-    Settlement::ALL
-        .map(|how| counter("ipam_duplicates", help, &[("settlement", how.as_str())], duplicates.count(how)))
+    let help =
+        "Duplicate addresses that this host has won or lost, by what became of the losing lease";
+    Settlement::ALL.map(|how| {
+        counter(
+            "ipam_duplicates",
+            help,
+            &[("settlement", how.as_str())],
+            duplicates.count(how),
+        )
+    })
 }
 
 fn gossip(mesh: &weft_gossip::Counters) -> Vec<Counter> {
@@ -150,12 +180,14 @@ fn gossip(mesh: &weft_gossip::Counters) -> Vec<Counter> {
         (
             "gossip_half_open_rejected",
             mesh.half_open_refused,
-            "Inbound connections rejected or evicted by the accept limiter; rises in a connection flood",
+            "Inbound connections rejected or evicted by the accept limiter; rises in a connection \
+             flood",
         ),
         (
             "gossip_secret_mismatches",
             mesh.secret_mismatches,
-            "Gossip handshakes that failed because the cluster secrets differ or a message was corrupt",
+            "Gossip handshakes that failed because the cluster secrets differ or a message was \
+             corrupt",
         ),
         (
             "gossip_handshakes_failed",
@@ -170,9 +202,14 @@ fn gossip(mesh: &weft_gossip::Counters) -> Vec<Counter> {
         (
             "gossip_duplicate_identities",
             mesh.clones,
-            "Times that two machines were seen using the same router identity, as after cloning a VM",
+            "Times that two machines were seen using the same router identity, as after cloning a \
+             VM",
         ),
-        ("gossip_messages_received", mesh.messages, "Gossip messages received, excluding pings and pongs"),
+        (
+            "gossip_messages_received",
+            mesh.messages,
+            "Gossip messages received, excluding pings and pongs",
+        ),
         (
             "gossip_deltas_received",
             mesh.changes,
@@ -186,22 +223,26 @@ fn gossip(mesh: &weft_gossip::Counters) -> Vec<Counter> {
         (
             "gossip_records_rejected",
             mesh.records_refused,
-            "Records and cluster entries rejected for a bad signature, missing authorization or an exceeded limit",
+            "Records and cluster entries rejected for a bad signature, missing authorization or an \
+             exceeded limit",
         ),
         (
             "gossip_incarnation_raises",
             mesh.incarnation_raised,
-            "Times this router raised its incarnation above one that peers remembered, as after a restored snapshot",
+            "Times this router raised its incarnation above one that peers remembered, as after a \
+             restored snapshot",
         ),
         (
             "gossip_slow_peer_drops",
             mesh.slow_peer_drops,
-            "Updates not sent because a peer's send queue was full; anti-entropy delivers them later",
+            "Updates not sent because a peer's send queue was full; anti-entropy delivers them \
+             later",
         ),
         (
             "gossip_messages_unroutable",
             mesh.unroutable,
-            "Gossip messages not relayed because the path is invalid or there is no session with the next hop",
+            "Gossip messages not relayed because the path is invalid or there is no session with \
+             the next hop",
         ),
         (
             "gossip_messages_oversized",
@@ -209,12 +250,18 @@ fn gossip(mesh: &weft_gossip::Counters) -> Vec<Counter> {
             "Outgoing gossip messages dropped for exceeding the size limit",
         ),
     ];
-    table.map(|(name, value, help)| counter(name, help, &[], value)).into()
+    table
+        .map(|(name, value, help)| counter(name, help, &[], value))
+        .into()
 }
 
 fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
     let table = [
-        ("sleeve_captured_frames", data.captured.frames, "Frames that sleeve captured from the local bridge"),
+        (
+            "sleeve_captured_frames",
+            data.captured.frames,
+            "Frames that sleeve captured from the local bridge",
+        ),
         (
             "sleeve_captured_bytes",
             data.captured.bytes,
@@ -233,7 +280,8 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
         (
             "sleeve_flooded_frames",
             data.flooded.frames,
-            "Captured frames that sleeve flooded to its peers, such as broadcasts; each counts once",
+            "Captured frames that sleeve flooded to its peers, such as broadcasts; each counts \
+             once",
         ),
         (
             "sleeve_flooded_bytes",
@@ -255,7 +303,11 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
             data.relayed.frames,
             "Datagrams relayed for other peers; rises on gateways, and when a direct path is down",
         ),
-        ("sleeve_relayed_bytes", data.relayed.bytes, "Bytes of the datagrams relayed for other peers"),
+        (
+            "sleeve_relayed_bytes",
+            data.relayed.bytes,
+            "Bytes of the datagrams relayed for other peers",
+        ),
         (
             "sleeve_received_datagrams",
             data.datagrams,
@@ -264,7 +316,8 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
         (
             "sleeve_capture_opens",
             data.io.capture_opened,
-            "Times the packet capture was opened: once at startup, and again if its interface is recreated",
+            "Times the packet capture was opened: once at startup, and again if its interface is \
+             recreated",
         ),
         (
             "sleeve_capture_dropped_frames",
@@ -274,12 +327,14 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
         (
             "sleeve_receive_buffer_overflows",
             data.io.socket_dropped,
-            "UDP datagrams or GRO batches that the kernel dropped because sleeve did not read them fast enough",
+            "UDP datagrams or GRO batches that the kernel dropped because sleeve did not read them \
+             fast enough",
         ),
         (
             "sleeve_floods_filtered",
             data.io.floods_filtered,
-            "Times that a flow or container outran the capture, and the kernel dropped its frames for up to 50 ms",
+            "Times that a flow or container outran the capture, and the kernel dropped its frames \
+             for up to 50 ms",
         ),
         (
             "sleeve_ecn_marked_frames",
@@ -312,15 +367,28 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
             "Data plane events dropped because the control plane did not read them in time",
         ),
     ];
-    table.map(|(name, value, help)| counter(name, help, &[], value)).into()
+    table
+        .map(|(name, value, help)| counter(name, help, &[], value))
+        .into()
 }
 
 /// Returns the traffic counters of sleeve.
 pub(crate) fn sleeve_traffic(data: &dataplane::Counters) -> Vec<Counter> {
-    let (frames, bytes) =
-        (data.forwarded.frames + data.flooded.frames, data.forwarded.bytes + data.flooded.bytes);
+    let (frames, bytes) = (
+        data.forwarded.frames + data.flooded.frames,
+        data.forwarded.bytes + data.flooded.bytes,
+    );
     let sent = traffic("sleeve", "sent", frames, bytes);
-    [sent, traffic("sleeve", "received", data.injected.frames, data.injected.bytes)].concat()
+    [
+        sent,
+        traffic(
+            "sleeve",
+            "received",
+            data.injected.frames,
+            data.injected.bytes,
+        ),
+    ]
+    .concat()
 }
 
 /// Returns the frame and byte counters of one datapath in one direction.
@@ -336,8 +404,16 @@ pub(super) fn traffic(datapath: &str, direction: &str, frames: u64, bytes: u64) 
 }
 
 pub(super) fn counter(name: &str, help: &str, labels: &[(&str, &str)], value: u64) -> Counter {
-    let labels = labels.iter().map(|(label, word)| ((*label).to_owned(), label_value(word))).collect();
-    Counter { name: name.to_owned(), help: help.to_owned(), labels, value }
+    let labels = labels
+        .iter()
+        .map(|(label, word)| ((*label).to_owned(), label_value(word)))
+        .collect();
+    Counter {
+        name: name.to_owned(),
+        help: help.to_owned(),
+        labels,
+        value,
+    }
 }
 
 #[cfg(test)]
@@ -348,12 +424,19 @@ mod tests {
 
     /// Counts the numeric fields of a serialised struct, including nested ones.
     fn numbers(value: &Value) -> usize {
-        value.as_object().map_or(usize::from(value.is_number()), |fields| fields.values().map(numbers).sum())
+        value
+            .as_object()
+            .map_or(usize::from(value.is_number()), |fields| {
+                fields.values().map(numbers).sum()
+            })
     }
 
     #[test]
     fn every_counter_field_has_a_row_with_a_help_text() {
-        let (mesh, data) = (weft_gossip::Counters::default(), dataplane::Counters::default());
+        let (mesh, data) = (
+            weft_gossip::Counters::default(),
+            dataplane::Counters::default(),
+        );
         assert_eq!(gossip(&mesh).len(), numbers(&json!(mesh)));
         // `macs` is a table size, not a counter.
         assert_eq!(sleeve(&data).len(), numbers(&json!(data)) - 1);
@@ -366,8 +449,15 @@ mod tests {
         counters.extend(sleeve_traffic(&observed.data));
         let mut names = BTreeMap::new();
         for Counter { name, help, .. } in &counters {
-            assert!(help.split(' ').count() >= name.split('_').count() + 3, "{name}: {help:?}");
-            assert_eq!(*names.entry(help).or_insert(name), name, "two counters share {help:?}");
+            assert!(
+                help.split(' ').count() >= name.split('_').count() + 3,
+                "{name}: {help:?}"
+            );
+            assert_eq!(
+                *names.entry(help).or_insert(name),
+                name,
+                "two counters share {help:?}"
+            );
         }
     }
 }

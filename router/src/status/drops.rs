@@ -38,13 +38,22 @@ pub(crate) struct ReportedDrops {
 
 impl ReportedDrops {
     /// Adds a report. Drops that concern none of the [`subjects`] count only in the totals.
-    pub(crate) fn add(&mut self, more: Dropped, subjects: &BTreeMap<Subject, &LinkKey>, now: Instant) {
+    pub(crate) fn add(
+        &mut self,
+        more: Dropped,
+        subjects: &BTreeMap<Subject, &LinkKey>,
+        now: Instant,
+    ) {
         for (reason, frames) in more.totals {
             *self.totals.entry(reason).or_default() += frames;
         }
         for ((subject, reason), frames) in more.by_subject {
             if let Some(&link) = subjects.get(&subject) {
-                tally(self.by_link.entry(link.clone()).or_default(), reason, (frames, now));
+                tally(
+                    self.by_link.entry(link.clone()).or_default(),
+                    reason,
+                    (frames, now),
+                );
             }
         }
     }
@@ -59,7 +68,10 @@ impl ReportedDrops {
 pub(crate) fn refused_queries(queries: Vec<(Option<IpAddr>, u64)>) -> Dropped {
     let mut dropped = Dropped::default();
     for (sender, count) in queries {
-        *dropped.totals.entry(DropReason::DnsPendingLimit).or_default() += count;
+        *dropped
+            .totals
+            .entry(DropReason::DnsPendingLimit)
+            .or_default() += count;
         if let Some(sender) = sender {
             *dropped
                 .by_subject
@@ -70,7 +82,8 @@ pub(crate) fn refused_queries(queries: Vec<(Option<IpAddr>, u64)>) -> Dropped {
     dropped
 }
 
-/// Maps the ports and addresses of the local containers, also those on other bridges, to their links.
+/// Maps the ports and addresses of the local containers, also those on other bridges, to their
+/// links.
 pub(crate) fn subjects<'a>(
     containers: &'a Containers,
     others: &SecondaryInterfaces,
@@ -78,7 +91,9 @@ pub(crate) fn subjects<'a>(
 ) -> BTreeMap<Subject, &'a LinkKey> {
     let mut subjects = BTreeMap::new();
     for attachment in containers.iter() {
-        let Some(host_veth) = attachment.key.host_veth(settings) else { continue };
+        let Some(host_veth) = attachment.key.host_veth(settings) else {
+            continue;
+        };
         let mut addresses = containers.all_addresses(attachment);
         for interface in others.containers.get(&host_veth).into_iter().flatten() {
             if let SecondaryInterface::Bridged(port) = interface {
@@ -87,20 +102,38 @@ pub(crate) fn subjects<'a>(
             }
         }
         subjects.insert(Subject::Port(host_veth), &attachment.key);
-        subjects.extend(addresses.into_iter().map(|address| (Subject::Address(address), &attachment.key)));
+        subjects.extend(
+            addresses
+                .into_iter()
+                .map(|address| (Subject::Address(address), &attachment.key)),
+        );
     }
     subjects
 }
 
-/// Returns the drops of the data plane and of the kernel's rules, by reason, without those of network policies.
+/// Returns the drops of the data plane and of the kernel's rules, by reason, without those of
+/// network policies.
 pub(super) fn unintended(observed: &Observations) -> BTreeMap<DropReason, u64> {
-    let sleeve = observed.data.drops.iter().map(|(reason, frames)| (of_sleeve(*reason), *frames));
-    sleeve.chain(observed.drops.totals.clone()).filter(|(reason, _)| !reason.is_by_policy()).collect()
+    let sleeve = observed
+        .data
+        .drops
+        .iter()
+        .map(|(reason, frames)| (of_sleeve(*reason), *frames));
+    sleeve
+        .chain(observed.drops.totals.clone())
+        .filter(|(reason, _)| !reason.is_by_policy())
+        .collect()
 }
 
 /// Returns the drops of network policies, by reason.
 pub(super) fn by_policies(observed: &Observations) -> BTreeMap<DropReason, u64> {
-    observed.drops.totals.clone().into_iter().filter(|(reason, _)| reason.is_by_policy()).collect()
+    observed
+        .drops
+        .totals
+        .clone()
+        .into_iter()
+        .filter(|(reason, _)| reason.is_by_policy())
+        .collect()
 }
 
 fn of_sleeve(reason: SleeveReason) -> DropReason {
@@ -118,41 +151,66 @@ fn of_sleeve(reason: SleeveReason) -> DropReason {
     }
 }
 
-/// Returns the problem code of a drop reason, and what stops such drops on `host`; `None` if no setting lifts the rule.
+/// Returns the problem code of a drop reason, and what stops such drops on `host`; `None` if no
+/// setting lifts the rule.
 #[expect(clippy::wildcard_enum_match_arm, reason = "most rules have no setting")]
 fn remedy(reason: DropReason, host: &Host) -> Option<(Code, String)> {
     let limit = |text: String| (Code::LimitExceeded, text);
     let rule = |text: String| (Code::FramesForbidden, text);
     let raise = |key| format!("raise {} and restart the router", host.setting(key));
     Some(match reason {
-        DropReason::BroadcastLimit => limit(format!("look for a loop, or {}; a storm pauses multicast too", raise("broadcast-limit"))),
+        DropReason::BroadcastLimit => limit(format!(
+            "look for a loop, or {}; a storm pauses multicast too",
+            raise("broadcast-limit")
+        )),
         DropReason::MulticastLimit => limit(raise("multicast-limit")),
-        DropReason::ArpLimit => limit(format!("look for a loop or a scan, or {}", raise("arp-limit"))),
+        DropReason::ArpLimit => limit(format!(
+            "look for a loop or a scan, or {}",
+            raise("arp-limit")
+        )),
         DropReason::MacLimit => limit(raise("mac-limit")),
         DropReason::DnsLimit => limit(raise("dns-limit")),
-        DropReason::DnsPendingLimit => limit(format!("check the host's resolvers, or {}", raise("dns-pending-limit"))),
+        DropReason::DnsPendingLimit => limit(format!(
+            "check the host's resolvers, or {}",
+            raise("dns-pending-limit")
+        )),
         DropReason::SiteLimit => limit(format!(
-            "the link to other sites is full: slow the sender down; or, if the link is faster, {}, or raise downlink-rate on the receiving gateway",
+            "the link to other sites is full: slow the sender down; or, if the link is faster, {}, \
+             or raise downlink-rate on the receiving gateway",
             raise("uplink-rate")
         )),
         DropReason::QueueFull => limit(format!(
             "sleeve cannot keep up: slow the sender down; or, if CPUs are idle, {}",
             raise("threads")
         )),
-        DropReason::ConnectionRateLimit | DropReason::ConnectionLimit => limit("raise the sysctl net.netfilter.nf_conntrack_max".to_owned()),
-        DropReason::SpoofedMac | DropReason::SpoofedIpv4 | DropReason::SpoofedIpv6 | DropReason::SpoofedArp | DropReason::SpoofedNdp | DropReason::NotIp | DropReason::RogueDhcp
-        | DropReason::RogueDhcpv6 | DropReason::RogueRouter | DropReason::RogueQuerier | DropReason::IcmpRedirect => rule(
-            "stop it from sending them; only a container that `weft attach --no-spoof-check` has attached may \
-             bridge, route, serve DHCP or take other addresses"
+        DropReason::ConnectionRateLimit | DropReason::ConnectionLimit => {
+            limit("raise the sysctl net.netfilter.nf_conntrack_max".to_owned())
+        }
+        DropReason::SpoofedMac
+        | DropReason::SpoofedIpv4
+        | DropReason::SpoofedIpv6
+        | DropReason::SpoofedArp
+        | DropReason::SpoofedNdp
+        | DropReason::NotIp
+        | DropReason::RogueDhcp
+        | DropReason::RogueDhcpv6
+        | DropReason::RogueRouter
+        | DropReason::RogueQuerier
+        | DropReason::IcmpRedirect => rule(
+            "stop it from sending them; only a container that `weft attach --no-spoof-check` has \
+             attached may bridge, route, serve DHCP or take other addresses"
                 .to_owned(),
         ),
-        DropReason::FromVxlanMac => rule("use a MAC address that does not begin with 06:77".to_owned()),
+        DropReason::FromVxlanMac => {
+            rule("use a MAC address that does not begin with 06:77".to_owned())
+        }
         DropReason::InboundNotRouted => rule(format!(
             "if the sender should reach it, publish its port, or add the sender's subnet to {}",
             host.setting("routed-subnets")
         )),
         DropReason::MeshPort | DropReason::RemoteMeshPort => rule(format!(
-            "containers never reach the routers' ports: use another port, or change {} and {} on all hosts",
+            "containers never reach the routers' ports: use another port, or change {} and {} on \
+             all hosts",
             host.setting("port"),
             host.setting("vxlan-port")
         )),
@@ -164,11 +222,25 @@ fn remedy(reason: DropReason, host: &Host) -> Option<(Code, String)> {
 pub(super) struct ByContainer(Tallies<(String, DropReason)>);
 
 impl ByContainer {
-    pub(super) fn new(observed: &Observations, containers: &Containers, settings: &Settings) -> Self {
+    pub(super) fn new(
+        observed: &Observations,
+        containers: &Containers,
+        settings: &Settings,
+    ) -> Self {
         let mut all = Tallies::new();
         for attachment in containers.iter() {
-            for (reason, count) in observed.drops.by_link.get(&attachment.key).into_iter().flatten() {
-                tally(&mut all, (attachment.shown(settings).display_name(), *reason), *count);
+            for (reason, count) in observed
+                .drops
+                .by_link
+                .get(&attachment.key)
+                .into_iter()
+                .flatten()
+            {
+                tally(
+                    &mut all,
+                    (attachment.shown(settings).display_name(), *reason),
+                    *count,
+                );
             }
         }
         for ((mac, reason), count) in &observed.data.local_drops {
@@ -185,15 +257,26 @@ impl ByContainer {
 
     /// Lists the drops, without those of network policies.
     pub(super) fn list(self) -> Vec<ContainerDrops> {
-        let entry = |((container, reason), (frames, _))| ContainerDrops { container, reason, frames };
-        self.0.into_iter().filter(|((_, reason), _)| !reason.is_by_policy()).map(entry).collect()
+        let entry = |((container, reason), (frames, _))| ContainerDrops {
+            container,
+            reason,
+            frames,
+        };
+        self.0
+            .into_iter()
+            .filter(|((_, reason), _)| !reason.is_by_policy())
+            .map(entry)
+            .collect()
     }
 
     pub(super) fn counters(&self) -> impl Iterator<Item = Counter> {
-        self.0.iter().map(|((name, reason), (frames, _))| counters::container_drops(name, *reason, *frames))
+        self.0
+            .iter()
+            .map(|((name, reason), (frames, _))| counters::container_drops(name, *reason, *frames))
     }
 
-    /// Returns a warning for each limit or rule that has recently dropped a container's frames, if it can be lifted.
+    /// Returns a warning for each limit or rule that has recently dropped a container's frames, if
+    /// it can be lifted.
     pub(super) fn problems(&self, host: &Host, now: Instant) -> impl Iterator<Item = Problem> {
         let mut recent: BTreeMap<DropReason, Vec<&str>> = BTreeMap::new();
         for ((name, reason), _) in self.0.iter().filter(|(_, (_, last))| now < *last + RECENT) {
@@ -202,7 +285,9 @@ impl ByContainer {
         recent.into_iter().filter_map(|(reason, names)| {
             let (code, remedy) = remedy(reason, host)?;
             let shown = match names.split_at_checked(NAMED) {
-                Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+                Some((first, rest @ [_, ..])) => {
+                    format!("{} and {} more", first.join(", "), rest.len())
+                }
                 _ => names.join(", "),
             };
             let message = format!("frames of {shown} were dropped: {}", reason.meaning());
@@ -222,8 +307,14 @@ mod tests {
         let spoofed = |name: char| ((name.to_string(), DropReason::SpoofedArp), (1, start));
         let drops = ByContainer(('a'..='e').map(spoofed).collect());
         let host = Host::default();
-        let problems: Vec<_> = drops.problems(&host, start).map(|one| (one.code, one.subject)).collect();
-        assert_eq!(problems, [(Code::FramesForbidden, "a, b, c, d, e".to_owned())]);
+        let problems: Vec<_> = drops
+            .problems(&host, start)
+            .map(|one| (one.code, one.subject))
+            .collect();
+        assert_eq!(
+            problems,
+            [(Code::FramesForbidden, "a, b, c, d, e".to_owned())]
+        );
         assert_eq!(drops.problems(&host, start + RECENT).count(), 0);
     }
 }

@@ -1,4 +1,5 @@
-//! Decides whether the router can attach a container: for `ready`, `/readyz`, CNI `STATUS` and the attach calls.
+//! Decides whether the router can attach a container: for `ready`, `/readyz`, CNI `STATUS` and the
+//! attach calls.
 
 use weft_api::{ApiError, Problem};
 use weft_fastpath::Component;
@@ -17,7 +18,11 @@ pub(crate) struct Applicant<'a> {
 
 impl Applicant<'_> {
     /// A pod if `weft-kube` runs here, and otherwise a container in the namespace `default`.
-    const USUAL: Self = Self { is_pod: true, namespace: None, checks_addresses: true };
+    const USUAL: Self = Self {
+        is_pod: true,
+        namespace: None,
+        checks_addresses: true,
+    };
 }
 
 /// What keeps a container from being attached now.
@@ -36,9 +41,13 @@ pub(crate) enum Blocker {
 impl Overview<'_> {
     /// Returns all that keeps a container from being attached now, causes first.
     pub(crate) fn blockers(&self, applicant: Applicant<'_>) -> Vec<Blocker> {
-        let lines =
-            self.prerequisites().into_iter().chain(applicant.checks_addresses.then(|| self.ipam_line()));
-        let errors = lines.filter_map(|line| line.problem().cloned()).filter(Problem::is_error);
+        let lines = self
+            .prerequisites()
+            .into_iter()
+            .chain(applicant.checks_addresses.then(|| self.ipam_line()));
+        let errors = lines
+            .filter_map(|line| line.problem().cloned())
+            .filter(Problem::is_error);
         let mut blockers: Vec<_> = errors.map(Box::new).map(Blocker::Problem).collect();
         if self.updates.check(Component::Bridge).is_none() {
             blockers.push(Blocker::Bridge);
@@ -47,8 +56,13 @@ impl Overview<'_> {
         if applicant.is_pod && self.policies.has_kubernetes() {
             return blockers;
         }
-        blockers.extend(self.policies.missing_applied(applicant.namespace).map(Blocker::Policies));
-        // The policies may have changed while this router was stopped, and inherited rules admit no new container.
+        blockers.extend(
+            self.policies
+                .missing_applied(applicant.namespace)
+                .map(Blocker::Policies),
+        );
+        // The policies may have changed while this router was stopped, and inherited rules admit no
+        // new container.
         if self.network.is_catching_up() || self.policies.may_inherit() {
             blockers.push(Blocker::Sync);
         }
@@ -59,30 +73,42 @@ impl Overview<'_> {
         self.unready_reason().is_none()
     }
 
-    /// Returns why the router is not ready; `None` if it is. A full range is no fault of this router, and would make
-    /// all routers unready at once.
+    /// Returns why the router is not ready; `None` if it is. A full range is no fault of this
+    /// router, and would make all routers unready at once.
     pub(crate) fn unready_reason(&self) -> Option<String> {
-        self.blockers(Applicant::USUAL).into_iter().find_map(|blocker| match blocker {
-            Blocker::Problem(problem) => problem.code.makes_unready().then_some(problem.message),
-            Blocker::Bridge => Some("the bridge is being set up".to_owned()),
-            Blocker::Policies(wait) => Some(wait.reason().to_owned()),
-            Blocker::Sync => None,
-        })
+        self.blockers(Applicant::USUAL)
+            .into_iter()
+            .find_map(|blocker| match blocker {
+                Blocker::Problem(problem) => {
+                    problem.code.makes_unready().then_some(problem.message)
+                }
+                Blocker::Bridge => Some("the bridge is being set up".to_owned()),
+                Blocker::Policies(wait) => Some(wait.reason().to_owned()),
+                Blocker::Sync => None,
+            })
     }
 
-    /// Answers CNI `STATUS`. A failure takes the node out of service, so a short wait of `ADD` is none.
+    /// Answers CNI `STATUS`. A failure takes the node out of service, so a short wait of `ADD` is
+    /// none.
     pub(crate) fn takes_pods(&self, checks_addresses: bool) -> Result<(), ApiError> {
-        let blockers = self.blockers(Applicant { checks_addresses, ..Applicant::USUAL });
+        let blockers = self.blockers(Applicant {
+            checks_addresses,
+            ..Applicant::USUAL
+        });
         let refusal = blockers.into_iter().find_map(|blocker| match blocker {
             Blocker::Problem(problem) => Some(format!("{}; {}", problem.message, problem.remedy)),
-            Blocker::Policies(wait) => Some(format!("{}; {}", wait.reason(), wait.advice(self.network))),
+            Blocker::Policies(wait) => {
+                Some(format!("{}; {}", wait.reason(), wait.advice(self.network)))
+            }
             Blocker::Bridge | Blocker::Sync => None,
         });
         if let Some(text) = refusal {
             return Err(ApiError::not_now(text));
         }
         if checks_addresses && self.allocator.is_none() {
-            return Err(ApiError::not_now("address allocation is off (--range none)"));
+            return Err(ApiError::not_now(
+                "address allocation is off (--range none)",
+            ));
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! Gossips the codes of this host's problems, so that every host shows the health of the cluster.
 //!
-//! A record leaves out what its router sees of other hosts, such as an unreachable peer, a missing admin or a VIP
-//! without a backend. Each router sees that for itself, and one dead host would otherwise change every record.
+//! A record leaves out what its router sees of other hosts, such as an unreachable peer, a missing
+//! admin or a VIP without a backend. Each router sees that for itself, and one dead host would
+//! otherwise change every record.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,7 +17,8 @@ use crate::entries;
 use crate::peers::entries::HostProblems;
 use crate::peers::network::doctor;
 
-/// The shortest time between two checks. A router that has no other event wakes up after twice as long.
+/// The shortest time between two checks. A router that has no other event wakes up after twice as
+/// long.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two costly checks, whose work grows with the cluster.
 const COSTLY_INTERVAL: Duration = Duration::from_secs(4);
@@ -74,16 +76,29 @@ impl Reporter {
             self.next_costly_check = now + COSTLY_INTERVAL;
             self.costly = codes(overview.costly_problems().iter());
         }
-        let mut all = codes(overview.reported_findings().iter().filter_map(Finding::problem));
+        let mut all = codes(
+            overview
+                .reported_findings()
+                .iter()
+                .filter_map(Finding::problem),
+        );
         all.extend(&self.costly);
         // This one says only that no peer is reachable.
         all.retain(|(code, _)| *code != Code::PoliciesStale);
         self.is_joining = now < self.start + JOINING_TIME
-            && all.iter().any(|(code, _)| code.makes_unready() || *code == Code::AuthorizationPending);
+            && all
+                .iter()
+                .any(|(code, _)| code.makes_unready() || *code == Code::AuthorizationPending);
         let with = |wanted| {
-            all.iter().filter(|(_, severity)| *severity == wanted).map(|(code, _)| code.to_string()).collect()
+            all.iter()
+                .filter(|(_, severity)| *severity == wanted)
+                .map(|(code, _)| code.to_string())
+                .collect()
         };
-        Some(HostProblems { errors: with(Severity::Error), warnings: with(Severity::Warning) })
+        Some(HostProblems {
+            errors: with(Severity::Error),
+            warnings: with(Severity::Warning),
+        })
     }
 
     /// Returns the latest time for the next check; `None` without a peer to tell.
@@ -93,7 +108,9 @@ impl Reporter {
 }
 
 fn codes<'a>(problems: impl Iterator<Item = &'a Problem>) -> Codes {
-    problems.map(|problem| (problem.code, problem.severity)).collect()
+    problems
+        .map(|problem| (problem.code, problem.severity))
+        .collect()
 }
 
 impl Overview<'_> {
@@ -103,7 +120,10 @@ impl Overview<'_> {
         let this = (self.is_starting() || self.awaits_peers()).then_some(&self.settings.nickname);
         let reachable = mesh.records().filter(|record| mesh.reaches(record.name));
         let peers = reachable.filter(|record| !record.entries.contains::<HostProblems>(&()));
-        this.into_iter().chain(peers.map(|record| &record.nickname)).cloned().collect()
+        this.into_iter()
+            .chain(peers.map(|record| &record.nickname))
+            .cloned()
+            .collect()
     }
 
     fn is_starting(&self) -> bool {
@@ -118,14 +138,17 @@ impl Overview<'_> {
         mesh.startup().catch_up != CatchUp::Done
             && (mesh.records().next().is_some()
                 || doctor::awaits_target(self.network)
-                || self.allocator.is_some_and(|allocator| !self.silent_owners(allocator).is_empty()))
+                || self
+                    .allocator
+                    .is_some_and(|allocator| !self.silent_owners(allocator).is_empty()))
     }
 
     fn reported_findings(&self) -> Vec<Finding> {
         let mut findings = self.prerequisites();
         // A missing ring is a problem of this host, but a full range is one of all.
-        let lacks_ring =
-            self.allocator.is_some_and(|allocator| matches!(allocator.state(), IpamState::Waiting(_)));
+        let lacks_ring = self
+            .allocator
+            .is_some_and(|allocator| matches!(allocator.state(), IpamState::Waiting(_)));
         findings.extend(lacks_ring.then(|| self.ipam_line()));
         self.add_host_findings(&mut findings, lacks_ring);
         findings
@@ -137,7 +160,10 @@ impl Overview<'_> {
         problems.extend(self.network.shared_macs());
         problems.extend(entries::unreadable_cluster_entries(self.network));
         // All routers of a DaemonSet have the same targets.
-        if !matches!(self.settings.host.installation, Installation::DaemonSet { .. }) {
+        if !matches!(
+            self.settings.host.installation,
+            Installation::DaemonSet { .. }
+        ) {
             problems.extend(doctor::target_problems(self.network));
         }
         problems

@@ -27,16 +27,24 @@ impl Starvation {
 
     pub(super) fn problem(&self, host: &Host, now: Instant) -> Option<Problem> {
         let (percent, _) = self.0.filter(|(_, at)| now < *at + SHOWN_FOR)?;
-        let text = format!("sleeve waits for a CPU {percent} % of the time, which slows encrypted traffic");
+        let text = format!(
+            "sleeve waits for a CPU {percent} % of the time, which slows encrypted traffic"
+        );
         let remedy = match host.installation {
             Installation::Service => "raise CPUWeight of weft.service, for example to 10000",
             Installation::DaemonSet { .. } => {
                 "raise resources.requests.cpu of the container `weft` in the DaemonSet"
             }
             Installation::Manual { .. } => {
-                "raise the CPU weight of the router's cgroup (CPUWeight in systemd), or lower its nice value"
+                "raise the CPU weight of the router's cgroup (CPUWeight in systemd), or lower its \
+                 nice value"
             }
         };
-        Some(Problem::warning(Code::CpuStarved, &host.nickname, text, remedy))
+        Some(Problem::warning(
+            Code::CpuStarved,
+            &host.nickname,
+            text,
+            remedy,
+        ))
     }
 }

@@ -1,4 +1,5 @@
-//! `weft policy test`: resolves the names in the question, follows each connection, and sums up the outcomes.
+//! `weft policy test`: resolves the names in the question, follows each connection, and sums up the
+//! outcomes.
 
 mod hosts;
 mod path;
@@ -13,11 +14,12 @@ use super::Overview;
 use crate::policy::{Outcome, Workloads};
 use path::Tracer;
 
-/// The most pairs of containers that one question evaluates, because the control plane waits for it.
+/// The most pairs of containers that one question evaluates, because the control plane waits for
+/// it.
 const PAIR_LIMIT: usize = 1024;
 
-/// Says whether a connection is allowed. If a name or a VIP has several containers, it must be allowed for all of them.
-/// Also returns the addresses on whose hosts the verdict depends.
+/// Says whether a connection is allowed. If a name or a VIP has several containers, it must be
+/// allowed for all of them. Also returns the addresses on whose hosts the verdict depends.
 pub(crate) fn evaluate(
     overview: &Overview<'_>,
     from: &str,
@@ -28,49 +30,107 @@ pub(crate) fn evaluate(
     let tracer = Tracer::new(overview);
     let mut outcomes = Vec::new();
     for (client, server) in pairs(overview, from, to)? {
-        let dialled = Connection { client, server, port };
-        outcomes.extend(tracer.follow(dialled)?.into_iter().map(|outcome| (dialled, outcome)));
+        let dialled = Connection {
+            client,
+            server,
+            port,
+        };
+        outcomes.extend(
+            tracer
+                .follow(dialled)?
+                .into_iter()
+                .map(|outcome| (dialled, outcome)),
+        );
         check_count(outcomes.len())?;
     }
-    let denied: Vec<_> = outcomes.iter().filter(|(_, outcome)| outcome.denial.is_some()).collect();
-    let Some((dialled, Outcome { connection, denial, .. })) = denied.first().copied().or(outcomes.first())
+    let denied: Vec<_> = outcomes
+        .iter()
+        .filter(|(_, outcome)| outcome.denial.is_some())
+        .collect();
+    let Some((
+        dialled,
+        Outcome {
+            connection, denial, ..
+        },
+    )) = denied.first().copied().or(outcomes.first())
     else {
-        return Err(ApiError::usage(format!("{from} and {to} have no addresses of the same IP version")));
+        return Err(ApiError::usage(format!(
+            "{from} and {to} have no addresses of the same IP version"
+        )));
     };
     let mut lines = vec![denial.clone().unwrap_or_else(|| "allowed".to_owned())];
     if (1..outcomes.len()).contains(&denied.len()) {
         lines = vec![
-            format!("denied for {} of {} pairs of containers", denied.len(), outcomes.len()),
-            format!("{} to {}: {}", connection.client, connection.server, lines[0]),
+            format!(
+                "denied for {} of {} pairs of containers",
+                denied.len(),
+                outcomes.len()
+            ),
+            format!(
+                "{} to {}: {}",
+                connection.client, connection.server, lines[0]
+            ),
         ];
     } else if connection != dialled {
-        lines.push(format!("the policies see {} to {}", connection.client, destination(*connection)));
+        lines.push(format!(
+            "the policies see {} to {}",
+            connection.client,
+            destination(*connection)
+        ));
     }
     if tracer.may_be_external_service(*connection) {
-        lines.push(format!("if {to} is the external IP of a service, test one of its pods instead"));
+        lines.push(format!(
+            "if {to} is the external IP of a service, test one of its pods instead"
+        ));
     }
-    let verdict = PolicyVerdict { allowed: denied.is_empty(), reason: lines.join("\n"), lagging: Vec::new() };
-    let deciding: BTreeSet<IpAddr> = outcomes.into_iter().flat_map(|(_, outcome)| outcome.deciding).collect();
+    let verdict = PolicyVerdict {
+        allowed: denied.is_empty(),
+        reason: lines.join("\n"),
+        lagging: Vec::new(),
+    };
+    let deciding: BTreeSet<IpAddr> = outcomes
+        .into_iter()
+        .flat_map(|(_, outcome)| outcome.deciding)
+        .collect();
     Ok((verdict, deciding.into_iter().collect()))
 }
 
 /// Returns the addresses of each client and server that the two words stand for.
 fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, IpAddr)>, ApiError> {
-    let Overview { containers, names, settings, policies, .. } = overview;
+    let Overview {
+        containers,
+        names,
+        settings,
+        policies,
+        ..
+    } = overview;
     let workloads = Workloads::new(containers, names, settings);
-    let clients = policies.resolved().addresses_called(from, &workloads, policies.pods())?;
-    let servers = policies.resolved().addresses_called(to, &workloads, policies.pods())?;
+    let clients = policies
+        .resolved()
+        .addresses_called(from, &workloads, policies.pods())?;
+    let servers = policies
+        .resolved()
+        .addresses_called(to, &workloads, policies.pods())?;
     check_count(clients.len() * servers.len())?;
     for address in clients.iter().chain(&servers).flatten() {
-        if let Some(pod) = policies.pods().unleased_pod(*address).filter(|_| workloads.is_outside(*address)) {
+        if let Some(pod) = policies
+            .pods()
+            .unleased_pod(*address)
+            .filter(|_| workloads.is_outside(*address))
+        {
             return Err(ApiError::failed(format!(
-                "no verdict: the pod {pod} is on another network, where Weft enforces no policy; see `weft status` on its node"
+                "no verdict: the pod {pod} is on another network, where Weft enforces no policy; \
+                 see `weft status` on its node"
             )));
         }
     }
     let mut pairs = Vec::new();
     for client in &clients {
-        pairs.extend(servers.iter().filter_map(|server| same_family(client, server)));
+        pairs.extend(
+            servers
+                .iter()
+                .filter_map(|server| same_family(client, server)),
+        );
     }
     if pairs.len() > 1 {
         pairs.retain(|(client, server)| client != server); // Between replicas, only the others are meant.
@@ -80,19 +140,30 @@ fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, I
 
 fn check_count(pairs: usize) -> Result<(), ApiError> {
     if pairs > PAIR_LIMIT {
-        return Err(ApiError::usage("these are too many containers; specify the IP address of one"));
+        return Err(ApiError::usage(
+            "these are too many containers; specify the IP address of one",
+        ));
     }
     Ok(())
 }
 
 /// Returns the server's address, with the port if there is one.
 fn destination(Connection { server, port, .. }: Connection) -> String {
-    port.map_or_else(|| server.to_string(), |(_, port)| SocketAddr::new(server, port).to_string())
+    port.map_or_else(
+        || server.to_string(),
+        |(_, port)| SocketAddr::new(server, port).to_string(),
+    )
 }
 
-/// Returns the first address of a client for which the server has one of the same IP version, and that address.
+/// Returns the first address of a client for which the server has one of the same IP version, and
+/// that address.
 fn same_family(client: &BTreeSet<IpAddr>, server: &BTreeSet<IpAddr>) -> Option<(IpAddr, IpAddr)> {
-    client.iter().find_map(|from| Some((*from, *server.iter().find(|to| to.is_ipv4() == from.is_ipv4())?)))
+    client.iter().find_map(|from| {
+        Some((
+            *from,
+            *server.iter().find(|to| to.is_ipv4() == from.is_ipv4())?,
+        ))
+    })
 }
 
 /// Parses `80`, `53/udp` or `icmp`.
@@ -101,11 +172,15 @@ fn parse(text: &str) -> Result<Option<(Protocol, u16)>, ApiError> {
         return Ok(None);
     }
     let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = Protocol::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(protocol));
+    let protocol = Protocol::ALL
+        .into_iter()
+        .find(|known| known.as_str().eq_ignore_ascii_case(protocol));
     let port = port.parse().ok().filter(|port| *port != 0);
     let both = protocol.zip(port).map(Some);
     both.ok_or_else(|| {
-        ApiError::usage(format!("invalid port {text}; expected a value such as 80, 53/udp, 9/sctp or icmp"))
+        ApiError::usage(format!(
+            "invalid port {text}; expected a value such as 80, 53/udp, 9/sctp or icmp"
+        ))
     })
 }
 
@@ -119,7 +194,10 @@ mod tests {
         assert_eq!(parse("53/UDP").unwrap(), Some((Protocol::Udp, 53)));
         assert_eq!(parse("icmp").unwrap(), None);
         for wrong in ["", "0", "http", "80/", "80/icmp", "65536", "-1"] {
-            assert!(parse(wrong).unwrap_err().message.contains("53/udp"), "{wrong}");
+            assert!(
+                parse(wrong).unwrap_err().message.contains("53/udp"),
+                "{wrong}"
+            );
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Holds back the outputs that depend on a state change until that change is on disk.
 //!
-//! API replies and IPAM record entries wait for the write, so a crash never makes the router forget something that it
-//! has acknowledged or gossiped. Kernel changes do not wait, because the router reconciles the kernel at startup.
-//! Frames, heartbeats and peer records do not depend on the state, so they continue even if the disk is full.
+//! API replies and IPAM record entries wait for the write, so a crash never makes the router forget
+//! something that it has acknowledged or gossiped. Kernel changes do not wait, because the router
+//! reconciles the kernel at startup. Frames, heartbeats and peer records do not depend on the
+//! state, so they continue even if the disk is full.
 //!
 //! ```text
 //!   Clean ──change──► Dirty ──poll──► Writing ──written──► Clean (held outputs are released in order)
@@ -10,18 +11,21 @@
 //!                       └──── failed ────┘   (retried after RETRY; waiting calls fail)
 //! ```
 //!
-//! Changes that the router could rediscover after a restart are recorded with [`Durability::note`]. No output waits for
-//! them, and they are written with the next change or after [`LAZY_WRITE_DELAY`].
+//! Changes that the router could rediscover after a restart are recorded with [`Durability::note`].
+//! No output waits for them, and they are written with the next change or after
+//! [`LAZY_WRITE_DELAY`].
 
 use std::time::{Duration, Instant};
 
 /// The time between a failed write and the next attempt.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long a change recorded with `Durability::note` may stay unwritten, so that several changes share one write.
+/// How long a change recorded with `Durability::note` may stay unwritten, so that several changes
+/// share one write.
 const LAZY_WRITE_DELAY: Duration = Duration::from_secs(1);
 
-/// Tracks whether the state is on disk, and holds back the outputs that depend on unwritten changes.
+/// Tracks whether the state is on disk, and holds back the outputs that depend on unwritten
+/// changes.
 #[derive(Debug)]
 pub(crate) struct Durability<T> {
     dirty: bool,
@@ -72,7 +76,8 @@ impl<T> Durability<T> {
         self.writes_directory
     }
 
-    /// Returns `output` if all changes are on disk. Otherwise holds it back until they have been written.
+    /// Returns `output` if all changes are on disk. Otherwise holds it back until they have been
+    /// written.
     pub(crate) fn pass(&mut self, output: T) -> Option<T> {
         match (self.dirty, self.writing) {
             (false, false) => return Some(output),
@@ -82,7 +87,8 @@ impl<T> Durability<T> {
         None
     }
 
-    /// Returns true if a write is due, and marks it as in progress. The caller must then start the write.
+    /// Returns true if a write is due, and marks it as in progress. The caller must then start the
+    /// write.
     pub(crate) fn poll_write(&mut self, now: Instant) -> bool {
         let changed = self.dirty || self.noted.is_some_and(|at| at <= now);
         let due = changed && !self.writing && self.retry_at.is_none_or(|at| at <= now);
@@ -117,12 +123,15 @@ impl<T> Durability<T> {
         std::mem::replace(&mut self.waiting, std::mem::take(&mut self.next))
     }
 
-    /// Handles a failed write. Returns the held outputs for which `gives_up` is true; the others wait for the retry.
+    /// Handles a failed write. Returns the held outputs for which `gives_up` is true; the others
+    /// wait for the retry.
     pub(crate) fn failed(&mut self, gives_up: impl Fn(&T) -> bool, now: Instant) -> Vec<T> {
         (self.dirty, self.writing, self.retry_at) = (true, false, Some(now + RETRY));
         self.has_directory_changed |= self.writes_directory;
         self.waiting.append(&mut self.next);
-        self.waiting.extract_if(.., |output| gives_up(output)).collect()
+        self.waiting
+            .extract_if(.., |output| gives_up(output))
+            .collect()
     }
 }
 
@@ -131,7 +140,10 @@ mod tests {
     use super::*;
 
     fn now() -> Instant {
-        #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "any instant will do, time is moved by hand"
+        )]
         Instant::now()
     }
 
@@ -186,8 +198,15 @@ mod tests {
         assert!(!pass(&mut gate, 2));
         assert!(gate.poll_write(now));
         gate.note(now);
-        assert_eq!(gate.poll_timeout(), None, "a slow write is not asked for again and again");
-        assert_eq!((gate.written(), gate.poll_timeout()), (vec![2], Some(now + LAZY_WRITE_DELAY)));
+        assert_eq!(
+            gate.poll_timeout(),
+            None,
+            "a slow write is not asked for again and again"
+        );
+        assert_eq!(
+            (gate.written(), gate.poll_timeout()),
+            (vec![2], Some(now + LAZY_WRITE_DELAY))
+        );
         assert!(gate.poll_write(now + LAZY_WRITE_DELAY));
         assert!(gate.failed(|_| true, now).is_empty());
         assert_eq!(gate.poll_timeout(), Some(now + RETRY), "nothing is lost");

@@ -1,4 +1,5 @@
-//! The state directory: the state in two generations, the identity key, and the records of other peers.
+//! The state directory: the state in two generations, the identity key, and the records of other
+//! peers.
 //!
 //! ```text
 //! lock            locked (flock) while a router uses the directory; contains its pid
@@ -12,10 +13,11 @@
 //! needs-*         the router has run with a secret or a CA (see `io/protection.rs`)
 //! ```
 //!
-//! The state is a file that is rewritten whole, not a database: it is far below a megabyte, a write takes a
-//! millisecond, and it is easy to back up. [`Store::save`] writes and syncs `state.new`, renames `state` to
-//! `state.previous` and `state.new` to `state`, and syncs the directory. One complete generation always exists.
-//! Opening and reading need no write, so a router starts on a read-only or full disk.
+//! The state is a file that is rewritten whole, not a database: it is far below a megabyte, a write
+//! takes a millisecond, and it is easy to back up. [`Store::save`] writes and syncs `state.new`,
+//! renames `state` to `state.previous` and `state.new` to `state`, and syncs the directory. One
+//! complete generation always exists. Opening and reading need no write, so a router starts on a
+//! read-only or full disk.
 
 mod journal;
 pub mod protection;
@@ -77,7 +79,8 @@ pub enum StoreError {
         pid: String,
     },
     /// The identity key is damaged. Without it, this host would join as a new peer.
-    #[error("{} is damaged ({corruption}): restore it from a backup; without one, move it away, and this host joins as a new peer", path.display())]
+    #[error("{} is damaged ({corruption}): restore it from a backup; without one, move it away, \
+             and this host joins as a new peer", path.display())]
     Identity {
         /// The path of the identity file.
         path: PathBuf,
@@ -107,7 +110,10 @@ pub enum StoreError {
 fn version_advice(writer: Option<&str>) -> String {
     match writer {
         Some(writer) => {
-            format!("Weft {writer}, and this version ({WRITER}) cannot read it: install the newer version")
+            format!(
+                "Weft {writer}, and this version ({WRITER}) cannot read it: install the newer \
+                 version"
+            )
         }
         None => "an incompatible version of Weft: install the version that wrote it".to_owned(),
     }
@@ -131,9 +137,13 @@ impl Loaded {
     ///
     /// Returns `Version` if a part is unreadable. The checksum was right, so this is not damage.
     pub fn state(&self, dir: &Path) -> Result<State, StoreError> {
-        let Some(bytes) = &self.bytes else { return Ok(State::default()) };
-        State::decode(bytes)
-            .map_err(|_| StoreError::Version { path: dir.to_owned(), writer: self.writer.clone() })
+        let Some(bytes) = &self.bytes else {
+            return Ok(State::default());
+        };
+        State::decode(bytes).map_err(|_| StoreError::Version {
+            path: dir.to_owned(),
+            writer: self.writer.clone(),
+        })
     }
 }
 
@@ -168,15 +178,25 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns `InUse` if another router has locked the directory, `Version` if another version of Weft wrote the
-    /// state, or `System` if a file operation fails. Damaged state is not an error; [`Loaded::note`] reports it.
+    /// Returns `InUse` if another router has locked the directory, `Version` if another version of
+    /// Weft wrote the state, or `System` if a file operation fails. Damaged state is not an error;
+    /// [`Loaded::note`] reports it.
     pub fn open(dir: &Path) -> Result<(Self, Loaded), StoreError> {
         let _made = CreatedDirectories::ensure(dir, 0o700).map_err(system("create", dir))?;
         let found = found(dir);
         let _lock = lock(dir)?;
         let mut damaged = Vec::new();
         let loaded = load_generations(dir, &mut damaged)?;
-        Ok((Self { dir: dir.to_owned(), _lock, damaged: RefCell::new(damaged), found, _made }, loaded))
+        Ok((
+            Self {
+                dir: dir.to_owned(),
+                _lock,
+                damaged: RefCell::new(damaged),
+                found,
+                _made,
+            },
+            loaded,
+        ))
     }
 
     /// Writes the state durably. After a successful return, the state survives a crash of the host.
@@ -196,7 +216,8 @@ impl Store {
         sync_directory(&self.dir)
     }
 
-    /// Moves the damaged generations aside, so that a save neither overwrites them nor rotates one over an intact one.
+    /// Moves the damaged generations aside, so that a save neither overwrites them nor rotates one
+    /// over an intact one.
     fn keep_damaged(&self) -> Result<(), StoreError> {
         let mut damaged = self.damaged.borrow_mut();
         while let Some((name, aside)) = damaged.last() {
@@ -210,7 +231,8 @@ impl Store {
         Ok(())
     }
 
-    /// Replaces the identity key file or the peer records file. Unlike the state file, these have no backup copy.
+    /// Replaces the identity key file or the peer records file. Unlike the state file, these have
+    /// no backup copy.
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), StoreError> {
         let new = self.dir.join(format!("{name}.new"));
         write(&new, &[&header(bytes), bytes])?;
@@ -225,7 +247,9 @@ impl Store {
 
     /// Returns the records of the other peers; empty if they cannot be read.
     pub fn directory(&self) -> Vec<u8> {
-        let Ok(Some(Ok(records))) = read_sealed(&self.dir.join(DIRECTORY)) else { return Vec::new() };
+        let Ok(Some(Ok(records))) = read_sealed(&self.dir.join(DIRECTORY)) else {
+            return Vec::new();
+        };
         records.bytes
     }
 
@@ -251,11 +275,16 @@ impl Store {
     pub fn abandon(self, before: &Loaded) -> Result<(), StoreError> {
         if let Some(bytes) = &before.bytes {
             let current = read(&self.dir.join(CURRENT))?;
-            if current.as_deref().is_some_and(|file| unseal(file).ok() != Some(bytes)) {
+            if current
+                .as_deref()
+                .is_some_and(|file| unseal(file).ok() != Some(bytes))
+            {
                 self.save(bytes)?;
             }
         }
-        let kept = |name: &&str| self.found.contains(name) || (*name == PREVIOUS && before.bytes.is_some());
+        let kept = |name: &&str| {
+            self.found.contains(name) || (*name == PREVIOUS && before.bytes.is_some())
+        };
         for name in FILES.into_iter().chain([LOCK]).filter(|name| !kept(name)) {
             // The failed launch did not create the damaged files, but only renamed them.
             if ![DAMAGED, PREVIOUS_DAMAGED].contains(&name) {
@@ -284,13 +313,22 @@ impl Store {
 ///
 /// # Errors
 ///
-/// Returns `Identity` if the key file is damaged, `Version` if another version of Weft wrote it, or `System` if it
-/// cannot be read.
+/// Returns `Identity` if the key file is damaged, `Version` if another version of Weft wrote it, or
+/// `System` if it cannot be read.
 pub fn identity(dir: &Path) -> Result<Option<[u8; 32]>, StoreError> {
     let path = dir.join(IDENTITY);
-    let broken = |corruption| StoreError::Identity { path: path.clone(), corruption };
-    let Some(key) = read_sealed(&path)? else { return Ok(None) };
-    key.map_err(broken)?.bytes.try_into().map(Some).map_err(|_| broken(Corruption::Length))
+    let broken = |corruption| StoreError::Identity {
+        path: path.clone(),
+        corruption,
+    };
+    let Some(key) = read_sealed(&path)? else {
+        return Ok(None);
+    };
+    key.map_err(broken)?
+        .bytes
+        .try_into()
+        .map(Some)
+        .map_err(|_| broken(Corruption::Length))
 }
 
 /// Reads the latest intact state, without changing or locking the directory.
@@ -302,7 +340,8 @@ pub fn load(dir: &Path) -> Result<Loaded, StoreError> {
     load_generations(dir, &mut Vec::new())
 }
 
-/// Checks that this version can use the identity and the state, without changing or locking the directory.
+/// Checks that this version can use the identity and the state, without changing or locking the
+/// directory.
 ///
 /// # Errors
 ///
@@ -312,7 +351,8 @@ pub fn verify(dir: &Path) -> Result<(), StoreError> {
     load(dir)?.state(dir).map(drop)
 }
 
-/// Reads the latest intact generation. Adds the damaged ones before it to `damaged`, as in [`Store`].
+/// Reads the latest intact generation. Adds the damaged ones before it to `damaged`, as in
+/// [`Store`].
 fn load_generations(
     dir: &Path,
     damaged: &mut Vec<(&'static str, &'static str)>,
@@ -322,18 +362,32 @@ fn load_generations(
         let path = dir.join(name);
         match read_sealed(&path)? {
             Some(Ok(Unsealed { bytes, writer })) => {
-                let note = notes.first().map(|note| format!("{note}; using the previous state"));
-                return Ok(Loaded { bytes: Some(bytes), writer, note });
+                let note = notes
+                    .first()
+                    .map(|note| format!("{note}; using the previous state"));
+                return Ok(Loaded {
+                    bytes: Some(bytes),
+                    writer,
+                    note,
+                });
             }
             Some(Err(corruption)) => {
-                notes.push(format!("{} is damaged ({corruption}) and is kept as {aside}", path.display()));
+                notes.push(format!(
+                    "{} is damaged ({corruption}) and is kept as {aside}",
+                    path.display()
+                ));
                 damaged.push((name, aside));
             }
             None => notes.push(format!("{} was missing", path.display())),
         }
     }
-    let note = (!damaged.is_empty()).then(|| format!("{}; starting without state", notes.join("; ")));
-    Ok(Loaded { bytes: None, writer: None, note })
+    let note =
+        (!damaged.is_empty()).then(|| format!("{}; starting without state", notes.join("; ")));
+    Ok(Loaded {
+        bytes: None,
+        writer: None,
+        note,
+    })
 }
 
 /// The error message for a writer thread that takes no more requests.
@@ -342,18 +396,25 @@ const GONE: &str = "the state writer thread is stuck or has exited";
 /// A request to the writer thread.
 #[derive(Debug)]
 enum WriteRequest {
-    /// Write the state, after the peer records if there are any, and send the result to this channel.
-    State(Vec<u8>, Option<Vec<u8>>, oneshot::Sender<Result<(), StoreError>>),
+    /// Write the state, after the peer records if there are any, and send the result to this
+    /// channel.
+    State(
+        Vec<u8>,
+        Option<Vec<u8>>,
+        oneshot::Sender<Result<(), StoreError>>,
+    ),
     /// Write the peer records. Errors are ignored.
     Directory(Vec<u8>),
     /// Only flush the journal of pods, as every request does.
     Pods,
 }
 
-/// Writes to a [`Store`] on a thread of its own, because an fsync takes milliseconds and would block the control loop.
+/// Writes to a [`Store`] on a thread of its own, because an fsync takes milliseconds and would
+/// block the control loop.
 ///
-/// Only one write is in progress at a time. The next write contains all changes made meanwhile, so concurrent API calls
-/// share a write. `durability.rs` holds back the outputs that depend on a write.
+/// Only one write is in progress at a time. The next write contains all changes made meanwhile, so
+/// concurrent API calls share a write. `durability.rs` holds back the outputs that depend on a
+/// write.
 #[derive(Debug)]
 pub struct Writer {
     /// Set to `None` to stop the thread.
@@ -377,19 +438,29 @@ impl Writer {
         let pods = journal::Queue::default();
         let queued = pods.clone();
         let (alive, running) = oneshot::channel();
-        let thread = thread::Builder::new().name("weft-store".to_owned()).spawn(move || {
-            let _alive = alive;
-            run_writer(inbox, &queued, store)
-        })?;
-        Ok(Self { requests: Some(requests), result: None, pods, thread: Some(thread), running })
+        let thread = thread::Builder::new()
+            .name("weft-store".to_owned())
+            .spawn(move || {
+                let _alive = alive;
+                run_writer(inbox, &queued, store)
+            })?;
+        Ok(Self {
+            requests: Some(requests),
+            result: None,
+            pods,
+            thread: Some(thread),
+            running,
+        })
     }
 
-    /// Starts to write the state, and the peer records if they are given. [`Self::written`] returns the result.
+    /// Starts to write the state, and the peer records if they are given. [`Self::written`] returns
+    /// the result.
     pub fn write(&mut self, snapshot: Vec<u8>, records: Option<Vec<u8>>) {
         let (reply, result) = oneshot::channel();
         self.result = Some(result);
         if let Some(requests) = &self.requests {
-            // A hung disk must not block the control loop. If the request is not queued, `written` returns an error.
+            // A hung disk must not block the control loop. If the request is not queued, `written`
+            // returns an error.
             let _ = requests.try_send(WriteRequest::State(snapshot, records, reply));
         }
     }
@@ -419,7 +490,10 @@ impl Writer {
             _ = &mut self.running => return None,
         };
         self.result = None;
-        Some(result.map_or_else(|_| Err(io::Error::other(GONE)), |saved| saved.map_err(io::Error::other)))
+        Some(result.map_or_else(
+            |_| Err(io::Error::other(GONE)),
+            |saved| saved.map_err(io::Error::other),
+        ))
     }
 
     /// Waits for the write in progress, then removes all files; see [`Store::erase`].
@@ -439,7 +513,8 @@ impl Writer {
     }
 }
 
-/// Waits for the write in progress, because a partially written file would cause a warning at the next start.
+/// Waits for the write in progress, because a partially written file would cause a warning at the
+/// next start.
 impl Drop for Writer {
     fn drop(&mut self) {
         self.end();
@@ -451,7 +526,8 @@ fn run_writer(requests: Receiver<WriteRequest>, pods: &journal::Queue, store: St
     let mut appender = journal::Appender::default();
     for request in requests {
         if let Err(error) = appender.flush(pods, &store.dir.join(PODS)) {
-            tracing::debug!(%error, "cannot save the pods of other nodes; the next write tries again");
+            tracing::debug!(%error, "cannot save the pods of other nodes; the next write tries \
+                                     again");
         }
         match request {
             WriteRequest::Pods => {}
@@ -483,10 +559,12 @@ pub fn inspect(dir: &Path) -> Result<Condition, StoreError> {
     }
     Ok(match read(&dir.join(CURRENT))?.as_deref().map(unseal) {
         Some(Ok(_) | Err(Corruption::Format(_))) => Condition::Intact,
-        Some(Err(corruption)) => Condition::Damaged(format!("the latest state is damaged: {corruption}")),
-        None if read(&dir.join(PREVIOUS))?.is_some() => {
-            Condition::Damaged("the latest state is missing, but the previous state exists".to_owned())
+        Some(Err(corruption)) => {
+            Condition::Damaged(format!("the latest state is damaged: {corruption}"))
         }
+        None if read(&dir.join(PREVIOUS))?.is_some() => Condition::Damaged(
+            "the latest state is missing, but the previous state exists".to_owned(),
+        ),
         None => Condition::Empty,
     })
 }
@@ -517,7 +595,9 @@ pub fn erase(dir: &Path) -> Result<bool, StoreError> {
 /// Returns the names of the router's files that exist in `dir`.
 fn found(dir: &Path) -> Vec<&'static str> {
     let names = FILES.into_iter().chain([LOCK]);
-    names.filter(|name| fs::symlink_metadata(dir.join(name)).is_ok()).collect()
+    names
+        .filter(|name| fs::symlink_metadata(dir.join(name)).is_ok())
+        .collect()
 }
 
 /// Removes a file if it exists.
@@ -532,26 +612,36 @@ fn remove(path: &Path) -> Result<(), StoreError> {
 #[derive(Debug)]
 struct Lock(File);
 
-/// Unlocks explicitly, because closing the file does not release the lock while a forked child shares the descriptor.
+/// Unlocks explicitly, because closing the file does not release the lock while a forked child
+/// shares the descriptor.
 impl Drop for Lock {
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
 }
 
-/// Locks the directory and writes our pid into the lock file. Returns `None` if the disk cannot take a new lock file.
+/// Locks the directory and writes our pid into the lock file. Returns `None` if the disk cannot
+/// take a new lock file.
 ///
-/// The lock is on a file with mode 0600, because any user who can read the directory could lock the directory itself.
+/// The lock is on a file with mode 0600, because any user who can read the directory could lock the
+/// directory itself.
 fn lock(dir: &Path) -> Result<Option<Lock>, StoreError> {
     use ErrorKind::{NotFound, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let path = dir.join(LOCK);
-    let opened =
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
+    let opened = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(&path);
     let mut file = match opened {
         Ok(file) => file,
         Err(error) => match (error.kind(), File::open(&path)) {
             (_, Ok(file)) => file,
-            (ReadOnlyFilesystem | StorageFull | QuotaExceeded, Err(other)) if other.kind() == NotFound => {
+            (ReadOnlyFilesystem | StorageFull | QuotaExceeded, Err(other))
+                if other.kind() == NotFound =>
+            {
                 return Ok(None);
             }
             (_, Err(_)) => return Err(system("open", &path)(error)),
@@ -560,12 +650,18 @@ fn lock(dir: &Path) -> Result<Option<Lock>, StoreError> {
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
-            return Err(StoreError::InUse { dir: dir.to_owned(), pid: lock_owner(&path) });
+            return Err(StoreError::InUse {
+                dir: dir.to_owned(),
+                pid: lock_owner(&path),
+            });
         }
         Err(TryLockError::Error(error)) => return Err(system("lock", &path)(error)),
     }
-    // Ignore write errors such as a full disk: the pid is only used in the "in use by another router" message.
-    let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
+    // Ignore write errors such as a full disk: the pid is only used in the "in use by another
+    // router" message.
+    let _ = file
+        .set_len(0)
+        .and_then(|()| writeln!(file, "{}", std::process::id()));
     Ok(Some(Lock(file)))
 }
 
@@ -574,8 +670,12 @@ fn lock_owner(lock: &Path) -> String {
     let mut text = String::new();
     let read = File::open(lock).and_then(|file| file.take(20).read_to_string(&mut text));
     let pid = text.trim();
-    if read.is_ok() && !pid.is_empty() && pid.bytes().all(|b| b.is_ascii_digit()) { pid } else { "?" }
-        .to_owned()
+    if read.is_ok() && !pid.is_empty() && pid.bytes().all(|b| b.is_ascii_digit()) {
+        pid
+    } else {
+        "?"
+    }
+    .to_owned()
 }
 
 /// Reads a file; `None` if it does not exist.
@@ -595,20 +695,34 @@ struct Unsealed {
     writer: Option<String>,
 }
 
-/// Reads a file and verifies its header. Returns the content or how the file is damaged; `None` if it does not exist.
+/// Reads a file and verifies its header. Returns the content or how the file is damaged; `None` if
+/// it does not exist.
 fn read_sealed(path: &Path) -> Result<Option<Result<Unsealed, Corruption>>, StoreError> {
-    let Some(file) = read(path)? else { return Ok(None) };
+    let Some(file) = read(path)? else {
+        return Ok(None);
+    };
     let writer = writer(&file);
     match unseal(&file) {
-        Err(Corruption::Format(_)) => Err(StoreError::Version { path: path.to_owned(), writer }),
-        other => Ok(Some(other.map(|bytes| Unsealed { bytes: bytes.to_vec(), writer }))),
+        Err(Corruption::Format(_)) => Err(StoreError::Version {
+            path: path.to_owned(),
+            writer,
+        }),
+        other => Ok(Some(other.map(|bytes| Unsealed {
+            bytes: bytes.to_vec(),
+            writer,
+        }))),
     }
 }
 
 /// Writes a file with mode 0600, and fsyncs it.
 fn write(path: &Path, parts: &[&[u8]]) -> Result<(), StoreError> {
     let write = || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(path)?;
         parts.iter().try_for_each(|part| file.write_all(part))?;
         file.sync_all()
     };
@@ -616,11 +730,17 @@ fn write(path: &Path, parts: &[&[u8]]) -> Result<(), StoreError> {
 }
 
 fn sync_directory(dir: &Path) -> Result<(), StoreError> {
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(system("sync", dir))
+    File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(system("sync", dir))
 }
 
 fn system(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
-    move |reason| StoreError::System { verb, path: path.to_owned(), reason }
+    move |reason| StoreError::System {
+        verb,
+        path: path.to_owned(),
+        reason,
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! When the peers' records are saved while the members stay the same.
 //!
-//! The file is written whole, and a busy cluster changes it all the time. Only a router that has crashed reads an
-//! outdated one, and uses it until its sessions are back. So a larger file is written less often.
+//! The file is written whole, and a busy cluster changes it all the time. Only a router that has
+//! crashed reads an outdated one, and uses it until its sessions are back. So a larger file is
+//! written less often.
 
 use std::time::{Duration, Instant};
 
@@ -20,11 +21,17 @@ impl DirectoryPacer {
         encode: impl FnOnce() -> Vec<u8>,
         now: Instant,
     ) -> Option<Vec<u8>> {
-        if self.0.is_some_and(|(written, next)| written == hash || now < next) {
+        if self
+            .0
+            .is_some_and(|(written, next)| written == hash || now < next)
+        {
             return None;
         }
         let directory = encode();
-        self.0 = Some((hash, now + Duration::from_secs(directory.len() as u64 / RATE)));
+        self.0 = Some((
+            hash,
+            now + Duration::from_secs(directory.len() as u64 / RATE),
+        ));
         Some(directory)
     }
 }
@@ -40,7 +47,9 @@ mod tests {
         let mut pacer = DirectoryPacer::default();
         let is_written = |minute: &u64| {
             let now = start + Duration::from_mins(*minute);
-            pacer.poll(hash(*minute).into(), || vec![0; size], now).is_some()
+            pacer
+                .poll(hash(*minute).into(), || vec![0; size], now)
+                .is_some()
         };
         (0..60).filter(is_written).collect()
     }
@@ -50,6 +59,10 @@ mod tests {
         assert_eq!(writes(10_000, |_| 7), [0]);
         assert_eq!(writes(10_000, |minute| minute.min(2)), [0, 1, 2]);
         assert_eq!(writes(4_800_000, |minute| minute), [0, 20, 40]);
-        assert_eq!(writes(4_800_000, |minute| minute.min(2)), [0, 20], "the last change is not lost");
+        assert_eq!(
+            writes(4_800_000, |minute| minute.min(2)),
+            [0, 20],
+            "the last change is not lost"
+        );
     }
 }

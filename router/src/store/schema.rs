@@ -45,19 +45,32 @@ impl Schema for State {
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         let vips = wire.vips.ok_or(Unreadable)?;
-        let services = vips.services.into_iter().map(service_from_wire).collect::<Result<_, _>>()?;
-        let egress = vips.egress.into_iter().map(egress_from_wire).collect::<Result<_, _>>()?;
+        let services = vips
+            .services
+            .into_iter()
+            .map(service_from_wire)
+            .collect::<Result<_, _>>()?;
+        let egress = vips
+            .egress
+            .into_iter()
+            .map(egress_from_wire)
+            .collect::<Result<_, _>>()?;
         Ok(Self {
             launch: required(wire.launch)?,
             ipam: Schema::from_wire(wire.ipam)?,
             attachments: Schema::from_wire(wire.attachments)?,
             host: required(wire.host)?,
-            cluster_entries: codec::decode::<_, LIMIT>(&wire.cluster_entries).map_err(|_| Unreadable)?,
+            cluster_entries: codec::decode::<_, LIMIT>(&wire.cluster_entries)
+                .map_err(|_| Unreadable)?,
             policies: Schema::from_wire(wire.policies)?,
             membership: weft_gossip::schema::decode(&wire.membership, LIMIT)?,
             vips: Vips { services, egress },
             routes: SavedRoutes {
-                known: wire.known_subnets.into_iter().map(subnet_from_wire).collect::<Result<_, _>>()?,
+                known: wire
+                    .known_subnets
+                    .into_iter()
+                    .map(subnet_from_wire)
+                    .collect::<Result<_, _>>()?,
                 linked: Schema::from_wire(wire.linked_subnets)?,
                 served: Schema::from_wire(wire.served_subnets)?,
                 api_servers: Schema::from_wire(wire.api_servers)?,
@@ -67,13 +80,38 @@ impl Schema for State {
 }
 
 fn subnet_to_wire((subnet, announcer): (&IpNet, &Announcer)) -> wire::KnownSubnet {
-    let Announcer { peer, incarnation, nickname, site } = announcer.clone();
-    wire::KnownSubnet { subnet: subnet.to_wire(), peer: peer.as_u64(), incarnation, nickname, site }
+    let Announcer {
+        peer,
+        incarnation,
+        nickname,
+        site,
+    } = announcer.clone();
+    wire::KnownSubnet {
+        subnet: subnet.to_wire(),
+        peer: peer.as_u64(),
+        incarnation,
+        nickname,
+        site,
+    }
 }
 
 fn subnet_from_wire(wire: wire::KnownSubnet) -> Result<(IpNet, Announcer), Unreadable> {
-    let wire::KnownSubnet { subnet, peer, incarnation, nickname, site } = wire;
-    Ok((IpNet::from_wire(subnet)?, Announcer { peer: PeerName::from_u64(peer), incarnation, nickname, site }))
+    let wire::KnownSubnet {
+        subnet,
+        peer,
+        incarnation,
+        nickname,
+        site,
+    } = wire;
+    Ok((
+        IpNet::from_wire(subnet)?,
+        Announcer {
+            peer: PeerName::from_u64(peer),
+            incarnation,
+            nickname,
+            site,
+        },
+    ))
 }
 
 impl Schema for Launch {
@@ -85,9 +123,18 @@ impl Schema for Launch {
         for (peer, target) in &self.known_addresses {
             let peer = peer.as_u64();
             // After a rollback, the earlier version needs the gateways in its own field.
-            match target.address().filter(|_| target.transport() == TransportKind::Quic) {
-                Some(address) => gateways.push(wire::GatewayAddress { peer, address: address.to_wire() }),
-                None => known_addresses.push(wire::KnownAddress { peer, target: target.to_string() }),
+            match target
+                .address()
+                .filter(|_| target.transport() == TransportKind::Quic)
+            {
+                Some(address) => gateways.push(wire::GatewayAddress {
+                    peer,
+                    address: address.to_wire(),
+                }),
+                None => known_addresses.push(wire::KnownAddress {
+                    peer,
+                    target: target.to_string(),
+                }),
             }
         }
         Self::Wire {
@@ -104,17 +151,28 @@ impl Schema for Launch {
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         // An unreadable address is only one less to try.
         let gateway = |one: wire::GatewayAddress| {
-            Some((PeerName::from_u64(one.peer), Target::quic(SocketAddr::from_wire(one.address).ok()?)))
+            Some((
+                PeerName::from_u64(one.peer),
+                Target::quic(SocketAddr::from_wire(one.address).ok()?),
+            ))
         };
-        let other = |one: wire::KnownAddress| Some((PeerName::from_u64(one.peer), one.target.parse().ok()?));
+        let other = |one: wire::KnownAddress| {
+            Some((PeerName::from_u64(one.peer), one.target.parse().ok()?))
+        };
         let others = wire.known_addresses.into_iter().filter_map(other);
         Ok(Self {
             cluster_id: Schema::from_wire(wire.cluster_id)?,
             incarnation: wire.incarnation,
             targets: wire.targets,
             vacant_targets: wire.vacant_targets,
-            hints: wire.hints.iter().filter_map(|hint| hint.parse().ok()).collect(),
-            known_addresses: others.chain(wire.gateways.into_iter().filter_map(gateway)).collect(),
+            hints: wire
+                .hints
+                .iter()
+                .filter_map(|hint| hint.parse().ok())
+                .collect(),
+            known_addresses: others
+                .chain(wire.gateways.into_iter().filter_map(gateway))
+                .collect(),
         })
     }
 }
@@ -146,7 +204,10 @@ impl Schema for Attachment {
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Ok(Self {
-            key: LinkKey { id: wire.id, ifname: wire.ifname },
+            key: LinkKey {
+                id: wire.id,
+                ifname: wire.ifname,
+            },
             netns: wire.netns,
             mac: MacAddr::new(Schema::from_wire(wire.mac)?),
             addresses: Schema::from_wire(wire.addresses)?,
@@ -172,10 +233,13 @@ impl Schema for HostState {
     type Wire = wire::HostState;
 
     fn to_wire(&self) -> Self::Wire {
-        let listed = self.listed.iter().map(|(address, lease)| wire::ListedLease {
-            address: address.to_wire(),
-            lease: Some(lease.to_wire()),
-        });
+        let listed = self
+            .listed
+            .iter()
+            .map(|(address, lease)| wire::ListedLease {
+                address: address.to_wire(),
+                lease: Some(lease.to_wire()),
+            });
         Self::Wire {
             exposed: self.exposed.to_wire(),
             outward: self.outward,
@@ -192,8 +256,10 @@ impl Schema for HostState {
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let listed =
-            wire.listed.into_iter().map(|one| Ok((Schema::from_wire(one.address)?, required(one.lease)?)));
+        let listed = wire
+            .listed
+            .into_iter()
+            .map(|one| Ok((Schema::from_wire(one.address)?, required(one.lease)?)));
         Ok(Self {
             exposed: Schema::from_wire(wire.exposed)?,
             outward: wire.outward,
@@ -211,13 +277,33 @@ impl Schema for HostState {
 }
 
 fn stopped_to_wire(stopped: StoppedContainer) -> wire::StoppedContainer {
-    let StoppedContainer { id, address, namespace, network } = stopped;
-    wire::StoppedContainer { id, address: address.into(), namespace, network }
+    let StoppedContainer {
+        id,
+        address,
+        namespace,
+        network,
+    } = stopped;
+    wire::StoppedContainer {
+        id,
+        address: address.into(),
+        namespace,
+        network,
+    }
 }
 
 fn stopped_from_wire(wire: wire::StoppedContainer) -> StoppedContainer {
-    let wire::StoppedContainer { id, address, namespace, network } = wire;
-    StoppedContainer { id, address: address.into(), namespace, network }
+    let wire::StoppedContainer {
+        id,
+        address,
+        namespace,
+        network,
+    } = wire;
+    StoppedContainer {
+        id,
+        address: address.into(),
+        namespace,
+        network,
+    }
 }
 
 impl Schema for SavedPolicies {
@@ -240,7 +326,11 @@ impl Schema for SavedPolicies {
         Ok(Self {
             kubernetes: wire.kubernetes.map(Into::into),
             nodes: wire.nodes.into_iter().map(node_from_wire).collect(),
-            fallbacks: wire.fallbacks.into_iter().map(|(id, set)| (id, AppliedPolicy(set.json))).collect(),
+            fallbacks: wire
+                .fallbacks
+                .into_iter()
+                .map(|(id, set)| (id, AppliedPolicy(set.json)))
+                .collect(),
             isolation: wire.isolation,
             had_policy: wire.had_policy,
         })
@@ -248,11 +338,19 @@ impl Schema for SavedPolicies {
 }
 
 fn node_to_wire(node: Node) -> wire::KubernetesNode {
-    wire::KubernetesNode { name: node.name, peer: node.peer, pods: node.pods.into_iter().collect() }
+    wire::KubernetesNode {
+        name: node.name,
+        peer: node.peer,
+        pods: node.pods.into_iter().collect(),
+    }
 }
 
 fn node_from_wire(wire: wire::KubernetesNode) -> Node {
-    Node { name: wire.name, peer: wire.peer, pods: wire.pods.into_iter().collect() }
+    Node {
+        name: wire.name,
+        peer: wire.peer,
+        pods: wire.pods.into_iter().collect(),
+    }
 }
 
 fn service_to_wire(service: &ServiceAddress) -> wire::ServiceAddress {
@@ -260,14 +358,22 @@ fn service_to_wire(service: &ServiceAddress) -> wire::ServiceAddress {
     wire::ServiceAddress {
         address: service.address.to_wire(),
         name: service.name.clone(),
-        ports: ports.map(|(port, protocol)| wire::ServicePort { port: port.to_wire(), protocol }).collect(),
+        ports: ports
+            .map(|(port, protocol)| wire::ServicePort {
+                port: port.to_wire(),
+                protocol,
+            })
+            .collect(),
         is_local: service.is_local,
         has_pods: service.has_pods,
     }
 }
 
 fn service_from_wire(wire: wire::ServiceAddress) -> Result<ServiceAddress, Unreadable> {
-    let ports = wire.ports.into_iter().map(|one| Ok((Schema::from_wire(one.port)?, one.protocol)));
+    let ports = wire
+        .ports
+        .into_iter()
+        .map(|one| Ok((Schema::from_wire(one.port)?, one.protocol)));
     Ok(ServiceAddress {
         address: Schema::from_wire(wire.address)?,
         name: wire.name,

@@ -1,7 +1,7 @@
 //! The state that a router keeps across restarts: one document that is rewritten whole.
 //!
-//! It is small (about 100 kB for a thousand attachments) and read only at startup. `schema.rs` converts it to a message,
-//! and `io.rs` writes the bytes.
+//! It is small (about 100 kB for a thousand attachments) and read only at startup. `schema.rs`
+//! converts it to a message, and `io.rs` writes the bytes.
 
 use weft_api::Vips;
 use weft_gossip::schema::{self, Unreadable};
@@ -46,10 +46,12 @@ impl State {
         schema::encode(self)
     }
 
-    /// Decodes the result of [`State::encode`]. Fields that a later version of Weft has added are skipped.
+    /// Decodes the result of [`State::encode`]. Fields that a later version of Weft has added are
+    /// skipped.
     ///
     /// # Errors
-    /// Fails if any part is unreadable, because skipping it could lose track of allocated addresses.
+    /// Fails if any part is unreadable, because skipping it could lose track of allocated
+    /// addresses.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         schema::decode(bytes, LIMIT)
     }

@@ -22,16 +22,22 @@ use crate::policy::SavedPolicies;
 use crate::policy::entries::AppliedPolicy;
 
 const CLUSTER: [u8; 16] = [0x5e; 16];
-const POLICY: &str = r#"{"kind":"NetworkPolicy","namespace":"","name":"db","spec":{"podSelector":{}}}"#;
+const POLICY: &str =
+    r#"{"kind":"NetworkPolicy","namespace":"","name":"db","spec":{"podSelector":{}}}"#;
 const KUBERNETES: &str = r#"{
 "endpoints":[{"name":"shop/web","addresses":["10.32.0.2"]}],"groups":[{"name":"all","members":[0]}],
 "policies":[{"name":"shop/web","tier":"Network","selects":0,"egress":null,"ingress":[{"action":"Accept",
 "peers":{"groups":[0],"blocks":[{"net":"10.0.0.0/8","except":["10.1.0.0/16"]}]},
 "ports":[{"protocol":"TCP","first":80,"last":81,"at":0}]}]}],"problems":["one"],"too_large":["two"]}"#;
 
-/// A state of version 0.1 in which no field has its default value, except the membership and the routes.
+/// A state of version 0.1 in which no field has its default value, except the membership and the
+/// routes.
 fn filled() -> State {
-    let lease = |lessee| Lease { since: Timestamp(1_800_000_000_000), lessee, has_yielded: true };
+    let lease = |lessee| Lease {
+        since: Timestamp(1_800_000_000_000),
+        lessee,
+        has_yielded: true,
+    };
     let host = HostState {
         mtu: None,
         exposed: vec!["10.32.0.1/24".parse().unwrap()],
@@ -40,7 +46,10 @@ fn filled() -> State {
         listed: [
             (Ipv4Addr::new(10, 32, 0, 1), lease(Lessee::Bridge)),
             (Ipv4Addr::new(10, 32, 0, 2), lease(Lessee::Container)),
-            (Ipv4Addr::new(10, 32, 0, 3), lease(Lessee::External(Some("lease".into())))),
+            (
+                Ipv4Addr::new(10, 32, 0, 3),
+                lease(Lessee::External(Some("lease".into()))),
+            ),
         ]
         .into(),
         to_replace: vec!["10.32.0.4/24".parse().unwrap()],
@@ -77,9 +86,20 @@ fn filled() -> State {
 }
 
 fn snapshot() -> Snapshot {
-    let segment = |last| wire::Segment { first: 0x0a20_0000, last, owner: 1, fence: 2, grant: 3, bid: 4 };
+    let segment = |last| wire::Segment {
+        first: 0x0a20_0000,
+        last,
+        owner: 1,
+        fence: 2,
+        grant: 3,
+        bid: 4,
+    };
     let ballot = |round| Some(wire::Ballot { round, proposer: 2 });
-    let accepted = wire::Proposal { ballot: ballot(5), cluster: CLUSTER.into(), members: vec![1, 2] };
+    let accepted = wire::Proposal {
+        ballot: ballot(5),
+        cluster: CLUSTER.into(),
+        members: vec![1, 2],
+    };
     Snapshot {
         me: PeerName::from_u64(1),
         range: "10.32.0.0/24".parse().unwrap(),
@@ -89,14 +109,21 @@ fn snapshot() -> Snapshot {
         declaration: vec![Schema::from_wire(segment(0x0a20_007f)).unwrap()],
         leases: vec![(Ipv4Addr::new(10, 32, 0, 2), "web".into())],
         abandoned: vec![Ipv4Addr::new(10, 32, 0, 9)],
-        vote: Schema::from_wire(wire::Vote { promised: ballot(6), accepted: Some(accepted) }).unwrap(),
+        vote: Schema::from_wire(wire::Vote {
+            promised: ballot(6),
+            accepted: Some(accepted),
+        })
+        .unwrap(),
         voters: [PeerName::from_u64(2)].into(),
     }
 }
 
 fn attachment() -> Attachment {
     Attachment {
-        key: LinkKey { id: "web".into(), ifname: "eth0".into() },
+        key: LinkKey {
+            id: "web".into(),
+            ifname: "eth0".into(),
+        },
         netns: "/run/netns/web".into(),
         mac: MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]),
         addresses: vec!["10.32.0.2/24".parse().unwrap()],
@@ -113,7 +140,10 @@ fn attachment() -> Attachment {
         conflicts: vec![Ipv4Addr::new(10, 32, 0, 2)],
         pod: Some(Pod {
             network: "weft".into(),
-            name: Some(PodName { namespace: "shop".into(), name: "web".into() }),
+            name: Some(PodName {
+                namespace: "shop".into(),
+                name: "web".into(),
+            }),
             mtu: Some(1400),
             hairpin: true,
             ports: vec!["192.0.2.1:8080:80/tcp".parse().unwrap()],
@@ -134,7 +164,10 @@ fn vips() -> Vips {
         name: "shop".into(),
         pods: ["shop/web".into()].into(),
     };
-    Vips { services: vec![service], egress: vec![egress] }
+    Vips {
+        services: vec![service],
+        egress: vec![egress],
+    }
 }
 
 fn assert_filled(state: &State) {
@@ -144,7 +177,9 @@ fn assert_filled(state: &State) {
 fn take_varint(bytes: &mut &[u8]) -> usize {
     let length = 1 + bytes.iter().position(|byte| *byte < 0x80).unwrap();
     let digits = bytes.split_off(..length).unwrap();
-    digits.iter().rfold(0, |value, byte| value << 7 | usize::from(byte & 0x7f))
+    digits
+        .iter()
+        .rfold(0, |value, byte| value << 7 | usize::from(byte & 0x7f))
 }
 
 fn put_varint(value: usize, bytes: &mut Vec<u8>) {
@@ -158,7 +193,9 @@ fn put_varint(value: usize, bytes: &mut Vec<u8>) {
 
 /// Appends encoded `fields` to each nested message that the field numbers of `path` lead to.
 fn append(mut message: &[u8], path: &[usize], fields: &[u8]) -> Vec<u8> {
-    let Some((number, deeper)) = path.split_first() else { return [message, fields].concat() };
+    let Some((number, deeper)) = path.split_first() else {
+        return [message, fields].concat();
+    };
     let mut changed = Vec::new();
     while !message.is_empty() {
         let key = take_varint(&mut message);
@@ -170,7 +207,11 @@ fn append(mut message: &[u8], path: &[usize], fields: &[u8]) -> Vec<u8> {
             _ => {
                 let length = take_varint(&mut message);
                 let value = message.split_off(..length).unwrap();
-                let value = if key >> 3 == *number { append(value, deeper, fields) } else { value.to_vec() };
+                let value = if key >> 3 == *number {
+                    append(value, deeper, fields)
+                } else {
+                    value.to_vec()
+                };
                 put_varint(value.len(), &mut changed);
                 changed.extend(value);
             }
@@ -222,7 +263,10 @@ fn an_unreadable_part_is_refused_although_the_previous_generation_is_readable() 
         verify(dir.path()).unwrap();
         store.save(&later).unwrap();
         let text = verify(dir.path()).unwrap_err().to_string();
-        assert!(text.contains(concat!("written by Weft ", env!("CARGO_PKG_VERSION"))), "{text}");
+        assert!(
+            text.contains(concat!("written by Weft ", env!("CARGO_PKG_VERSION"))),
+            "{text}"
+        );
         assert!(text.ends_with("install the newer version"), "{text}");
     }
 }
@@ -231,6 +275,10 @@ fn an_unreadable_part_is_refused_although_the_previous_generation_is_readable() 
 fn a_truncated_state_is_unreadable() {
     let bytes = filled().encode();
     for end in 0..bytes.len() {
-        assert!(State::decode(&bytes[..end]).is_err(), "cut at {end} of {}", bytes.len());
+        assert!(
+            State::decode(&bytes[..end]).is_err(),
+            "cut at {end} of {}",
+            bytes.len()
+        );
     }
 }

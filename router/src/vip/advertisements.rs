@@ -11,7 +11,8 @@ use super::entries::{EgressUsers, Inquiry};
 use super::{Outdated, replace_entry};
 use crate::peers::network::Network;
 
-/// The maximum number of concurrent inquiries per router. Each makes all hosts in a subnet send broadcasts.
+/// The maximum number of concurrent inquiries per router. Each makes all hosts in a subnet send
+/// broadcasts.
 const INQUIRY_LIMIT: usize = 16;
 
 /// One router's entry about one VIP.
@@ -38,31 +39,52 @@ pub(super) struct Advertisements {
 }
 
 impl Advertisements {
-    /// Rereads the VIP entries in the record of `peer`, and marks what depends on those that have changed.
+    /// Rereads the VIP entries in the record of `peer`, and marks what depends on those that have
+    /// changed.
     pub(super) fn read(&mut self, peer: PeerName, mesh: &Mesh, outdated: &mut Outdated) {
         self.read_votes(peer, mesh, outdated);
         let record = mesh.record(peer).into_iter();
-        let inquiries =
-            record.clone().filter(|_| mesh.reaches(peer)).flat_map(|record| record.entries.readable());
-        let inquiries: Vec<_> = inquiries.map(|(address, Inquiry)| address).take(INQUIRY_LIMIT).collect();
-        outdated.everything |=
-            replace_entry(&mut self.inquiries, peer, (!inquiries.is_empty()).then_some(inquiries));
+        let inquiries = record
+            .clone()
+            .filter(|_| mesh.reaches(peer))
+            .flat_map(|record| record.entries.readable());
+        let inquiries: Vec<_> = inquiries
+            .map(|(address, Inquiry)| address)
+            .take(INQUIRY_LIMIT)
+            .collect();
+        outdated.everything |= replace_entry(
+            &mut self.inquiries,
+            peer,
+            (!inquiries.is_empty()).then_some(inquiries),
+        );
         let users = record.flat_map(|record| record.entries.readable());
-        let users: BTreeMap<_, _> = users.map(|(address, EgressUsers(users))| (address, users)).collect();
-        outdated.plan |= replace_entry(&mut self.egress_users, peer, (!users.is_empty()).then_some(users));
+        let users: BTreeMap<_, _> = users
+            .map(|(address, EgressUsers(users))| (address, users))
+            .collect();
+        outdated.plan |= replace_entry(
+            &mut self.egress_users,
+            peer,
+            (!users.is_empty()).then_some(users),
+        );
     }
 
     fn read_votes(&mut self, peer: PeerName, mesh: &Mesh, outdated: &mut Outdated) {
         let is_ours = peer == mesh.name();
         let is_reachable = is_ours || mesh.reaches(peer);
-        let is_same_site = mesh.record(peer).is_none_or(|record| record.site == mesh.own_record().site);
-        let entries =
-            mesh.record_entries(peer).into_iter().flat_map(|entries| entries.readable::<Candidate>());
-        let mut candidates: BTreeMap<_, _> =
-            entries.map(|(address, candidate)| (address, Some(candidate))).collect();
+        let is_same_site = mesh
+            .record(peer)
+            .is_none_or(|record| record.site == mesh.own_record().site);
+        let entries = mesh
+            .record_entries(peer)
+            .into_iter()
+            .flat_map(|entries| entries.readable::<Candidate>());
+        let mut candidates: BTreeMap<_, _> = entries
+            .map(|(address, candidate)| (address, Some(candidate)))
+            .collect();
         let before = self.voted.remove(&peer);
         if !candidates.is_empty() {
-            self.voted.insert(peer, candidates.keys().copied().collect());
+            self.voted
+                .insert(peer, candidates.keys().copied().collect());
         }
         for address in before.into_iter().flatten() {
             candidates.entry(address).or_default();
@@ -74,9 +96,16 @@ impl Advertisements {
                 let inputs = |candidate: &Candidate| (candidate.mac, candidate.has_container);
                 let ranked = known.filter(|known| inputs(&known.candidate) == inputs(&candidate));
                 let rank = ranked.map_or_else(|| Rank::of(address, &candidate), |known| known.rank);
-                Vote { candidate, rank, is_ours, is_reachable, is_same_site }
+                Vote {
+                    candidate,
+                    rank,
+                    is_ours,
+                    is_reachable,
+                    is_same_site,
+                }
             });
-            let forwards = |vote: Option<&Vote>| vote.is_some_and(|vote| vote.candidate.forwards_clients());
+            let forwards =
+                |vote: Option<&Vote>| vote.is_some_and(|vote| vote.candidate.forwards_clients());
             outdated.plan |= forwards(known) != forwards(vote.as_ref());
             // This router's own vote is the result of an election, not an input.
             if replace_entry(votes, peer, vote) && !is_ours {
@@ -94,7 +123,11 @@ impl Advertisements {
     }
 
     fn about(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Vote)> + Clone {
-        self.votes.get(&address).into_iter().flatten().map(|(peer, vote)| (*peer, vote))
+        self.votes
+            .get(&address)
+            .into_iter()
+            .flatten()
+            .map(|(peer, vote)| (*peer, vote))
     }
 
     /// What one router advertises about a VIP.
@@ -103,19 +136,32 @@ impl Advertisements {
     }
 
     /// All candidates for a VIP, whether their routers are reachable or not.
-    pub(super) fn candidates(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Candidate)> + Clone {
-        self.about(address).map(|(peer, vote)| (peer, &vote.candidate))
+    pub(super) fn candidates(
+        &self,
+        address: IpAddr,
+    ) -> impl Iterator<Item = (PeerName, &Candidate)> + Clone {
+        self.about(address)
+            .map(|(peer, vote)| (peer, &vote.candidate))
     }
 
     /// The candidates whose routers are reachable.
-    pub(super) fn reachable(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Candidate)> + Clone {
-        self.about(address).filter(|(_, vote)| vote.is_reachable).map(|(peer, vote)| (peer, &vote.candidate))
+    pub(super) fn reachable(
+        &self,
+        address: IpAddr,
+    ) -> impl Iterator<Item = (PeerName, &Candidate)> + Clone {
+        self.about(address)
+            .filter(|(_, vote)| vote.is_reachable)
+            .map(|(peer, vote)| (peer, &vote.candidate))
     }
 
     /// The other reachable candidates in this site, which take part in this host's election.
-    pub(super) fn voters(&self, address: IpAddr) -> impl Iterator<Item = (PeerName, &Candidate, Rank)> {
-        let others =
-            self.about(address).filter(|(_, vote)| vote.is_reachable && vote.is_same_site && !vote.is_ours);
+    pub(super) fn voters(
+        &self,
+        address: IpAddr,
+    ) -> impl Iterator<Item = (PeerName, &Candidate, Rank)> {
+        let others = self
+            .about(address)
+            .filter(|(_, vote)| vote.is_reachable && vote.is_same_site && !vote.is_ours);
         others.map(|(peer, vote)| (peer, &vote.candidate, vote.rank))
     }
 
@@ -124,28 +170,44 @@ impl Advertisements {
         &self,
         address: IpAddr,
     ) -> impl Iterator<Item = (PeerName, &BTreeSet<IpAddr>)> {
-        self.egress_users.iter().filter_map(move |(peer, users)| Some((*peer, users.get(&address)?)))
+        self.egress_users
+            .iter()
+            .filter_map(move |(peer, users)| Some((*peer, users.get(&address)?)))
     }
 
-    /// Returns the peer that owns a VIP. The owner's router may be stopped while its kernel still holds the address.
+    /// Returns the peer that owns a VIP. The owner's router may be stopped while its kernel still
+    /// holds the address.
     pub(super) fn owner(&self, address: IpAddr, network: &Network) -> Option<PeerName> {
-        let witnesses = self.reachable(address).filter(|(_, candidate)| candidate.is_eligible());
+        let witnesses = self
+            .reachable(address)
+            .filter(|(_, candidate)| candidate.is_eligible());
         let is_there = |peer: PeerName, mac: MacAddr| match witnesses.clone().next() {
-            Some(_) => witnesses.clone().any(|(_, witness)| witness.heard() == Some(mac)),
+            Some(_) => witnesses
+                .clone()
+                .any(|(_, witness)| witness.heard() == Some(mac)),
             None => network.is_reached_by_kernel(peer),
         };
         let owners = self.about(address).filter(|(peer, vote)| {
-            vote.candidate.term().is_some() && (vote.is_reachable || is_there(*peer, vote.candidate.mac))
+            vote.candidate.term().is_some()
+                && (vote.is_reachable || is_there(*peer, vote.candidate.mac))
         });
         let best = owners.max_by_key(|(_, vote)| {
-            (vote.is_same_site, vote.is_reachable, vote.candidate.term(), vote.candidate.mac)
+            (
+                vote.is_same_site,
+                vote.is_reachable,
+                vote.candidate.term(),
+                vote.candidate.mac,
+            )
         });
         best.map(|(peer, ..)| peer)
     }
 
-    /// Returns the MAC address of a device that answers for an address without being its elected owner.
+    /// Returns the MAC address of a device that answers for an address without being its elected
+    /// owner.
     pub(super) fn foreign_owner(&self, address: IpAddr) -> Option<MacAddr> {
-        let owners = self.candidates(address).filter(|(_, candidate)| candidate.term().is_some());
+        let owners = self
+            .candidates(address)
+            .filter(|(_, candidate)| candidate.term().is_some());
         let owners: BTreeSet<MacAddr> = owners.map(|(_, owner)| owner.mac).collect();
         self.reachable(address)
             .filter_map(|(_, candidate)| candidate.heard())

@@ -24,15 +24,26 @@ pub(super) struct VipConfig {
 
 impl VipConfig {
     pub(super) fn new(cluster_entries: &ClusterEntries, kubernetes: Vips) -> Self {
-        let egress = cluster_entries.readable().map(|((name, _), Egress(address))| (name, address)).collect();
+        let egress = cluster_entries
+            .readable()
+            .map(|((name, _), Egress(address))| (name, address))
+            .collect();
         let mut config = Self {
             ingress: cluster_entries.readable().collect(),
             egress,
             kubernetes,
             addresses: BTreeSet::new(),
         };
-        let services = config.kubernetes.services.iter().map(|service| service.address);
-        config.addresses = config.published().chain(config.egress_addresses()).chain(services).collect();
+        let services = config
+            .kubernetes
+            .services
+            .iter()
+            .map(|service| service.address);
+        config.addresses = config
+            .published()
+            .chain(config.egress_addresses())
+            .chain(services)
+            .collect();
         config
     }
 
@@ -57,22 +68,27 @@ impl VipConfig {
     /// The egress VIPs.
     pub(super) fn egress_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let of_pods = self.kubernetes.egress.iter().map(|egress| egress.address);
-        self.egress.iter().map(|(_, address)| *address).chain(of_pods)
+        self.egress
+            .iter()
+            .map(|(_, address)| *address)
+            .chain(of_pods)
     }
 
     /// The VIP, port and protocol of every Kubernetes service port.
     pub(super) fn service_ports(&self) -> impl Iterator<Item = (SocketAddr, Protocol)> {
         self.kubernetes.services.iter().flat_map(|service| {
             let read = |(port, protocol): &(u16, String)| {
-                let protocol =
-                    Protocol::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(protocol))?;
+                let protocol = Protocol::ALL
+                    .into_iter()
+                    .find(|known| known.name().eq_ignore_ascii_case(protocol))?;
                 Some((SocketAddr::new(service.address, *port), protocol))
             };
             service.ports.iter().filter_map(read)
         })
     }
 
-    /// Whether the VIP belongs to a service with `externalTrafficPolicy: Local` that has no ready pod on this node.
+    /// Whether the VIP belongs to a service with `externalTrafficPolicy: Local` that has no ready
+    /// pod on this node.
     pub(super) fn lacks_pods(&self, address: IpAddr) -> bool {
         self.kubernetes
             .services
@@ -80,8 +96,8 @@ impl VipConfig {
             .any(|service| service.address == address && service.is_local && !service.has_pods)
     }
 
-    /// Whether this host has the backends that the VIP's owner should have: one for each of its `--local` ports, or one
-    /// for any port if it has no such port.
+    /// Whether this host has the backends that the VIP's owner should have: one for each of its
+    /// `--local` ports, or one for any port if it has no such port.
     pub(super) fn is_served(&self, address: IpAddr, containers: &Containers) -> bool {
         let is_here = |to: &Published| containers.serving(&to.name).next().is_some();
         if self.has_local_port(address) {
@@ -97,11 +113,14 @@ impl VipConfig {
     }
 
     pub(super) fn ports(&self, address: IpAddr) -> impl Iterator<Item = &Published> {
-        self.ingress.iter().filter(move |((port, _), _)| port.ip() == address).map(|(_, to)| to)
+        self.ingress
+            .iter()
+            .filter(move |((port, _), _)| port.ip() == address)
+            .map(|(_, to)| to)
     }
 
-    /// Returns the local containers that use each egress VIP. If several VIPs match a container, it uses only the first
-    /// of each IP version.
+    /// Returns the local containers that use each egress VIP. If several VIPs match a container, it
+    /// uses only the first of each IP version.
     pub(super) fn egress_users<'a>(
         &self,
         containers: &'a Containers,
@@ -114,7 +133,9 @@ impl VipConfig {
                 .filter(|(name, _)| container.names.contains(name))
                 .map(|(_, address)| *address);
             let is_listed = |pods: &BTreeSet<String>| {
-                container.pod_name().is_some_and(|pod| pods.contains(&pod.to_string()))
+                container
+                    .pod_name()
+                    .is_some_and(|pod| pods.contains(&pod.to_string()))
             };
             let as_pod = self
                 .kubernetes
@@ -123,8 +144,9 @@ impl VipConfig {
                 .filter(|egress| is_listed(&egress.pods))
                 .map(|egress| egress.address);
             let mut all = by_name.chain(as_pod);
-            for address in
-                [all.clone().find(IpAddr::is_ipv4), all.find(IpAddr::is_ipv6)].into_iter().flatten()
+            for address in [all.clone().find(IpAddr::is_ipv4), all.find(IpAddr::is_ipv6)]
+                .into_iter()
+                .flatten()
             {
                 users.entry(address).or_default().push(container);
             }

@@ -1,8 +1,9 @@
-//! Elects the owner of a VIP: the one host, among those in its subnet, that has the address assigned.
+//! Elects the owner of a VIP: the one host, among those in its subnet, that has the address
+//! assigned.
 //!
-//! The LAN is the source of truth. Each *candidate* (a host in that subnet) probes the VIP with ARP or NDP. The owner's
-//! kernel replies, so a stopped router or a gossip partition alone causes no failover. Gossip supplies the results of
-//! the other candidates:
+//! The LAN is the source of truth. Each *candidate* (a host in that subnet) probes the VIP with ARP
+//! or NDP. The owner's kernel replies, so a stopped router or a gossip partition alone causes no
+//! failover. Gossip supplies the results of the other candidates:
 //!
 //! ```text
 //!  Probing ──► InUse ──(three probes unanswered)──► Silent ──(a majority is Silent)──► Owner
@@ -10,9 +11,10 @@
 //!     └──────────────────(a rival with a higher term, or one that does not yield)────────┘
 //! ```
 //!
-//! After a partition heals, the owner with the higher *term* keeps the VIP. A term won with other candidates present
-//! beats one won alone. An owner that reaches no backend claims the lowest term, and a candidate that reaches one then
-//! takes the VIP. [`Elector`] is the state machine of one candidate, and [`Quorum`] summarises the others.
+//! After a partition heals, the owner with the higher *term* keeps the VIP. A term won with other
+//! candidates present beats one won alone. An owner that reaches no backend claims the lowest term,
+//! and a candidate that reaches one then takes the VIP. [`Elector`] is the state machine of one
+//! candidate, and [`Quorum`] summarises the others.
 
 mod elector;
 mod quorum;
@@ -33,7 +35,8 @@ pub struct Candidate {
     pub state: CandidateState,
     /// Whether the host has a local backend for the VIP.
     pub has_container: bool,
-    /// Whether its kernel does not evaluate the policies of the VIP's backends yet. Their hosts do not trust it then.
+    /// Whether its kernel does not evaluate the policies of the VIP's backends yet. Their hosts do
+    /// not trust it then.
     pub lacks_rules: bool,
 }
 
@@ -56,16 +59,25 @@ impl Candidate {
     /// Returns the candidate's election term if it owns the VIP.
     #[must_use]
     pub fn term(&self) -> Option<u32> {
-        if let CandidateState::Owner(term) = self.state { Some(term) } else { None }
+        if let CandidateState::Owner(term) = self.state {
+            Some(term)
+        } else {
+            None
+        }
     }
 
     /// Returns the MAC address that answers the candidate's probes for the VIP.
     #[must_use]
     pub fn heard(&self) -> Option<MacAddr> {
-        if let CandidateState::InUse(mac) = self.state { Some(mac) } else { None }
+        if let CandidateState::InUse(mac) = self.state {
+            Some(mac)
+        } else {
+            None
+        }
     }
 
-    /// Whether the host may forward clients: it is eligible, has its rules, and the VIP is not its own address.
+    /// Whether the host may forward clients: it is eligible, has its rules, and the VIP is not its
+    /// own address.
     pub(super) fn forwards_clients(&self) -> bool {
         self.is_eligible() && !self.lacks_rules && self.heard() != Some(self.mac)
     }

@@ -1,4 +1,5 @@
-//! Cluster entries that configure VIPs, and the record entries with which routers elect their owners.
+//! Cluster entries that configure VIPs, and the record entries with which routers elect their
+//! owners.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +19,8 @@ pub struct Published {
     pub name: String,
     /// The destination port on the backend containers.
     pub port: u16,
-    /// Whether only the backends on the VIP's owner get traffic, so that they see the client's address.
+    /// Whether only the backends on the VIP's owner get traffic, so that they see the client's
+    /// address.
     pub is_local: bool,
 }
 
@@ -66,11 +68,19 @@ impl Schema for Published {
     type Wire = wire::Published;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { name: self.name.clone(), port: self.port.to_wire(), is_local: self.is_local }
+        Self::Wire {
+            name: self.name.clone(),
+            port: self.port.to_wire(),
+            is_local: self.is_local,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { name: wire.name, port: Schema::from_wire(wire.port)?, is_local: wire.is_local })
+        Ok(Self {
+            name: wire.name,
+            port: Schema::from_wire(wire.port)?,
+            is_local: wire.is_local,
+        })
     }
 }
 
@@ -78,7 +88,9 @@ impl Schema for Egress {
     type Wire = wire::Egress;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { address: self.0.to_wire() }
+        Self::Wire {
+            address: self.0.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -90,7 +102,9 @@ impl Schema for EgressUsers {
     type Wire = wire::EgressUsers;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { addresses: self.0.to_wire() }
+        Self::Wire {
+            addresses: self.0.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -122,7 +136,9 @@ impl Schema for Candidate {
             wire::CandidateState::Ineligible(why) => CandidateState::Ineligible(why),
             wire::CandidateState::Probing(()) => CandidateState::Probing,
             wire::CandidateState::Silent(()) => CandidateState::Silent,
-            wire::CandidateState::InUse(mac) => CandidateState::InUse(MacAddr::new(Schema::from_wire(mac)?)),
+            wire::CandidateState::InUse(mac) => {
+                CandidateState::InUse(MacAddr::new(Schema::from_wire(mac)?))
+            }
             wire::CandidateState::Owner(term) => CandidateState::Owner(term),
         };
         Ok(Self {

@@ -1,4 +1,5 @@
-//! What the VIP plan needs to know about each other host. A change that alters none of it causes no new plan.
+//! What the VIP plan needs to know about each other host. A change that alters none of it causes no
+//! new plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,11 +48,18 @@ impl RemoteHosts {
 
     /// Returns the bridge address of `peer`, choosing IPv4 or IPv6 to match `like`.
     pub(super) fn bridge_address(&self, peer: PeerName, like: IpAddr) -> Option<IpAddr> {
-        self.hosts.get(&peer)?.bridge.iter().copied().find(|address| address.is_ipv4() == like.is_ipv4())
+        self.hosts
+            .get(&peer)?
+            .bridge
+            .iter()
+            .copied()
+            .find(|address| address.is_ipv4() == like.is_ipv4())
     }
 
     /// Whether the frames to any reachable peer need a running router.
     pub(super) fn any_needs_router(&self) -> bool {
-        self.hosts.values().any(|host| host.is_reachable && !host.is_reached_by_kernel)
+        self.hosts
+            .values()
+            .any(|host| host.is_reachable && !host.is_reached_by_kernel)
     }
 }

@@ -23,7 +23,9 @@ impl VipController {
 
     /// Whether a host could own a VIP, and so has its DNAT rules.
     pub(crate) fn is_candidate(&self, vip: IpAddr, host: PeerName) -> bool {
-        self.advertisements.candidate(vip, host).is_some_and(Candidate::is_eligible)
+        self.advertisements
+            .candidate(vip, host)
+            .is_some_and(Candidate::is_eligible)
     }
 
     /// Whether a port is published with `--local`.
@@ -31,7 +33,8 @@ impl VipController {
         self.config.ingress.get(&port).is_some_and(|to| to.is_local)
     }
 
-    /// Returns the backends in the DNAT rules of `host`, each with its own host; `None` if the port is not published.
+    /// Returns the backends in the DNAT rules of `host`, each with its own host; `None` if the port
+    /// is not published.
     pub(crate) fn backends_on(
         &self,
         host: PeerName,
@@ -40,14 +43,29 @@ impl VipController {
         network: &Network,
     ) -> Option<Vec<(PeerName, SocketAddr)>> {
         let to = self.config.ingress.get(&(vip, protocol))?;
-        let site = |peer| &network.mesh.record(peer).unwrap_or(network.mesh.own_record()).site;
+        let site = |peer| {
+            &network
+                .mesh
+                .record(peer)
+                .unwrap_or(network.mesh.own_record())
+                .site
+        };
         let mut by_rank: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (peer, container) in names.called(&to.name) {
             let is_eligible = container.is_backend() && (!to.is_local || peer == host);
-            let address = container.named.addresses.iter().find(|own| own.is_ipv4() == vip.is_ipv4());
-            let Some(address) = address.filter(|_| is_eligible) else { continue };
+            let address = container
+                .named
+                .addresses
+                .iter()
+                .find(|own| own.is_ipv4() == vip.is_ipv4());
+            let Some(address) = address.filter(|_| is_eligible) else {
+                continue;
+            };
             let rank = (network.lacks_datapath(peer), site(peer) != site(host));
-            by_rank.entry(rank).or_default().push((peer, SocketAddr::new(*address, to.port)));
+            by_rank
+                .entry(rank)
+                .or_default()
+                .push((peer, SocketAddr::new(*address, to.port)));
         }
         Some(by_rank.into_values().next().unwrap_or_default())
     }
@@ -55,7 +73,10 @@ impl VipController {
     /// Returns the egress VIP of a container on the host with this record.
     pub(crate) fn egress_vip(&self, container: IpAddr, host: &Record) -> Option<IpAddr> {
         self.config.egress_addresses().find(|vip| {
-            host.entries.get(vip).readable().is_some_and(|EgressUsers(users)| users.contains(&container))
+            host.entries
+                .get(vip)
+                .readable()
+                .is_some_and(|EgressUsers(users)| users.contains(&container))
         })
     }
 }

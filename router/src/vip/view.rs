@@ -18,7 +18,8 @@ const ADDRESS_LIMIT: usize = 256;
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl VipController {
-    /// Succeeds if `address` is already a VIP or is free to become one. `since` is the arrival time of the API call.
+    /// Succeeds if `address` is already a VIP or is free to become one. `since` is the arrival time
+    /// of the API call.
     pub(crate) fn check_address(
         &mut self,
         address: IpAddr,
@@ -26,8 +27,9 @@ impl VipController {
         network: &Network,
         now: Instant,
     ) -> Result<(), Failure> {
-        let reject =
-            |reason: String| Err(ApiError::failed(format!("{address} cannot be used: {reason}")).into());
+        let reject = |reason: String| {
+            Err(ApiError::failed(format!("{address} cannot be used: {reason}")).into())
+        };
         if self.config.has(address) {
             return Ok(());
         }
@@ -43,22 +45,29 @@ impl VipController {
             .any(|range| range.contains(&address))
         {
             return reject(
-                "it is in the range of containers; specify an unused address in the hosts' LAN".to_owned(),
+                "it is in the range of containers; specify an unused address in the hosts' LAN"
+                    .to_owned(),
             );
         }
         self.inquire(address, now);
         if let Some(mac) = self.advertisements.foreign_owner(address) {
             return reject(format!(
-                "it is in use by the device with the MAC address {mac}; specify an unused LAN address"
+                "it is in use by the device with the MAC address {mac}; specify an unused LAN \
+                 address"
             ));
         }
-        let states: Vec<&CandidateState> =
-            self.advertisements.reachable(address).map(|(_, candidate)| &candidate.state).collect();
+        let states: Vec<&CandidateState> = self
+            .advertisements
+            .reachable(address)
+            .map(|(_, candidate)| &candidate.state)
+            .collect();
         if states.contains(&&CandidateState::Silent) {
             return Ok(());
         }
         if now < since + INQUIRY_TIMEOUT
-            || states.iter().any(|state| !matches!(state, CandidateState::Ineligible(_)))
+            || states
+                .iter()
+                .any(|state| !matches!(state, CandidateState::Ineligible(_)))
         {
             return Err(Failure::NotYet(format!(
                 "the hosts in the LAN of {address} have not finished probing it"
@@ -72,26 +81,41 @@ impl VipController {
         let mut hosts: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for (peer, candidate) in self.advertisements.reachable(address) {
             if let CandidateState::Ineligible(reason) = &candidate.state {
-                hosts.entry(reason).or_default().push(network.nickname(peer));
+                hosts
+                    .entry(reason)
+                    .or_default()
+                    .push(network.nickname(peer));
             }
         }
         if hosts.is_empty() {
             return "no reachable host has an interface in its subnet".to_owned();
         }
-        let reasons: Vec<String> =
-            hosts.iter().map(|(reason, hosts)| format!("on {}, {reason}", hosts.join(" and "))).collect();
+        let reasons: Vec<String> = hosts
+            .iter()
+            .map(|(reason, hosts)| format!("on {}, {reason}", hosts.join(" and ")))
+            .collect();
         reasons.join("; ")
     }
 
     fn host(&self, address: IpAddr, network: &Network) -> Option<String> {
-        self.advertisements.owner(address, network).map(|peer| network.nickname(peer))
+        self.advertisements
+            .owner(address, network)
+            .map(|peer| network.nickname(peer))
     }
 
     fn peer(&self, address: IpAddr, network: &Network) -> Option<String> {
-        self.advertisements.owner(address, network).map(|peer| peer.to_string())
+        self.advertisements
+            .owner(address, network)
+            .map(|peer| peer.to_string())
     }
 
-    fn port_line(&self, port: SocketAddr, protocol: &str, to: String, network: &Network) -> Published {
+    fn port_line(
+        &self,
+        port: SocketAddr,
+        protocol: &str,
+        to: String,
+        network: &Network,
+    ) -> Published {
         let host = self.host(port.ip(), network);
         Published {
             address: port.ip(),
@@ -109,8 +133,19 @@ impl VipController {
     /// Returns the ports of `weft publish`, each with its entry.
     fn ingress(&self, network: &Network) -> impl Iterator<Item = (Published, &entries::Published)> {
         self.config.ingress.iter().map(|((port, protocol), to)| {
-            let line = self.port_line(*port, protocol.name(), format!("{}:{}", to.name, to.port), network);
-            (Published { is_local: to.is_local, ..line }, to)
+            let line = self.port_line(
+                *port,
+                protocol.name(),
+                format!("{}:{}", to.name, to.port),
+                network,
+            );
+            (
+                Published {
+                    is_local: to.is_local,
+                    ..line
+                },
+                to,
+            )
         })
     }
 
@@ -133,15 +168,24 @@ impl VipController {
         let mut lines: Vec<Published> = lines.collect();
         for service in &self.config.kubernetes.services {
             lines.extend(service.ports.iter().map(|(port, protocol)| {
-                self.port_line((service.address, *port).into(), protocol, service.name.clone(), network)
+                self.port_line(
+                    (service.address, *port).into(),
+                    protocol,
+                    service.name.clone(),
+                    network,
+                )
             }));
         }
         lines
     }
 
     pub(crate) fn egress(&self, network: &Network) -> Vec<Egress> {
-        let of_pods =
-            self.config.kubernetes.egress.iter().map(|egress| (egress.name.clone(), egress.address));
+        let of_pods = self
+            .config
+            .kubernetes
+            .egress
+            .iter()
+            .map(|egress| (egress.name.clone(), egress.address));
         let all = self.config.egress.iter().cloned().chain(of_pods);
         all.map(|(name, address)| Egress {
             name,
@@ -157,10 +201,20 @@ impl VipController {
         let mut lines = Vec::new();
         // Until the peers' records have arrived, owners and backends only seem to be missing.
         if !context.network.is_catching_up() {
-            lines.extend(self.config.addresses().map(|address| self.address_line(address, context.network)));
-            let served: BTreeSet<(IpAddr, &String)> =
-                self.config.ingress.iter().map(|((port, _), to)| (port.ip(), &to.name)).collect();
-            let problems = served.into_iter().filter_map(|(vip, name)| context.without_backend(vip, name));
+            lines.extend(
+                self.config
+                    .addresses()
+                    .map(|address| self.address_line(address, context.network)),
+            );
+            let served: BTreeSet<(IpAddr, &String)> = self
+                .config
+                .ingress
+                .iter()
+                .map(|((port, _), to)| (port.ip(), &to.name))
+                .collect();
+            let problems = served
+                .into_iter()
+                .filter_map(|(vip, name)| context.without_backend(vip, name));
             lines.extend(problems.map(Finding::from));
             let local = self.local_backends().into_iter();
             let problems = local.filter_map(|(vip, name)| self.local_problem(vip, name, context));
@@ -179,12 +233,16 @@ impl VipController {
     pub(crate) fn host_findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
         let local = self.local_backends().into_iter();
         let hidden = local.filter_map(|(vip, name)| self.hidden_client_problem(vip, name, context));
-        let mut lines: Vec<Finding> =
-            hidden.chain(self.routed_client_problems()).map(Finding::from).collect();
+        let mut lines: Vec<Finding> = hidden
+            .chain(self.routed_client_problems())
+            .map(Finding::from)
+            .collect();
         for (address, users) in self.config.egress_users(context.containers) {
             for user in users.into_iter().filter(|user| user.lacks_default_route()) {
                 let name = user.name();
-                let text = format!("{name} has no default route, so it cannot use the egress VIP {address}");
+                let text = format!(
+                    "{name} has no default route, so it cannot use the egress VIP {address}"
+                );
                 let remedy = Remedy::new("give the containers of this host their default routes")
                     .with(self.settings.host.weft(["expose"]));
                 lines.push(Finding::error(Code::EgressWithoutRoute, name, text, remedy));
@@ -193,18 +251,30 @@ impl VipController {
         lines
     }
 
-    /// Checks that this host has a backend for each VIP that it owns, if other hosts route the VIP's clients here.
+    /// Checks that this host has a backend for each VIP that it owns, if other hosts route the
+    /// VIP's clients here.
     fn routed_client_problems(&self) -> impl Iterator<Item = Problem> {
         let kernel = &self.plan.kernel;
-        let is_routed =
-            |vip: &IpAddr| self.settings.kernel.routed_subnets.iter().any(|subnet| subnet.contains(vip));
-        let ports =
-            kernel.ingress.iter().filter(|(_, all)| !all.is_empty() && !all.iter().any(|one| one.is_local));
+        let is_routed = |vip: &IpAddr| {
+            self.settings
+                .kernel
+                .routed_subnets
+                .iter()
+                .any(|subnet| subnet.contains(vip))
+        };
+        let ports = kernel
+            .ingress
+            .iter()
+            .filter(|(_, all)| !all.is_empty() && !all.iter().any(|one| one.is_local));
         let mut vips: BTreeSet<IpAddr> = ports.map(|((port, _), _)| port.ip()).collect();
         vips.retain(|vip| kernel.owned.contains_key(vip) && is_routed(vip));
         vips.into_iter().map(|vip| {
-            let text = format!("VIP {vip} has no backend on this host, so clients that come by its subnet route may get no answer");
-            let remedy = "run a backend on this host, or let those clients connect to the service's name";
+            let text = format!(
+                "VIP {vip} has no backend on this host, so clients that come by its subnet \
+                 route may get no answer"
+            );
+            let remedy =
+                "run a backend on this host, or let those clients connect to the service's name";
             Problem::warning(Code::VipWithoutBackend, vip, text, remedy)
         })
     }
@@ -215,7 +285,10 @@ impl VipController {
         let has_backend = if owner == self.settings.me {
             context.containers.serving(name).next().is_some()
         } else {
-            context.names.called_elsewhere(name).any(|(peer, one)| peer == owner && one.is_backend())
+            context
+                .names
+                .called_elsewhere(name)
+                .any(|(peer, one)| peer == owner && one.is_backend())
         };
         if !has_backend && context.count_backends(vip, name) > 0 {
             let owner = context.network.nickname(owner);
@@ -223,27 +296,39 @@ impl VipController {
                 Code::VipWithoutBackend,
                 vip,
                 format!(
-                    "VIP {vip} has no backend: {name} is published with --local, and is not ready on the owner, {owner}"
+                    "VIP {vip} has no backend: {name} is published with --local, and is not ready \
+                     on the owner, {owner}"
                 ),
-                "run the containers of all its --local ports on one host in the VIP's LAN, or publish without --local",
+                "run the containers of all its --local ports on one host in the VIP's LAN, or \
+                 publish without --local",
             ));
         }
         None
     }
 
     /// Checks that the backends of a `--local` port on this host would see their clients.
-    fn hidden_client_problem(&self, vip: IpAddr, name: &str, context: &PlanContext<'_>) -> Option<Problem> {
-        let mut here = context.containers.serving(name).filter(|_| self.electors.contains_key(&vip));
+    fn hidden_client_problem(
+        &self,
+        vip: IpAddr,
+        name: &str,
+        context: &PlanContext<'_>,
+    ) -> Option<Problem> {
+        let mut here = context
+            .containers
+            .serving(name)
+            .filter(|_| self.electors.contains_key(&vip));
         let blind = here.find(|one| !self.sees_client(vip, one, context))?;
         let remedy = if !blind.is_docker() {
             "give it a default route through this host, as `weft expose` does"
         } else if vip.is_ipv4() {
-            "set net.ipv4.conf.all.rp_filter and net.ipv4.conf.default.rp_filter to 2, and use no --internal network"
+            "set net.ipv4.conf.all.rp_filter and net.ipv4.conf.default.rp_filter to 2, and use no \
+             --internal network"
         } else {
             "Docker's containers see only the clients of an IPv4 VIP"
         };
         let text = format!(
-            "{name} on this host does not see the addresses of the clients of {vip}, despite --local"
+            "{name} on this host does not see the addresses of the clients of {vip}, despite \
+             --local"
         );
         Some(Problem::warning(Code::VipHidesClient, vip, text, remedy))
     }
@@ -254,23 +339,36 @@ impl VipController {
         }
         if let Some(mac) = self.advertisements.foreign_owner(address) {
             let text = format!(
-                "VIP {address} has no owner, because it is in use by the device with the MAC address {mac}"
+                "VIP {address} has no owner, because it is in use by the device with the MAC \
+                 address {mac}"
             );
             let remedy = "change the address of that device, or choose a different VIP";
             return Finding::error(Code::VipInUse, address, text, remedy);
         }
-        if self.advertisements.reachable(address).any(|(_, candidate)| candidate.is_eligible()) {
+        if self
+            .advertisements
+            .reachable(address)
+            .any(|(_, candidate)| candidate.is_eligible())
+        {
             let text = format!("VIP {address} has no owner yet");
-            let remedy =
-                "an election takes seconds; if this lasts, check that the hosts in its LAN reach each other";
+            let remedy = "an election takes seconds; if this lasts, check that the hosts in its \
+                          LAN reach each other";
             return Finding::warning(Code::VipWithoutOwner, address, text, remedy);
         }
-        let text = format!("no host can own {address}: {}", self.obstacles(address, network));
-        let eligible =
-            self.advertisements.candidates(address).filter(|(_, candidate)| candidate.is_eligible());
+        let text = format!(
+            "no host can own {address}: {}",
+            self.obstacles(address, network)
+        );
+        let eligible = self
+            .advertisements
+            .candidates(address)
+            .filter(|(_, candidate)| candidate.is_eligible());
         let unreachable: Vec<String> = eligible.map(|(peer, _)| network.nickname(peer)).collect();
         let remedy = if !unreachable.is_empty() {
-            format!("restore the connection to {}, where it may still work", unreachable.join(" or "))
+            format!(
+                "restore the connection to {}, where it may still work",
+                unreachable.join(" or ")
+            )
         } else if self.advertisements.reachable(address).next().is_some() {
             "correct that on one of these hosts".to_owned()
         } else {
@@ -281,11 +379,14 @@ impl VipController {
 }
 
 impl PlanContext<'_> {
-    /// Counts the containers of this name that can serve, on reachable hosts and in the IP version of `vip`.
+    /// Counts the containers of this name that can serve, on reachable hosts and in the IP version
+    /// of `vip`.
     fn count_backends(&self, vip: IpAddr, name: &str) -> usize {
         let fits = |address: &IpAddr| address.is_ipv4() == vip.is_ipv4();
-        let here =
-            self.containers.serving(name).filter(|one| self.containers.all_addresses(one).iter().any(fits));
+        let here = self
+            .containers
+            .serving(name)
+            .filter(|one| self.containers.all_addresses(one).iter().any(fits));
         let elsewhere = self.names.called_elsewhere(name).filter(|(peer, one)| {
             one.is_backend() && one.named.addresses.iter().any(fits) && !self.network.is_lost(*peer)
         });
@@ -296,9 +397,17 @@ impl PlanContext<'_> {
     fn idle_backends(&self, vip: IpAddr, name: &str) -> Vec<IdleBackend> {
         let idle = self.names.called(name).filter_map(|(peer, container)| {
             let reason = container.out_of_rotation(peer, self.network)?;
-            let address =
-                *container.named.addresses.iter().find(|address| address.is_ipv4() == vip.is_ipv4())?;
-            Some(IdleBackend { address, host: self.network.nickname(peer), peer: peer.to_string(), reason })
+            let address = *container
+                .named
+                .addresses
+                .iter()
+                .find(|address| address.is_ipv4() == vip.is_ipv4())?;
+            Some(IdleBackend {
+                address,
+                host: self.network.nickname(peer),
+                peer: peer.to_string(),
+                reason,
+            })
         });
         idle.collect()
     }
@@ -308,24 +417,38 @@ impl PlanContext<'_> {
         if self.count_backends(vip, name) > 0 {
             return None;
         }
-        let lost = self.names.called_elsewhere(name).filter(|(peer, _)| self.network.is_lost(*peer));
-        let lost = Vec::from_iter(lost.map(|(peer, _)| self.network.nickname(peer)).collect::<BTreeSet<_>>());
+        let lost = self
+            .names
+            .called_elsewhere(name)
+            .filter(|(peer, _)| self.network.is_lost(*peer));
+        let lost = Vec::from_iter(
+            lost.map(|(peer, _)| self.network.nickname(peer))
+                .collect::<BTreeSet<_>>(),
+        );
         let (reason, remedy) = if !lost.is_empty() {
             (
-                format!("{name} runs on {}, which this host cannot reach", lost.join(" and ")),
-                format!("restore the connection, or start a container called {name} on another host"),
+                format!(
+                    "{name} runs on {}, which this host cannot reach",
+                    lost.join(" and ")
+                ),
+                format!(
+                    "restore the connection, or start a container called {name} on another host"
+                ),
             )
         } else if self.names.has(name) {
             (
                 format!("no container called {name} can serve it"),
-                "each is starting, unhealthy, paused, stopping or closed, has a duplicate address, or lacks an address \
-                 of that IP version; see `docker ps` and `weft status` on its host"
+                "each is starting, unhealthy, paused, stopping or closed, has a duplicate address, \
+                 or lacks an address of that IP version; see `docker ps` and `weft status` on its \
+                 host"
                     .to_owned(),
             )
         } else {
             let remedy = match self.names.in_a_namespace(name) {
                 Some(full) => {
-                    format!("start a container with that name, or publish {full} if you meant that one")
+                    format!(
+                        "start a container with that name, or publish {full} if you meant that one"
+                    )
                 }
                 None => "start a container with that name".to_owned(),
             };

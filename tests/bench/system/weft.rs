@@ -15,21 +15,36 @@ pub(super) fn clear(stage: &mut Stage, arguments: &[&str], datapath: &str) -> Re
 
 /// Routers with a secret.
 pub(crate) fn encrypted(stage: &mut Stage, arguments: &[&str]) -> Result<()> {
-    stage.hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
+    stage
+        .hosts
+        .iter_mut()
+        .for_each(|host| host.set_secret(SECRET));
     mesh(&mut stage.hosts, arguments)?;
     attach(stage, "sleeve")
 }
 
 /// Sites with one gateway in each. Their session and their frames share one UDP port.
 pub(super) fn gateways(stage: &mut Stage) -> Result<()> {
-    let rate = stage.uplink_megabits.map(|megabits| format!("--uplink-rate={megabits}mbit"));
-    let east: Vec<&str> = ["--gateway", "--site", "east"].into_iter().chain(rate.as_deref()).collect();
+    let rate = stage
+        .uplink_megabits
+        .map(|megabits| format!("--uplink-rate={megabits}mbit"));
+    let east: Vec<&str> = ["--gateway", "--site", "east"]
+        .into_iter()
+        .chain(rate.as_deref())
+        .collect();
     let first = format!("quic://{}", stage.hosts[0].address());
-    stage.hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
+    stage
+        .hosts
+        .iter_mut()
+        .for_each(|host| host.set_secret(SECRET));
     stage.hosts[0].launch(&east)?;
-    let rate = stage.downlink_megabits.map(|megabits| format!("--downlink-rate={megabits}mbit"));
+    let rate = stage
+        .downlink_megabits
+        .map(|megabits| format!("--downlink-rate={megabits}mbit"));
     stage.hosts[1].launch(&Vec::from_iter(
-        ["--gateway", "--site", "west", &first].into_iter().chain(rate.as_deref()),
+        ["--gateway", "--site", "west", &first]
+            .into_iter()
+            .chain(rate.as_deref()),
     ))?;
     let second = format!("quic://{}", stage.hosts[1].address());
     if let Some(shop) = stage.hosts.get_mut(2) {
@@ -50,7 +65,8 @@ fn attach(stage: &mut Stage, datapath: &str) -> Result<()> {
 pub(super) fn is_on(stage: &Stage, datapath: &str) -> Result<()> {
     for (near, far) in [(0, 1), (1, 0)] {
         let status = stage.hosts[near].status()?;
-        let found = connection(&status, stage.hosts[far].name()).context("the routers have no session")?;
+        let found =
+            connection(&status, stage.hosts[far].name()).context("the routers have no session")?;
         ensure!(
             found["datapath"] == datapath,
             "the datapath is {}, because: {}",

@@ -15,7 +15,9 @@ const MTU: u16 = 1420;
 
 pub(super) fn in_kernel(stage: &mut Stage) -> Result<()> {
     for host in &stage.hosts {
-        host.netns().ip("link add name wg0 type wireguard").context("this kernel has no WireGuard")?;
+        host.netns()
+            .ip("link add name wg0 type wireguard")
+            .context("this kernel has no WireGuard")?;
     }
     configure(stage, ["wg0", "wg0"])
 }
@@ -23,33 +25,48 @@ pub(super) fn in_kernel(stage: &mut Stage) -> Result<()> {
 /// Runs the wireguard-go binary that `peers.sh` put into the target directory.
 pub(super) fn in_user_space(stage: &mut Stage) -> Result<()> {
     let program = std::env::current_exe()?.with_file_name("../bench/wireguard-go");
-    ensure!(program.exists(), "there is no {}; tests/bench/peers.sh fetches it", program.display());
+    ensure!(
+        program.exists(),
+        "there is no {}; tests/bench/peers.sh fetches it",
+        program.display()
+    );
     let names = interfaces();
     for (host, name) in stage.hosts.iter().zip(&names) {
         let mut daemon = Command::new(&program);
         daemon.args(["-f", name]).env("LOG_LEVEL", "error");
         let log = host.state_dir().with_file_name("wireguard.log");
-        stage.daemons.push(Process::start(host.netns(), daemon, &log)?);
-        deadline::until_true("wireguard-go listens", Duration::from_secs(30), || Ok(socket(name).exists()))?;
+        stage
+            .daemons
+            .push(Process::start(host.netns(), daemon, &log)?);
+        deadline::until_true("wireguard-go listens", Duration::from_secs(30), || {
+            Ok(socket(name).exists())
+        })?;
     }
     configure(stage, [&names[0], &names[1]])
 }
 
 fn configure(stage: &mut Stage, interfaces: [&str; 2]) -> Result<()> {
     stage.route_containers(MTU)?;
-    let private = [run(&stage.hosts[0], "wg genkey", "")?, run(&stage.hosts[1], "wg genkey", "")?];
+    let private = [
+        run(&stage.hosts[0], "wg genkey", "")?,
+        run(&stage.hosts[1], "wg genkey", "")?,
+    ];
     for (near, far) in [(0, 1), (1, 0)] {
         let (host, interface, subnet) = (&stage.hosts[near], interfaces[near], Stage::subnet(far));
         let public = run(host, "wg pubkey", &private[far])?;
-        let peer =
-            format!("peer {public} allowed-ips {subnet} endpoint {}:{PORT}", stage.hosts[far].address());
+        let peer = format!(
+            "peer {public} allowed-ips {subnet} endpoint {}:{PORT}",
+            stage.hosts[far].address()
+        );
         run(
             host,
             &format!("wg set {interface} listen-port {PORT} private-key /dev/stdin {peer}"),
             &private[near],
         )?;
-        host.netns().ip(&format!("link set dev {interface} mtu {MTU} up"))?;
-        host.netns().ip(&format!("route add {subnet} dev {interface}"))?;
+        host.netns()
+            .ip(&format!("link set dev {interface} mtu {MTU} up"))?;
+        host.netns()
+            .ip(&format!("route add {subnet} dev {interface}"))?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The libFuzzer entry point of the `directory` target. Its body is in `src/`, which the replay on stable Rust shares.
+//! The libFuzzer entry point of the `directory` target. Its body is in `src/`, which the replay on
+//! stable Rust shares.
 
 #![no_main]
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| weft_fuzz::run("directory", bytes));

@@ -17,7 +17,11 @@ const STEPS: usize = 100;
 fn encode(said: AllocatorEntries) -> Vec<u8> {
     let mut entries = RecordEntries::default();
     entries.set(&(), Some(&said.summary));
-    entries.set_all(said.segments.into_iter().map(|segment| (segment.span.first(), segment)));
+    entries.set_all(
+        said.segments
+            .into_iter()
+            .map(|segment| (segment.span.first(), segment)),
+    );
     entries.set_all(said.queries);
     entries.set_all(said.denials.into_iter().map(|query| (query, Denial)));
     codec::encode(&entries)
@@ -34,7 +38,10 @@ fn name(peer: u8) -> PeerName {
 
 fn make(me: u8, now: Instant) -> Allocator {
     let range = "10.32.0.0/26".parse().expect("a range");
-    let config = AllocatorConfig { range, voters: Some(1) };
+    let config = AllocatorConfig {
+        range,
+        voters: Some(1),
+    };
     Allocator::new(config, name(me), format!("host{me}"), 5, now)
 }
 
@@ -52,7 +59,13 @@ struct Harness {
 impl Harness {
     fn new(me: u8) -> Self {
         let now = super::start();
-        Self { allocator: make(me, now), now, heard: BTreeMap::new(), reachable: 0b1111, admins: 0b1111 }
+        Self {
+            allocator: make(me, now),
+            now,
+            heard: BTreeMap::new(),
+            reachable: 0b1111,
+            admins: 0b1111,
+        }
     }
 
     /// Passes the peers' state to the allocator and steps it until it settles.
@@ -64,9 +77,13 @@ impl Harness {
                 reachable_since: (self.reachable & 1 << peer != 0).then_some(self.now),
                 entries: said.clone(),
             };
-            self.allocator.set_member(name(*peer), Some(member), self.now);
+            self.allocator
+                .set_member(name(*peer), Some(member), self.now);
         }
-        assert!((0..STEPS).any(|_| !self.allocator.advance(self.now)), "it never ends");
+        assert!(
+            (0..STEPS).any(|_| !self.allocator.advance(self.now)),
+            "it never ends"
+        );
         let owned: u64 = self.allocator.owners().values().sum();
         assert!(owned <= 64, "the ring covers {owned} of 64 addresses");
         self.allocator.status();
@@ -91,7 +108,9 @@ impl Harness {
             2 => self.allocator.release(&id, None, now),
             3 => self.allocator.inherit(name(1 + which % 3), now),
             4 => _ = self.allocator.prime(now),
-            5 => self.allocator.set_departed([(name(1 + which % 3), name(which / 3 % 4))].into(), now),
+            5 => self
+                .allocator
+                .set_departed([(name(1 + which % 3), name(which / 3 % 4))].into(), now),
             _ => self.allocator.adopt(&id, address, now),
         }
         self.advance();
@@ -101,25 +120,37 @@ impl Harness {
         self.admins = admins;
         let saved = self.allocator.snapshot();
         self.allocator = make(0, self.now);
-        self.allocator.restore(saved).expect("what it has saved can be used again");
+        self.allocator
+            .restore(saved)
+            .expect("what it has saved can be used again");
     }
 }
 
-/// Runs a script of entries, calls, reachability changes, restarts and delays. The first byte of each part selects the
-/// action.
+/// Runs a script of entries, calls, reachability changes, restarts and delays. The first byte of
+/// each part selects the action.
 pub(super) fn drive(bytes: &[u8]) {
     let mut harness = Harness::new(0);
     for part in parts(bytes) {
-        let Some((kind, rest)) = part.split_first() else { continue };
+        let Some((kind, rest)) = part.split_first() else {
+            continue;
+        };
         match kind & 7 {
-            0..=2 => harness.heard.extend(decode(rest).map(|said| (1 + (kind >> 6) % 3, said))),
-            3 => harness
-                .allocator
-                .set_startup(Startup { catch_up: CatchUp::Done, ..Startup::default() }, harness.now),
+            0..=2 => harness
+                .heard
+                .extend(decode(rest).map(|said| (1 + (kind >> 6) % 3, said))),
+            3 => harness.allocator.set_startup(
+                Startup {
+                    catch_up: CatchUp::Done,
+                    ..Startup::default()
+                },
+                harness.now,
+            ),
             4 => harness.request(rest),
             5 => harness.reachable = rest.first().copied().unwrap_or(0),
             6 => harness.restart(rest.first().copied().unwrap_or(0b1111)),
-            _ => harness.wait(Duration::from_millis(rest.first().map_or(5, |tens| u64::from(*tens) * 20))),
+            _ => harness.wait(Duration::from_millis(
+                rest.first().map_or(5, |tens| u64::from(*tens) * 20),
+            )),
         }
         harness.advance();
     }
@@ -145,8 +176,12 @@ pub(super) fn messages() -> Vec<Vec<u8>> {
 }
 
 pub(super) fn conversations() -> Vec<Vec<u8>> {
-    let entries = messages().into_iter().map(|bytes| [&[2][..], &bytes].concat());
-    let entries: Vec<Vec<u8>> = entries.flat_map(|entries| [entries, vec![4, 0, 3], vec![7, 30]]).collect();
+    let entries = messages()
+        .into_iter()
+        .map(|bytes| [&[2][..], &bytes].concat());
+    let entries: Vec<Vec<u8>> = entries
+        .flat_map(|entries| [entries, vec![4, 0, 3], vec![7, 30]])
+        .collect();
     let orders = [
         vec![4, 0, 1],
         vec![7, 200],
@@ -158,5 +193,9 @@ pub(super) fn conversations() -> Vec<Vec<u8>> {
         vec![4, 2, 1],
         vec![4, 5, 0],
     ];
-    vec![super::join(&entries), super::join(&orders), super::join(orders.iter().chain(&entries).take(200))]
+    vec![
+        super::join(&entries),
+        super::join(&orders),
+        super::join(orders.iter().chain(&entries).take(200)),
+    ]
 }

@@ -1,4 +1,5 @@
-//! Fuzzes stateless decoders: any input gives a value or an error, and a value must survive a round trip.
+//! Fuzzes stateless decoders: any input gives a value or an error, and a value must survive a round
+//! trip.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,14 +14,26 @@ use weft_router::peers::Launch;
 use weft_router::store::State;
 use weft_router::store::io::{Store, StoreError};
 
-/// An entry of any kind. The input is the kind in two bytes, the length of the ID in one, the ID and the value.
+/// An entry of any kind. The input is the kind in two bytes, the length of the ID in one, the ID
+/// and the value.
 pub(super) fn entry(bytes: &[u8]) {
-    let Some(([high, low, length], rest)) = bytes.split_first_chunk() else { return };
-    let Some((id, value)) = rest.split_at_checked(usize::from(*length)) else { return };
-    let entry = RawEntry { kind: u16::from_be_bytes([*high, *low]), id, value };
+    let Some(([high, low, length], rest)) = bytes.split_first_chunk() else {
+        return;
+    };
+    let Some((id, value)) = rest.split_at_checked(usize::from(*length)) else {
+        return;
+    };
+    let entry = RawEntry {
+        kind: u16::from_be_bytes([*high, *low]),
+        id,
+        value,
+    };
     if let Some(Ok(value)) = reencode(entry) {
         assert_eq!(
-            reencode(RawEntry { value: &value, ..entry }),
+            reencode(RawEntry {
+                value: &value,
+                ..entry
+            }),
             Some(Ok(value.clone())),
             "an entry reads otherwise"
         );
@@ -32,7 +45,10 @@ pub(super) fn request(bytes: &[u8]) {
     if let Ok(request) = serde_json::from_slice::<Request>(bytes) {
         let _ = request.client_timeout();
         let text = serde_json::to_vec(&request).expect("a request is plain data");
-        assert_eq!(serde_json::from_slice::<Request>(&text).expect("what we wrote is read"), request);
+        assert_eq!(
+            serde_json::from_slice::<Request>(&text).expect("what we wrote is read"),
+            request
+        );
     }
 }
 
@@ -46,9 +62,15 @@ pub(super) fn dns(bytes: &[u8]) {
     };
     zone.replace(PeerName::from_u64(1), vec![web]);
     for (transport, longest) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
-        if let Reply::Answer(answer) =
-            weft_dns::reply(&zone, Scope { namespace: Some("shop"), network: Some("weft") }, bytes, transport)
-        {
+        if let Reply::Answer(answer) = weft_dns::reply(
+            &zone,
+            Scope {
+                namespace: Some("shop"),
+                network: Some("weft"),
+            },
+            bytes,
+            transport,
+        ) {
             assert!(answer.len() <= longest, "{} bytes", answer.len());
         }
     }
@@ -85,7 +107,9 @@ pub(super) fn state(bytes: &[u8]) {
 
 /// The current and previous state files. The first byte is the length of the current one.
 pub(super) fn store(bytes: &[u8]) {
-    let Some((cut, rest)) = bytes.split_first() else { return };
+    let Some((cut, rest)) = bytes.split_first() else {
+        return;
+    };
     let (current, previous) = rest.split_at(usize::from(*cut).min(rest.len()));
     let dir = directory();
     fs::write(dir.join("state"), current).expect("a directory of ours");
@@ -95,7 +119,10 @@ pub(super) fn store(bytes: &[u8]) {
         opened => opened.expect("damage is no error"),
     };
     if let Some(bytes) = &loaded.bytes {
-        assert!(current.ends_with(bytes) || previous.ends_with(bytes), "bytes that were never written");
+        assert!(
+            current.ends_with(bytes) || previous.ends_with(bytes),
+            "bytes that were never written"
+        );
         state(bytes);
     }
     let _ = store.erase();
@@ -131,12 +158,19 @@ pub(super) fn strangers() -> Vec<Vec<u8>> {
     handshake.extend([9; 32]);
     let mut drop_by_drop = handshake.clone();
     drop_by_drop[0] = 1;
-    vec![handshake, drop_by_drop, [vec![7], hellos()[2].clone()].concat()]
+    vec![
+        handshake,
+        drop_by_drop,
+        [vec![7], hellos()[2].clone()].concat(),
+    ]
 }
 
 pub(super) fn conversations() -> Vec<Vec<u8>> {
     let heard = super::sample_messages();
-    let mut each: Vec<Vec<u8>> = heard.iter().map(|message| super::join([message, &vec![50]])).collect();
+    let mut each: Vec<Vec<u8>> = heard
+        .iter()
+        .map(|message| super::join([message, &vec![50]]))
+        .collect();
     each.push(super::join(&heard));
     each
 }
@@ -153,10 +187,26 @@ pub(super) fn entries() -> Vec<Vec<u8>> {
     let files = golden();
     let seed = |entry: RawEntry<'_>| {
         let length = u8::try_from(entry.id.len()).expect("a short ID");
-        (entry.kind, [&entry.kind.to_be_bytes()[..], &[length], entry.id, entry.value].concat())
+        (
+            entry.kind,
+            [
+                &entry.kind.to_be_bytes()[..],
+                &[length],
+                entry.id,
+                entry.value,
+            ]
+            .concat(),
+        )
     };
-    let with_fields = files.iter().flat_map(Golden::entries).filter(|entry| !entry.value.is_empty());
-    with_fields.map(seed).collect::<BTreeMap<_, _>>().into_values().collect()
+    let with_fields = files
+        .iter()
+        .flat_map(Golden::entries)
+        .filter(|entry| !entry.value.is_empty());
+    with_fields
+        .map(seed)
+        .collect::<BTreeMap<_, _>>()
+        .into_values()
+        .collect()
 }
 
 pub(super) fn requests() -> Vec<Vec<u8>> {
@@ -186,30 +236,83 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
             names: vec!["web".into(), "db".into()],
             labels: [("app".into(), "web".into())].into(),
         },
-        Request::Detach { id: None, netns: "pod".into(), netns_inode: Some(4_026_532_000) },
-        Request::PeerAdd { peers: vec!["10.0.0.9:6783".into(), "[fe80::1]:1".into()], replace: true },
-        Request::PeerForget { peers: vec!["host".into()] },
-        Request::PeerRemove { name: "host1".into(), force: true, may_return: false },
-        Request::PeerRemoveLost { names: vec!["8c1f0a3be27d9954".into()] },
-        Request::PeerResolve { name: "host2".into() },
-        Request::SetClusterEntries { entries: vec!["00".into()] },
+        Request::Detach {
+            id: None,
+            netns: "pod".into(),
+            netns_inode: Some(4_026_532_000),
+        },
+        Request::PeerAdd {
+            peers: vec!["10.0.0.9:6783".into(), "[fe80::1]:1".into()],
+            replace: true,
+        },
+        Request::PeerForget {
+            peers: vec!["host".into()],
+        },
+        Request::PeerRemove {
+            name: "host1".into(),
+            force: true,
+            may_return: false,
+        },
+        Request::PeerRemoveLost {
+            names: vec!["8c1f0a3be27d9954".into()],
+        },
+        Request::PeerResolve {
+            name: "host2".into(),
+        },
+        Request::SetClusterEntries {
+            entries: vec!["00".into()],
+        },
         Request::Stop,
-        Request::Expose { cidr: Some("10.32.0.1/12".into()) },
-        Request::IpamAllocate { id: "a".into(), cidr: Some("10.32.0.0/24".into()), timeout_ms: 100 },
-        Request::IpamClaim { id: "b".into(), cidr: "10.32.0.7/12".into(), timeout_ms: 100 },
-        Request::IpamRelease { id: "a".into(), cidr: None },
-        Request::IpamLookup { id: "a".into(), cidr: None },
+        Request::Expose {
+            cidr: Some("10.32.0.1/12".into()),
+        },
+        Request::IpamAllocate {
+            id: "a".into(),
+            cidr: Some("10.32.0.0/24".into()),
+            timeout_ms: 100,
+        },
+        Request::IpamClaim {
+            id: "b".into(),
+            cidr: "10.32.0.7/12".into(),
+            timeout_ms: 100,
+        },
+        Request::IpamRelease {
+            id: "a".into(),
+            cidr: None,
+        },
+        Request::IpamLookup {
+            id: "a".into(),
+            cidr: None,
+        },
         Request::Prime { timeout_ms: 100 },
-        Request::CniGc { network: "weft".into(), valid: Vec::new() },
-        Request::TokenIssue { ttl_ms: 1_000, reusable: true, admin: false },
-        Request::TokenRevoke { id: "5f1c09a2b7e4-3".into() },
-        Request::Join { hints: Vec::new(), keys: vec![Sensitive("00".into())] },
-        Request::WithSecret { secret: Sensitive("none".into()), request: Box::new(Request::PeerAuthorize) },
+        Request::CniGc {
+            network: "weft".into(),
+            valid: Vec::new(),
+        },
+        Request::TokenIssue {
+            ttl_ms: 1_000,
+            reusable: true,
+            admin: false,
+        },
+        Request::TokenRevoke {
+            id: "5f1c09a2b7e4-3".into(),
+        },
+        Request::Join {
+            hints: Vec::new(),
+            keys: vec![Sensitive("00".into())],
+        },
+        Request::WithSecret {
+            secret: Sensitive("none".into()),
+            request: Box::new(Request::PeerAuthorize),
+        },
         Request::CniInstalled,
         Request::CniStatus { addresses: true },
         Request::Reset { force: true },
     ];
-    requests.iter().map(|request| serde_json::to_vec(request).expect("a request is plain data")).collect()
+    requests
+        .iter()
+        .map(|request| serde_json::to_vec(request).expect("a request is plain data"))
+        .collect()
 }
 
 pub(super) fn states() -> Vec<Vec<u8>> {
@@ -217,7 +320,11 @@ pub(super) fn states() -> Vec<Vec<u8>> {
     vec![
         State::default().encode(),
         State {
-            launch: Launch { incarnation: 7, targets: vec!["host".into()], ..Launch::default() },
+            launch: Launch {
+                incarnation: 7,
+                targets: vec!["host".into()],
+                ..Launch::default()
+            },
             ..used.clone()
         }
         .encode(),

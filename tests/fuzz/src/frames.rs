@@ -24,14 +24,21 @@ const FAR: PeerName = PeerName::from_u64(3);
 /// A datagram's header, its chunks, and the reassembly of fragmented frames.
 pub(super) fn sleeve(bytes: &[u8]) {
     if let Ok(header) = Header::parse(bytes) {
-        assert!(bytes[1..].starts_with(&header.bytes()[1..]), "a header reads otherwise");
+        assert!(
+            bytes[1..].starts_with(&header.bytes()[1..]),
+            "a header reads otherwise"
+        );
     }
     let (mut reassembler, mut batch) = (Reassembler::default(), Batch::new(super::start()));
     for datagram in parts(bytes) {
         for chunk in Chunks::new(datagram).map_while(Result::ok) {
             let mut written = Vec::new();
             chunk.write(&mut written);
-            assert_eq!(Chunks::new(&written).next(), Some(Ok(chunk)), "a chunk reads otherwise");
+            assert_eq!(
+                Chunks::new(&written).next(),
+                Some(Ok(chunk)),
+                "a chunk reads otherwise"
+            );
             if let Chunk::Frame(head, bytes) = chunk {
                 let _ = reassembler.add(0, head, bytes, &mut batch);
             }
@@ -67,21 +74,56 @@ struct Harness {
 
 impl Harness {
     fn new() -> Self {
-        let setup = Setup { me: ME, noise_key: [3; 32], psk: Psk::open(), limits: KeyLimits::default() };
+        let setup = Setup {
+            me: ME,
+            noise_key: [3; 32],
+            psk: Psk::open(),
+            limits: KeyLimits::default(),
+        };
         let now = super::start();
         let mut peer = Keys::new(KeyLimits::default());
         peer.install(&session(false), now);
-        let mut harness = Self { data: Dataplane::new(&setup, now).with_lanes(3), peer };
+        let mut harness = Self {
+            data: Dataplane::new(&setup, now).with_lanes(3),
+            peer,
+        };
         let through = Path::through(&[PEER]).expect("one relay");
         for command in [
-            Command::Address { peer: PEER, address: Some(address(2)) },
-            Command::Address { peer: FAR, address: Some(address(3)) },
-            Command::Install { peer: PEER, keys: session(true) },
-            Command::Measure { peer: PEER, paths: vec![Path::DIRECT], other_site: false },
-            Command::Use { peer: PEER, path: Some(Path::DIRECT) },
-            Command::Use { peer: FAR, path: Some(through) },
-            Command::Endpoints { peer: PEER, macs: [MacAddr::new([2, 0, 0, 0, 0, 2])].into(), flooded: true },
-            Command::Endpoints { peer: FAR, macs: [].into(), flooded: true },
+            Command::Address {
+                peer: PEER,
+                address: Some(address(2)),
+            },
+            Command::Address {
+                peer: FAR,
+                address: Some(address(3)),
+            },
+            Command::Install {
+                peer: PEER,
+                keys: session(true),
+            },
+            Command::Measure {
+                peer: PEER,
+                paths: vec![Path::DIRECT],
+                other_site: false,
+            },
+            Command::Use {
+                peer: PEER,
+                path: Some(Path::DIRECT),
+            },
+            Command::Use {
+                peer: FAR,
+                path: Some(through),
+            },
+            Command::Endpoints {
+                peer: PEER,
+                macs: [MacAddr::new([2, 0, 0, 0, 0, 2])].into(),
+                flooded: true,
+            },
+            Command::Endpoints {
+                peer: FAR,
+                macs: [].into(),
+                flooded: true,
+            },
         ] {
             harness.data.handle_command(command, now);
         }
@@ -95,7 +137,8 @@ impl Harness {
     }
 
     fn datagram(&mut self, from: SocketAddr, mut bytes: Vec<u8>, now: Instant) {
-        self.data.handle_datagram(&self.data.opener().open(from, &mut bytes), now);
+        self.data
+            .handle_datagram(&self.data.opener().open(from, &mut bytes), now);
     }
 
     /// The datagram in which the peer seals these chunks.
@@ -119,13 +162,15 @@ fn sent(data: &mut Dataplane) -> Vec<Vec<u8>> {
     sent
 }
 
-/// Runs a script of captured frames, authentic and forged datagrams, and delays. The first byte of each part selects
-/// the action.
+/// Runs a script of captured frames, authentic and forged datagrams, and delays. The first byte of
+/// each part selects the action.
 pub(super) fn dataplane(bytes: &[u8]) {
     let mut harness = Harness::new();
     let mut now = super::start();
     for part in parts(bytes) {
-        let Some((kind, rest)) = part.split_first() else { continue };
+        let Some((kind, rest)) = part.split_first() else {
+            continue;
+        };
         match kind % 5 {
             0 => harness.data.handle_captured(rest, None, now),
             1 => {
@@ -133,7 +178,9 @@ pub(super) fn dataplane(bytes: &[u8]) {
                 harness.datagram(address(2), datagram, now);
             }
             2 => harness.datagram(address(3), rest.to_vec(), now),
-            3 => harness.data.handle_too_large(address(2), rest.len() * 100, now),
+            3 => harness
+                .data
+                .handle_too_large(address(2), rest.len() * 100, now),
             _ => now += Duration::from_millis(rest.first().map_or(1, |tens| u64::from(*tens) * 10)),
         }
         if harness.data.poll_timeout().is_some_and(|due| due <= now) {
@@ -157,9 +204,16 @@ fn handshakes(number: u8) -> Handshakes {
 
 /// Messages for the two ends of a handshake that is under way.
 pub(super) fn handshake(bytes: &[u8]) {
-    let (one, two) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
-    let known =
-        |key: &[u8; 32]| [&one, &two].into_iter().find(|it| it.noise_key() == key).map(|it| it.name().into());
+    let (one, two) = (
+        Identity::from_secret([1; 32]),
+        Identity::from_secret([2; 32]),
+    );
+    let known = |key: &[u8; 32]| {
+        [&one, &two]
+            .into_iter()
+            .find(|it| it.noise_key() == key)
+            .map(|it| it.name().into())
+    };
     let mut ends = [handshakes(1), handshakes(2)];
     let mut now = super::start();
     ends[0].want(two.name(), *two.noise_key(), vec![Path::DIRECT], now);
@@ -175,9 +229,16 @@ pub(super) fn handshake(bytes: &[u8]) {
 
 /// The messages of one handshake.
 pub(super) fn greetings() -> Vec<Vec<u8>> {
-    let (one, two) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
-    let known =
-        |key: &[u8; 32]| [&one, &two].into_iter().find(|it| it.noise_key() == key).map(|it| it.name().into());
+    let (one, two) = (
+        Identity::from_secret([1; 32]),
+        Identity::from_secret([2; 32]),
+    );
+    let known = |key: &[u8; 32]| {
+        [&one, &two]
+            .into_iter()
+            .find(|it| it.noise_key() == key)
+            .map(|it| it.name().into())
+    };
     let mut ends = [handshakes(1), handshakes(2)];
     let now = super::start();
     ends[0].want(two.name(), *two.noise_key(), vec![Path::DIRECT], now);
@@ -186,7 +247,12 @@ pub(super) fn greetings() -> Vec<Vec<u8>> {
     for end in [0, 1, 0] {
         while let Some(command) = ends[end].poll_output() {
             if let Command::Handshake { bytes, .. } = command {
-                let _ = ends[1 - end].handle_message(Destination::Address(address(9)), &bytes, &known, now);
+                let _ = ends[1 - end].handle_message(
+                    Destination::Address(address(9)),
+                    &bytes,
+                    &known,
+                    now,
+                );
                 said.push(bytes);
             }
         }
@@ -202,8 +268,25 @@ fn frame() -> Vec<u8> {
 
 fn chunks() -> Vec<Vec<u8>> {
     let frame = frame();
-    let fragment = |offset| FrameHeader { fragment: Some(Fragment { id: 5, total: 54, offset }), vnet: None };
-    let (heartbeat, probe) = (Heartbeat { path: 0, sequence: 1 }, MtuProbe { path: 0, round: 3, size: 1400 });
+    let fragment = |offset| FrameHeader {
+        fragment: Some(Fragment {
+            id: 5,
+            total: 54,
+            offset,
+        }),
+        vnet: None,
+    };
+    let (heartbeat, probe) = (
+        Heartbeat {
+            path: 0,
+            sequence: 1,
+        },
+        MtuProbe {
+            path: 0,
+            round: 3,
+            size: 1400,
+        },
+    );
     let chunks = [
         Chunk::Control(Control::Heartbeat(heartbeat)),
         Chunk::Control(Control::HeartbeatAck(heartbeat)),
@@ -226,30 +309,62 @@ pub(super) fn datagrams() -> Vec<Vec<u8>> {
     let mut datagrams: Vec<Vec<u8>> = chunks.iter().map(|chunk| super::join([chunk])).collect();
     datagrams.push(super::join([chunks.concat()]));
     datagrams.push(super::join(&chunks));
-    datagrams.push(Header { index: 7, counter: 9 }.bytes().to_vec());
+    datagrams.push(
+        Header {
+            index: 7,
+            counter: 9,
+        }
+        .bytes()
+        .to_vec(),
+    );
     datagrams
 }
 
 pub(super) fn traffic() -> Vec<Vec<u8>> {
     let say = |kind: u8, bytes: &[u8]| [&[kind][..], bytes].concat();
-    let mut traffic: Vec<Vec<u8>> =
-        chunks().iter().map(|chunk| super::join([say(1, chunk), say(4, &[100])])).collect();
-    traffic.push(super::join([say(0, &frame()), say(4, &[200]), say(3, &[0; 15])]));
+    let mut traffic: Vec<Vec<u8>> = chunks()
+        .iter()
+        .map(|chunk| super::join([say(1, chunk), say(4, &[100])]))
+        .collect();
+    traffic.push(super::join([
+        say(0, &frame()),
+        say(4, &[200]),
+        say(3, &[0; 15]),
+    ]));
     traffic.push(super::join(chunks().iter().map(|chunk| say(1, chunk))));
-    traffic.extend(relayed().iter().map(|datagram| super::join([say(2, datagram)])));
+    traffic.extend(
+        relayed()
+            .iter()
+            .map(|datagram| super::join([say(2, datagram)])),
+    );
     traffic
 }
 
 /// Seeds: datagrams that another data plane relays through this one.
 fn relayed() -> Vec<Vec<u8>> {
-    let setup = Setup { me: FAR, noise_key: [4; 32], psk: Psk::open(), limits: KeyLimits::default() };
+    let setup = Setup {
+        me: FAR,
+        noise_key: [4; 32],
+        psk: Psk::open(),
+        limits: KeyLimits::default(),
+    };
     let now = super::start();
     let mut far = Dataplane::new(&setup, now);
     let path = Path::through(&[ME]).expect("one relay");
     for command in [
-        Command::Address { peer: ME, address: Some(address(1)) },
-        Command::Install { peer: PEER, keys: session(false) },
-        Command::Measure { peer: PEER, paths: vec![path], other_site: false },
+        Command::Address {
+            peer: ME,
+            address: Some(address(1)),
+        },
+        Command::Install {
+            peer: PEER,
+            keys: session(false),
+        },
+        Command::Measure {
+            peer: PEER,
+            paths: vec![path],
+            other_site: false,
+        },
     ] {
         far.handle_command(command, now);
     }

@@ -1,7 +1,8 @@
 //! The bodies of the fuzz targets. Each accepts arbitrary bytes and panics only on a bug in Weft.
 //!
-//! libFuzzer (this workspace) and the replay of the corpora (`tests/suites/fuzz_replay.rs`) drive the
-//! same functions. Where a target takes several messages, each has two bytes of length before it.
+//! libFuzzer (this workspace) and the replay of the corpora (`tests/suites/fuzz_replay.rs`) drive
+//! the same functions. Where a target takes several messages, each has two bytes of length before
+//! it.
 
 mod allocator;
 mod decoders;
@@ -22,7 +23,11 @@ pub const TARGETS: &[Target] = &[
     ("message", gossip::message, sample_messages),
     ("directory", gossip::directory, decoders::directories),
     ("session", gossip::session, decoders::strangers),
-    ("insider", |bytes| gossip::insider(bytes, start()), decoders::conversations),
+    (
+        "insider",
+        |bytes| gossip::insider(bytes, start()),
+        decoders::conversations,
+    ),
     ("allocator", allocator::drive, allocator::conversations),
     ("entry", decoders::entry, decoders::entries),
     ("handshake", frames::handshake, frames::greetings),
@@ -50,7 +55,10 @@ fn sample_messages() -> Vec<Vec<u8>> {
 }
 
 /// The origin of virtual time.
-#[expect(clippy::disallowed_methods, reason = "an origin for virtual time: only differences count")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "an origin for virtual time: only differences count"
+)]
 fn start() -> Instant {
     static START: OnceLock<Instant> = OnceLock::new();
     *START.get_or_init(Instant::now)

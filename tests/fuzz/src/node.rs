@@ -1,5 +1,5 @@
-//! Fuzzes a whole node with API calls, a malicious authenticated peer, unauthenticated clients, kernel and disk
-//! failures, and time.
+//! Fuzzes a whole node with API calls, a malicious authenticated peer, unauthenticated clients,
+//! kernel and disk failures, and time.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,8 +10,8 @@ use weft_fastpath::ProbeEvent;
 use weft_fastpath::{BridgeName, Component, MacAddr, Nic};
 use weft_gossip::golden::Golden;
 use weft_gossip::{
-    BootId, Connected, ConnectionId, Entropy, Identity, Incarnation, Input, Keyring, Mesh, MeshConfig,
-    Output as Wants, RecordEntry, Target, schema,
+    BootId, Connected, ConnectionId, Entropy, Identity, Incarnation, Input, Keyring, Mesh,
+    MeshConfig, Output as Wants, RecordEntry, Target, schema,
 };
 use weft_ipam::AllocatorConfig;
 use weft_router::api::CallId;
@@ -78,7 +78,10 @@ fn config() -> NodeConfig {
     let range = "10.32.0.0/24".parse().expect("a range");
     NodeConfig {
         mesh: mesh_config(1, Vec::new()),
-        ipam: Some(AllocatorConfig { range, voters: Some(1) }),
+        ipam: Some(AllocatorConfig {
+            range,
+            voters: Some(1),
+        }),
         remove_after: None,
         link_rates: LinkRates::default(),
         ipv6: None,
@@ -124,7 +127,11 @@ impl World {
         let now = super::start();
         let mut world = Self {
             node: Node::new(config(), State::default(), now),
-            peer: Mesh::new(mesh_config(2, vec![Target::tcp(address(1))]), Entropy::seeded(9), now),
+            peer: Mesh::new(
+                mesh_config(2, vec![Target::tcp(address(1))]),
+                Entropy::seeded(9),
+                now,
+            ),
             now,
             calls: 0,
             wire: None,
@@ -134,8 +141,16 @@ impl World {
             disk_fails: false,
         };
         world.node.start(now);
-        world.peer.set(&(), Some(&datapath::Datapaths::new(datapaths()).offer()), now);
-        let status = KernelStatus { has_vxlan: true, links: Some(Vec::new()), ..KernelStatus::default() };
+        world.peer.set(
+            &(),
+            Some(&datapath::Datapaths::new(datapaths()).offer()),
+            now,
+        );
+        let status = KernelStatus {
+            has_vxlan: true,
+            links: Some(Vec::new()),
+            ..KernelStatus::default()
+        };
         world.node.handle_kernel(KernelReport::Applied(status), now);
         world.pump();
         world
@@ -161,34 +176,66 @@ impl World {
         match output {
             Output::Transport(Wants::Send { connection, bytes }) => {
                 if let Some((_, theirs)) = self.wire.filter(|(ours, _)| *ours == connection) {
-                    self.peer.handle_input(Input::Received { connection: theirs, bytes }, self.now);
+                    self.peer.handle_input(
+                        Input::Received {
+                            connection: theirs,
+                            bytes,
+                        },
+                        self.now,
+                    );
                 }
-                self.node.handle_transport(Input::Writable { connection, queued: 0 }, self.now);
+                self.node.handle_transport(
+                    Input::Writable {
+                        connection,
+                        queued: 0,
+                    },
+                    self.now,
+                );
             }
             Output::Transport(Wants::Close { connection }) => {
                 if let Some((_, theirs)) = self.wire.take_if(|(ours, _)| *ours == connection) {
-                    self.peer.handle_input(Input::Closed { connection: theirs, error: None }, self.now);
+                    self.peer.handle_input(
+                        Input::Closed {
+                            connection: theirs,
+                            error: None,
+                        },
+                        self.now,
+                    );
                 }
                 self.stranger.take_if(|stranger| *stranger == connection);
             }
             Output::Transport(Wants::Dial { connection, .. }) => {
                 let error = "refused".into();
-                self.node.handle_transport(Input::DialFailed { connection, error }, self.now);
+                self.node
+                    .handle_transport(Input::DialFailed { connection, error }, self.now);
             }
             Output::Persist => {
                 let bytes = self.node.state().encode();
-                assert!(State::decode(&bytes).is_ok(), "a state that cannot be read again");
-                let result =
-                    if self.disk_fails { Err(std::io::ErrorKind::StorageFull.into()) } else { Ok(()) };
+                assert!(
+                    State::decode(&bytes).is_ok(),
+                    "a state that cannot be read again"
+                );
+                let result = if self.disk_fails {
+                    Err(std::io::ErrorKind::StorageFull.into())
+                } else {
+                    Ok(())
+                };
                 self.node.handle_persisted(result, self.now);
             }
-            Output::KernelUpdate(update) => self
-                .reports
-                .push_back(applied(update.generation, self.kernel_fails.then_some(Component::Policies))),
+            Output::KernelUpdate(update) => self.reports.push_back(applied(
+                update.generation,
+                self.kernel_fails.then_some(Component::Policies),
+            )),
             Output::Connect(call, _) => {
-                let result = if self.kernel_fails { Err("no such device".to_owned()) } else { Ok(()) };
-                self.reports
-                    .push_back(KernelReport::Attached(call, result.map_err(weft_api::ApiError::failed)));
+                let result = if self.kernel_fails {
+                    Err("no such device".to_owned())
+                } else {
+                    Ok(())
+                };
+                self.reports.push_back(KernelReport::Attached(
+                    call,
+                    result.map_err(weft_api::ApiError::failed),
+                ));
             }
             Output::Transport(_)
             | Output::Data(_)
@@ -218,25 +265,49 @@ impl World {
             {
                 let remote = SocketAddr::from(([10, 0, 0, 2], 40_000));
                 let inbound = Connected::tcp(remote, Some(address(1)));
-                let Some(ours) = self.node.accept(inbound, self.now) else { return };
+                let Some(ours) = self.node.accept(inbound, self.now) else {
+                    return;
+                };
                 self.wire = Some((ours, connection));
                 let connected = Connected::tcp(address(1), Some(remote));
-                let dialed = Input::Dialed { connection, connected };
+                let dialed = Input::Dialed {
+                    connection,
+                    connected,
+                };
                 self.peer.handle_input(dialed, self.now);
             }
             Wants::Dial { connection, .. } => {
                 let error = "refused".into();
-                self.peer.handle_input(Input::DialFailed { connection, error }, self.now);
+                self.peer
+                    .handle_input(Input::DialFailed { connection, error }, self.now);
             }
             Wants::Send { connection, bytes } => {
                 if let Some((ours, _)) = self.wire.filter(|(_, theirs)| *theirs == connection) {
-                    self.node.handle_transport(Input::Received { connection: ours, bytes }, self.now);
+                    self.node.handle_transport(
+                        Input::Received {
+                            connection: ours,
+                            bytes,
+                        },
+                        self.now,
+                    );
                 }
-                self.peer.handle_input(Input::Writable { connection, queued: 0 }, self.now);
+                self.peer.handle_input(
+                    Input::Writable {
+                        connection,
+                        queued: 0,
+                    },
+                    self.now,
+                );
             }
             Wants::Close { connection } => {
                 if let Some((ours, _)) = self.wire.take_if(|(_, theirs)| *theirs == connection) {
-                    self.node.handle_transport(Input::Closed { connection: ours, error: None }, self.now);
+                    self.node.handle_transport(
+                        Input::Closed {
+                            connection: ours,
+                            error: None,
+                        },
+                        self.now,
+                    );
                 }
             }
             Wants::Established { .. }
@@ -257,14 +328,24 @@ impl World {
         let until = self.now + time;
         for count in 0.. {
             assert!(count < OUTPUTS, "timers without end");
-            let due = self.node.poll_timeout().into_iter().chain(self.peer.poll_timeout()).min();
-            let Some(due) = due.filter(|due| *due <= until) else { break };
+            let due = self
+                .node
+                .poll_timeout()
+                .into_iter()
+                .chain(self.peer.poll_timeout())
+                .min();
+            let Some(due) = due.filter(|due| *due <= until) else {
+                break;
+            };
             self.now = self.now.max(due);
             if self.node.poll_timeout().is_some_and(|due| due <= self.now) {
                 self.node.handle_timeout(self.now);
                 self.node.reconcile();
                 let next = self.node.poll_timeout();
-                assert!(next.is_none_or(|next| next > self.now), "a timer of the node does not advance");
+                assert!(
+                    next.is_none_or(|next| next > self.now),
+                    "a timer of the node does not advance"
+                );
             }
             self.peer.handle_timeout(self.now);
             self.pump();
@@ -290,7 +371,10 @@ impl World {
                     self.peer.handle_timeout(now);
                 }
             }
-            6 => self.publish::<RemovalVote>(&identity(first % 4).name(), rest.get(1..).unwrap_or_default()),
+            6 => self.publish::<RemovalVote>(
+                &identity(first % 4).name(),
+                rest.get(1..).unwrap_or_default(),
+            ),
             7 => {
                 let mac = MacAddr::vxlan_of(identity(2 + (first >> 7)).name().as_u64());
                 let probe = match first & 3 {
@@ -312,9 +396,14 @@ impl World {
         self.pump();
     }
 
-    /// The peer publishes the record entry that `bytes` encode, or withdraws it if they do not decode.
+    /// The peer publishes the record entry that `bytes` encode, or withdraws it if they do not
+    /// decode.
     fn publish<F: RecordEntry>(&mut self, id: &F::Id, bytes: &[u8]) {
-        self.peer.set(id, schema::decode::<F>(bytes, 64 << 10).ok().as_ref(), self.now);
+        self.peer.set(
+            id,
+            schema::decode::<F>(bytes, 64 << 10).ok().as_ref(),
+            self.now,
+        );
         self.peer.handle_timeout(self.now);
     }
 
@@ -322,7 +411,11 @@ impl World {
     fn announce(&mut self, rest: &[u8]) {
         let endpoint = |byte: &u8| {
             let (moves, attached) = (u32::from(byte >> 4), byte & 2 != 0);
-            (byte & 1 == 0).then(|| Endpoint { moves, attached, ..Endpoint::default() })
+            (byte & 1 == 0).then(|| Endpoint {
+                moves,
+                attached,
+                ..Endpoint::default()
+            })
         };
         for byte in rest {
             let mac = MacAddr::new([0x0a, 0x58, 10, 32, 0, byte & 15]);
@@ -334,38 +427,68 @@ impl World {
     fn data(&mut self, first: u8, rest: &[u8]) {
         let peer = identity(2 + (first >> 7)).name();
         let (rtt, mtu) = (Duration::from_millis(1), u16::from(first) * 8);
-        let path = Path::through(&[identity(3).name()]).ok().filter(|_| first & 64 != 0).unwrap_or_default();
+        let path = Path::through(&[identity(3).name()])
+            .ok()
+            .filter(|_| first & 64 != 0)
+            .unwrap_or_default();
         let state = match first & 7 {
-            0 | 1 => PathState::Up { rtt, mtu, loss: first % 100 },
+            0 | 1 => PathState::Up {
+                rtt,
+                mtu,
+                loss: first % 100,
+            },
             2 => PathState::Suspect,
             3 => PathState::Down,
             4 => PathState::Trying,
             5 => return self.node.handle_data(Event::KeysWanted { peer }, self.now),
             _ => {
                 let reply_to = Destination::Address(address(2));
-                return self.node.handle_data(Event::Handshake { reply_to, bytes: rest.to_vec() }, self.now);
+                return self.node.handle_data(
+                    Event::Handshake {
+                        reply_to,
+                        bytes: rest.to_vec(),
+                    },
+                    self.now,
+                );
             }
         };
-        self.node.handle_data(Event::Path { peer, path, state }, self.now);
+        self.node
+            .handle_data(Event::Path { peer, path, state }, self.now);
     }
 
     fn kernel(&mut self, first: u8, rest: &[u8]) {
-        let number = rest.iter().skip(1).take(8).fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        let number = rest
+            .iter()
+            .skip(1)
+            .take(8)
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte));
         let report = match first & 7 {
             0 => applied(0, Some(Component::Bridge)),
             1 => applied(number, None),
             2 | 3 => {
                 let macs = [(MacAddr::new([2, 0, 0, 0, 0, first]), first & 1 == 0)].into();
-                KernelReport::Learned { macs, is_complete: first & 2 == 0 }
+                KernelReport::Learned {
+                    macs,
+                    is_complete: first & 2 == 0,
+                }
             }
             4 => applied(0, Some(Component::Fastpath)),
             5 => KernelReport::Attached(CallId(number), Ok(())),
             6 => {
                 let subnets = ["10.0.0.0/8".parse().expect("a subnet")].into();
-                let nic = Some(Nic { mac: MacAddr::new([2, 0, 0, 0, 0, first]), subnets });
-                KernelReport::Applied(KernelStatus { nic, ..KernelStatus::default() })
+                let nic = Some(Nic {
+                    mac: MacAddr::new([2, 0, 0, 0, 0, first]),
+                    subnets,
+                });
+                KernelReport::Applied(KernelStatus {
+                    nic,
+                    ..KernelStatus::default()
+                })
             }
-            _ => KernelReport::Applied(KernelStatus { has_vxlan: true, ..KernelStatus::default() }),
+            _ => KernelReport::Applied(KernelStatus {
+                has_vxlan: true,
+                ..KernelStatus::default()
+            }),
         };
         self.node.handle_kernel(report, self.now);
     }
@@ -376,13 +499,22 @@ impl World {
             self.stranger = self.node.accept(inbound, self.now);
         }
         if let Some(connection) = self.stranger {
-            self.node.handle_transport(Input::Received { connection, bytes: rest.to_vec() }, self.now);
+            self.node.handle_transport(
+                Input::Received {
+                    connection,
+                    bytes: rest.to_vec(),
+                },
+                self.now,
+            );
         }
     }
 
     fn cut(&mut self) {
         if let Some((ours, theirs)) = self.wire.take() {
-            let closed = |connection| Input::Closed { connection, error: Some("reset".into()) };
+            let closed = |connection| Input::Closed {
+                connection,
+                error: Some("reset".into()),
+            };
             self.node.handle_transport(closed(ours), self.now);
             self.peer.handle_input(closed(theirs), self.now);
         }
@@ -393,12 +525,17 @@ impl World {
 pub(super) fn drive(bytes: &[u8]) {
     let mut world = World::new();
     for part in parts(bytes).into_iter().take(200) {
-        let Some((kind, rest)) = part.split_first() else { continue };
+        let Some((kind, rest)) = part.split_first() else {
+            continue;
+        };
         world.step(*kind, rest);
     }
     world.wait(Duration::from_secs(3));
     let status = world.node.status(world.now);
-    assert!(serde_json::to_string(&status).is_ok(), "the status cannot be serialised");
+    assert!(
+        serde_json::to_string(&status).is_ok(),
+        "the status cannot be serialised"
+    );
 }
 
 /// The state of a node that was used a little.
@@ -415,25 +552,41 @@ pub(super) fn state() -> State {
 
 /// The directory of a router that knows only itself. Fuzzed directories hold simulated signatures.
 pub(super) fn directory() -> Vec<u8> {
-    let config = MeshConfig { identity: Identity::simulated([1; 32]), ..mesh_config(1, Vec::new()) };
+    let config = MeshConfig {
+        identity: Identity::simulated([1; 32]),
+        ..mesh_config(1, Vec::new())
+    };
     Mesh::new(config, Entropy::seeded(1), super::start()).directory()
 }
 
 pub(super) fn lives() -> Vec<Vec<u8>> {
     let say = |kind: u8, bytes: &[u8]| [&[kind][..], bytes].concat();
-    let calls: Vec<Vec<u8>> = super::decoders::requests().iter().map(|request| say(0, request)).collect();
-    let mut lives: Vec<Vec<u8>> =
-        calls.chunks(2).map(|pair| super::join([pair, &[say(14, &[50])], pair].concat())).collect();
-    lives.push(super::join(calls.iter().flat_map(|call| [call.clone(), say(14, &[20])])));
+    let calls: Vec<Vec<u8>> = super::decoders::requests()
+        .iter()
+        .map(|request| say(0, request))
+        .collect();
+    let mut lives: Vec<Vec<u8>> = calls
+        .chunks(2)
+        .map(|pair| super::join([pair, &[say(14, &[50])], pair].concat()))
+        .collect();
+    lives.push(super::join(
+        calls.iter().flat_map(|call| [call.clone(), say(14, &[20])]),
+    ));
     let letters = super::allocator::messages().into_iter().take(20);
     lives.push(super::join(letters.map(|letter| say(5, &letter))));
     let golden = super::decoders::golden();
-    let offers = golden.iter().flat_map(Golden::entries).filter(|entry| entry.kind == datapath::Offer::KIND);
-    lives.push(super::join(offers.flat_map(|offer| [say(2, offer.value), say(14, &[9])])));
+    let offers = golden
+        .iter()
+        .flat_map(Golden::entries)
+        .filter(|entry| entry.kind == datapath::Offer::KIND);
+    lives.push(super::join(
+        offers.flat_map(|offer| [say(2, offer.value), say(14, &[9])]),
+    ));
     let moves = (0..8).flat_map(|byte| [say(3, &[byte << 4 | 1, byte << 4 | 2]), say(14, &[9])]);
     lives.push(super::join(moves));
-    let greetings =
-        super::frames::greetings().into_iter().map(|message| say(8, &[&[7][..], &message].concat()));
+    let greetings = super::frames::greetings()
+        .into_iter()
+        .map(|message| say(8, &[&[7][..], &message].concat()));
     lives.push(super::join(greetings));
     let data = (0..8).flat_map(|event| [say(8, &[event]), say(9, &[event]), say(14, &[40])]);
     lives.push(super::join(data.chain([
@@ -448,11 +601,19 @@ pub(super) fn lives() -> Vec<Vec<u8>> {
 
 /// The report that a kernel update was applied, perhaps without one of its parts.
 fn applied(generation: u64, failed: Option<Component>) -> KernelReport {
-    let mut status = KernelStatus { applied: generation, ..KernelStatus::default() };
+    let mut status = KernelStatus {
+        applied: generation,
+        ..KernelStatus::default()
+    };
     if let Some(part) = failed {
         status.problems.set(
             part,
-            [weft_api::Problem::error(weft_api::Code::KernelFailed, "weft", "no such device", "")],
+            [weft_api::Problem::error(
+                weft_api::Code::KernelFailed,
+                "weft",
+                "no such device",
+                "",
+            )],
         );
     }
     KernelReport::Applied(status)

@@ -1,4 +1,5 @@
-//! A scripted Kubernetes API server: single objects, paged lists and watches. A write returns the object unchanged.
+//! A scripted Kubernetes API server: single objects, paged lists and watches. A write returns the
+//! object unchanged.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -51,9 +52,14 @@ pub(crate) struct ApiServer {
 
 impl ApiServer {
     pub(crate) async fn serve(self, address: SocketAddr) -> Result<()> {
-        let listener = TcpListener::bind(address).await?.tap_io(|stream| drop(stream.set_nodelay(true)));
+        let listener = TcpListener::bind(address)
+            .await?
+            .tap_io(|stream| drop(stream.set_nodelay(true)));
         let counter = map_response_with_state(self.clone(), count);
-        let router = axum::Router::new().fallback(answer).layer(counter).with_state(self);
+        let router = axum::Router::new()
+            .fallback(answer)
+            .layer(counter)
+            .with_state(self);
         Ok(axum::serve(listener, router).await?)
     }
 
@@ -72,7 +78,10 @@ impl ApiServer {
             "conditions": [{"type": "NetworkUnavailable", "status": "False", "reason": "WeftIsReady"}],
         });
         let metadata = json!({"name": name, "uid": peer, "annotations": {"weft.dev/peer": peer}});
-        self.put("nodes", json!({"metadata": metadata, "spec": {}, "status": status}));
+        self.put(
+            "nodes",
+            json!({"metadata": metadata, "spec": {}, "status": status}),
+        );
     }
 
     /// Creates or updates a pod, which is pending until it has an address. It then has about 5 kB.
@@ -90,7 +99,9 @@ impl ApiServer {
     }
 
     pub(crate) fn delete_pod(&self, pod: &Replica) {
-        let last = self.store.borrow().objects[&format!("pods/{}/{}", group(pod.app), pod.name)].json.parse();
+        let last = self.store.borrow().objects[&format!("pods/{}/{}", group(pod.app), pod.name)]
+            .json
+            .parse();
         self.write("pods", last.expect("the store holds JSON"), true);
     }
 
@@ -100,12 +111,19 @@ impl ApiServer {
         let node = object["spec"]["nodeName"].as_str().map(str::to_owned);
         self.store.send_modify(|store| {
             object["metadata"]["resourceVersion"] = (store.events.len() + 1).to_string().into();
-            let object = Arc::new(Object { key: key.clone(), node, json: object.to_string() });
+            let object = Arc::new(Object {
+                key: key.clone(),
+                node,
+                json: object.to_string(),
+            });
             let event = if deletes {
                 store.objects.remove(&key);
                 "DELETED"
             } else {
-                store.objects.insert(key, Arc::clone(&object)).map_or("ADDED", |_| "MODIFIED")
+                store
+                    .objects
+                    .insert(key, Arc::clone(&object))
+                    .map_or("ADDED", |_| "MODIFIED")
             };
             store.events.push((event, object));
         });
@@ -113,30 +131,52 @@ impl ApiServer {
 
     fn list(&self, filter: &Filter, from: Option<&String>, limit: usize) -> String {
         let store = self.store.borrow();
-        // A continue token holds the version of the first page, from which the watch must start, and the next key.
+        // A continue token holds the version of the first page, from which the watch must start,
+        // and the next key.
         let current = store.events.len().to_string();
-        let (version, from) =
-            from.and_then(|from| from.split_once(':')).unwrap_or((&current, &filter.prefix));
-        let within =
-            store.objects.range(from.to_owned()..).take_while(|(key, _)| key.starts_with(&filter.prefix));
-        let mut matching = within.map(|(_, object)| object).filter(|object| filter.matches(object));
-        let items: Vec<&str> = matching.by_ref().take(limit).map(|object| &*object.json).collect();
-        let next = matching.next().map(|object| format!("{version}:{}", object.key));
+        let (version, from) = from
+            .and_then(|from| from.split_once(':'))
+            .unwrap_or((&current, &filter.prefix));
+        let within = store
+            .objects
+            .range(from.to_owned()..)
+            .take_while(|(key, _)| key.starts_with(&filter.prefix));
+        let mut matching = within
+            .map(|(_, object)| object)
+            .filter(|object| filter.matches(object));
+        let items: Vec<&str> = matching
+            .by_ref()
+            .take(limit)
+            .map(|object| &*object.json)
+            .collect();
+        let next = matching
+            .next()
+            .map(|object| format!("{version}:{}", object.key));
         let metadata = json!({"resourceVersion": version, "continue": next});
         format!(r#"{{"metadata":{metadata},"items":[{}]}}"#, items.join(","))
     }
 
     fn watch(&self, filter: Filter, version: usize, timeout: Duration) -> Body {
-        let events = stream::unfold((self.store.subscribe(), version), |(mut store, version)| async move {
-            let event =
-                store.wait_for(|store| store.events.len() > version).await.ok()?.events[version].clone();
-            Some((event, (store, version + 1)))
-        });
-        let lines = events.filter(move |(_, object)| std::future::ready(filter.matches(object))).map(
-            |(event, object)| {
-                Ok::<_, Infallible>(format!("{{\"type\":\"{event}\",\"object\":{}}}\n", object.json))
+        let events = stream::unfold(
+            (self.store.subscribe(), version),
+            |(mut store, version)| async move {
+                let event = store
+                    .wait_for(|store| store.events.len() > version)
+                    .await
+                    .ok()?
+                    .events[version]
+                    .clone();
+                Some((event, (store, version + 1)))
             },
         );
+        let lines = events
+            .filter(move |(_, object)| std::future::ready(filter.matches(object)))
+            .map(|(event, object)| {
+                Ok::<_, Infallible>(format!(
+                    "{{\"type\":\"{event}\",\"object\":{}}}\n",
+                    object.json
+                ))
+            });
         Body::from_stream(lines.take_until(tokio::time::sleep(timeout)))
     }
 }
@@ -182,7 +222,13 @@ fn pending_pod(pod: &Replica, node: &str) -> Value {
 
 fn running_status(pod: &Replica, address: Ipv4Addr) -> Value {
     let app = format!("app{}", pod.app);
-    let kinds = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
+    let kinds = [
+        "PodReadyToStartContainers",
+        "Initialized",
+        "Ready",
+        "ContainersReady",
+        "PodScheduled",
+    ];
     let conditions = kinds.map(
         |kind| json!({"type": kind, "status": "True", "lastProbeTime": null, "lastTransitionTime": TIME}),
     );
@@ -200,9 +246,21 @@ fn running_status(pod: &Replica, address: Ipv4Addr) -> Value {
 
 /// Returns the keys of a value without its data, as `managedFields` has them.
 fn field_set(value: &Value) -> Value {
-    let fields = value.as_object().into_iter().flatten().map(|(key, field)| (format!("f:{key}"), field));
-    let items = value.as_array().into_iter().flatten().zip(0..).map(|(item, at)| (format!("i:{at}"), item));
-    fields.chain(items).map(|(key, part)| (key, field_set(part))).collect()
+    let fields = value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(key, field)| (format!("f:{key}"), field));
+    let items = value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .zip(0..)
+        .map(|(item, at)| (format!("i:{at}"), item));
+    fields
+        .chain(items)
+        .map(|(key, part)| (key, field_set(part)))
+        .collect()
 }
 
 /// Returns 64 hex digits that compress as badly as a real ID.
@@ -225,8 +283,16 @@ struct Filter {
 impl Filter {
     /// Returns `None` for a selector that is not supported.
     fn new(prefix: String, query: &BTreeMap<String, String>) -> Option<Self> {
-        let mut filter = Self { prefix, name: None, node: None };
-        for term in query.get("fieldSelector").into_iter().flat_map(|terms| terms.split(',')) {
+        let mut filter = Self {
+            prefix,
+            name: None,
+            node: None,
+        };
+        for term in query
+            .get("fieldSelector")
+            .into_iter()
+            .flat_map(|terms| terms.split(','))
+        {
             match term.split_once('=')? {
                 ("metadata.name", name) => filter.name = Some(name.to_owned()),
                 ("spec.nodeName", node) => filter.node = Some(node.to_owned()),
@@ -260,7 +326,12 @@ async fn answer(
         Some(object) => Ok(object.json.clone().into_response()),
         None => Err(failure(StatusCode::NOT_FOUND, "NotFound")),
     };
-    let path: Vec<&str> = uri.path().split('/').skip_while(|part| !part.starts_with("v1")).skip(1).collect();
+    let path: Vec<&str> = uri
+        .path()
+        .split('/')
+        .skip_while(|part| !part.starts_with("v1"))
+        .skip(1)
+        .collect();
     let prefix = match path[..] {
         [resource] => format!("{resource}/"),
         ["namespaces", namespace, resource] => format!("{resource}/{namespace}/"),
@@ -270,25 +341,35 @@ async fn answer(
         [resource, name, ..] => return get(format!("{resource}//{name}")),
         [] => return Err(failure(StatusCode::NOT_FOUND, "NotFound")),
     };
-    let filter =
-        Filter::new(prefix, &query).ok_or_else(|| failure(StatusCode::BAD_REQUEST, "UnsupportedSelector"))?;
+    let filter = Filter::new(prefix, &query)
+        .ok_or_else(|| failure(StatusCode::BAD_REQUEST, "UnsupportedSelector"))?;
     let number = |name: &str| query.get(name).and_then(|text| text.parse::<usize>().ok());
     if query.contains_key("watch") {
         let timeout = Duration::from_secs(number("timeoutSeconds").unwrap_or(300) as u64);
-        return Ok(server.watch(filter, number("resourceVersion").unwrap_or(0), timeout).into_response());
+        return Ok(server
+            .watch(filter, number("resourceVersion").unwrap_or(0), timeout)
+            .into_response());
     }
-    let list = server.list(&filter, query.get("continue"), number("limit").unwrap_or(usize::MAX));
+    let list = server.list(
+        &filter,
+        query.get("continue"),
+        number("limit").unwrap_or(usize::MAX),
+    );
     Ok(encode(list, &headers))
 }
 
 /// Compresses a list when kube-apiserver would, and at its level.
 fn encode(list: String, request: &HeaderMap) -> Response {
-    let accepted = request.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
+    let accepted = request
+        .get(ACCEPT_ENCODING)
+        .and_then(|value| value.to_str().ok());
     if list.len() <= GZIP_THRESHOLD || !accepted.unwrap_or_default().contains("gzip") {
         return list.into_response();
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    encoder.write_all(list.as_bytes()).expect("a Vec takes every write");
+    encoder
+        .write_all(list.as_bytes())
+        .expect("a Vec takes every write");
     let body = encoder.finish().expect("a Vec takes every write");
     ([(CONTENT_ENCODING, "gzip")], body).into_response()
 }
@@ -297,7 +378,9 @@ fn encode(list: String, request: &HeaderMap) -> Response {
 async fn count(State(server): State<ApiServer>, response: Response) -> Response {
     response.map(|body| {
         Body::from_stream(body.into_data_stream().inspect_ok(move |chunk| {
-            server.sent_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            server
+                .sent_bytes
+                .fetch_add(chunk.len() as u64, Ordering::Relaxed);
         }))
     })
 }

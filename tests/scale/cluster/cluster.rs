@@ -1,4 +1,5 @@
-//! The real part of the cluster: the measured router with its containers, `weft-kube`, and a second router.
+//! The real part of the cluster: the measured router with its containers, `weft-kube`, and a second
+//! router.
 
 use std::process::Command;
 use std::time::Duration;
@@ -57,7 +58,9 @@ impl<'a> Cluster<'a> {
         is_kubernetes: bool,
     ) -> Result<Self> {
         let scripted = fabric.host("scripted")?;
-        scripted.netns().ip(&format!("route add local {SUBNET} dev lo"))?;
+        scripted
+            .netns()
+            .ip(&format!("route add local {SUBNET} dev lo"))?;
         let api = is_kubernetes.then(ApiServer::default);
         let mut cluster = Self {
             fabric,
@@ -74,10 +77,14 @@ impl<'a> Cluster<'a> {
         };
         cluster.found()?;
         cluster.start_sidecar()?;
-        cluster.containers = (0..settings.containers).map(|app| cluster.start(app)).collect::<Result<_>>()?;
+        cluster.containers = (0..settings.containers)
+            .map(|app| cluster.start(app))
+            .collect::<Result<_>>()?;
         // A new `weft-kube` lists the pods, as on a node that joins a full cluster.
         cluster.sidecar = None;
-        cluster.crowd.join(&cluster.router, hosts, settings.containers)?;
+        cluster
+            .crowd
+            .join(&cluster.router, hosts, settings.containers)?;
         cluster.wait_for_peers(&cluster.router)?;
         cluster.apply_policies()?;
         let before = cluster.api.as_ref().map_or(0, ApiServer::sent_bytes);
@@ -92,13 +99,29 @@ impl<'a> Cluster<'a> {
         let status = self.router.found()?;
         self.router.expect(&["expose"])?;
         let Some(api) = &self.api else { return Ok(()) };
-        self.api_runtime.spawn(api.clone().serve((self.scripted.address(), API_PORT).into()));
+        self.api_runtime.spawn(
+            api.clone()
+                .serve((self.scripted.address(), API_PORT).into()),
+        );
         let metadata = json!({"namespace": "default", "name": "weft-cluster"});
-        api.put("configmaps", json!({"metadata": metadata, "data": {"id": status["cluster_id"]}}));
-        for name in (0..GROUPS).map(workload::group).chain(["kube-system".to_owned()]) {
-            api.put("namespaces", json!({"metadata": {"name": name, "uid": name}, "spec": {}}));
+        api.put(
+            "configmaps",
+            json!({"metadata": metadata, "data": {"id": status["cluster_id"]}}),
+        );
+        for name in (0..GROUPS)
+            .map(workload::group)
+            .chain(["kube-system".to_owned()])
+        {
+            api.put(
+                "namespaces",
+                json!({"metadata": {"name": name, "uid": name}, "spec": {}}),
+            );
         }
-        api.put_node(self.router.name(), self.router.address(), &self.router.peer_name()?);
+        api.put_node(
+            self.router.name(),
+            self.router.address(),
+            &self.router.peer_name()?,
+        );
         self.restart()?;
         self.router.wait_answers()
     }
@@ -106,7 +129,14 @@ impl<'a> Cluster<'a> {
     pub(crate) fn restart(&mut self) -> Result<()> {
         self.client().call(&Request::Stop)?;
         self.router.process()?.wait(TIMEOUT)?;
-        launch(&mut self.router, if self.api.is_some() { &["--managed"] } else { &[] })
+        launch(
+            &mut self.router,
+            if self.api.is_some() {
+                &["--managed"]
+            } else {
+                &[]
+            },
+        )
     }
 
     /// Under Kubernetes, starts `weft-kube` and waits until it admits a pod.
@@ -123,11 +153,22 @@ impl<'a> Cluster<'a> {
         });
         std::fs::write(home.join("kubeconfig"), config.to_string())?;
         let mut command = Command::new(self.settings.programs.join("weft-kube"));
-        command.env_clear().env("KUBECONFIG", home.join("kubeconfig"));
-        command.arg("--socket").arg(self.router.socket()).arg("--state-dir").arg(home.join("kube"));
+        command
+            .env_clear()
+            .env("KUBECONFIG", home.join("kubeconfig"));
+        command
+            .arg("--socket")
+            .arg(self.router.socket())
+            .arg("--state-dir")
+            .arg(home.join("kube"));
         command.args(["--node", self.router.name(), "--range", RANGE, "run"]);
-        self.sidecar = Some(Process::start(self.router.netns(), command, &home.join("weft-kube.log"))?);
-        let (pod, _) = deadline::until("a pod starts", TIMEOUT, || self.start(UNSELECTED).map(Some))?;
+        self.sidecar = Some(Process::start(
+            self.router.netns(),
+            command,
+            &home.join("weft-kube.log"),
+        )?);
+        let (pod, _) =
+            deadline::until("a pod starts", TIMEOUT, || self.start(UNSELECTED).map(Some))?;
         self.stop(&pod)
     }
 
@@ -137,20 +178,31 @@ impl<'a> Cluster<'a> {
             policies.for_each(|policy| api.put("networkpolicies", policy));
         } else if self.settings.policies > 0 {
             let file = self.fabric.home().join("policies.yaml");
-            std::fs::write(&file, Vec::from_iter(policies.map(|policy| policy.to_string())).join("\n---\n"))?;
-            self.router.expect(&["policy", "apply", &file.to_string_lossy()])?;
+            std::fs::write(
+                &file,
+                Vec::from_iter(policies.map(|policy| policy.to_string())).join("\n---\n"),
+            )?;
+            self.router
+                .expect(&["policy", "apply", &file.to_string_lossy()])?;
         }
         Ok(())
     }
 
     /// Waits until a real router has a session and sleeve to every scripted host.
     pub(crate) fn wait_for_peers(&self, router: &Host) -> Result<()> {
-        deadline::until_true(&format!("{} reaches all hosts over sleeve", router.name()), TIMEOUT, || {
-            deadline::pause(Duration::from_secs(1));
-            let status = router.status()?;
-            let sessions = status["connections"].as_array().into_iter().flatten();
-            Ok(sessions.filter(|session| session["datapath"] == "sleeve").count() >= self.hosts as usize)
-        })?;
+        deadline::until_true(
+            &format!("{} reaches all hosts over sleeve", router.name()),
+            TIMEOUT,
+            || {
+                deadline::pause(Duration::from_secs(1));
+                let status = router.status()?;
+                let sessions = status["connections"].as_array().into_iter().flatten();
+                Ok(sessions
+                    .filter(|session| session["datapath"] == "sleeve")
+                    .count()
+                    >= self.hosts as usize)
+            },
+        )?;
         Ok(())
     }
 
@@ -170,7 +222,8 @@ impl<'a> Cluster<'a> {
         Ok((host, container))
     }
 
-    /// Starts a container on the measured router, with the call of the CNI plugin or of `weft attach`.
+    /// Starts a container on the measured router, with the call of the CNI plugin or of
+    /// `weft attach`.
     pub(crate) fn start(&self, app: u32) -> Result<Local> {
         let replica = Replica::new(app);
         let mut container = self.fabric.container("local")?;
@@ -191,8 +244,10 @@ impl<'a> Cluster<'a> {
         request["addresses"] = json!([]);
         request["timeout_ms"] = json!(30_000);
         let began = deadline::now();
-        let response =
-            self.client().call_with(&serde_json::from_value(request)?, &namespace.into_descriptors()?)?;
+        let response = self.client().call_with(
+            &serde_json::from_value(request)?,
+            &namespace.into_descriptors()?,
+        )?;
         let took = began.elapsed();
         let addresses = if let Response::CniAttached(pod) = response {
             pod.addresses.iter().map(ToString::to_string).collect()
@@ -205,10 +260,19 @@ impl<'a> Cluster<'a> {
         if let Some(api) = &self.api {
             api.put_pod(&replica, self.router.name(), Some(container.address()));
         }
-        Ok(Local { container, replica, took })
+        Ok(Local {
+            container,
+            replica,
+            took,
+        })
     }
 
-    pub(crate) fn stop(&self, Local { container, replica, .. }: &Local) -> Result<()> {
+    pub(crate) fn stop(
+        &self,
+        Local {
+            container, replica, ..
+        }: &Local,
+    ) -> Result<()> {
         if let Some(api) = &self.api {
             self.client().call(&Request::CniDel(cni_name(replica)))?;
             api.delete_pod(replica);
@@ -229,20 +293,30 @@ impl<'a> Cluster<'a> {
 
     /// Measures the router and `weft-kube` together.
     pub(crate) fn meter(&self) -> Result<Meter> {
-        Ok(Meter::new(self.sidecar.iter().chain([self.router.running()?])))
+        Ok(Meter::new(
+            self.sidecar.iter().chain([self.router.running()?]),
+        ))
     }
 }
 
 fn cni_name(replica: &Replica) -> CniName {
-    CniName { container: replica.id.clone(), ifname: "eth0".to_owned() }
+    CniName {
+        container: replica.id.clone(),
+        ifname: "eth0".to_owned(),
+    }
 }
 
 fn real_host(name: &str, fabric: &Fabric, settings: &Settings, scripted: &Host) -> Result<Host> {
     let mut host = fabric.host(name)?;
     let binary = settings.programs.join("weft");
-    host.set_binary(&binary.canonicalize().with_context(|| format!("cannot find {}", binary.display()))?);
+    host.set_binary(
+        &binary
+            .canonicalize()
+            .with_context(|| format!("cannot find {}", binary.display()))?,
+    );
     host.set_secret("scale");
-    host.netns().ip(&format!("route add {SUBNET} via {}", scripted.address()))?;
+    host.netns()
+        .ip(&format!("route add {SUBNET} via {}", scripted.address()))?;
     Ok(host)
 }
 

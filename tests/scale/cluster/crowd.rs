@@ -1,4 +1,5 @@
-//! The scripted hosts and their gossip sessions. A host dials once to join; after that, the real routers dial it.
+//! The scripted hosts and their gossip sessions. A host dials once to join; after that, the real
+//! routers dial it.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ impl Crowd {
     /// Makes all hosts answer the sleeve handshakes of a real router.
     pub(crate) fn admit(&self, router: &Host) -> Result<()> {
         let name: PeerName = router.peer_name()?.parse()?;
-        self.routers.send_modify(|routers| routers.extend([(router.address().into(), name)]));
+        self.routers
+            .send_modify(|routers| routers.extend([(router.address().into(), name)]));
         Ok(())
     }
 
@@ -64,7 +66,10 @@ impl Crowd {
 
     /// Joins hosts to `router`, one after the other.
     pub(crate) fn join(&mut self, router: &Host, hosts: u32, containers: u32) -> Result<()> {
-        let cluster = router.status()?["cluster_id"].as_str().context("there is no cluster")?.parse()?;
+        let cluster = router.status()?["cluster_id"]
+            .as_str()
+            .context("there is no cluster")?
+            .parse()?;
         let followed = router.peer_name()?.parse()?;
         self.admit(router)?;
         for number in 0..hosts {
@@ -81,9 +86,15 @@ impl Crowd {
             let (sleeve, handle) = Sleeve::new(identity, psk, self.routers.subscribe());
             self.data_plane.spawn(sleeve.run(record.address));
             self.sleeves.push(handle);
-            let host = Arc::new(Member { record: watch::Sender::new(record), followed, lost: 0.into() });
+            let host = Arc::new(Member {
+                record: watch::Sender::new(record),
+                followed,
+                lost: 0.into(),
+            });
             let joined = self.gossip.spawn(Arc::clone(&host).join(router.address()));
-            self.gossip.block_on(joined)?.with_context(|| format!("host {number} cannot join"))?;
+            self.gossip
+                .block_on(joined)?
+                .with_context(|| format!("host {number} cannot join"))?;
             self.hosts.push(host);
         }
         Ok(())
@@ -110,7 +121,11 @@ impl Crowd {
             }
             self.run(record, &replica)
         });
-        Remote { host, replica, address }
+        Remote {
+            host,
+            replica,
+            address,
+        }
     }
 
     pub(crate) fn stop(&self, container: &Remote) {
@@ -122,12 +137,17 @@ impl Crowd {
 
     /// Makes all hosts candidates for the VIPs.
     pub(crate) fn vote(&self) {
-        self.hosts.iter().for_each(|host| host.change(|record| record.is_voting = true));
+        self.hosts
+            .iter()
+            .for_each(|host| host.change(|record| record.is_voting = true));
     }
 
     /// The number of sessions that have ended so far.
     pub(crate) fn sessions_lost(&self) -> u32 {
-        self.hosts.iter().map(|host| host.lost.load(Ordering::Relaxed)).sum()
+        self.hosts
+            .iter()
+            .map(|host| host.lost.load(Ordering::Relaxed))
+            .sum()
     }
 }
 
@@ -171,7 +191,12 @@ impl Member {
     fn link(self: &Arc<Self>, stream: TcpStream, has_dialled: bool) -> Link {
         let _ = stream.set_nodelay(true);
         let session = self.change(|record| record.gossip.session(has_dialled));
-        Link { host: Arc::clone(self), record: self.record.subscribe(), stream, session }
+        Link {
+            host: Arc::clone(self),
+            record: self.record.subscribe(),
+            stream,
+            session,
+        }
     }
 }
 
@@ -186,12 +211,16 @@ struct Link {
 impl Link {
     async fn serve(mut self) {
         while self.exchange().await.is_ok() {}
-        self.host.lost.fetch_add(self.session.is_established().into(), Ordering::Relaxed);
+        self.host
+            .lost
+            .fetch_add(self.session.is_established().into(), Ordering::Relaxed);
     }
 
     /// Writes what is pending, and then waits for input or for a change of the record.
     async fn exchange(&mut self) -> Result<()> {
-        let output = self.session.take_output(&self.record.borrow_and_update().gossip);
+        let output = self
+            .session
+            .take_output(&self.record.borrow_and_update().gossip);
         self.stream.write_all(&output.unwrap_or_default()).await?;
         let mut input = Vec::with_capacity(64 << 10);
         tokio::select! {

@@ -1,4 +1,5 @@
-//! `make bench-scale`: what a full and busy cluster costs one router. `docs/benchmarks.md` explains the method.
+//! `make bench-scale`: what a full and busy cluster costs one router. `docs/benchmarks.md` explains
+//! the method.
 //!
 //! ```text
 //!  real (cluster.rs)                             scripted, in one namespace
@@ -7,7 +8,8 @@
 //!  weft-kube                  ◄──── watches ──── api_server.rs
 //! ```
 //!
-//! [`measurements`] fills one column of the [`table`] for each mode and size, and [`plot`] draws some of its rows.
+//! [`measurements`] fills one column of the [`table`] for each mode and size, and [`plot`] draws
+//! some of its rows.
 #![expect(clippy::print_stdout, reason = "it prints a table")]
 
 mod api_server;
@@ -70,7 +72,10 @@ impl Settings {
         };
         for argument in arguments {
             let number = |text: &str, least, most| {
-                let number = text.parse().ok().filter(|number| (least..=most).contains(number));
+                let number = text
+                    .parse()
+                    .ok()
+                    .filter(|number| (least..=most).contains(number));
                 number.with_context(|| format!("{argument}: give a number from {least} to {most}"))
             };
             match argument.split_once('=') {
@@ -78,14 +83,18 @@ impl Settings {
                 Some(("programs", path)) => settings.programs = path.into(),
                 Some(("plot", path)) => settings.plot = Some(path.into()),
                 Some(("hosts", sizes)) => {
-                    let sizes = sizes.split(',').map(|size| number(size, 2, record::HOST_LIMIT));
+                    let sizes = sizes
+                        .split(',')
+                        .map(|size| number(size, 2, record::HOST_LIMIT));
                     settings.hosts = sizes.collect::<Result<_>>()?;
                     settings.hosts.sort_unstable();
                 }
                 Some(("containers", count)) => settings.containers = number(count, 1, 200)?,
                 Some(("policies", count)) => settings.policies = number(count, 0, workload::APPS)?,
                 Some(("mode", names)) => settings.modes = choose(names, &MODES)?,
-                Some(("only", names)) => settings.measurements = choose(names, &settings.measurements)?,
+                Some(("only", names)) => {
+                    settings.measurements = choose(names, &settings.measurements)?
+                }
                 Some(("seconds", count)) => settings.seconds = number(count, 1, 3600)?,
                 Some(("write", _)) => settings.writes = true,
                 _ => bail!("unknown argument `{argument}`; docs/benchmarks.md lists the variables"),
@@ -105,12 +114,21 @@ fn choose(names: &str, known: &[&'static str]) -> Result<Vec<&'static str>> {
 
 /// Starts a runtime whose one worker thread is in `netns`. Dropping it ends its tasks.
 fn runtime_in(netns: &Netns) -> Result<Runtime> {
-    netns.run(|| Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?))
+    netns.run(|| {
+        Ok(Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?)
+    })
 }
 
 fn measure(fabric: &Fabric, settings: &Settings, column: &mut Column) -> Result<()> {
     let mut cluster = Cluster::new(fabric, settings, column.hosts, column.mode == KUBERNETES)?;
-    println!("  the router is process {}, in {}", cluster.router.running()?.pid(), fabric.home().display());
+    println!(
+        "  the router is process {}, in {}",
+        cluster.router.running()?.pid(),
+        fabric.home().display()
+    );
     measurements::heap(&cluster, column)?;
     if let Some(bytes) = cluster.listed_bytes {
         column.record(table::Row::ApiBytes, bytes as f64 / 1e6);
@@ -140,7 +158,10 @@ fn main() -> Result<()> {
             }
             columns.push(column);
         }
-        println!("\n{mode}, {} containers a host, {} policies\n", settings.containers, settings.policies);
+        println!(
+            "\n{mode}, {} containers a host, {} policies\n",
+            settings.containers, settings.policies
+        );
         table::print(&columns);
         for column in &columns {
             if settings.writes {
@@ -156,6 +177,10 @@ fn main() -> Result<()> {
         std::fs::write(path, svg).with_context(|| format!("cannot write {}", path.display()))?;
         println!("The plot is in {}.", path.display());
     }
-    ensure!(failures.is_empty(), "the benchmark has failed:\n{}", failures.join("\n"));
+    ensure!(
+        failures.is_empty(),
+        "the benchmark has failed:\n{}",
+        failures.join("\n")
+    );
     Ok(())
 }

@@ -43,7 +43,10 @@ const REST: Duration = Duration::from_secs(32);
 const VIPS: usize = 50;
 
 pub(crate) fn heap(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
-    column.record(Row::RouterHeap, Meter::new([cluster.router.running()?]).heap()?);
+    column.record(
+        Row::RouterHeap,
+        Meter::new([cluster.router.running()?]).heap()?,
+    );
     if let Some(sidecar) = &cluster.sidecar {
         column.record(Row::SidecarHeap, Meter::new([sidecar]).heap()?);
     }
@@ -63,7 +66,11 @@ impl Turnover {
     const FEW: usize = 15;
 
     fn new(limit: usize) -> Self {
-        Self { running: VecDeque::new(), limit, started: 0 }
+        Self {
+            running: VecDeque::new(),
+            limit,
+            started: 0,
+        }
     }
 
     /// Makes [`CHANGES_A_SECOND`] steps until `end`.
@@ -84,14 +91,19 @@ impl Turnover {
     fn step(&mut self, cluster: &Cluster<'_>, app: u32) {
         if self.running.len() < self.limit {
             self.started += 1;
-            self.running.push_back(cluster.crowd.start(1 + self.started % (cluster.hosts - 1), app));
+            self.running.push_back(
+                cluster
+                    .crowd
+                    .start(1 + self.started % (cluster.hosts - 1), app),
+            );
         } else if let Some(oldest) = self.running.pop_front() {
             cluster.crowd.stop(&oldest);
         }
     }
 }
 
-/// Starts a client elsewhere, and returns the seconds until the FDB has it and the policy of a local server admits it.
+/// Starts a client elsewhere, and returns the seconds until the FDB has it and the policy of a
+/// local server admits it.
 fn time_to_kernel(cluster: &Cluster<'_>) -> Result<f64> {
     static FLOWS: AtomicU16 = AtomicU16::new(1024);
     let server = &cluster.containers[0].container;
@@ -106,14 +118,31 @@ fn time_to_kernel(cluster: &Cluster<'_>) -> Result<f64> {
     };
     let is_in_fdb = || {
         let mut bridge = Command::new("bridge");
-        bridge.args(["fdb", "get", &MacAddr::from_ip(client).to_string(), "br", "weft"]);
-        anyhow::Ok(cluster.router.netns().execute(&mut bridge, "", TIMEOUT)?.code == 0)
+        bridge.args([
+            "fdb",
+            "get",
+            &MacAddr::from_ip(client).to_string(),
+            "br",
+            "weft",
+        ]);
+        anyhow::Ok(
+            cluster
+                .router
+                .netns()
+                .execute(&mut bridge, "", TIMEOUT)?
+                .code
+                == 0,
+        )
     };
     let is_unknown = || Ok(!is_in_fdb()? && (cluster.settings.policies == 0 || !is_admitted()?));
-    ensure!(is_unknown()?, "the kernel admits {client} before it has started");
+    ensure!(
+        is_unknown()?,
+        "the kernel admits {client} before it has started"
+    );
     let container = cluster.crowd.start(0, CLIENT);
-    let took =
-        deadline::until_true("a start reaches the kernel", TIMEOUT, || Ok(is_in_fdb()? && is_admitted()?))?;
+    let took = deadline::until_true("a start reaches the kernel", TIMEOUT, || {
+        Ok(is_in_fdb()? && is_admitted()?)
+    })?;
     cluster.crowd.stop(&container);
     deadline::until_true("a stop reaches the kernel", TIMEOUT, is_unknown)?;
     Ok(took.as_secs_f64())
@@ -139,7 +168,10 @@ fn backend(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     let backends = format!("{}:{PORT}", Replica::new(CLIENT).names()[0]);
     cluster.router.expect(&["publish", &vip, &backends])?;
     column.record(Row::BackendChange, cost_of_change(cluster, CLIENT)?);
-    cluster.router.expect(&["publish", "--remove", &vip]).map(drop)
+    cluster
+        .router
+        .expect(&["publish", "--remove", &vip])
+        .map(drop)
 }
 
 fn change(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
@@ -152,20 +184,31 @@ fn change(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
 fn start(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     traffic::start(cluster, column)?;
     let mut started = Vec::new();
-    let cost = cluster.meter()?.cost(1, || cluster.start(0).map(|container| started.push(container)))?;
+    let cost = cluster.meter()?.cost(1, || {
+        cluster.start(0).map(|container| started.push(container))
+    })?;
     column.record(Row::Start, cost);
-    started.iter().try_for_each(|container| cluster.stop(container))
+    started
+        .iter()
+        .try_for_each(|container| cluster.stop(container))
 }
 
 fn rest(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     let meter = cluster.meter()?;
-    ensure!(meter.written()? > 0.0, "writes are not counted; set TMPDIR to a directory on a disk");
+    ensure!(
+        meter.written()? > 0.0,
+        "writes are not counted; set TMPDIR to a directory on a disk"
+    );
     meter.wait_for_rest()?;
     let observe = || {
         let before = meter.written()?;
         let sent = traffic::sent(cluster)?;
         let load = meter.load(REST);
-        anyhow::Ok((load, traffic::sent(cluster)? - sent, meter.written()? - before))
+        anyhow::Ok((
+            load,
+            traffic::sent(cluster)? - sent,
+            meter.written()? - before,
+        ))
     };
     // The first period may include the deferred write of an earlier change.
     let (load, sent, written) = match observe()? {
@@ -174,7 +217,10 @@ fn rest(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     };
     column.record(Row::RestCpu, 100.0 * load);
     column.record(Row::RestBytes, sent / 1e3 / REST.as_secs_f64());
-    column.record(Row::RestWrites, written * SECONDS_A_DAY / REST.as_secs_f64());
+    column.record(
+        Row::RestWrites,
+        written * SECONDS_A_DAY / REST.as_secs_f64(),
+    );
     Ok(())
 }
 
@@ -193,8 +239,16 @@ fn repeat(interval: Duration, end: Instant, mut work: impl FnMut() -> Result<()>
 fn churn(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     let duration = SECOND * cluster.settings.seconds;
     let mut processes = vec![(Row::RouterCpu, cluster.router.running()?)];
-    processes.extend(cluster.sidecar.iter().map(|sidecar| (Row::SidecarCpu, sidecar)));
-    let used: Vec<_> = processes.iter().map(|(_, process)| process.cpu_time()).collect::<Result<_>>()?;
+    processes.extend(
+        cluster
+            .sidecar
+            .iter()
+            .map(|sidecar| (Row::SidecarCpu, sidecar)),
+    );
+    let used: Vec<_> = processes
+        .iter()
+        .map(|(_, process)| process.cpu_time())
+        .collect::<Result<_>>()?;
     let lost = cluster.crowd.sessions_lost();
     let written = cluster.meter()?.written()?;
     let sent = traffic::sent(cluster)?;
@@ -202,11 +256,23 @@ fn churn(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     let mut turnover = Turnover::new(50 * (cluster.hosts as usize - 1));
     turnover.run(cluster, deadline::now() + duration)?;
     for ((row, process), before) in processes.into_iter().zip(used) {
-        column.record(row, 100.0 * (process.cpu_time()? - before).div_duration_f64(duration));
+        column.record(
+            row,
+            100.0 * (process.cpu_time()? - before).div_duration_f64(duration),
+        );
     }
-    column.record(Row::SessionsLost, (cluster.crowd.sessions_lost() - lost).into());
-    column.record(Row::ChurnWrites, (cluster.meter()?.written()? - written) / duration.as_secs_f64());
-    column.record(Row::ChurnBytes, (traffic::sent(cluster)? - sent) / 1e3 / duration.as_secs_f64());
+    column.record(
+        Row::SessionsLost,
+        (cluster.crowd.sessions_lost() - lost).into(),
+    );
+    column.record(
+        Row::ChurnWrites,
+        (cluster.meter()?.written()? - written) / duration.as_secs_f64(),
+    );
+    column.record(
+        Row::ChurnBytes,
+        (traffic::sent(cluster)? - sent) / 1e3 / duration.as_secs_f64(),
+    );
     // A router that fell behind would be cheap too.
     column.record(Row::Lag, time_to_kernel(cluster)?);
     heap(cluster, column)?;
@@ -228,35 +294,62 @@ fn latency(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
             heap(cluster, column)
         })
     })?;
-    column.record(Row::SessionsLost, (cluster.crowd.sessions_lost() - lost).into());
+    column.record(
+        Row::SessionsLost,
+        (cluster.crowd.sessions_lost() - lost).into(),
+    );
     Ok(())
 }
 
-/// The second router owns all VIPs and loses power. The measured one has the only other backend, so it takes over.
+/// The second router owns all VIPs and loses power. The measured one has the only other backend, so
+/// it takes over.
 fn failover(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     let (mut owner, _backend) = cluster.add_router()?;
-    let owned = |host: &Host| anyhow::Ok(host.netns().ip("-4 -o address show dev eth0")?.lines().count() - 1);
+    let owned = |host: &Host| {
+        anyhow::Ok(
+            host.netns()
+                .ip("-4 -o address show dev eth0")?
+                .lines()
+                .count()
+                - 1,
+        )
+    };
     let backend = format!("{BACKEND}:{PORT}");
-    let vips: Vec<_> = (0..VIPS).map(|index| format!("10.99.0.{}:{PORT}", 100 + index)).collect();
+    let vips: Vec<_> = (0..VIPS)
+        .map(|index| format!("10.99.0.{}:{PORT}", 100 + index))
+        .collect();
     // Each call waits while the LAN is probed for its address.
     let publish = |vip: &String| owner.expect(&["publish", vip, &backend]).map(drop);
     std::thread::scope(|scope| {
-        let threads: Vec<_> =
-            vips.chunks(5).map(|vips| scope.spawn(|| vips.iter().try_for_each(publish))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().expect("a command does not panic"))
+        let threads: Vec<_> = vips
+            .chunks(5)
+            .map(|vips| scope.spawn(|| vips.iter().try_for_each(publish)))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("a command does not panic"))
     })?;
-    deadline::until_true("one host owns all VIPs", TIMEOUT, || Ok(owned(&owner)? == VIPS))?;
+    deadline::until_true("one host owns all VIPs", TIMEOUT, || {
+        Ok(owned(&owner)? == VIPS)
+    })?;
     let mut standby = cluster.fabric.container("standby")?;
-    cluster.router.attach_with(&mut standby, &["--name", BACKEND])?;
+    cluster
+        .router
+        .attach_with(&mut standby, &["--name", BACKEND])?;
     cluster.crowd.vote();
     // A router extends its timeouts for ten seconds after many sessions have begun.
     deadline::pause(10 * SECOND);
     cluster.meter()?.wait_for_rest()?;
-    ensure!(owned(&cluster.router)? == 0, "VIPs have moved while their owner was up");
+    ensure!(
+        owned(&cluster.router)? == 0,
+        "VIPs have moved while their owner was up"
+    );
     let began = deadline::now();
     cluster.fabric.set_port(&owner, 0, "down")?;
     owner.freeze()?;
-    deadline::until_true("the VIPs move", TIMEOUT, || Ok(owned(&cluster.router)? == VIPS))?;
+    deadline::until_true("the VIPs move", TIMEOUT, || {
+        Ok(owned(&cluster.router)? == VIPS)
+    })?;
     column.record(Row::Failover, began.elapsed().as_secs_f64());
     Ok(())
 }

@@ -37,21 +37,34 @@ impl Meter {
     fn field(&self, file: &str, name: &str) -> Result<f64> {
         let read = |pid| {
             let text = read_to_string(format!("/proc/{pid}/{file}"))?;
-            let value = text.split_whitespace().skip_while(|word| *word != name).nth(1);
-            Ok(value.with_context(|| format!("process {pid} has ended"))?.parse::<f64>()?)
+            let value = text
+                .split_whitespace()
+                .skip_while(|word| *word != name)
+                .nth(1);
+            Ok(value
+                .with_context(|| format!("process {pid} has ended"))?
+                .parse::<f64>()?)
         };
         self.0.iter().map(read).sum()
     }
 
     /// The contents of one file of each thread.
     fn threads(&self, file: &str) -> impl Iterator<Item = String> {
-        let threads = self.0.iter().flat_map(|pid| read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
+        let threads = self
+            .0
+            .iter()
+            .flat_map(|pid| read_dir(format!("/proc/{pid}/task")))
+            .flatten()
+            .flatten();
         threads.flat_map(move |thread| read_to_string(thread.path().join(file)))
     }
 
-    /// The CPU time of the current threads, in seconds. [`Process::cpu_time`] counts only whole ticks.
+    /// The CPU time of the current threads, in seconds. [`Process::cpu_time`] counts only whole
+    /// ticks.
     fn cpu(&self) -> f64 {
-        self.threads("schedstat").filter_map(|text| text.split(' ').next()?.parse::<f64>().ok()).sum::<f64>()
+        self.threads("schedstat")
+            .filter_map(|text| text.split(' ').next()?.parse::<f64>().ok())
+            .sum::<f64>()
             / 1e9
     }
 
@@ -79,12 +92,14 @@ impl Meter {
         self.wait_until_idle(Duration::from_secs(2))
     }
 
-    /// The CPU time for one event in milliseconds, beyond what is used at rest. A round has `count` events.
+    /// The CPU time for one event in milliseconds, beyond what is used at rest. A round has `count`
+    /// events.
     pub(crate) fn cost(&self, count: u32, mut event: impl FnMut() -> Result<()>) -> Result<f64> {
         let mut loads = Vec::new();
         let mut rounds = Vec::new();
         for _ in 0..ROUNDS {
-            // Sampled between the rounds, so that the tail of the cluster's start cannot pass for rest.
+            // Sampled between the rounds, so that the tail of the cluster's start cannot pass for
+            // rest.
             loads.push(self.load(Duration::from_millis(500)));
             let began = deadline::now();
             let before = self.cpu();
@@ -96,7 +111,10 @@ impl Meter {
             rounds.push((self.cpu() - before, began.elapsed().as_secs_f64()));
         }
         let at_rest = percentile(loads, 50);
-        let costs = rounds.iter().map(|(cpu, seconds)| cpu - at_rest * seconds).collect();
+        let costs = rounds
+            .iter()
+            .map(|(cpu, seconds)| cpu - at_rest * seconds)
+            .collect();
         Ok(percentile(costs, 50) * 1e3 / f64::from(count))
     }
 }

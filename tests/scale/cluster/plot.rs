@@ -26,7 +26,10 @@ pub(crate) fn draw(tables: &[Vec<Column>], settings: &Settings) -> Result<String
 "#,
     );
     for ((mode, colour), x) in settings.modes.iter().zip(COLOURS).zip([330, 400]) {
-        writeln!(svg, r#"<text x="{x}" y="22" fill="{colour}">● {mode}</text>"#)?;
+        writeln!(
+            svg,
+            r#"<text x="{x}" y="22" fill="{colour}">● {mode}</text>"#
+        )?;
     }
     for (row, x, y) in PANELS {
         writeln!(svg, r#"<g transform="translate({x} {y})">"#)?;
@@ -37,19 +40,42 @@ pub(crate) fn draw(tables: &[Vec<Column>], settings: &Settings) -> Result<String
 }
 
 fn panel(svg: &mut String, row: Row, tables: &[Vec<Column>], settings: &Settings) -> fmt::Result {
-    let highest =
-        tables.iter().flatten().filter_map(|column| column.figures.get(&row)).copied().fold(1.0, f64::max);
+    let highest = tables
+        .iter()
+        .flatten()
+        .filter_map(|column| column.figures.get(&row))
+        .copied()
+        .fold(1.0, f64::max);
     let magnitude = 10f64.powf(highest.log10().floor());
     let top = (highest / magnitude).ceil() * magnitude;
     let y = |figure: f64| (-HEIGHT * figure / top).round();
     let decades = |hosts: u32| (f64::from(hosts) / f64::from(settings.hosts[0])).log10();
-    let span = settings.hosts.iter().copied().map(decades).fold(f64::EPSILON, f64::max);
+    let span = settings
+        .hosts
+        .iter()
+        .copied()
+        .map(decades)
+        .fold(f64::EPSILON, f64::max);
     let x = |hosts: u32| (WIDTH * decades(hosts) / span).round();
 
-    writeln!(svg, r#"<text y="{}" font-weight="bold">{}</text>"#, y(top) - 14.0, row.title())?;
+    writeln!(
+        svg,
+        r#"<text y="{}" font-weight="bold">{}</text>"#,
+        y(top) - 14.0,
+        row.title()
+    )?;
     for tick in [0.0, top / 2.0, top] {
-        writeln!(svg, r#"<path d="M0 {}h{WIDTH}" stroke="lightgray"/>"#, y(tick))?;
-        writeln!(svg, r#"<text x="-8" y="{}" text-anchor="end">{}</text>"#, y(tick) + 4.0, rounded(tick))?;
+        writeln!(
+            svg,
+            r#"<path d="M0 {}h{WIDTH}" stroke="lightgray"/>"#,
+            y(tick)
+        )?;
+        writeln!(
+            svg,
+            r#"<text x="-8" y="{}" text-anchor="end">{}</text>"#,
+            y(tick) + 4.0,
+            rounded(tick)
+        )?;
     }
     for hosts in &settings.hosts {
         writeln!(
@@ -61,13 +87,17 @@ fn panel(svg: &mut String, row: Row, tables: &[Vec<Column>], settings: &Settings
     }
     for (columns, colour) in tables.iter().zip(COLOURS) {
         let mut points = String::new();
-        for (x, y) in
-            columns.iter().filter_map(|column| Some((x(column.hosts), y(*column.figures.get(&row)?))))
+        for (x, y) in columns
+            .iter()
+            .filter_map(|column| Some((x(column.hosts), y(*column.figures.get(&row)?))))
         {
             writeln!(svg, r#"<circle cx="{x}" cy="{y}" r="3" fill="{colour}"/>"#)?;
             write!(points, "{x},{y} ")?;
         }
-        writeln!(svg, r#"<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>"#)?;
+        writeln!(
+            svg,
+            r#"<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>"#
+        )?;
     }
     Ok(())
 }

@@ -1,11 +1,14 @@
-//! The record of one scripted host, with the entries that a real router publishes for itself and its containers.
+//! The record of one scripted host, with the entries that a real router publishes for itself and
+//! its containers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
 use serde::Serialize;
 use weft_gossip::schema::{Message, Schema as _};
-use weft_gossip::{ClusterId, DEFAULT_PORT, Keyring, RawEntry, RecordEntry as _, ScriptedHost, Stage, codec};
+use weft_gossip::{
+    ClusterId, DEFAULT_PORT, Keyring, RawEntry, RecordEntry as _, ScriptedHost, Stage, codec,
+};
 use weft_mac::MacAddr;
 use weft_schema::{Kind, ipam, record as wire};
 use weft_sleeve::suite::Suites;
@@ -46,11 +49,22 @@ pub(crate) struct HostRecord {
 impl HostRecord {
     pub(crate) fn new(number: u32, cluster: ClusterId, keyring: Keyring) -> Self {
         let address = underlay_address(number);
-        let gossip = ScriptedHost::new(number.into(), (address, DEFAULT_PORT).into(), cluster, keyring);
+        let gossip = ScriptedHost::new(
+            number.into(),
+            (address, DEFAULT_PORT).into(),
+            cluster,
+            keyring,
+        );
         let owner = gossip.record().name.as_u64();
         let first = FIRST_BLOCK.to_bits() + number * BLOCK;
         let free = (first + 1..first + BLOCK).map(Ipv4Addr::from).collect();
-        let mut host = Self { gossip, address, free, is_voting: false, votes: BTreeMap::new() };
+        let mut host = Self {
+            gossip,
+            address,
+            free,
+            is_voting: false,
+            votes: BTreeMap::new(),
+        };
         let offer = wire::Offer {
             sleeve: Some(DEFAULT_PORT.into()),
             suites: Suites::accepted(true).bits().into(),
@@ -59,10 +73,17 @@ impl HostRecord {
             ..Default::default()
         };
         host.set(Kind::Offer, &(), &offer);
-        // The first host got all blocks from the real router, and has granted one to each later host.
+        // The first host got all blocks from the real router, and has granted one to each later
+        // host.
         let blocks = if number == 0 { HOST_LIMIT } else { 1 };
         let last = first + blocks * BLOCK - 1;
-        let segment = ipam::Segment { first, last, owner, grant: 10 + number, ..Default::default() };
+        let segment = ipam::Segment {
+            first,
+            last,
+            owner,
+            grant: 10 + number,
+            ..Default::default()
+        };
         host.set(Kind::Segment, &first, &segment);
         host.announce(host.bridge(), first.into(), ipam::Lessee::Bridge(()));
         host
@@ -73,7 +94,8 @@ impl HostRecord {
     }
 
     fn set(&mut self, kind: Kind, id: &impl Serialize, value: &impl Message) {
-        self.gossip.set(kind as u16, codec::encode(id), Some(value.encode_to_vec()));
+        self.gossip
+            .set(kind as u16, codec::encode(id), Some(value.encode_to_vec()));
     }
 
     fn announce(&mut self, mac: MacAddr, address: Ipv4Addr, lessee: ipam::Lessee) {
@@ -81,28 +103,52 @@ impl HostRecord {
         self.set(
             Kind::Endpoint,
             &mac,
-            &wire::Endpoint { addresses, moves: 0, attached: true, is_pinned: true, is_exposed: false },
+            &wire::Endpoint {
+                addresses,
+                moves: 0,
+                attached: true,
+                is_pinned: true,
+                is_exposed: false,
+            },
         );
         self.set(
             Kind::Lease,
             &address,
-            &ipam::Lease { since: SINCE, lessee: Some(lessee), has_yielded: false },
+            &ipam::Lease {
+                since: SINCE,
+                lessee: Some(lessee),
+                has_yielded: false,
+            },
         );
     }
 
     pub(crate) fn start(&mut self, replica: &Replica, is_pod: bool) -> Ipv4Addr {
-        let address = self.free.pop_front().expect("a block is larger than CONTAINERS may be");
+        let address = self
+            .free
+            .pop_front()
+            .expect("a block is larger than CONTAINERS may be");
         let mac = MacAddr::from_ip(address);
         self.announce(mac, address, ipam::Lessee::Container(()));
         let pod = is_pod.then(|| wire::Pod {
             network: "weft".into(),
-            name: Some(wire::PodName { namespace: group(replica.app), name: replica.name.clone() }),
+            name: Some(wire::PodName {
+                namespace: group(replica.app),
+                name: replica.name.clone(),
+            }),
             hairpin: true,
             ..Default::default()
         });
         let addresses = vec![[&address.octets()[..], &[PREFIX_LENGTH]].concat()];
-        let naming = Some(wire::Naming { at: SINCE, addresses, spoof_check: true, pod });
-        let mut container = wire::Container { naming, ..Default::default() };
+        let naming = Some(wire::Naming {
+            at: SINCE,
+            addresses,
+            spoof_check: true,
+            pod,
+        });
+        let mut container = wire::Container {
+            naming,
+            ..Default::default()
+        };
         if !is_pod {
             container.names = replica.names();
             container.id = Some(replica.id.clone());
@@ -114,13 +160,16 @@ impl HostRecord {
 
     pub(crate) fn stop(&mut self, address: Ipv4Addr) {
         for kind in [Kind::Endpoint, Kind::Container] {
-            self.gossip.set(kind as u16, codec::encode(&MacAddr::from_ip(address)), None);
+            self.gossip
+                .set(kind as u16, codec::encode(&MacAddr::from_ip(address)), None);
         }
-        self.gossip.set(Kind::Lease as u16, codec::encode(&address), None);
+        self.gossip
+            .set(Kind::Lease as u16, codec::encode(&address), None);
         self.free.push_back(address);
     }
 
-    /// Agrees with an entry of the real router, if it is one on which all routers of a healthy cluster agree.
+    /// Agrees with an entry of the real router, if it is one on which all routers of a healthy
+    /// cluster agree.
     pub(crate) fn follow(&mut self, RawEntry { kind, id, value }: RawEntry<'_>) {
         let same = [Kind::PolicyState, Kind::Software, Kind::ContainerMtu];
         if kind == Stage::KIND || same.iter().any(|same| *same as u16 == kind) {
@@ -131,14 +180,22 @@ impl HostRecord {
             && let Ok(summary) = ipam::AllocatorSummary::decode(value)
         {
             // A scripted host cannot grant addresses, so it offers none.
-            self.set(Kind::AllocatorSummary, &(), &ipam::AllocatorSummary { free: 0, ..summary });
+            self.set(
+                Kind::AllocatorSummary,
+                &(),
+                &ipam::AllocatorSummary { free: 0, ..summary },
+            );
         } else if kind == Kind::Candidate as u16
             && let Ok(wire::Candidate { mac, mut state, .. }) = wire::Candidate::decode(value)
         {
             if let Some(wire::CandidateState::Owner(_)) = state {
                 state = Some(wire::CandidateState::InUse(mac));
             }
-            let vote = wire::Candidate { mac: self.bridge().octets().into(), state, ..Default::default() };
+            let vote = wire::Candidate {
+                mac: self.bridge().octets().into(),
+                state,
+                ..Default::default()
+            };
             self.votes.insert(id.to_vec(), vote);
         }
     }
@@ -147,7 +204,8 @@ impl HostRecord {
     pub(crate) fn publish(&mut self) -> bool {
         if self.is_voting {
             for (vip, vote) in std::mem::take(&mut self.votes) {
-                self.gossip.set(Kind::Candidate as u16, vip, Some(vote.encode_to_vec()));
+                self.gossip
+                    .set(Kind::Candidate as u16, vip, Some(vote.encode_to_vec()));
             }
         }
         self.gossip.publish()

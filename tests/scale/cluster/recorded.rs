@@ -20,14 +20,24 @@ impl Recorded {
             let (key, figure) = line.rsplit_once(' ')?;
             Some((key.to_owned(), figure.parse().ok()?))
         };
-        let figures = text.lines().map(|line| parse(line).with_context(|| format!("{FILE}: `{line}`")));
+        let figures = text
+            .lines()
+            .map(|line| parse(line).with_context(|| format!("{FILE}: `{line}`")));
         Ok(Self(figures.collect::<Result<_>>()?))
     }
 
     /// Replaces the figures that this column has, and writes the file.
     pub(crate) fn write(&mut self, column: &Column) -> Result<()> {
-        self.0.extend(column.figures.iter().map(|(row, figure)| (column.key(*row), *figure)));
-        let lines = self.0.iter().map(|(key, figure)| format!("{key} {}\n", rounded(*figure)));
+        self.0.extend(
+            column
+                .figures
+                .iter()
+                .map(|(row, figure)| (column.key(*row), *figure)),
+        );
+        let lines = self
+            .0
+            .iter()
+            .map(|(key, figure)| format!("{key} {}\n", rounded(*figure)));
         std::fs::write(FILE, lines.collect::<String>()).context(FILE)
     }
 

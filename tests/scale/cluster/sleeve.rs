@@ -44,10 +44,13 @@ impl Handle {
     /// Sends an empty datagram from one of the host's containers to one on a real router.
     pub(crate) fn send(&self, from: SocketAddrV4, to: SocketAddrV4) -> Result<()> {
         let mut frame = Vec::new();
-        PacketBuilder::ethernet2(MacAddr::from_ip(*from.ip()).octets(), MacAddr::from_ip(*to.ip()).octets())
-            .ipv4(from.ip().octets(), to.ip().octets(), 64)
-            .udp(from.port(), to.port())
-            .write(&mut frame, &[])?;
+        PacketBuilder::ethernet2(
+            MacAddr::from_ip(*from.ip()).octets(),
+            MacAddr::from_ip(*to.ip()).octets(),
+        )
+        .ipv4(from.ip().octets(), to.ip().octets(), 64)
+        .udp(from.port(), to.port())
+        .write(&mut frame, &[])?;
         Ok(self.frames.send(frame)?)
     }
 
@@ -68,10 +71,18 @@ pub(crate) struct Sleeve {
 }
 
 impl Sleeve {
-    pub(crate) fn new(identity: Identity, psk: Psk, routers: watch::Receiver<Routers>) -> (Self, Handle) {
+    pub(crate) fn new(
+        identity: Identity,
+        psk: Psk,
+        routers: watch::Receiver<Routers>,
+    ) -> (Self, Handle) {
         let me = identity.name();
-        let setup =
-            Setup { me, noise_key: *identity.noise_key(), psk: psk.clone(), limits: Default::default() };
+        let setup = Setup {
+            me,
+            noise_key: *identity.noise_key(),
+            psk: psk.clone(),
+            limits: Default::default(),
+        };
         // Real hosts have not started together, so their idle heartbeats are spread out.
         let started = deadline::now() - Duration::from_millis(me.as_u64() % 10_000);
         let config = HandshakeConfig {
@@ -82,7 +93,10 @@ impl Sleeve {
             suites: Suites::accepted(true),
         };
         let (sender, frames) = mpsc::unbounded_channel();
-        let handle = Handle { frames: sender, overhead: Arc::default() };
+        let handle = Handle {
+            frames: sender,
+            overhead: Arc::default(),
+        };
         let sleeve = Self {
             data: Dataplane::new(&setup, started).with_lanes(THREADS),
             handshakes: Handshakes::new(config, Entropy::seeded(me.as_u64())),
@@ -101,8 +115,10 @@ impl Sleeve {
         loop {
             self.data.begin_batch(0, &mut outputs);
             let timers = [self.data.poll_timeout(), self.handshakes.poll_timeout()];
-            let due =
-                timers.into_iter().flatten().fold(deadline::now() + Duration::from_secs(60), Instant::min);
+            let due = timers
+                .into_iter()
+                .flatten()
+                .fold(deadline::now() + Duration::from_secs(60), Instant::min);
             tokio::select! {
                 received = socket.recv_from(&mut buffer) => {
                     let (length, from) = received?;
@@ -115,7 +131,10 @@ impl Sleeve {
             self.data.end_batch(&mut outputs);
             for transmit in &mut outputs.transmits {
                 transmit.seal();
-                for datagram in transmit.datagrams().filter(|datagram| datagram.len() <= LONGEST) {
+                for datagram in transmit
+                    .datagrams()
+                    .filter(|datagram| datagram.len() <= LONGEST)
+                {
                     // This fails while the host plays dead.
                     let _ = socket.try_send_to(datagram, transmit.to());
                 }
@@ -126,7 +145,8 @@ impl Sleeve {
     fn receive(&mut self, from: SocketAddr, datagram: &mut [u8], outputs: &mut Outputs) {
         let now = deadline::now();
         let size = HEADERS + datagram.len();
-        self.data.handle_datagram(&self.data.opener().open(from, datagram), now);
+        self.data
+            .handle_datagram(&self.data.opener().open(from, datagram), now);
         self.data.end_batch(outputs);
         if outputs.frames.is_empty() {
             self.overhead.fetch_add(size, Ordering::Relaxed);
@@ -144,7 +164,11 @@ impl Sleeve {
 
     fn advance_handshakes(&mut self, now: Instant) {
         while let Some(event) = self.data.poll_event() {
-            if let Event::Handshake { reply_to: Destination::Address(from), bytes } = event {
+            if let Event::Handshake {
+                reply_to: Destination::Address(from),
+                bytes,
+            } = event
+            {
                 self.handle_handshake(from, &bytes, now);
             } else if let Event::KeysWanted { peer } = event
                 && let Some(key) = self.keys.get(&peer).and_then(OnceLock::get)
@@ -159,17 +183,37 @@ impl Sleeve {
     }
 
     fn handle_handshake(&mut self, from: SocketAddr, message: &[u8], now: Instant) {
-        let Some(peer) = self.routers.borrow().get(&from.ip()).copied() else { return };
+        let Some(peer) = self.routers.borrow().get(&from.ip()).copied() else {
+            return;
+        };
         let known = self.keys.entry(peer).or_default();
         let owner = |key: &[u8; 32]| (known.get_or_init(|| *key) == key).then(|| peer.into());
-        if self.handshakes.handle_message(Destination::Address(from), message, &owner, now).is_err() {
+        if self
+            .handshakes
+            .handle_message(Destination::Address(from), message, &owner, now)
+            .is_err()
+        {
             return;
         }
         for command in [
-            Command::Address { peer, address: Some(from) },
-            Command::Measure { peer, paths: vec![Path::DIRECT], other_site: false },
-            Command::Use { peer, path: Some(Path::DIRECT) },
-            Command::Endpoints { peer, macs: [].into(), flooded: true },
+            Command::Address {
+                peer,
+                address: Some(from),
+            },
+            Command::Measure {
+                peer,
+                paths: vec![Path::DIRECT],
+                other_site: false,
+            },
+            Command::Use {
+                peer,
+                path: Some(Path::DIRECT),
+            },
+            Command::Endpoints {
+                peer,
+                macs: [].into(),
+                flooded: true,
+            },
         ] {
             self.data.handle_command(command, now);
         }

@@ -46,7 +46,11 @@ impl Row {
             Self::ChurnBytes => ("Meanwhile: sent, kB/s", "", 5.0),
             Self::ChurnWrites => ("Meanwhile: written, MB/s", "", 1.5),
             Self::Lag => ("Under churn: slowest change into the kernel, s", "2", 0.3),
-            Self::Attach => ("Under churn: slowest attach or CNI ADD, s", "0.5 at 300", 0.2),
+            Self::Attach => (
+                "Under churn: slowest attach or CNI ADD, s",
+                "0.5 at 300",
+                0.2,
+            ),
             Self::SessionsLost => ("Under churn: sessions lost", "0", 0.0),
             Self::RouterHeap => ("Heap of the router, MiB", "100 at 300", 0.0),
             Self::SidecarHeap => ("Heap of weft-kube, MiB", "50 at 300", 0.0),
@@ -78,7 +82,11 @@ pub(crate) struct Column {
 
 impl Column {
     pub(crate) fn new(mode: &'static str, hosts: u32) -> Self {
-        Self { mode, hosts, figures: BTreeMap::new() }
+        Self {
+            mode,
+            hosts,
+            figures: BTreeMap::new(),
+        }
     }
 
     /// Names a figure in `figures.txt`.
@@ -88,26 +96,45 @@ impl Column {
 
     /// Records a figure. A row keeps its highest.
     pub(crate) fn record(&mut self, row: Row, figure: f64) {
-        self.figures.entry(row).and_modify(|known| *known = known.max(figure)).or_insert(figure);
+        self.figures
+            .entry(row)
+            .and_modify(|known| *known = known.max(figure))
+            .or_insert(figure);
     }
 }
 
 pub(crate) fn rounded(figure: f64) -> String {
-    let decimals =
-        if figure.fract() == 0.0 { 0 } else { usize::from(figure < 100.0) + usize::from(figure < 10.0) };
+    let decimals = if figure.fract() == 0.0 {
+        0
+    } else {
+        usize::from(figure < 100.0) + usize::from(figure < 10.0)
+    };
     format!("{figure:.decimals$}")
 }
 
 pub(crate) fn print(columns: &[Column]) {
     let line = |title: &str, cell: &dyn Fn(&Column) -> String, target: &str| {
-        let cells: Vec<_> = columns.iter().map(|column| format!("{:>6}", cell(column))).collect();
+        let cells: Vec<_> = columns
+            .iter()
+            .map(|column| format!("{:>6}", cell(column)))
+            .collect();
         println!("| {title:47} | {} | {target} |", cells.join(" | "));
     };
     line("Hosts", &|column| column.hosts.to_string(), "Goal");
     line("---", &|_| "--:".to_owned(), "---");
-    for row in columns.iter().flat_map(|column| column.figures.keys()).collect::<BTreeSet<_>>() {
+    for row in columns
+        .iter()
+        .flat_map(|column| column.figures.keys())
+        .collect::<BTreeSet<_>>()
+    {
         let (title, goal, _) = row.definition();
-        let cell = |column: &Column| column.figures.get(row).copied().map_or("failed".to_owned(), rounded);
+        let cell = |column: &Column| {
+            column
+                .figures
+                .get(row)
+                .copied()
+                .map_or("failed".to_owned(), rounded)
+        };
         line(title, &cell, goal);
     }
     println!();

@@ -22,9 +22,14 @@ const SAMPLED: u32 = 20;
 
 /// Returns the bytes that the router's host has sent so far.
 pub(crate) fn sent(cluster: &Cluster<'_>) -> Result<f64> {
-    let table = std::fs::read_to_string(format!("/proc/{}/net/dev", cluster.router.running()?.pid()))?;
+    let table =
+        std::fs::read_to_string(format!("/proc/{}/net/dev", cluster.router.running()?.pid()))?;
     let (_, counters) = table.split_once("eth0:").context("the host has no NIC")?;
-    Ok(counters.split_whitespace().nth(8).context("a counter is missing")?.parse()?)
+    Ok(counters
+        .split_whitespace()
+        .nth(8)
+        .context("a counter is missing")?
+        .parse()?)
 }
 
 /// Starts a silent container. The figure includes what the router sends at rest meanwhile.
@@ -32,7 +37,10 @@ pub(crate) fn start(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     let before = sent(cluster)?;
     let container = cluster.start(UNSELECTED)?;
     deadline::pause(WINDOW);
-    column.record(Row::StartBytes, (sent(cluster)? - before) / 1e3 / f64::from(cluster.hosts));
+    column.record(
+        Row::StartBytes,
+        (sent(cluster)? - before) / 1e3 / f64::from(cluster.hosts),
+    );
     cluster.stop(&container)
 }
 
@@ -51,13 +59,20 @@ pub(crate) fn sparse(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
         Ok(())
     })?;
     let bytes = cluster.crowd.sleeve(0).overhead() - before;
-    column.record(Row::SparseOverhead, bytes as f64 / 1e3 / began.elapsed().as_secs_f64());
+    column.record(
+        Row::SparseOverhead,
+        bytes as f64 / 1e3 / began.elapsed().as_secs_f64(),
+    );
     Ok(())
 }
 
 /// Cuts a third of the hosts off for good, and watches the 40 seconds that follow.
 pub(crate) fn dead(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
-    let dead = format!("{}-{}", underlay_address(0), underlay_address(cluster.hosts.div_ceil(3) - 1));
+    let dead = format!(
+        "{}-{}",
+        underlay_address(0),
+        underlay_address(cluster.hosts.div_ceil(3) - 1)
+    );
     let rules = format!(
         "table ip dead {{
            chain received {{ type filter hook input priority 0; ip daddr {dead} drop; }}
@@ -77,7 +92,10 @@ pub(crate) fn dead(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
         *rate = (sent(cluster)? - before) / 1e6 / began.elapsed().as_secs_f64();
         column.record(Row::DeadPeak, *rate);
     }
-    column.record(Row::DeadBytes, rates.iter().sum::<f64>() / rates.len() as f64);
+    column.record(
+        Row::DeadBytes,
+        rates.iter().sum::<f64>() / rates.len() as f64,
+    );
     Ok(())
 }
 
@@ -107,7 +125,10 @@ fn longest_silence(client: &Container, servers: Vec<IpAddr>) -> Background<Durat
                     socket.send_to(&[], (*server, ECHO_PORT))?;
                 }
                 deadline::pause(Duration::from_millis(50));
-                longest = heard.iter().map(Instant::elapsed).fold(longest, Duration::max);
+                longest = heard
+                    .iter()
+                    .map(Instant::elapsed)
+                    .fold(longest, Duration::max);
                 ensure!(longest < TIMEOUT, "a flow has not resumed");
                 while let Ok((_, from)) = socket.recv_from(&mut [0]) {
                     let server = servers.iter().position(|server| *server == from.ip());

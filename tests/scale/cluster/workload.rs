@@ -1,4 +1,5 @@
-//! What runs in the cluster: a thousand applications in twenty groups. A larger cluster has more replicas of each.
+//! What runs in the cluster: a thousand applications in twenty groups. A larger cluster has more
+//! replicas of each.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -25,12 +26,19 @@ impl Replica {
     pub(crate) fn new(app: u32) -> Self {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
-        Self { app, name: format!("app{app}-5b8f67d4c9-{serial}"), id: format!("{serial:08x}").repeat(8) }
+        Self {
+            app,
+            name: format!("app{app}-5b8f67d4c9-{serial}"),
+            id: format!("{serial:08x}").repeat(8),
+        }
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
         let group = group(self.app);
-        vec![format!("app{}.{group}", self.app), format!("{}.{group}", self.name)]
+        vec![
+            format!("app{}.{group}", self.app),
+            format!("{}.{group}", self.name),
+        ]
     }
 
     pub(crate) fn labels(&self) -> BTreeMap<String, String> {
@@ -42,7 +50,9 @@ impl Replica {
             ("app.kubernetes.io/managed-by", "Helm"),
             ("pod-template-hash", "5b8f67d4c9"),
         ];
-        labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+        labels
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into()
     }
 }
 

@@ -5,7 +5,8 @@
 //! weft-scale sites 8 100           eight sites of a hundred, 100 ms and 1 % loss between them
 //! ```
 //!
-//! A thousand peers are half a million sessions in one process: that takes minutes and several gigabytes.
+//! A thousand peers are half a million sessions in one process: that takes minutes and several
+//! gigabytes.
 #![expect(clippy::print_stdout, reason = "it prints a table")]
 
 mod sys;
@@ -28,7 +29,10 @@ fn clock() -> Instant {
 }
 
 fn seconds(time: Option<Duration>) -> String {
-    time.map_or_else(|| "never".to_owned(), |time| format!("{:.2}", time.as_secs_f64()))
+    time.map_or_else(
+        || "never".to_owned(),
+        |time| format!("{:.2}", time.as_secs_f64()),
+    )
 }
 
 /// Measures a mesh of this size and prints one table row.
@@ -37,7 +41,10 @@ fn measure(peers: usize) -> Result<()> {
     let mut sim = Sim::new(7, clock());
     let formed = measurements::form(&mut sim, peers);
     sim.run_for(Duration::from_secs(15));
-    let (bytes, memory) = (sim.delivered_bytes() / peers as u64, (sys::live() - before) / peers);
+    let (bytes, memory) = (
+        sim.delivered_bytes() / peers as u64,
+        (sys::live() - before) / peers,
+    );
     let change = measurements::change(&mut sim, peers, Duration::from_secs(2));
     let death = measurements::lose_one(&mut sim, peers);
     drop(sim);
@@ -70,15 +77,22 @@ fn measure(peers: usize) -> Result<()> {
 
 /// Measures how a change propagates between distant sites with two gateways each.
 fn measure_sites(sites: usize, peers: usize) -> Result<()> {
-    anyhow::ensure!(sites >= 2 && peers >= 3, "there are at least 2 sites of 3 peers");
+    anyhow::ensure!(
+        sites >= 2 && peers >= 3,
+        "there are at least 2 sites of 3 peers"
+    );
     let mut sim = Sim::new(9, clock());
     sim.set_distance(Duration::from_millis(100), 0.01);
-    println!("converged after {} s", seconds(measurements::form_sites(&mut sim, sites, peers)));
+    println!(
+        "converged after {} s",
+        seconds(measurements::form_sites(&mut sim, sites, peers))
+    );
     sim.run_for(Duration::from_secs(30));
     for number in 1..=10 {
         let change = measurements::change(&mut sim, sites * peers, Duration::from_secs(2));
         println!(
-            "change {number}: reached the last peer after {:.0} ms, {} missed it, {:.2} messages a peer",
+            "change {number}: reached the last peer after {:.0} ms, {} missed it, {:.2} messages a \
+             peer",
             change.slowest.as_secs_f64() * 1e3,
             change.missed,
             change.messages
@@ -93,7 +107,9 @@ fn main() -> Result<()> {
         return measure_sites(sites.parse()?, peers.parse()?);
     }
     let sizes = words.iter().map(|size| {
-        let peers: usize = size.parse().with_context(|| format!("{size:?} is not a number of peers"))?;
+        let peers: usize = size
+            .parse()
+            .with_context(|| format!("{size:?} is not a number of peers"))?;
         anyhow::ensure!(peers >= 4, "a mesh to be measured has at least 4 peers");
         Ok(peers)
     });
@@ -102,10 +118,12 @@ fn main() -> Result<()> {
         sizes = vec![100, 300];
     }
     println!(
-        "                                          one change in a record      one     the same with half"
+        "                                          one change in a record      one     the same \
+         with half"
     );
     println!(
-        "        formed  per peer: kB                                       death     of all sessions missing"
+        "        formed  per peer: kB                                       death     of all \
+         sessions missing"
     );
     println!(
         "{:>6} {:>8} {:>9} {:>9} {:>9} {:>7} {:>9} {:>8} {:>9} {:>7} {:>9} {:>7}",

@@ -1,4 +1,5 @@
-//! Real routers under random faults (`tests/support/chaos.rs`), and under an operator's random tasks (`operator.rs`).
+//! Real routers under random faults (`tests/support/chaos.rs`), and under an operator's random
+//! tasks (`operator.rs`).
 //!
 //! | variable | what it does |
 //! |---|---|
@@ -16,7 +17,9 @@ use weft_tests::chaos::{self, Check, Cluster, Interface, Setup};
 use weft_tests::{Fabric, Founding, deadline, scenario};
 
 /// A policy that no client has applied.
-const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: red}, spec: {podSelector: {matchExpressions: [{key: stray, operator: DoesNotExist}]}, ingress: [{}]}}";
+const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: \
+                      red}, spec: {podSelector: {matchExpressions: [{key: stray, operator: \
+                      DoesNotExist}]}, ingress: [{}]}}";
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -61,21 +64,34 @@ fn detects<T>(
 fn fails(cluster: &Cluster<'_>, check: Check, words: &str) -> Result<()> {
     let has_failed = || {
         let error = cluster.check(check).err().map(|error| format!("{error:#}"));
-        ensure!(error.as_ref().is_some_and(|error| error.contains(words)), "the check says {error:?}");
+        ensure!(
+            error.as_ref().is_some_and(|error| error.contains(words)),
+            "the check says {error:?}"
+        );
         Ok(true)
     };
-    deadline::until_true(&format!("{check:?} fails with {words:?}"), Duration::from_secs(15), has_failed)
-        .map(drop)
+    deadline::until_true(
+        &format!("{check:?} fails with {words:?}"),
+        Duration::from_secs(15),
+        has_failed,
+    )
+    .map(drop)
 }
 
 #[test]
 fn every_check_detects_its_sabotage() -> Result<()> {
     scenario(|fabric| {
-        let setup = Setup { has_sites: false, is_encrypted: false, founding: Founding::OneHost };
+        let setup = Setup {
+            has_sites: false,
+            is_encrypted: false,
+            founding: Founding::OneHost,
+        };
         let cluster = &Cluster::start(fabric, setup)?;
         let weft = |machine, words: &[&str]| cluster.on(machine, |host| host.expect(words));
         let ip = |words: &str| cluster.on(0, |host| host.netns().ip(words));
-        detects(cluster, Check::Kernel, "wv0123456789a", || ip("link add wv0123456789a type bridge"))?;
+        detects(cluster, Check::Kernel, "wv0123456789a", || {
+            ip("link add wv0123456789a type bridge")
+        })?;
         ip("link del wv0123456789a")?;
         cluster.wait_for(Check::Kernel)?;
         let (named, _) = cluster.start_container(0, Interface::Cli, &[])?;
@@ -83,26 +99,39 @@ fn every_check_detects_its_sabotage() -> Result<()> {
         fails(cluster, Check::Kernel, "0a:58:0a:20")?;
         cluster.expose_all()?;
 
-        let ignore_pings = || Ok(std::fs::write("/proc/sys/net/ipv4/icmp_echo_ignore_all", "1")?);
+        let ignore_pings = || {
+            Ok(std::fs::write(
+                "/proc/sys/net/ipv4/icmp_echo_ignore_all",
+                "1",
+            )?)
+        };
         detects(cluster, Check::Ping, "no answer", || pod.run(ignore_pings))?;
-        detects(cluster, Check::Names, "wrong", || weft(0, &["attach", "--name", "wrong", named.name()]))?;
+        detects(cluster, Check::Names, "wrong", || {
+            weft(0, &["attach", "--name", "wrong", named.name()])
+        })?;
         detects(cluster, Check::Leak, "no host can allocate", || {
             weft(2, &["ipam", "allocate", "--id", "lost"])
         })?;
         cluster.guard()?;
-        detects(cluster, Check::Kept, "lacks the VIP", || weft(1, &["egress", "--remove", "nobody"]))?;
+        detects(cluster, Check::Kept, "lacks the VIP", || {
+            weft(1, &["egress", "--remove", "nobody"])
+        })?;
         let file = fabric.home().join("stray.yaml");
         std::fs::write(&file, POLICY)?;
         let apply = ["policy", "apply", &file.to_string_lossy()];
         detects(cluster, Check::Policies, "stray", || weft(3, &apply))?;
-        detects(cluster, Check::Alive, "is disconnected", || pod.ip("addr flush dev eth0"))?;
+        detects(cluster, Check::Alive, "is disconnected", || {
+            pod.ip("addr flush dev eth0")
+        })?;
 
         // A host is removed while it runs, and its heir gives out one of its addresses again.
         let (_, address) = cluster.start_container(4, Interface::Cli, &[])?;
         [Check::Unique, Check::Settled, Check::Ring]
             .into_iter()
             .try_for_each(|check| cluster.wait_for(check))?;
-        detects(cluster, Check::Healthy, "host4", || cluster.on(4, |host| fabric.silence(host)))?;
+        detects(cluster, Check::Healthy, "host4", || {
+            cluster.on(4, |host| fabric.silence(host))
+        })?;
         weft(0, &["peer", "remove", "--force", "host4"])?;
         fails(cluster, Check::Ring, "host4 has")?;
         cluster.start_container(0, Interface::Cli, &["--address", &format!("{address}/27")])?;

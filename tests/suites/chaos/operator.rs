@@ -3,7 +3,8 @@
 //! Five machines share a LAN with a visitor. Three or more of them form the cluster, which has one
 //! reusable token and a VIP. Each task must keep three laws:
 //!
-//! 1. Beyond a failover's pause, it takes no traffic, VIP or token from hosts that it does not name.
+//! 1. Beyond a failover's pause, it takes no traffic, VIP or token from hosts that it does not
+//!    name.
 //! 2. When every host says "healthy", all of that works.
 //! 3. Remedies end in health within three steps.
 
@@ -28,11 +29,14 @@ pub(crate) fn run(fabric: &Fabric, seed: u64, count: u64) -> Result<String> {
     let mut done = Vec::new();
     for _ in 0..count {
         let task = Task::draw(&fleet, &mut random)?;
-        let steps = perform(&mut fleet, task)
-            .with_context(|| format!("seed {seed}: {task:?} after {done:?}\n{}", fleet.history()))?;
+        let steps = perform(&mut fleet, task).with_context(|| {
+            format!("seed {seed}: {task:?} after {done:?}\n{}", fleet.history())
+        })?;
         done.push((task, steps));
     }
-    Ok(format!("operator, seed {seed}, with the number of remedies: {done:?}"))
+    Ok(format!(
+        "operator, seed {seed}, with the number of remedies: {done:?}"
+    ))
 }
 
 /// Performs one task under the laws. Returns the number of remedies that it has needed.
@@ -59,7 +63,12 @@ fn a_promoted_member_returns_after_it_has_lost_its_identity() -> Result<()> {
 #[test]
 fn every_law_detects_its_sabotage() -> Result<()> {
     fn breaks<T>(result: Result<T>, words: &str) -> Result<()> {
-        let error = format!("{:#}", result.err().with_context(|| format!("no law says {words:?}"))?);
+        let error = format!(
+            "{:#}",
+            result
+                .err()
+                .with_context(|| format!("no law says {words:?}"))?
+        );
         anyhow::ensure!(error.contains(words), "{error}");
         Ok(())
     }
@@ -75,8 +84,17 @@ fn every_law_detects_its_sabotage() -> Result<()> {
         breaks(laws::check_all_works(&fleet), "token")?;
 
         // No remedy frees a VIP that another machine has.
-        fleet.visitor.netns().ip(&format!("address add {}/32 dev eth0", fleet::VIP))?;
-        weft_tests::problems::wait_problem(fleet.servers[0].machine.host(), weft_api::Code::VipInUse)?;
-        breaks(remedies::heal_within(&fleet, None, None, laws::PAUSE / 5), "no remedy")
+        fleet
+            .visitor
+            .netns()
+            .ip(&format!("address add {}/32 dev eth0", fleet::VIP))?;
+        weft_tests::problems::wait_problem(
+            fleet.servers[0].machine.host(),
+            weft_api::Code::VipInUse,
+        )?;
+        breaks(
+            remedies::heal_within(&fleet, None, None, laws::PAUSE / 5),
+            "no remedy",
+        )
     })
 }

@@ -1,7 +1,8 @@
-//! Tests that need the machine for themselves, because they saturate the CPUs or their routers must not be starved.
+//! Tests that need the machine for themselves, because they saturate the CPUs or their routers must
+//! not be starved.
 //!
-//! They are in this module because tests start in name order, and an exclusive test waits for all running tests to
-//! finish.
+//! They are in this module because tests start in name order, and an exclusive test waits for all
+//! running tests to finish.
 
 use anyhow::Result;
 use weft_tests::scenario_alone;

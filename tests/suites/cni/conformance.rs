@@ -9,21 +9,28 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::cni::{
-    Attachment, Call, Conflist, Holdings, Runtime, VERSIONS, Verb, addresses, binary, conforms, network,
-    network_with, runtime, serving,
+    Attachment, Call, Conflist, Holdings, Runtime, VERSIONS, Verb, addresses, binary, conforms,
+    network, network_with, runtime, serving,
 };
 use weft_tests::{Host, deadline, ensure_in_time, scenario};
 
 /// All supported values of `cniVersion`.
-const ALL: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+const ALL: [&str; 7] = [
+    "0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0",
+];
 /// The memory limit of the plugin for any input, in bytes.
 const MEMORY: u64 = 64 << 20;
 
 #[test]
 fn version_is_answered_with_nothing_else_in_the_environment() -> Result<()> {
-    let versions = r#""supportedVersions":["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]}"#;
+    let versions =
+        r#""supportedVersions":["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]}"#;
     let ask = |input: String| {
-        Call::bare(&binary()?).env("CNI_COMMAND", "VERSION").input(input.as_bytes()).run().context(input)
+        Call::bare(&binary()?)
+            .env("CNI_COMMAND", "VERSION")
+            .input(input.as_bytes())
+            .run()
+            .context(input)
     };
     for version in ALL.into_iter().chain(["9.9.9"]) {
         let answer = ask(json!({"cniVersion": version}).to_string())?;
@@ -54,22 +61,35 @@ fn an_unknown_version_is_refused_with_code_1_before_anything_is_done() -> Result
         let attachment = Attachment::new("c1", container.netns());
         for version in ["0.0.1", "0.5.0", "1.1.1", "2.0.0", "one", " 1.0.0"] {
             for verb in [Verb::Add, Verb::Del, Verb::Check, Verb::Gc, Verb::Status] {
-                let call = runtime.prepare(verb, &network(&host, version)?, 0, Some(&attachment))?;
-                let (code, text) =
-                    runtime.run(&call)?.refused().with_context(|| format!("{verb:?} {version}"))?;
+                let call =
+                    runtime.prepare(verb, &network(&host, version)?, 0, Some(&attachment))?;
+                let (code, text) = runtime
+                    .run(&call)?
+                    .refused()
+                    .with_context(|| format!("{verb:?} {version}"))?;
                 ensure!(code == 1, "{verb:?} {version}: {code} {text}");
             }
         }
         // Verbs that a version does not have.
-        for (verb, versions) in [(Verb::Check, &ALL[..4]), (Verb::Gc, &ALL[..6]), (Verb::Status, &ALL[..6])] {
+        for (verb, versions) in [
+            (Verb::Check, &ALL[..4]),
+            (Verb::Gc, &ALL[..6]),
+            (Verb::Status, &ALL[..6]),
+        ] {
             for version in versions {
-                let call = runtime.prepare(verb, &network(&host, version)?, 0, Some(&attachment))?;
-                let (code, text) =
-                    runtime.run(&call)?.refused().with_context(|| format!("{verb:?} {version}"))?;
+                let call =
+                    runtime.prepare(verb, &network(&host, version)?, 0, Some(&attachment))?;
+                let (code, text) = runtime
+                    .run(&call)?
+                    .refused()
+                    .with_context(|| format!("{verb:?} {version}"))?;
                 ensure!(code == 1, "{verb:?} {version}: {code} {text}");
             }
         }
-        ensure!(Holdings::of(&host)? == before, "a refused call has changed something");
+        ensure!(
+            Holdings::of(&host)? == before,
+            "a refused call has changed something"
+        );
         Ok(())
     })
 }
@@ -83,13 +103,21 @@ fn a_result_has_the_shape_of_the_version_it_was_asked_for_in() -> Result<()> {
             let dns = json!({"dns": {"nameservers": ["10.32.0.53"], "domain": "d", "search": ["s"], "options": ["o"]}});
             let list = network_with(&host, version, dns.clone())?;
             let attachment = Attachment::new("c1", container.netns());
-            let added = runtime.add(&list, &attachment).with_context(|| version.to_owned())?;
+            let added = runtime
+                .add(&list, &attachment)
+                .with_context(|| version.to_owned())?;
             conforms(version, &added.result).with_context(|| format!("{}", added.result))?;
-            ensure!(added.result["dns"] == dns["dns"], "{version}: {}", added.result);
+            ensure!(
+                added.result["dns"] == dns["dns"],
+                "{version}: {}",
+                added.result
+            );
             let given = addresses(&added.result)?;
             let kernel = container.addresses_in_kernel()?;
-            let reported: Vec<String> =
-                given.iter().map(|(address, length)| format!("{address}/{length}")).collect();
+            let reported: Vec<String> = given
+                .iter()
+                .map(|(address, length)| format!("{address}/{length}"))
+                .collect();
             ensure!(
                 reported == kernel && reported.len() == 1,
                 "{version}: reported {reported:?}, has {kernel:?}"
@@ -103,8 +131,8 @@ fn a_result_has_the_shape_of_the_version_it_was_asked_for_in() -> Result<()> {
     })
 }
 
-/// Checks the name, MAC and namespace of the host veth and the container interface, and that the latter has the
-/// address.
+/// Checks the name, MAC and namespace of the host veth and the container interface, and that the
+/// latter has the address.
 fn check_reported_interfaces(
     host: &Host,
     container: &weft_tests::Container,
@@ -113,12 +141,19 @@ fn check_reported_interfaces(
 ) -> Result<()> {
     let interfaces = result["interfaces"].as_array().context("no interfaces")?;
     let sandbox = container.netns().path();
-    let (inner, outer): (Vec<&Value>, Vec<&Value>) =
-        interfaces.iter().partition(|one| one["sandbox"].as_str().is_some_and(|path| !path.is_empty()));
+    let (inner, outer): (Vec<&Value>, Vec<&Value>) = interfaces
+        .iter()
+        .partition(|one| one["sandbox"].as_str().is_some_and(|path| !path.is_empty()));
     ensure!(inner.len() == 1 && !outer.is_empty(), "{version}: {result}");
-    ensure!(inner[0]["name"] == "eth0" && inner[0]["sandbox"] == json!(sandbox), "{version}: {result}");
+    ensure!(
+        inner[0]["name"] == "eth0" && inner[0]["sandbox"] == json!(sandbox),
+        "{version}: {result}"
+    );
     let mac_of = |text: String| {
-        text.split_whitespace().skip_while(|word| *word != "link/ether").nth(1).map(str::to_owned)
+        text.split_whitespace()
+            .skip_while(|word| *word != "link/ether")
+            .nth(1)
+            .map(str::to_owned)
     };
     let mac = mac_of(container.netns().ip("-o link show dev eth0")?);
     ensure!(
@@ -126,12 +161,22 @@ fn check_reported_interfaces(
         "{version}: {mac:?}: {result}"
     );
     for end in outer {
-        let name = end["name"].as_str().context("a host interface without a name")?;
+        let name = end["name"]
+            .as_str()
+            .context("a host interface without a name")?;
         let mac = mac_of(host.netns().ip(&format!("-o link show dev {name}"))?);
-        ensure!(end["mac"].as_str().map(str::to_owned) == mac, "{version}: {name} has {mac:?}: {result}");
+        ensure!(
+            end["mac"].as_str().map(str::to_owned) == mac,
+            "{version}: {name} has {mac:?}: {result}"
+        );
     }
-    let index = result["ips"][0]["interface"].as_u64().context("the address is of no interface")?;
-    ensure!(interfaces[usize::try_from(index)?]["name"] == "eth0", "{version}: {result}");
+    let index = result["ips"][0]["interface"]
+        .as_u64()
+        .context("the address is of no interface")?;
+    ensure!(
+        interfaces[usize::try_from(index)?]["name"] == "eth0",
+        "{version}: {result}"
+    );
     Ok(())
 }
 
@@ -145,9 +190,39 @@ fn every_variable_that_is_missing_or_wrong_is_code_4_and_named() -> Result<()> {
         let long = "x".repeat(4096);
         let words: [(&str, &[&str]); 4] = [
             ("CNI_COMMAND", &["", "add", "ADDD", "ADD\n", &long]),
-            ("CNI_CONTAINERID", &["", "-a", ".a", "_a", "../../x", "a/b", ";rm", "a b", "a\nb", "ä", &long]),
-            ("CNI_IFNAME", &["", ".", "..", "a/b", "a:b", "a b", "a\tb", "a\nb", "0123456789abcdef", &long]),
-            ("CNI_NETNS", &["", "relative", "/no/such/file", "/", "/etc/passwd", "/proc/1/root", &long]),
+            (
+                "CNI_CONTAINERID",
+                &[
+                    "", "-a", ".a", "_a", "../../x", "a/b", ";rm", "a b", "a\nb", "ä", &long,
+                ],
+            ),
+            (
+                "CNI_IFNAME",
+                &[
+                    "",
+                    ".",
+                    "..",
+                    "a/b",
+                    "a:b",
+                    "a b",
+                    "a\tb",
+                    "a\nb",
+                    "0123456789abcdef",
+                    &long,
+                ],
+            ),
+            (
+                "CNI_NETNS",
+                &[
+                    "",
+                    "relative",
+                    "/no/such/file",
+                    "/",
+                    "/etc/passwd",
+                    "/proc/1/root",
+                    &long,
+                ],
+            ),
         ];
         for version in ["0.4.0", "1.1.0"] {
             let list = network(&host, version)?;
@@ -162,17 +237,27 @@ fn every_variable_that_is_missing_or_wrong_is_code_4_and_named() -> Result<()> {
             }
         }
         let call = runtime.prepare(Verb::Add, &network(&host, "1.1.0")?, 0, Some(&attachment))?;
-        let call = call.without("CNI_CONTAINERID").without("CNI_IFNAME").without("CNI_NETNS");
+        let call = call
+            .without("CNI_CONTAINERID")
+            .without("CNI_IFNAME")
+            .without("CNI_NETNS");
         let (code, text) = runtime.run(&call)?.refused()?;
         let all = ["CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS"];
-        ensure!(code == 4 && all.iter().all(|name| text.contains(name)), "{code} {text}");
-        ensure!(Holdings::of(&host)? == before, "a refused call has changed something");
+        ensure!(
+            code == 4 && all.iter().all(|name| text.contains(name)),
+            "{code} {text}"
+        );
+        ensure!(
+            Holdings::of(&host)? == before,
+            "a refused call has changed something"
+        );
         Ok(())
     })
 }
 
 #[test]
-fn input_that_is_no_configuration_is_refused_with_one_error_object_in_little_memory() -> Result<()> {
+fn input_that_is_no_configuration_is_refused_with_one_error_object_in_little_memory() -> Result<()>
+{
     scenario(|fabric| {
         let (host, runtime) = serving(fabric)?;
         let before = Holdings::of(&host)?;
@@ -180,11 +265,19 @@ fn input_that_is_no_configuration_is_refused_with_one_error_object_in_little_mem
         let attachment = Attachment::new("c1", container.netns());
         let good = json!({"cniVersion": "1.0.0", "name": "n", "type": "weft-net", "socket": host.socket()})
             .to_string();
-        let mut inputs: Vec<Vec<u8>> =
-            (0..good.len()).map(|length| good.as_bytes()[..length].to_vec()).collect();
+        let mut inputs: Vec<Vec<u8>> = (0..good.len())
+            .map(|length| good.as_bytes()[..length].to_vec())
+            .collect();
         inputs.extend(
-            ["null", "7", "[]", "\"text\"", "{\"cniVersion\":1}", "{\"cniVersion\":\"1.0.0\"}"]
-                .map(Into::into),
+            [
+                "null",
+                "7",
+                "[]",
+                "\"text\"",
+                "{\"cniVersion\":1}",
+                "{\"cniVersion\":\"1.0.0\"}",
+            ]
+            .map(Into::into),
         );
         inputs.push(br#"{"cniVersion":"1.0.0","name":7}"#.to_vec());
         inputs.push(br#"{"cniVersion":"1.0.0","name":"a","name":"b"}"#.to_vec());
@@ -195,17 +288,27 @@ fn input_that_is_no_configuration_is_refused_with_one_error_object_in_little_mem
         inputs.push(vec![b'['; 1_000_000]);
         inputs.push(vec![b' '; 10 << 20]);
         let padding = "x".repeat(20 << 20);
-        inputs.push(format!("{{\"cniVersion\":\"1.0.0\",\"name\":\"n\",\"x\":\"{padding}\"}}").into_bytes());
+        inputs.push(
+            format!("{{\"cniVersion\":\"1.0.0\",\"name\":\"n\",\"x\":\"{padding}\"}}").into_bytes(),
+        );
         let bare = runtime
             .prepare(Verb::Add, &network(&host, "1.0.0")?, 0, Some(&attachment))?
             .within_memory(MEMORY);
         for input in inputs {
-            let shown = String::from_utf8_lossy(&input).chars().take(80).collect::<String>();
+            let shown = String::from_utf8_lossy(&input)
+                .chars()
+                .take(80)
+                .collect::<String>();
             let answer = runtime.run(&bare.clone().input(&input))?;
-            let (code, text) = answer.refused().with_context(|| format!("{} bytes: {shown}", input.len()))?;
+            let (code, text) = answer
+                .refused()
+                .with_context(|| format!("{} bytes: {shown}", input.len()))?;
             ensure!((5..=7).contains(&code), "{shown}: {code} {text}");
         }
-        ensure!(Holdings::of(&host)? == before, "a refused call has changed something");
+        ensure!(
+            Holdings::of(&host)? == before,
+            "a refused call has changed something"
+        );
         Ok(())
     })
 }
@@ -215,10 +318,10 @@ fn unknown_configuration_fields_pass_through() -> Result<()> {
     scenario(|fabric| {
         let (host, runtime) = serving(fabric)?;
         let container = fabric.container("c1")?;
-        let attachment =
-            Attachment::new("c1", container.netns()).arg("IgnoreUnknown", "1").arg("K8S_NEW", "x");
-        let future =
-            json!({"future": {"deep": [1, {"x": null}]}, "cni.dev/tomorrow": true, "ipam": {"new": 1}});
+        let attachment = Attachment::new("c1", container.netns())
+            .arg("IgnoreUnknown", "1")
+            .arg("K8S_NEW", "x");
+        let future = json!({"future": {"deep": [1, {"x": null}]}, "cni.dev/tomorrow": true, "ipam": {"new": 1}});
         let list = network_with(&host, "1.1.0", future)?;
         runtime.add(&list, &attachment)?;
         runtime.check(&list, &attachment)?;
@@ -241,7 +344,10 @@ fn add_refuses_a_name_that_is_taken_and_touches_nothing() -> Result<()> {
         let shape = c1.netns().snapshot()?;
         let refused = runtime.add(&list, &Attachment::new("c1", c1.netns()));
         ensure!(refused.is_err(), "eth0 was taken, yet: {refused:?}");
-        ensure!(c1.netns().snapshot()? == shape, "the container's own interface was changed");
+        ensure!(
+            c1.netns().snapshot()? == shape,
+            "the container's own interface was changed"
+        );
         before.wait_again(&host, Duration::from_secs(5)).map(drop)
     })
 }
@@ -265,7 +371,10 @@ fn a_previous_result_is_kept_and_extended() -> Result<()> {
             let result = runtime.add(&list, &attachment)?.result;
             conforms(version, &result)?;
             for key in ["interfaces", "ips", "routes"] {
-                ensure!(result[key][0] == previous[key][0], "{version}: {key}: {result}");
+                ensure!(
+                    result[key][0] == previous[key][0],
+                    "{version}: {key}: {result}"
+                );
             }
             ensure!(result["dns"] == previous["dns"], "{version}: {result}");
             ensure!(addresses(&result)?.len() == 2, "{version}: {result}");
@@ -283,8 +392,11 @@ fn a_plugin_behind_ours_gets_our_result_byte_for_byte() -> Result<()> {
         let dir = fabric.home().join("chained");
         weft_tests::cni::link(&dir, &binary()?)?;
         let echo = dir.join("echo");
-        let script = "#!/bin/sh\n[ \"$CNI_COMMAND\" = ADD ] || exit 0\ncat > \"$0.$CNI_CONTAINERID\"\n\
-                      sed 's/.*\"prevResult\"://; s/,\"type\":\"echo\"}$//' \"$0.$CNI_CONTAINERID\"\n";
+        let script = "#!/bin/sh\n\
+                      [ \"$CNI_COMMAND\" = ADD ] || exit 0\n\
+                      cat > \"$0.$CNI_CONTAINERID\"\n\
+                      sed 's/.*\"prevResult\"://; s/,\"type\":\"echo\"}$//' \
+                      \"$0.$CNI_CONTAINERID\"\n";
         std::fs::write(&echo, script)?;
         std::fs::set_permissions(&echo, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
         let runtime = Runtime::new(host.netns(), &[&dir]);
@@ -292,10 +404,16 @@ fn a_plugin_behind_ours_gets_our_result_byte_for_byte() -> Result<()> {
             let container = fabric.container("c1")?;
             let alone = network(&host, version)?;
             let mut chained = alone.clone();
-            chained.plugins.push(json!({"type": "echo"}).as_object().context("an object")?.clone());
+            chained.plugins.push(
+                json!({"type": "echo"})
+                    .as_object()
+                    .context("an object")?
+                    .clone(),
+            );
             let attachment = Attachment::new("c1", container.netns());
             let first = runtime.add(&chained, &attachment)?;
-            // ADD is idempotent, so the result of our plugin alone can be compared with that of the chain.
+            // ADD is idempotent, so the result of our plugin alone can be compared with that of the
+            // chain.
             let call = runtime.prepare(Verb::Check, &alone, 0, Some(&attachment))?;
             if version >= "0.4.0" {
                 runtime.run(&call)?.silence()?;
@@ -319,18 +437,32 @@ fn an_address_of_another_ipam_plugin_is_given_back_when_add_fails() -> Result<()
                           "routes": [{"dst": "0.0.0.0/0"}]});
         let list = network_with(&host, "1.0.0", json!({"ipam": ipam}))?;
         let leases = || {
-            let entries = std::fs::read_dir(dir.join("weft")).into_iter().flatten().flatten();
-            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("10.")).count()
+            let entries = std::fs::read_dir(dir.join("weft"))
+                .into_iter()
+                .flatten()
+                .flatten();
+            entries
+                .filter(|entry| entry.file_name().to_string_lossy().starts_with("10."))
+                .count()
         };
         let attachment = Attachment::new("c1", container.netns());
         let added = runtime.add(&list, &attachment)?;
-        ensure!(leases() == 1 && container.addresses_in_kernel()?.len() == 1, "{}", added.result);
+        ensure!(
+            leases() == 1 && container.addresses_in_kernel()?.len() == 1,
+            "{}",
+            added.result
+        );
         runtime.check(&list, &attachment)?;
         runtime.del(&list, &attachment)?;
         ensure!(leases() == 0, "DEL left the address with host-local");
-        container.netns().ip("link add eth0 type veth peer name other")?;
+        container
+            .netns()
+            .ip("link add eth0 type veth peer name other")?;
         ensure!(runtime.add(&list, &attachment).is_err(), "eth0 was taken");
-        ensure!(leases() == 0, "a failed ADD left the address with host-local");
+        ensure!(
+            leases() == 0,
+            "a failed ADD left the address with host-local"
+        );
         Ok(())
     })
 }
@@ -350,7 +482,9 @@ fn del_succeeds_whatever_is_left_and_however_often() -> Result<()> {
             runtime.del(&list, &Attachment::new("never-was", c1.netns()))?;
             runtime.add(&list, &attachment)?;
             runtime.forget();
-            runtime.del(&list, &attachment).context("without a result")?;
+            runtime
+                .del(&list, &attachment)
+                .context("without a result")?;
             for _ in 0..14 {
                 runtime.del(&list, &attachment).context("again")?;
             }
@@ -359,7 +493,9 @@ fn del_succeeds_whatever_is_left_and_however_often() -> Result<()> {
             let mut late = Attachment::new("gone", gone.netns());
             runtime.add(&list, &late)?;
             drop(gone);
-            runtime.del(&list, &late).context("with the path of a namespace that is gone")?;
+            runtime
+                .del(&list, &late)
+                .context("with the path of a namespace that is gone")?;
             late.netns = None;
             runtime.del(&list, &late).context("without a namespace")?;
         }
@@ -367,18 +503,26 @@ fn del_succeeds_whatever_is_left_and_however_often() -> Result<()> {
         let attachment = Attachment::new("c1", c1.netns());
         runtime.add(&list, &attachment)?;
         c1.netns().ip("link del eth0")?;
-        runtime.del(&list, &attachment).context("with the interface gone")?;
+        runtime
+            .del(&list, &attachment)
+            .context("with the interface gone")?;
         std::thread::scope(|scope| {
-            let calls: Vec<_> = (0..32).map(|_| scope.spawn(|| runtime.del(&list, &attachment))).collect();
+            let calls: Vec<_> = (0..32)
+                .map(|_| scope.spawn(|| runtime.del(&list, &attachment)))
+                .collect();
             calls.into_iter().try_for_each(|call| {
-                call.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map(drop)
+                call.join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                    .map(drop)
             })
         })?;
         before.wait_again(&host, Duration::from_secs(5))?;
         runtime.add(&list, &attachment)?;
         host.kill()?;
         runtime.del(&list, &attachment).context("with no router")?;
-        runtime.del(&list, &attachment).context("with no router, again")?;
+        runtime
+            .del(&list, &attachment)
+            .context("with no router, again")?;
         host.launch(&[])?;
         host.wait_ready()?;
         before
@@ -405,7 +549,9 @@ fn check_finds_each_thing_that_is_broken_and_nothing_else() -> Result<()> {
             ];
             for broken in breaks {
                 runtime.add(&list, &attachment)?;
-                runtime.check(&list, &attachment).context("right after ADD")?;
+                runtime
+                    .check(&list, &attachment)
+                    .context("right after ADD")?;
                 c1.netns().ip(broken)?;
                 let found = runtime.check(&list, &attachment);
                 ensure!(found.is_err(), "{version}: CHECK did not see: {broken}");
@@ -415,17 +561,29 @@ fn check_finds_each_thing_that_is_broken_and_nothing_else() -> Result<()> {
             // CHECK ignores what a later plugin adds.
             c1.netns().ip("addr add 192.0.2.9/32 dev eth0")?;
             c1.netns().ip("route add 198.51.100.0/24 dev eth0")?;
-            runtime.check(&list, &attachment).context("after others have added something")?;
-            let id = host.status()?["attachments"][0]["id"].as_str().context("no id")?.to_owned();
+            runtime
+                .check(&list, &attachment)
+                .context("after others have added something")?;
+            let id = host.status()?["attachments"][0]["id"]
+                .as_str()
+                .context("no id")?
+                .to_owned();
             host.expect(&["detach", "--id", &id, &c1.netns().path().to_string_lossy()])?;
-            ensure!(runtime.check(&list, &attachment).is_err(), "the router gave it up: {}", added.result);
+            ensure!(
+                runtime.check(&list, &attachment).is_err(),
+                "the router gave it up: {}",
+                added.result
+            );
             runtime.del(&list, &attachment)?;
         }
         let mut list = network(&host, "1.1.0")?;
         let attachment = Attachment::new("c1", c1.netns());
         runtime.add(&list, &attachment)?;
         host.kill()?;
-        ensure!(runtime.check(&list, &attachment).is_err(), "no router, and CHECK is content");
+        ensure!(
+            runtime.check(&list, &attachment).is_err(),
+            "no router, and CHECK is content"
+        );
         list.disable_check = true;
         runtime.check(&list, &attachment)?;
         Ok(())
@@ -439,7 +597,9 @@ fn gc_leaves_exactly_what_is_valid_of_its_own_network() -> Result<()> {
         let list = network(&host, "1.1.0")?;
         let mut other = list.clone();
         other.name = "other".to_owned();
-        let containers = (0..8).map(|n| fabric.container(&format!("c{n}"))).collect::<Result<Vec<_>>>()?;
+        let containers = (0..8)
+            .map(|n| fabric.container(&format!("c{n}")))
+            .collect::<Result<Vec<_>>>()?;
         let foreign = Attachment::new("foreign", containers[7].netns());
         runtime.add(&other, &foreign)?;
         let mut manual = fabric.container("manual")?;
@@ -447,8 +607,9 @@ fn gc_leaves_exactly_what_is_valid_of_its_own_network() -> Result<()> {
         let base = Holdings::of(&host)?;
         // Every subset of three, then none.
         for valid in 0..8_usize {
-            let all: Vec<Attachment> =
-                (0..3).map(|n| Attachment::new(&format!("pod-{n}"), containers[n].netns())).collect();
+            let all: Vec<Attachment> = (0..3)
+                .map(|n| Attachment::new(&format!("pod-{n}"), containers[n].netns()))
+                .collect();
             for attachment in &all {
                 runtime.add(&list, attachment)?;
             }
@@ -460,18 +621,30 @@ fn gc_leaves_exactly_what_is_valid_of_its_own_network() -> Result<()> {
                 .collect();
             runtime.gc(&list, &keep)?;
             let now = Holdings::of(&host)?;
-            ensure!(now.used == base.used + keep.len() as u64, "{valid:03b}: {now:?}");
+            ensure!(
+                now.used == base.used + keep.len() as u64,
+                "{valid:03b}: {now:?}"
+            );
             for (n, attachment) in all.iter().enumerate() {
                 let stands = runtime.check(&list, attachment).is_ok();
-                ensure!(stands == (valid >> n & 1 == 1), "{valid:03b}: pod-{n} stands: {stands}");
+                ensure!(
+                    stands == (valid >> n & 1 == 1),
+                    "{valid:03b}: pod-{n} stands: {stands}"
+                );
             }
             runtime.check(&other, &foreign)?;
             runtime.gc(&list, &[])?;
             base.wait_again(&host, Duration::from_secs(5))?;
         }
         runtime.gc(&other, &[])?;
-        ensure!(Holdings::of(&host)?.used == base.used - 1, "the other network's pod stayed");
-        ensure!(manual.addresses_in_kernel()?.len() == 1, "GC took what it never made");
+        ensure!(
+            Holdings::of(&host)?.used == base.used - 1,
+            "the other network's pod stayed"
+        );
+        ensure!(
+            manual.addresses_in_kernel()?.len() == 1,
+            "GC took what it never made"
+        );
         Ok(())
     })
 }
@@ -492,24 +665,41 @@ fn status_says_whether_add_would_work() -> Result<()> {
             }
         };
         let absent = ask(&runtime)?;
-        ensure!(matches!(absent, Some((50, _))), "with no router: {absent:?}");
-        // Eight addresses: network and broadcast are reserved, the host has one, and five pods get the rest.
+        ensure!(
+            matches!(absent, Some((50, _))),
+            "with no router: {absent:?}"
+        );
+        // Eight addresses: network and broadcast are reserved, the host has one, and five pods get
+        // the rest.
         host.launch(&["--range", "10.32.0.0/29"])?;
         host.wait_ready()?;
         ensure!(ask(&runtime)?.is_none(), "{:?}", ask(&runtime)?);
-        let containers = (1..=5).map(|n| fabric.container(&format!("c{n}"))).collect::<Result<Vec<_>>>()?;
+        let containers = (1..=5)
+            .map(|n| fabric.container(&format!("c{n}")))
+            .collect::<Result<Vec<_>>>()?;
         for (n, container) in containers.iter().enumerate() {
             runtime.add(&list, &Attachment::new(&format!("c{n}"), container.netns()))?;
         }
         let more = fabric.container("more")?;
         let full = ask(&runtime)?;
-        ensure!(matches!(full, Some((50, _))), "with no address left: {full:?}");
+        ensure!(
+            matches!(full, Some((50, _))),
+            "with no address left: {full:?}"
+        );
         let begin = deadline::now();
         let refused = runtime.add(&list, &Attachment::new("more", more.netns()));
         ensure!(refused.is_err(), "{refused:?} {:?}", begin.elapsed());
-        ensure_in_time!(begin.elapsed() < Duration::from_secs(10), "{refused:?} {:?}", begin.elapsed());
+        ensure_in_time!(
+            begin.elapsed() < Duration::from_secs(10),
+            "{refused:?} {:?}",
+            begin.elapsed()
+        );
         runtime.del(&list, &Attachment::new("c0", containers[0].netns()))?;
-        ensure!(ask(&runtime)?.is_none(), "an address is free again: {:?}", ask(&runtime)?);
+        ensure!(
+            ask(&runtime)?.is_none(),
+            "an address is free again: {:?}",
+            ask(&runtime)?
+        );
         Ok(())
     })
 }
@@ -546,19 +736,32 @@ fn add_that_must_wait_says_try_again_in_bounded_time() -> Result<()> {
         let mut host = fabric.host("host1")?;
         // Ring bootstrap needs a quorum of the three peers.
         host.launch(&["--init", "consensus=3", "10.99.0.77"])?;
-        deadline::until_true("the router answers", Duration::from_secs(10), || Ok(host.status().is_ok()))?;
+        deadline::until_true("the router answers", Duration::from_secs(10), || {
+            Ok(host.status().is_ok())
+        })?;
         let runtime = runtime(fabric, &host)?;
         let container = fabric.container("c1")?;
         for version in VERSIONS {
             let list = network(&host, version)?;
-            let call =
-                runtime.prepare(Verb::Add, &list, 0, Some(&Attachment::new("c1", container.netns())))?;
+            let call = runtime.prepare(
+                Verb::Add,
+                &list,
+                0,
+                Some(&Attachment::new("c1", container.netns())),
+            )?;
             let answer = runtime.run(&call)?;
             let (code, text) = answer.refused()?;
             ensure!(code == 11, "{version}: {code} {text}");
-            ensure_in_time!(answer.took < Duration::from_secs(10), "{version}: {:?}", answer.took);
+            ensure_in_time!(
+                answer.took < Duration::from_secs(10),
+                "{version}: {:?}",
+                answer.took
+            );
         }
-        ensure!(container.addresses_in_kernel().is_err(), "an interface without an address");
+        ensure!(
+            container.addresses_in_kernel().is_err(),
+            "an interface without an address"
+        );
         Ok(())
     })
 }
@@ -571,17 +774,29 @@ fn the_ipam_plugin_alone_serves_the_reference_bridge() -> Result<()> {
         host.allocated("first")?;
         let before = Holdings::of(&host)?;
         for version in VERSIONS.into_iter().filter(|version| *version != "1.1.0") {
-            let ipam = json!({"type": "weft-ipam", "subnet": "10.40.0.0/16", "gateway": "10.40.0.1"});
-            let bridge = json!({"type": "bridge", "bridge": "ref0", "ipam": ipam, "socket": host.socket()});
+            let ipam =
+                json!({"type": "weft-ipam", "subnet": "10.40.0.0/16", "gateway": "10.40.0.1"});
+            let bridge =
+                json!({"type": "bridge", "bridge": "ref0", "ipam": ipam, "socket": host.socket()});
             let list = Conflist::of(version, "by-bridge", json!([bridge]))?;
             let container = fabric.container("c1")?;
             let attachment = Attachment::new("c1", container.netns());
             let added = runtime.add(&list, &attachment)?;
             let kernel = container.addresses_in_kernel()?;
-            ensure!(kernel.len() == 1 && kernel[0].starts_with("10.40."), "{kernel:?}: {}", added.result);
-            ensure!(Holdings::of(&host)?.used == before.used + 1, "the router does not hold it");
+            ensure!(
+                kernel.len() == 1 && kernel[0].starts_with("10.40."),
+                "{kernel:?}: {}",
+                added.result
+            );
+            ensure!(
+                Holdings::of(&host)?.used == before.used + 1,
+                "the router does not hold it"
+            );
             runtime.del(&list, &attachment)?;
-            ensure!(Holdings::of(&host)?.used == before.used, "{version}: DEL left the address");
+            ensure!(
+                Holdings::of(&host)?.used == before.used,
+                "{version}: DEL left the address"
+            );
         }
         Ok(())
     })

@@ -15,21 +15,30 @@ use weft_tests::containerd::{Containerd, Pod, PodSpec};
 use weft_tests::{Fabric, Host, deadline, host, scenario};
 
 /// A web server with one page that says which pod it is.
-const SERVER: &str = "mkdir -p /tmp/www; echo \"here is $(cat /etc/hostname)\" > /tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www";
+const SERVER: &str = "mkdir -p /tmp/www; echo \"here is $(cat /etc/hostname)\" > \
+                      /tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www";
 /// A container that only acts as a client.
 const IDLE: &str = "exec sleep 1000";
 
 fn named(name: &str) -> PodSpec {
-    PodSpec { name: name.to_owned(), ..PodSpec::default() }
+    PodSpec {
+        name: name.to_owned(),
+        ..PodSpec::default()
+    }
 }
 
 /// containerd on a host with a router. Its CNI chain is our plugin, then `bandwidth`.
 fn node(fabric: &Fabric, host: &Host) -> Result<Containerd> {
     let containerd = Containerd::start(fabric, host.name(), host.netns())?;
     link(&containerd.plugins(), &binary()?)?;
-    let mut list = network_with(host, "1.0.0", json!({"capabilities": {"portMappings": true}}))?;
-    list.plugins
-        .push(serde_json::from_value(json!({"type": "bandwidth", "capabilities": {"bandwidth": true}}))?);
+    let mut list = network_with(
+        host,
+        "1.0.0",
+        json!({"capabilities": {"portMappings": true}}),
+    )?;
+    list.plugins.push(serde_json::from_value(
+        json!({"type": "bandwidth", "capabilities": {"bandwidth": true}}),
+    )?);
     containerd.set_network(&list)?;
     Ok(containerd)
 }
@@ -39,12 +48,16 @@ fn page(pod: &Pod<'_>, container: &str, server: Ipv4Addr, wanted: &str) -> Resul
     let mut last = None;
     // Not wget: Debian's static busybox crashes in its name lookup.
     let script = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 2 {server} 80");
-    let fetched = deadline::until_true(&format!("{server} answers"), Duration::from_secs(10), || {
-        let got = pod.exec(container, &["sh", "-c", &script])?;
-        let right = got.code == 0 && got.stdout.contains(wanted);
-        last = Some(got);
-        Ok(right)
-    });
+    let fetched = deadline::until_true(
+        &format!("{server} answers"),
+        Duration::from_secs(10),
+        || {
+            let got = pod.exec(container, &["sh", "-c", &script])?;
+            let right = got.code == 0 && got.stdout.contains(wanted);
+            last = Some(got);
+            Ok(right)
+        },
+    );
     fetched.map(drop).with_context(|| format!("{last:?}"))
 }
 
@@ -59,7 +72,11 @@ fn the_reference_plugins_carry_pods_of_the_harness() -> Result<()> {
                      "ranges": [[{"subnet": "10.77.0.0/24"}]]},
         });
         let portmap = json!({"type": "portmap", "capabilities": {"portMappings": true}});
-        containerd.set_network(&Conflist::of("1.0.0", "reference", json!([bridge, portmap]))?)?;
+        containerd.set_network(&Conflist::of(
+            "1.0.0",
+            "reference",
+            json!([bridge, portmap]),
+        )?)?;
         let (first, _) = containerd.shell(&named("first"), IDLE)?;
         let (second, container) = containerd.shell(&named("second"), IDLE)?;
         let target = first.address()?.to_string();
@@ -98,9 +115,15 @@ fn pods_on_two_hosts_talk_and_leave_nothing_when_they_go() -> Result<()> {
         let (server, _) = far.shell(&named("server"), SERVER)?;
         page(&asker, &asking, beside.address()?, "here is beside")?;
         page(&asker, &asking, server.address()?, "here is server")?;
-        let ids: Vec<String> = [&asker, &beside].iter().map(|pod| pod.id().to_owned()).collect();
+        let ids: Vec<String> = [&asker, &beside]
+            .iter()
+            .map(|pod| pod.id().to_owned())
+            .collect();
         let held = Holdings::of(&hosts[0])?.attachments;
-        ensure!(ids.iter().all(|id| held.contains(id)), "{held:?} lacks one of {ids:?}");
+        ensure!(
+            ids.iter().all(|id| held.contains(id)),
+            "{held:?} lacks one of {ids:?}"
+        );
         for pod in [asker, beside, server] {
             pod.remove()?;
         }
@@ -114,17 +137,29 @@ pub(super) fn host_port_and_bandwidth(fabric: &Fabric) -> Result<()> {
     let mut hosts = fabric.hosts(2)?;
     host::mesh(&mut hosts, &[])?;
     let containerd = node(fabric, &hosts[0])?;
-    // Every Kubernetes node has IP forwarding on: the kubelet needs it, and Weft must not change it.
-    hosts[0].netns().run(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
-    let spec = PodSpec { ports: vec![(80, 8080)], ..named("server") };
+    // Every Kubernetes node has IP forwarding on: the kubelet needs it, and Weft must not change
+    // it.
+    hosts[0]
+        .netns()
+        .run(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
+    let spec = PodSpec {
+        ports: vec![(80, 8080)],
+        ..named("server")
+    };
     let (server, _) = containerd.shell(&spec, SERVER)?;
     // From the other host, over the underlay.
     let (asked, to) = (hosts[1].netns().clone(), hosts[0].address());
     let page = || asked.run(|| http_get(to, 8080, Duration::from_secs(2)));
-    let found = deadline::until("the host port answers", Duration::from_secs(10), || Ok(page().ok()))?.0;
+    let found = deadline::until("the host port answers", Duration::from_secs(10), || {
+        Ok(page().ok())
+    })?
+    .0;
     ensure!(found.contains("here is server"), "{found}");
     server.remove()?;
-    ensure!(page().is_err(), "the host port answers for a pod that is gone");
+    ensure!(
+        page().is_err(),
+        "the host port answers for a pod that is gone"
+    );
     let limited = PodSpec {
         annotations: vec![("kubernetes.io/egress-bandwidth".to_owned(), "1M".to_owned())],
         ..named("slow")
@@ -135,7 +170,11 @@ pub(super) fn host_port_and_bandwidth(fabric: &Fabric) -> Result<()> {
         "",
         Duration::from_secs(5),
     )?;
-    ensure!(shaped.stdout.contains("tbf"), "no limit was set: {}", shaped.stdout);
+    ensure!(
+        shaped.stdout.contains("tbf"),
+        "no limit was set: {}",
+        shaped.stdout
+    );
     slow.remove()
 }
 
@@ -164,18 +203,32 @@ pub(super) fn restart(fabric: &Fabric) -> Result<()> {
     hosts[1].launch(&[&other])?;
     hosts[1].wait_ready()?;
     page(&asker, &asking, server.address()?, "here is server")?;
-    before.wait_again(&hosts[1], Duration::from_secs(10)).context("what pods hold after the restart")?;
+    before
+        .wait_again(&hosts[1], Duration::from_secs(10))
+        .context("what pods hold after the restart")?;
     let address = server.address()?;
     let held = hosts[1].status()?;
-    ensure!(held["attachments"].to_string().contains(&address.to_string()), "{held:#}");
+    ensure!(
+        held["attachments"]
+            .to_string()
+            .contains(&address.to_string()),
+        "{held:#}"
+    );
     let pod = json!({"namespace": "default", "name": "server"});
-    ensure!(held["attachments"][0]["pod"] == pod, "a restart forgets what the pod is called: {held:#}");
+    ensure!(
+        held["attachments"][0]["pod"] == pod,
+        "a restart forgets what the pod is called: {held:#}"
+    );
     hosts[1].kill()?;
-    server.remove().context("a pod that goes while the router is down")?;
+    server
+        .remove()
+        .context("a pod that goes while the router is down")?;
     hosts[1].launch(&[&other])?;
     hosts[1].wait_ready()?;
-    deadline::until_true("the address of the pod that went is free", Duration::from_secs(15), || {
-        Ok(Holdings::of(&hosts[1])?.used + 1 == before.used)
-    })?;
+    deadline::until_true(
+        "the address of the pod that went is free",
+        Duration::from_secs(15),
+        || Ok(Holdings::of(&hosts[1])?.used + 1 == before.used),
+    )?;
     asker.remove()
 }

@@ -1,4 +1,5 @@
-//! Faults between the runtime, the plugin and the router. Test names begin with the fault's number in `docs/faults.md`.
+//! Faults between the runtime, the plugin and the router. Test names begin with the fault's number
+//! in `docs/faults.md`.
 //!
 //! ```text
 //!   c1 … cN ── bridge "weft" ── router of host1        no resource leaks, whichever process is killed
@@ -40,7 +41,13 @@ fn stage(fabric: &Fabric) -> Result<Stage> {
     runtime.add(&list, &warm)?;
     runtime.del(&list, &warm)?;
     let before = Holdings::of(&host)?;
-    Ok(Stage { host, runtime, list, container, before })
+    Ok(Stage {
+        host,
+        runtime,
+        list,
+        container,
+        before,
+    })
 }
 
 /// The same numbers in every run: a linear congruential generator (Numerical Recipes).
@@ -54,15 +61,21 @@ impl Seeded {
 }
 
 impl Stage {
-    /// Retries as a runtime would, and checks that the pod works and that deleting it leaks nothing.
+    /// Retries as a runtime would, and checks that the pod works and that deleting it leaks
+    /// nothing.
     fn recovers(&self, pod: &Attachment) -> Result<()> {
-        // The killed plugin's request may still be in progress, so "try again later" is a valid reply.
-        deadline::until("ADD again", SOON, || match self.runtime.add(&self.list, pod) {
-            Ok(added) => Ok(Some(added)),
-            Err(failure) if failure.code() == Some(11) => Ok(None),
-            Err(failure) => bail!("ADD again: {failure}"),
+        // The killed plugin's request may still be in progress, so "try again later" is a valid
+        // reply.
+        deadline::until("ADD again", SOON, || {
+            match self.runtime.add(&self.list, pod) {
+                Ok(added) => Ok(Some(added)),
+                Err(failure) if failure.code() == Some(11) => Ok(None),
+                Err(failure) => bail!("ADD again: {failure}"),
+            }
         })?;
-        self.runtime.check(&self.list, pod).context("CHECK after ADD again")?;
+        self.runtime
+            .check(&self.list, pod)
+            .context("CHECK after ADD again")?;
         self.runtime.del(&self.list, pod).context("DEL")?;
         self.before.wait_again(&self.host, SOON).map(drop)
     }
@@ -74,23 +87,44 @@ fn a1_a_plugin_killed_at_any_step_leaves_nothing() -> Result<()> {
         let stage = stage(fabric)?;
         for step in STEPS {
             let pod = Attachment::new(&format!("add-{step}"), stage.container.netns());
-            let call =
-                stage.runtime.prepare(Verb::Add, &stage.list, 0, Some(&pod))?.env("WEFT_CNI_FAULT", step);
-            ensure!(stage.runtime.run(&call)?.code == 137, "ADD did not die at {step}");
-            stage.recovers(&pod).with_context(|| format!("killed in ADD at {step}"))?;
+            let call = stage
+                .runtime
+                .prepare(Verb::Add, &stage.list, 0, Some(&pod))?
+                .env("WEFT_CNI_FAULT", step);
+            ensure!(
+                stage.runtime.run(&call)?.code == 137,
+                "ADD did not die at {step}"
+            );
+            stage
+                .recovers(&pod)
+                .with_context(|| format!("killed in ADD at {step}"))?;
             // The runtime gives up instead.
-            ensure!(stage.runtime.run(&call)?.code == 137, "ADD did not die at {step}");
+            ensure!(
+                stage.runtime.run(&call)?.code == 137,
+                "ADD did not die at {step}"
+            );
             stage.runtime.del(&stage.list, &pod)?;
-            stage.before.wait_again(&stage.host, SOON).with_context(|| format!("given up after {step}"))?;
+            stage
+                .before
+                .wait_again(&stage.host, SOON)
+                .with_context(|| format!("given up after {step}"))?;
         }
         for step in ["parsed", "asking", "asked"] {
             let pod = Attachment::new(&format!("del-{step}"), stage.container.netns());
             stage.runtime.add(&stage.list, &pod)?;
-            let call =
-                stage.runtime.prepare(Verb::Del, &stage.list, 0, Some(&pod))?.env("WEFT_CNI_FAULT", step);
-            ensure!(stage.runtime.run(&call)?.code == 137, "DEL did not die at {step}");
+            let call = stage
+                .runtime
+                .prepare(Verb::Del, &stage.list, 0, Some(&pod))?
+                .env("WEFT_CNI_FAULT", step);
+            ensure!(
+                stage.runtime.run(&call)?.code == 137,
+                "DEL did not die at {step}"
+            );
             stage.runtime.del(&stage.list, &pod)?;
-            stage.before.wait_again(&stage.host, SOON).with_context(|| format!("killed in DEL at {step}"))?;
+            stage
+                .before
+                .wait_again(&stage.host, SOON)
+                .with_context(|| format!("killed in DEL at {step}"))?;
         }
         Ok(())
     })
@@ -104,10 +138,18 @@ fn a1_a_plugin_killed_while_it_leaves_a_note_leaves_a_whole_one_or_none() -> Res
             let pod = Attachment::new(&format!("note-{step}"), stage.container.netns());
             stage.runtime.add(&stage.list, &pod)?;
             stage.host.kill()?;
-            let call =
-                stage.runtime.prepare(Verb::Del, &stage.list, 0, Some(&pod))?.env("WEFT_CNI_FAULT", step);
-            ensure!(stage.runtime.run(&call)?.code == 137, "DEL did not die at {step}");
-            stage.runtime.del(&stage.list, &pod).context("DEL again, with no router")?;
+            let call = stage
+                .runtime
+                .prepare(Verb::Del, &stage.list, 0, Some(&pod))?
+                .env("WEFT_CNI_FAULT", step);
+            ensure!(
+                stage.runtime.run(&call)?.code == 137,
+                "DEL did not die at {step}"
+            );
+            stage
+                .runtime
+                .del(&stage.list, &pod)
+                .context("DEL again, with no router")?;
             stage.host.launch(&[])?;
             stage.host.wait_ready()?;
             stage
@@ -149,19 +191,28 @@ fn a2_a_call_is_atomic_when_the_router_is_killed_at_any_moment() -> Result<()> {
         for round in 0..12 {
             let pod = Attachment::new(&format!("round-{round}"), stage.container.netns());
             let after = Duration::from_micros(u64::from(seeded.below(15_000)));
-            let Stage { host, runtime, list, .. } = &mut stage;
+            let Stage {
+                host,
+                runtime,
+                list,
+                ..
+            } = &mut stage;
             let added = std::thread::scope(|scope| {
                 let adding = scope.spawn(|| runtime.add(list, &pod));
                 deadline::pause(after);
                 let killed = host.kill();
-                let added = adding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                let added = adding
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
                 killed.map(|()| added)
             })?;
             stage.host.launch(&[])?;
             stage.host.wait_ready()?;
             if added.is_ok() {
                 stage.runtime.check(&stage.list, &pod).with_context(|| {
-                    format!("round {round}: ADD had succeeded, the router was killed after {after:?}")
+                    format!(
+                        "round {round}: ADD had succeeded, the router was killed after {after:?}"
+                    )
                 })?;
             }
             stage
@@ -186,14 +237,21 @@ fn a3_pods_whose_del_was_lost_are_collected() -> Result<()> {
         let before = Holdings::of(&host)?;
         for round in 0..60 {
             let gone = fabric.container("gone")?;
-            runtime.add(&list, &Attachment::new(&format!("lost-{round}"), gone.netns()))?;
+            runtime.add(
+                &list,
+                &Attachment::new(&format!("lost-{round}"), gone.netns()),
+            )?;
             if round % 15 == 14 {
                 drop(gone);
                 runtime.gc(&list, std::slice::from_ref(&alive))?;
-                before.wait_again(&host, SOON).with_context(|| format!("round {round}"))?;
+                before
+                    .wait_again(&host, SOON)
+                    .with_context(|| format!("round {round}"))?;
             }
         }
-        runtime.check(&list, &alive).with_context(|| format!("the living pod: {address}"))?;
+        runtime
+            .check(&list, &alive)
+            .with_context(|| format!("the living pod: {address}"))?;
         Ok(())
     })
 }
@@ -205,16 +263,25 @@ fn a4_a_reboot_frees_the_addresses_of_lost_pods() -> Result<()> {
         let survivor = Attachment::new("survivor", stage.container.netns());
         stage.runtime.add(&stage.list, &survivor)?;
         let held = Holdings::of(&stage.host)?;
-        let gone = (0..5).map(|n| fabric.container(&format!("gone{n}"))).collect::<Result<Vec<_>>>()?;
+        let gone = (0..5)
+            .map(|n| fabric.container(&format!("gone{n}")))
+            .collect::<Result<Vec<_>>>()?;
         for (n, one) in gone.iter().enumerate() {
-            stage.runtime.add(&stage.list, &Attachment::new(&format!("gone-{n}"), one.netns()))?;
+            stage.runtime.add(
+                &stage.list,
+                &Attachment::new(&format!("gone-{n}"), one.netns()),
+            )?;
         }
         stage.host.kill()?;
         drop(gone);
         stage.host.launch(&[])?;
         stage.host.wait_ready()?;
-        held.wait_again(&stage.host, SOON).context("reservations of pods that are gone")?;
-        stage.runtime.check(&stage.list, &survivor).context("the pod that lived on")?;
+        held.wait_again(&stage.host, SOON)
+            .context("reservations of pods that are gone")?;
+        stage
+            .runtime
+            .check(&stage.list, &survivor)
+            .context("the pod that lived on")?;
         Ok(())
     })
 }
@@ -231,7 +298,11 @@ fn a5_add_while_the_router_starts_succeeds_or_says_try_again() -> Result<()> {
         let absent = runtime.run(&call)?;
         let (code, text) = absent.refused()?;
         ensure!(code == 11, "no router: {code} {text} {:?}", absent.took);
-        ensure_in_time!(absent.took < TIMEOUT, "no router: {code} {text} {:?}", absent.took);
+        ensure_in_time!(
+            absent.took < TIMEOUT,
+            "no router: {code} {text} {:?}",
+            absent.took
+        );
         host.launch(&[])?;
         let mut served = false;
         let begin = deadline::now();
@@ -242,7 +313,10 @@ fn a5_add_while_the_router_starts_succeeds_or_says_try_again() -> Result<()> {
                 let (code, text) = answer.refused()?;
                 ensure!(code == 11 || code == 50, "while starting: {code} {text}");
             }
-            ensure_in_time!(answer.took < TIMEOUT && begin.elapsed() < Duration::from_secs(20), "{answer:?}");
+            ensure_in_time!(
+                answer.took < TIMEOUT && begin.elapsed() < Duration::from_secs(20),
+                "{answer:?}"
+            );
         }
         let before = Holdings::of(&host)?;
         let other = fabric.container("c2")?;
@@ -252,13 +326,28 @@ fn a5_add_while_the_router_starts_succeeds_or_says_try_again() -> Result<()> {
         host.thaw()?;
         let silent = silent?;
         let (code, text) = silent.refused()?;
-        ensure!(code == 11, "a router that stands still: {code} {text} {:?}", silent.took);
-        ensure_in_time!(silent.took < TIMEOUT, "a router that stands still: {code} {text} {:?}", silent.took);
+        ensure!(
+            code == 11,
+            "a router that stands still: {code} {text} {:?}",
+            silent.took
+        );
+        ensure_in_time!(
+            silent.took < TIMEOUT,
+            "a router that stands still: {code} {text} {:?}",
+            silent.took
+        );
         // The abandoned request must not take effect, now or later.
         before.wait_again(&host, SOON)?;
         deadline::pause(Duration::from_secs(3));
-        ensure!(Holdings::of(&host)? == before, "{before:?}\n{:?}", Holdings::of(&host)?);
-        ensure!(other.addresses_in_kernel().is_err(), "an interface after all");
+        ensure!(
+            Holdings::of(&host)? == before,
+            "{before:?}\n{:?}",
+            Holdings::of(&host)?
+        );
+        ensure!(
+            other.addresses_in_kernel().is_err(),
+            "an interface after all"
+        );
         deadline::until("ADD again", SOON, || Ok(runtime.add(&list, &frozen).ok()))?;
         Ok(())
     })
@@ -280,19 +369,37 @@ fn a6_an_invalid_or_vanishing_namespace_is_a_clean_error() -> Result<()> {
         let looped = home.join("loop");
         let hosts = stage.host.netns().path();
         let device = PathBuf::from("/dev/null");
-        let odd = [file, looped, hosts, own.into(), other_kind.into(), home.to_path_buf(), device];
+        let odd = [
+            file,
+            looped,
+            hosts,
+            own.into(),
+            other_kind.into(),
+            home.to_path_buf(),
+            device,
+        ];
         for path in &odd {
             let mut pod = Attachment::new("odd", stage.container.netns());
             pod.netns = Some(path.clone());
-            let call = stage.runtime.prepare(Verb::Add, &stage.list, 0, Some(&pod))?;
+            let call = stage
+                .runtime
+                .prepare(Verb::Add, &stage.list, 0, Some(&pod))?;
             let answer = stage.runtime.run(&call)?;
-            let (code, text) = answer.refused().with_context(|| path.display().to_string())?;
+            let (code, text) = answer
+                .refused()
+                .with_context(|| path.display().to_string())?;
             ensure!(code == 4, "{}: {code} {text}", path.display());
             ensure_in_time!(answer.took < TIMEOUT, "{}: {code} {text}", path.display());
-            stage.runtime.del(&stage.list, &pod).with_context(|| path.display().to_string())?;
+            stage
+                .runtime
+                .del(&stage.list, &pod)
+                .with_context(|| path.display().to_string())?;
         }
         let now = stage.host.netns().snapshot()?;
-        ensure!(now == shape, "the host's namespace was changed:\n{shape}\nto\n{now}");
+        ensure!(
+            now == shape,
+            "the host's namespace was changed:\n{shape}\nto\n{now}"
+        );
         let mut seeded = Seeded(43);
         for round in 0..15 {
             let doomed = fabric.container("doomed")?;
@@ -302,11 +409,16 @@ fn a6_an_invalid_or_vanishing_namespace_is_a_clean_error() -> Result<()> {
                 let adding = scope.spawn(|| stage.runtime.add(&stage.list, &pod));
                 deadline::pause(after);
                 drop(doomed);
-                adding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                adding
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })
             .ok();
             stage.runtime.del(&stage.list, &pod)?;
-            stage.before.wait_again(&stage.host, SOON).with_context(|| format!("gone after {after:?}"))?;
+            stage
+                .before
+                .wait_again(&stage.host, SOON)
+                .with_context(|| format!("gone after {after:?}"))?;
         }
         Ok(())
     })
@@ -317,30 +429,45 @@ fn a9_an_installation_while_pods_come_and_go_disturbs_none_of_them() -> Result<(
     scenario(|fabric| {
         let stage = stage(fabric)?;
         let (bin, conf) = (fabric.home().join("opt"), fabric.home().join("net.d"));
-        let dirs = [format!("--bin-dir={}", bin.display()), format!("--conf-dir={}", conf.display())];
+        let dirs = [
+            format!("--bin-dir={}", bin.display()),
+            format!("--conf-dir={}", conf.display()),
+        ];
         let words = ["cni", "install", &dirs[0], &dirs[1]];
         stage.host.expect(&words)?;
         let installed = Runtime::new(stage.host.netns(), &[&bin]);
         let whole = |path: &std::path::Path| -> Result<()> {
-            Conflist::parse(&std::fs::read_to_string(path)?).map(drop).map_err(Into::into)
+            Conflist::parse(&std::fs::read_to_string(path)?)
+                .map(drop)
+                .map_err(Into::into)
         };
         std::thread::scope(|scope| {
-            let installing = scope.spawn(|| (0..25).try_for_each(|_| stage.host.expect(&words).map(drop)));
+            let installing =
+                scope.spawn(|| (0..25).try_for_each(|_| stage.host.expect(&words).map(drop)));
             let mut rounds = 0;
             while !installing.is_finished() || rounds < 5 {
                 rounds += 1;
                 let pod = Attachment::new(&format!("during-{rounds}"), stage.container.netns());
-                installed.add(&stage.list, &pod).with_context(|| format!("round {rounds}"))?;
+                installed
+                    .add(&stage.list, &pod)
+                    .with_context(|| format!("round {rounds}"))?;
                 whole(&conf.join("10-weft.conflist")).context("the configuration is not whole")?;
-                installed.del(&stage.list, &pod).with_context(|| format!("round {rounds}"))?;
+                installed
+                    .del(&stage.list, &pod)
+                    .with_context(|| format!("round {rounds}"))?;
             }
-            installing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            installing
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
         // Files written by other software are left unchanged.
         let foreign = conf.join("10-weft.conflist");
         std::fs::write(&foreign, "{\"cniVersion\": \"1.0.0\", \"na")?;
         stage.host.expect(&words)?;
-        ensure!(std::fs::read_to_string(&foreign)?.ends_with("\"na"), "another plugin's file was replaced");
+        ensure!(
+            std::fs::read_to_string(&foreign)?.ends_with("\"na"),
+            "another plugin's file was replaced"
+        );
         stage.before.wait_again(&stage.host, SOON).map(drop)
     })
 }
@@ -354,14 +481,16 @@ fn a10_what_an_older_list_added_a_newer_one_checks_and_deletes() -> Result<()> {
             let older = network(&stage.host, old)?;
             let mut result = stage.runtime.add(&older, &pod)?.result;
             ensure!(addresses(&result)?.len() == 1, "{result}");
-            // libcni passes the cached result converted to the list's version. Older versions of libcni do not convert
-            // it.
+            // libcni passes the cached result converted to the list's version. Older versions of
+            // libcni do not convert it.
             for version in ["1.1.0", old] {
                 result["cniVersion"] = version.into();
                 let document = json!({"cniVersion": "1.1.0", "name": "weft", "type": "weft-net",
                                       "socket": stage.host.socket(), "prevResult": result});
                 let input = document.to_string();
-                let check = stage.runtime.prepare(Verb::Check, &stage.list, 0, Some(&pod))?;
+                let check = stage
+                    .runtime
+                    .prepare(Verb::Check, &stage.list, 0, Some(&pod))?;
                 stage
                     .runtime
                     .run(&check.input(input.as_bytes()))?

@@ -1,4 +1,5 @@
-//! `weft-kube launch` in the pods of a rollout. The test plays the kubelet and the container `kube`.
+//! `weft-kube launch` in the pods of a rollout. The test plays the kubelet and the container
+//! `kube`.
 //!
 //! ```text
 //!   host1: a router ── encrypted ── host2: an old pod and a new pod, which share the socket and the state
@@ -35,8 +36,15 @@ fn weft_kube() -> Result<Command> {
 impl Pod {
     /// Returns `ready`, or what the failed probe has printed.
     fn probe(&self) -> Result<String> {
-        let output = weft_kube()?.arg("ready").env("WEFT_POD_DIR", &self.directory).output()?;
-        Ok(if output.status.success() { "ready".to_owned() } else { String::from_utf8(output.stderr)? })
+        let output = weft_kube()?
+            .arg("ready")
+            .env("WEFT_POD_DIR", &self.directory)
+            .output()?;
+        Ok(if output.status.success() {
+            "ready".to_owned()
+        } else {
+            String::from_utf8(output.stderr)?
+        })
     }
 
     fn wait_probe(&self, start: &str) -> Result<()> {
@@ -51,7 +59,11 @@ impl Pod {
 
     fn router(&self) -> Result<Pid> {
         let pid = self.process.pid();
-        Ok(Pid::from_raw(fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?.trim().parse()?))
+        Ok(Pid::from_raw(
+            fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?
+                .trim()
+                .parse()?,
+        ))
     }
 
     fn has_file(&self, name: &str) -> bool {
@@ -68,12 +80,24 @@ impl Cluster {
     /// Both routers run without a supervisor.
     fn new(fabric: &Fabric) -> Result<Self> {
         let mut hosts = fabric.hosts(2)?;
-        hosts.iter_mut().for_each(|host| host.set_secret("handover"));
+        hosts
+            .iter_mut()
+            .for_each(|host| host.set_secret("handover"));
         mesh(&mut hosts, &[])?;
-        let cluster = Self { containers: attach_each(fabric, &hosts)?, hosts };
+        let cluster = Self {
+            containers: attach_each(fabric, &hosts)?,
+            hosts,
+        };
         let policies = Policies::default().into();
-        cluster.call(&Request::SetPolicies { policies, confirmed: [].into(), nodes: Vec::new() })?;
-        fs::write(cluster.path("weft.toml"), format!("peers = [\"{}\"]\n", cluster.hosts[0].address()))?;
+        cluster.call(&Request::SetPolicies {
+            policies,
+            confirmed: [].into(),
+            nodes: Vec::new(),
+        })?;
+        fs::write(
+            cluster.path("weft.toml"),
+            format!("peers = [\"{}\"]\n", cluster.hosts[0].address()),
+        )?;
         cluster.wait_traffic()?;
         Ok(cluster)
     }
@@ -92,8 +116,14 @@ impl Cluster {
         fs::create_dir(&directory)?;
         fs::write(directory.join("synced"), "")?;
         let mut command = weft_kube()?;
-        command.arg("--state-dir").arg(self.path("")).arg("launch").env("WEFT_POD_DIR", &directory);
-        command.env("WEFT_SOCKET", host.socket()).env("WEFT_STATE_DIR", host.state_dir());
+        command
+            .arg("--state-dir")
+            .arg(self.path(""))
+            .arg("launch")
+            .env("WEFT_POD_DIR", &directory);
+        command
+            .env("WEFT_SOCKET", host.socket())
+            .env("WEFT_STATE_DIR", host.state_dir());
         command
             .env("WEFT_NICKNAME", host.name())
             .env("WEFT_SECRET", host.secret())
@@ -112,7 +142,12 @@ impl Cluster {
     }
 
     fn wait_traffic(&self) -> Result<()> {
-        wait_reaches(self.containers[0].netns(), self.containers[1].address(), LIMIT).map(drop)
+        wait_reaches(
+            self.containers[0].netns(),
+            self.containers[1].address(),
+            LIMIT,
+        )
+        .map(drop)
     }
 
     fn with_pause_of<T>(&self, limit: Duration, change: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -124,7 +159,10 @@ impl Cluster {
         let result = change()?;
         self.wait_traffic()?;
         let pause = pinger.finish()?.longest_gap();
-        Mode::current().check(pause <= limit, &format!("a pause of {pause:.2?}, and at most {limit:?}"))?;
+        Mode::current().check(
+            pause <= limit,
+            &format!("a pause of {pause:.2?}, and at most {limit:?}"),
+        )?;
         Ok(result)
     }
 }
@@ -148,7 +186,9 @@ fn a_new_pod_takes_over_and_the_end_of_the_old_one_changes_nothing() -> Result<(
         cluster.with_pause_of(Duration::from_millis(500), || {
             let new = cluster.start("new", &[])?;
             new.wait_probe("the router has taken over")?;
-            ensure!(old.probe()? == "ready" && !old.has_file("weft.sock") && !new.has_file("serving"));
+            ensure!(
+                old.probe()? == "ready" && !old.has_file("weft.sock") && !new.has_file("serving")
+            );
             let router = new.router()?;
             new.wait_probe("ready")?;
             old.process.signal(Signal::SIGTERM)?;
@@ -167,7 +207,13 @@ fn a_pod_that_cannot_take_over_leaves_the_node_to_the_old_one() -> Result<()> {
         let mut cluster = Cluster::new(fabric)?;
         let old = cluster.first_pod()?;
         let router = old.router()?;
-        ensure!(cluster.start("invalid", &[("WEFT_MTU", "large")])?.process.wait(LIMIT)? == 1);
+        ensure!(
+            cluster
+                .start("invalid", &[("WEFT_MTU", "large")])?
+                .process
+                .wait(LIMIT)?
+                == 1
+        );
         ensure!(old.router()? == router);
 
         cluster.with_pause_of(Duration::from_secs(1), || {
@@ -185,7 +231,10 @@ fn a_pod_that_cannot_take_over_leaves_the_node_to_the_old_one() -> Result<()> {
         ensure!(old.has_file("weft.sock") && !blocked.has_file("weft.sock"));
 
         drop(old);
-        until_true("the last pod runs a router", LIMIT, || Ok(blocked.has_file("weft.sock"))).map(drop)
+        until_true("the last pod runs a router", LIMIT, || {
+            Ok(blocked.has_file("weft.sock"))
+        })
+        .map(drop)
     })
 }
 
@@ -226,7 +275,10 @@ fn a_killed_router_is_back_at_once_and_its_crashes_are_counted() -> Result<()> {
             anyhow::bail!("no metrics")
         };
         ensure!(
-            metrics.counters.iter().any(|counter| counter.name == "router_crashes" && counter.value == 5)
+            metrics
+                .counters
+                .iter()
+                .any(|counter| counter.name == "router_crashes" && counter.value == 5)
         );
         Ok(())
     })

@@ -9,17 +9,28 @@ use weft_tests::cni::{Attachment, Conflist, Runtime, binary};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Fabric, Host, host, scenario};
 
-/// Installs the plugin into the test's `bin` and `conf` directories. Returns the list as a recent runtime reads it.
+/// Installs the plugin into the test's `bin` and `conf` directories. Returns the list as a recent
+/// runtime reads it.
 fn install(fabric: &Fabric, host: &Host) -> Result<Conflist> {
     let word = |path: &Path| path.to_string_lossy().into_owned();
     let (bin, conf) = (fabric.home().join("bin"), fabric.home().join("conf"));
-    let places = ["--bin-dir", &word(&bin), "--conf-dir", &word(&conf), "--from", &word(&binary()?)];
+    let places = [
+        "--bin-dir",
+        &word(&bin),
+        "--conf-dir",
+        &word(&conf),
+        "--from",
+        &word(&binary()?),
+    ];
     host.expect(&[&["cni", "install"], &places[..]].concat())?;
-    Ok(Conflist::parse(&std::fs::read_to_string(conf.join("10-weft.conflist"))?)?)
+    Ok(Conflist::parse(&std::fs::read_to_string(
+        conf.join("10-weft.conflist"),
+    )?)?)
 }
 
 #[test]
-fn the_installed_list_suits_a_recent_runtime_with_and_without_the_plugins_of_debian() -> Result<()> {
+fn the_installed_list_suits_a_recent_runtime_with_and_without_the_plugins_of_debian() -> Result<()>
+{
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         host.launch(&[])?;
@@ -28,20 +39,28 @@ fn the_installed_list_suits_a_recent_runtime_with_and_without_the_plugins_of_deb
         let runtime = Runtime::new(host.netns(), &[&bin]);
         let container = fabric.container("c1")?;
         let ports = json!([{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]);
-        let attachment = Attachment::new("first", container.netns()).capability("portMappings", ports);
+        let attachment =
+            Attachment::new("first", container.netns()).capability("portMappings", ports);
         for debian in [false, true] {
             if debian {
                 for plugin in ["portmap", "bandwidth"] {
-                    std::os::unix::fs::symlink(Path::new("/usr/lib/cni").join(plugin), bin.join(plugin))?;
+                    std::os::unix::fs::symlink(
+                        Path::new("/usr/lib/cni").join(plugin),
+                        bin.join(plugin),
+                    )?;
                 }
             }
             let list = install(fabric, &host)?;
             ensure!(list.plugins.len() == if debian { 2 } else { 1 }, "{list:?}");
             // Older versions have no STATUS, so the runtime assumes that the network is ready.
             if list.cni_version == "1.1.0" {
-                runtime.status(&list).with_context(|| format!("STATUS of {list:?}"))?;
+                runtime
+                    .status(&list)
+                    .with_context(|| format!("STATUS of {list:?}"))?;
             }
-            runtime.add(&list, &attachment).with_context(|| format!("ADD of {list:?}"))?;
+            runtime
+                .add(&list, &attachment)
+                .with_context(|| format!("ADD of {list:?}"))?;
             runtime.del(&list, &attachment)?;
         }
         Ok(())

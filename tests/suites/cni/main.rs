@@ -1,4 +1,5 @@
-//! Pods: the CNI plugin on real hosts, called by a runtime of our own, by containerd, and by attackers.
+//! Pods: the CNI plugin on real hosts, called by a runtime of our own, by containerd, and by
+//! attackers.
 
 mod alone;
 mod conformance;

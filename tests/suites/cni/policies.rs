@@ -1,5 +1,5 @@
-//! Kubernetes policies match the addresses that routers gossip. The test sends what `weft-kube` would, and no pod ever
-//! has an address in its status.
+//! Kubernetes policies match the addresses that routers gossip. The test sends what `weft-kube`
+//! would, and no pod ever has an address in its status.
 //!
 //! ```text
 //!   server ── host1 ──┬── host2 ── client         the nodes of this cluster
@@ -26,35 +26,70 @@ fn start(fabric: &Fabric, host: &Host, name: &str) -> Result<(Container, Vec<IpA
     let id = format!("{name}-{}", host.name());
     let container = fabric.container(&id)?;
     let attachment = Attachment::new(&id, container.netns());
-    let attachment = attachment.arg("K8S_POD_NAMESPACE", "shop").arg("K8S_POD_NAME", name);
+    let attachment = attachment
+        .arg("K8S_POD_NAMESPACE", "shop")
+        .arg("K8S_POD_NAME", name);
     let added = runtime(fabric, host)?.add(&network(host, "1.0.0")?, &attachment)?;
-    let given = addresses(&added.result)?.into_iter().map(|(address, _)| address).collect();
+    let given = addresses(&added.result)?
+        .into_iter()
+        .map(|(address, _)| address)
+        .collect();
     Ok((container, given))
 }
 
 /// Gives the first host one policy.
 fn enforce(hosts: &[Host], kind: Kind, spec: Value) -> Result<()> {
-    let namespace = if kind == Kind::NetworkPolicy { "shop" } else { "" }.to_owned();
+    let namespace = if kind == Kind::NetworkPolicy {
+        "shop"
+    } else {
+        ""
+    }
+    .to_owned();
     let mut objects = Objects {
         namespaces: [("shop".to_owned(), labels([("team", "shop")]))].into(),
-        policies: vec![Object { kind, namespace, name: "test".to_owned(), spec }],
+        policies: vec![Object {
+            kind,
+            namespace,
+            name: "test".to_owned(),
+            spec,
+        }],
         ..Objects::default()
     };
     let mut nodes = Vec::new();
     for (host, pod) in hosts.iter().zip(["server", "client"]) {
         let name = format!("node {}", host.name());
         let addresses = [host.address().into()].into();
-        objects.nodes.push(Pod { name: name.clone(), addresses, ..Pod::default() });
-        objects.pods.push(Pod { namespace: "shop".to_owned(), name: pod.to_owned(), ..Pod::default() });
-        nodes.push(Node { name, peer: host.peer_name()?, pods: [format!("shop/{pod}")].into() });
+        objects.nodes.push(Pod {
+            name: name.clone(),
+            addresses,
+            ..Pod::default()
+        });
+        objects.pods.push(Pod {
+            namespace: "shop".to_owned(),
+            name: pod.to_owned(),
+            ..Pod::default()
+        });
+        nodes.push(Node {
+            name,
+            peer: host.peer_name()?,
+            pods: [format!("shop/{pod}")].into(),
+        });
     }
-    let request = Request::SetPolicies { policies: objects.resolve().into(), confirmed: [].into(), nodes };
+    let request = Request::SetPolicies {
+        policies: objects.resolve().into(),
+        confirmed: [].into(),
+        nodes,
+    };
     Client::new(hosts[0].socket()).call(&request)?;
     Ok(())
 }
 
 fn admit(hosts: &[Host], peer: &Value) -> Result<()> {
-    enforce(hosts, Kind::NetworkPolicy, json!({"podSelector": {}, "ingress": [{"from": [peer]}]}))
+    enforce(
+        hosts,
+        Kind::NetworkPolicy,
+        json!({"podSelector": {}, "ingress": [{"from": [peer]}]}),
+    )
 }
 
 #[test]
@@ -80,12 +115,24 @@ fn a_pod_is_known_by_gossip_but_only_on_the_node_that_it_is_scheduled_on() -> Re
         hosts[0].terminate()?;
         hosts[0].launch(&FLAGS)?;
         hosts[0].wait_ready()?;
-        until_true("the restarted router knows the client without weft-kube", SOON, || {
-            Ok(hosts[0].weft(&["policy", "test", "shop/client", "shop/server", "80"])?.code == 0)
-        })?;
+        until_true(
+            "the restarted router knows the client without weft-kube",
+            SOON,
+            || {
+                Ok(hosts[0]
+                    .weft(&["policy", "test", "shop/client", "shop/server", "80"])?
+                    .code
+                    == 0)
+            },
+        )?;
 
-        let test =
-            |to: &str, port| anyhow::Ok(hosts[0].weft(&["policy", "test", "shop/client", to, port])?.code);
+        let test = |to: &str, port| {
+            anyhow::Ok(
+                hosts[0]
+                    .weft(&["policy", "test", "shop/client", to, port])?
+                    .code,
+            )
+        };
         ensure!(
             test("192.0.2.1", "80")? == 2,
             "any address may be a service until the service CIDR is known"
@@ -93,14 +140,24 @@ fn a_pod_is_known_by_gossip_but_only_on_the_node_that_it_is_scheduled_on() -> Re
         let ranges = vec!["10.96.0.0/16".parse()?];
         Client::new(hosts[0].socket()).call(&Request::SetServiceRanges { ranges })?;
         let node = hosts[2].address().to_string();
-        ensure!([test("192.0.2.1", "80")?, test("10.96.0.10", "80")?, test(&node, "30080")?] == [0, 2, 2]);
+        ensure!(
+            [
+                test("192.0.2.1", "80")?,
+                test("10.96.0.10", "80")?,
+                test(&node, "30080")?
+            ] == [0, 2, 2]
+        );
 
         let ingress = json!([{"action": "Deny", "from": [{"namespaces": {}}]}]);
         let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": ingress});
         enforce(&hosts, Kind::ClusterNetworkPolicy, spec)?;
         wait_reaches(hosts[2].netns(), server[0], SOON)?;
         for pod in [&client, &foreign] {
-            ensure!(!reaches(pod.netns(), server[0])?, "{} passes a rule that denies all pods", pod.name());
+            ensure!(
+                !reaches(pod.netns(), server[0])?,
+                "{} passes a rule that denies all pods",
+                pod.name()
+            );
         }
         Ok(())
     })
@@ -119,13 +176,25 @@ fn a_block_that_matches_a_node_admits_its_bridge_address_but_not_its_pods() -> R
         admit(&hosts, &json!({"ipBlock": {"cidr": "10.99.0.0/24"}}))?;
         let (client, _) = start(fabric, &hosts[1], "client")?;
         wait_reaches(hosts[1].netns(), server[0], SOON)?;
-        ensure!(!reaches(client.netns(), server[0])?, "a pod passes as its node");
-        ensure!(!reaches(hosts[2].netns(), server[0])?, "a host passes that is no node");
+        ensure!(
+            !reaches(client.netns(), server[0])?,
+            "a pod passes as its node"
+        );
+        ensure!(
+            !reaches(hosts[2].netns(), server[0])?,
+            "a host passes that is no node"
+        );
 
         let except = [format!("{}/32", hosts[1].address())];
-        admit(&hosts, &json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": except}}))?;
+        admit(
+            &hosts,
+            &json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": except}}),
+        )?;
         wait_reaches(client.netns(), server[0], SOON)?;
-        ensure!(!reaches(hosts[1].netns(), server[0])?, "a node evades its exception");
+        ensure!(
+            !reaches(hosts[1].netns(), server[0])?,
+            "a node evades its exception"
+        );
         Ok(())
     })
 }

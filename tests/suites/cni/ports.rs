@@ -46,9 +46,18 @@ impl<'a> Node<'a> {
         )?;
         outside.netns().ip("addr add fd99::9/64 dev eth0 nodad")?;
         launch(&mut host)?;
-        let list =
-            network_with(&host, "1.0.0", json!({"capabilities": {"portMappings": true, "ips": true}}))?;
-        Ok(Self { fabric, runtime: runtime(fabric, &host)?, host, outside, list })
+        let list = network_with(
+            &host,
+            "1.0.0",
+            json!({"capabilities": {"portMappings": true, "ips": true}}),
+        )?;
+        Ok(Self {
+            fabric,
+            runtime: runtime(fabric, &host)?,
+            host,
+            outside,
+            list,
+        })
     }
 
     fn pod(&self, name: &str, ports: &[Value]) -> Result<Pod> {
@@ -57,13 +66,19 @@ impl<'a> Node<'a> {
 
     fn pod_with(&self, name: &str, capability: &str, value: Value) -> Result<Pod> {
         let mut container = self.fabric.container(name)?;
-        let (tcp, udp) =
-            container.netns().run(|| Ok((TcpListener::bind("[::]:80")?, UdpSocket::bind("[::]:80")?)))?;
+        let (tcp, udp) = container
+            .netns()
+            .run(|| Ok((TcpListener::bind("[::]:80")?, UdpSocket::bind("[::]:80")?)))?;
         tcp.set_nonblocking(true)?;
         let attachment = Attachment::new(name, container.netns()).capability(capability, value);
         let given = addresses(&self.runtime.add(&self.list, &attachment)?.result)?;
         container.set_address(given[0].0.to_string().parse()?);
-        Ok(Pod { container, attachment, tcp, udp })
+        Ok(Pod {
+            container,
+            attachment,
+            tcp,
+            udp,
+        })
     }
 
     fn at(&self, port: u16) -> SocketAddr {
@@ -77,14 +92,20 @@ impl Pod {
         let _stream = from
             .run(|| Ok(TcpStream::connect_timeout(&to, SOON)?))
             .with_context(|| format!("from {} to {to}", from.name()))?;
-        let (client, _) =
-            weft_tests::deadline::until("the pod accepts", SOON, || Ok(Some(self.tcp.accept()?.1)))?;
+        let (client, _) = weft_tests::deadline::until("the pod accepts", SOON, || {
+            Ok(Some(self.tcp.accept()?.1))
+        })?;
         Ok(client.ip().to_canonical())
     }
 }
 
 fn launch(host: &mut Host) -> Result<()> {
-    host.launch(&["--ipv6-prefix", "fd00:32::/96", "--metrics", "127.0.0.1:6782"])?;
+    host.launch(&[
+        "--ipv6-prefix",
+        "fd00:32::/96",
+        "--metrics",
+        "127.0.0.1:6782",
+    ])?;
     host.wait_ready().map(drop)
 }
 
@@ -97,7 +118,10 @@ fn port_at(address: &str, protocol: &str, number: u16) -> Value {
 }
 
 fn shell(netns: &Netns, script: &str) -> Result<()> {
-    netns.execute(Command::new("sh").args(["-ec", script]), "", SOON)?.success(script).map(drop)
+    netns
+        .execute(Command::new("sh").args(["-ec", script]), "", SOON)?
+        .success(script)
+        .map(drop)
 }
 
 fn connects(from: &Netns, to: SocketAddr) -> Result<bool> {
@@ -131,21 +155,39 @@ fn a_port_is_open_to_all_clients_when_add_returns_even_behind_a_chain_that_drops
             shell(
                 host,
                 &format!(
-                    "for f in /proc/sys/net/bridge/*-ip*tables; do [ ! -e $f ] || echo {bridged} >$f; done"
+                    "for f in /proc/sys/net/bridge/*-ip*tables; do [ ! -e $f ] || echo {bridged} \
+                     >$f; done"
                 ),
             )?;
-            for from in [outside, host, beside.container.netns(), web.container.netns()] {
+            for from in [
+                outside,
+                host,
+                beside.container.netns(),
+                web.container.netns(),
+            ] {
                 web.client(from, node.at(8080))?;
                 web.client(from, "[fd99::1]:8080".parse()?)?;
             }
         }
         let direct = (web.container.address(), 80).into();
         ensure!(web.client(beside.container.netns(), direct)? == beside.container.address());
-        outside.ip(&format!("route add 10.32.0.0/12 via {}", node.host.address()))?;
-        ensure!(!connects(outside, direct)?, "the chain lets in more than the published port");
-        ensure!(!connects(host, "127.0.0.53:8080".parse()?)?, "a pod can replace systemd-resolved");
+        outside.ip(&format!(
+            "route add 10.32.0.0/12 via {}",
+            node.host.address()
+        ))?;
+        ensure!(
+            !connects(outside, direct)?,
+            "the chain lets in more than the published port"
+        );
+        ensure!(
+            !connects(host, "127.0.0.53:8080".parse()?)?,
+            "a pod can replace systemd-resolved"
+        );
         let plan = node.host.expect(&["doctor", "--plan"])?;
-        ensure!(!plan.contains("host ports"), "the table is not read as it was written: {plan}");
+        ensure!(
+            !plan.contains("host ports"),
+            "the table is not read as it was written: {plan}"
+        );
         kernel::check_saved_ruleset(host)
     })
 }
@@ -155,17 +197,24 @@ fn a_chain_that_closes_published_ports_is_named_with_the_command_that_opens_them
     scenario(|fabric| {
         let node = Node::new(fabric)?;
         let (host, outside) = (node.host.netns(), node.outside.netns());
-        host.ip(&format!("route replace default via {}", node.outside.address()))?;
+        host.ip(&format!(
+            "route replace default via {}",
+            node.outside.address()
+        ))?;
         let web = node.pod("web", &[port("tcp", 8080)])?;
-        let chain = "type filter hook forward priority 0; policy drop; iifname weft accept; ct state established accept;";
+        let chain = "type filter hook forward priority 0; policy drop; iifname weft accept; ct \
+                     state established accept;";
         shell(
             host,
-            &format!("iptables -P FORWARD DROP; nft 'table inet mine {{ chain passing {{ {chain} }}; }}'"),
+            &format!(
+                "iptables -P FORWARD DROP; nft 'table inet mine {{ chain passing {{ {chain} }}; }}'"
+            ),
         )?;
         ensure!(!connects(outside, node.at(8080))?);
         // The router opens the chain of iptables by itself.
         until_true("only the chain that it cannot open is named", SOON, || {
-            Ok(find(&node.host, Code::FirewallDrops)?.is_some_and(|one| one.subject.ends_with("inet mine")))
+            Ok(find(&node.host, Code::FirewallDrops)?
+                .is_some_and(|one| one.subject.ends_with("inet mine")))
         })?;
         ensure!(!follow_remedy(&node.host, Code::FirewallDrops)?.is_error());
         web.client(outside, node.at(8080)).map(drop)
@@ -177,13 +226,28 @@ fn a_port_at_one_address_is_closed_at_all_others() -> Result<()> {
     scenario(|fabric| {
         let node = Node::new(fabric)?;
         let (host, outside) = (node.host.netns(), node.outside.netns());
-        let local = node.pod("local", &[port_at("127.0.0.1", "tcp", 81), port_at("127.0.0.1", "udp", 81)])?;
-        let six = node.pod("six", &[port_at("fd99::1", "tcp", 81), port_at("fd99::9", "tcp", 81)])?;
+        let local = node.pod(
+            "local",
+            &[
+                port_at("127.0.0.1", "tcp", 81),
+                port_at("127.0.0.1", "udp", 81),
+            ],
+        )?;
+        let six = node.pod(
+            "six",
+            &[port_at("fd99::1", "tcp", 81), port_at("fd99::9", "tcp", 81)],
+        )?;
         local.client(host, "127.0.0.1:81".parse()?)?;
         six.client(outside, "[fd99::1]:81".parse()?)?;
         ensure!(!connects(outside, node.at(81))?);
-        ensure!(!connects(host, "[fd99::9]:81".parse()?)?, "a pod has taken a port of another host");
-        let (to, from) = (frames::mac_of(host, "eth0")?, frames::mac_of(outside, "eth0")?);
+        ensure!(
+            !connects(host, "[fd99::9]:81".parse()?)?,
+            "a pod has taken a port of another host"
+        );
+        let (to, from) = (
+            frames::mac_of(host, "eth0")?,
+            frames::mac_of(outside, "eth0")?,
+        );
         let source = format!("{}:9", node.outside.address()).parse()?;
         frames::send_frame(
             outside,
@@ -191,7 +255,10 @@ fn a_port_at_one_address_is_closed_at_all_others() -> Result<()> {
             &frames::datagram(to, from, source, "127.0.0.1:81".parse()?, b"x"),
         )?;
         local.udp.set_read_timeout(Some(BRIEFLY))?;
-        ensure!(local.udp.recv(&mut [0]).is_err(), "a neighbour reaches a port at 127.0.0.1");
+        ensure!(
+            local.udp.recv(&mut [0]).is_err(),
+            "a neighbour reaches a port at 127.0.0.1"
+        );
         Ok(())
     })
 }
@@ -200,7 +267,11 @@ fn a_port_at_one_address_is_closed_at_all_others() -> Result<()> {
 fn ports_that_are_taken_or_too_many_are_refused() -> Result<()> {
     scenario(|fabric| {
         let node = Node::new(fabric)?;
-        let many = |count: u16| (0..count).map(|number| port("tcp", 10_000 + number)).collect::<Vec<_>>();
+        let many = |count: u16| {
+            (0..count)
+                .map(|number| port("tcp", 10_000 + number))
+                .collect::<Vec<_>>()
+        };
         let first = node.pod("first", &many(2048))?;
         for (ports, why) in [
             (many(1), "published by first"),
@@ -211,7 +282,9 @@ fn ports_that_are_taken_or_too_many_are_refused() -> Result<()> {
             let error = node.pod("second", &ports).err().context(why)?;
             ensure!(format!("{error:#}").contains(why), "{error:#}");
         }
-        first.client(node.outside.netns(), node.at(12_047)).map(drop)
+        first
+            .client(node.outside.netns(), node.at(12_047))
+            .map(drop)
     })
 }
 
@@ -234,7 +307,10 @@ fn a_client_that_keeps_sending_gets_through_after_reloads_and_restarts() -> Resu
         shell(node.host.netns(), "nft delete table inet weftports-weft")?;
         ensure!(!arrives(&client, to, &web.udp)?);
         launch(&mut node.host)?;
-        until_true("the port is open again", SOON, || arrives(&client, to, &web.udp)).map(drop)
+        until_true("the port is open again", SOON, || {
+            arrives(&client, to, &web.udp)
+        })
+        .map(drop)
     })
 }
 
@@ -251,8 +327,10 @@ fn a_packet_for_a_published_port_or_a_vip_never_takes_the_default_route() -> Res
         let mut backend = fabric.container("backend")?;
         let server = udp(backend.netns(), "[::]:80")?;
         host.attach_with(&mut backend, &["--name", "backend"])?;
-        let mut ports: Vec<(SocketAddr, _)> =
-            vec![((host.address(), 5353).into(), &web.udp), ("[fd99::1]:5353".parse()?, &web.udp)];
+        let mut ports: Vec<(SocketAddr, _)> = vec![
+            ((host.address(), 5353).into(), &web.udp),
+            ("[fd99::1]:5353".parse()?, &web.udp),
+        ];
         for vip in ["10.99.0.50:443", "[fd99::50]:443"] {
             host.expect(&["publish", &format!("{vip}/udp"), "backend:80"])?;
             ports.push((vip.parse()?, &server));
@@ -263,7 +341,8 @@ fn a_packet_for_a_published_port_or_a_vip_never_takes_the_default_route() -> Res
                 until_true(&to.to_string(), SOON, || arrives(&client, *to, server)).map(drop)
             })
         };
-        host.netns().ip(&format!("route add default via {}", node.outside.address()))?;
+        host.netns()
+            .ip(&format!("route add default via {}", node.outside.address()))?;
         host.netns().ip("route add default via fd99::9")?;
         all_work()?;
         kernel::nft(outside, TAP)?;
@@ -290,7 +369,11 @@ fn connections_end_with_their_container_and_go_to_the_next_that_publishes_the_po
             // The third kind of inbound traffic is the reply on a connection that the pod opened.
             old.udp.send_to(b"x", (node.outside.address(), 7))?;
             client.set_read_timeout(Some(SOON))?;
-            let ways = [node.at(5353), "[fd99::1]:5353".parse()?, client.recv_from(&mut [0])?.1];
+            let ways = [
+                node.at(5353),
+                "[fd99::1]:5353".parse()?,
+                client.recv_from(&mut [0])?.1,
+            ];
             for to in ways {
                 until_true(&format!("{to} is forwarded to the pod"), SOON, || {
                     arrives(&client, to, &old.udp)
@@ -302,11 +385,16 @@ fn connections_end_with_their_container_and_go_to_the_next_that_publishes_the_po
             node.runtime.del(&node.list, &old.attachment)?;
             if router_is_away {
                 launch(&mut node.host)?;
-                until_true("the pod is gone", SOON, || Ok(node.host.lookup("old")?.is_none()))?;
+                until_true("the pod is gone", SOON, || {
+                    Ok(node.host.lookup("old")?.is_none())
+                })?;
             }
             let stranger = node.pod_with("stranger", "ips", json!([old.container.address()]))?;
             for to in ways {
-                ensure!(!arrives(&client, to, &stranger.udp)?, "{to} is forwarded to another pod");
+                ensure!(
+                    !arrives(&client, to, &stranger.udp)?,
+                    "{to} is forwarded to another pod"
+                );
             }
             node.runtime.del(&node.list, &stranger.attachment)?;
         }
@@ -339,14 +427,21 @@ fn the_plugin_portmap_still_works_but_takes_no_port_of_the_router() -> Result<()
     })
 }
 
-/// The rules are those that kube-proxy writes for a service with the addresses of nodes as its `externalIPs`.
+/// The rules are those that kube-proxy writes for a service with the addresses of nodes as its
+/// `externalIPs`.
 #[test]
 fn connections_are_tracked_only_beside_other_nat_which_cannot_divert_the_mesh() -> Result<()> {
     scenario(|fabric| {
         let mut node = Node::new(fabric)?;
         ensure!(connects(node.outside.netns(), node.at(6783))?);
-        shell(node.host.netns(), "! grep -sv '^0$' /proc/sys/net/netfilter/nf_conntrack_count")?;
-        let (ours, peer) = (udp(node.host.netns(), "0.0.0.0:0")?, udp(node.outside.netns(), "0.0.0.0:6783")?);
+        shell(
+            node.host.netns(),
+            "! grep -sv '^0$' /proc/sys/net/netfilter/nf_conntrack_count",
+        )?;
+        let (ours, peer) = (
+            udp(node.host.netns(), "0.0.0.0:0")?,
+            udp(node.outside.netns(), "0.0.0.0:6783")?,
+        );
         let to_peer = (node.outside.address(), 6783).into();
         node.host.freeze()?;
         for rule in ["PREROUTING -p tcp", "OUTPUT -p udp"] {
@@ -355,10 +450,17 @@ fn connections_are_tracked_only_beside_other_nat_which_cannot_divert_the_mesh() 
                 &format!("iptables -t nat -A {rule} --dport 6783 -j DNAT --to-destination :9"),
             )?;
         }
-        ensure!(!arrives(&ours, to_peer, &peer)? && !connects(node.outside.netns(), node.at(6783))?);
+        ensure!(
+            !arrives(&ours, to_peer, &peer)? && !connects(node.outside.netns(), node.at(6783))?
+        );
         node.host.thaw()?;
-        until_true("the peer is reached", SOON, || arrives(&ours, to_peer, &peer))?;
-        until_true("the router is reached", SOON, || connects(node.outside.netns(), node.at(6783))).map(drop)
+        until_true("the peer is reached", SOON, || {
+            arrives(&ours, to_peer, &peer)
+        })?;
+        until_true("the router is reached", SOON, || {
+            connects(node.outside.netns(), node.at(6783))
+        })
+        .map(drop)
     })
 }
 
@@ -369,10 +471,15 @@ fn no_container_sends_to_or_from_a_loopback_address_of_its_host() -> Result<()> 
         let _web = node.pod("web", &[port("tcp", 8080)])?;
         let mut evil = fabric.container("evil")?;
         let own = node.host.attach_with(&mut evil, &["--no-spoof-check"])?;
-        shell(node.host.netns(), "echo 1 >/proc/sys/net/ipv4/conf/all/accept_local")?;
+        shell(
+            node.host.netns(),
+            "echo 1 >/proc/sys/net/ipv4/conf/all/accept_local",
+        )?;
         let service = udp(node.host.netns(), "0.0.0.0:5000")?;
-        let (bridge, mac) =
-            (frames::mac_of(node.host.netns(), "weft")?, frames::mac_of(evil.netns(), "eth0")?);
+        let (bridge, mac) = (
+            frames::mac_of(node.host.netns(), "weft")?,
+            frames::mac_of(evil.netns(), "eth0")?,
+        );
         let frame = |from: Ipv4Addr, to: Ipv4Addr, text: &str| {
             frames::datagram(
                 bridge,
@@ -397,18 +504,26 @@ fn no_container_sends_to_or_from_a_loopback_address_of_its_host() -> Result<()> 
         let mut first = [0; 16];
         service.set_read_timeout(Some(SOON))?;
         service.recv(&mut first)?;
-        ensure!(first.starts_with(b"honest"), "{}", String::from_utf8_lossy(&first));
+        ensure!(
+            first.starts_with(b"honest"),
+            "{}",
+            String::from_utf8_lossy(&first)
+        );
         Ok(())
     })
 }
 
-/// Many kernels have no SCTP sockets, so the first packet of an association is sent and received as plain IP.
+/// Many kernels have no SCTP sockets, so the first packet of an association is sent and received as
+/// plain IP.
 #[test]
 fn an_sctp_port_is_published() -> Result<()> {
     scenario(|fabric| {
         let node = Node::new(fabric)?;
         let web = node.pod("web", &[port("sctp", 99)])?;
-        shell(node.host.netns(), "echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum")?;
+        shell(
+            node.host.netns(),
+            "echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum",
+        )?;
         let raw = |netns: &Netns| {
             netns.run(|| {
                 Ok(UdpSocket::from(socket(
@@ -435,7 +550,10 @@ fn an_sctp_port_is_published() -> Result<()> {
 fn a_host_port_survives_invalid_segments() -> Result<()> {
     scenario(|fabric| {
         let node = Node::new(fabric)?;
-        let (web, other) = (node.pod("web", &[port("tcp", 8080)])?, node.pod("other", &[])?);
+        let (web, other) = (
+            node.pod("web", &[port("tcp", 8080)])?,
+            node.pod("other", &[])?,
+        );
         for client in [node.outside.netns(), other.container.netns()] {
             for to in [node.at(8080), "[fd99::1]:8080".parse()?] {
                 stray::is_harmless(client, to, web.container.netns(), &web.tcp)?;

@@ -12,7 +12,14 @@ fn a_reboot_frees_the_addresses_that_other_plugins_took_and_a_restart_does_not()
         let mut host = fabric.host("host1")?;
         let file = fabric.home().join("boot_id");
         let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
-        host.set_under(&["unshare", "--mount", "sh", "-c", script, &file.to_string_lossy()]);
+        host.set_under(&[
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            script,
+            &file.to_string_lossy(),
+        ]);
         let used_after_start = |host: &mut Host, boot: &str| -> Result<_> {
             std::fs::write(&file, boot)?;
             host.launch(&[])?;
@@ -24,11 +31,15 @@ fn a_reboot_frees_the_addresses_that_other_plugins_took_and_a_restart_does_not()
         for container in &containers {
             let plugin = json!({"type": container.name(), "master": "eth0", "ipam": {"type": "weft-ipam"}, "socket": host.socket()});
             let list = Conflist::of("1.0.0", container.name(), json!([plugin]))?;
-            runtime(fabric, &host)?.add(&list, &Attachment::new(container.name(), container.netns()))?;
+            runtime(fabric, &host)?
+                .add(&list, &Attachment::new(container.name(), container.netns()))?;
         }
         for (boot, used) in [("first", 3), ("second", 1)] {
             host.kill()?;
-            ensure!(used_after_start(&mut host, boot)? == Some(used), "in the {boot} boot");
+            ensure!(
+                used_after_start(&mut host, boot)? == Some(used),
+                "in the {boot} boot"
+            );
         }
         ensure!(host.lookup("printer")? == Some(by_hand));
         Ok(())

@@ -1,4 +1,5 @@
-//! Validates the test runtime against Debian's reference plugins, so that its results for our plugin can be trusted.
+//! Validates the test runtime against Debian's reference plugins, so that its results for our
+//! plugin can be trusted.
 //!
 //! ```text
 //!   c1 ── bridge "ref0" ── c2        one host; addresses from host-local; portmap behind it in the list
@@ -8,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use weft_tests::cni::{Attachment, Conflist, Failure, Runtime, VERSIONS, Verb, addresses, conforms};
+use weft_tests::cni::{
+    Attachment, Conflist, Failure, Runtime, VERSIONS, Verb, addresses, conforms,
+};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Fabric, scenario};
 
@@ -40,7 +43,9 @@ fn a_list_of_reference_plugins_connects_two_containers_in_every_version() -> Res
             conforms(version, &added.result)?;
             let other = runtime.add(&list, &second)?;
             let address = addresses(&other.result)?.first().context("no address")?.0;
-            let std::net::IpAddr::V4(address) = address else { anyhow::bail!("{address} is not IPv4") };
+            let std::net::IpAddr::V4(address) = address else {
+                anyhow::bail!("{address} is not IPv4")
+            };
             wait_reaches(c1.netns(), address, Duration::from_secs(3))?;
             if version != "0.3.0" && version != "0.3.1" {
                 // Not the first: portmap 1.1.1 looks for IPv6 rules of a port that has none.
@@ -64,15 +69,25 @@ fn errors_of_reference_plugins_are_distinguished() -> Result<()> {
         let attachment = Attachment::new("first", container.netns());
         let newer = reference(fabric, "1.1.0")?;
         let refused = runtime.add(&newer, &attachment);
-        ensure!(matches!(refused, Err(Failure::Refused { code: 1, .. })), "{refused:?}");
+        ensure!(
+            matches!(refused, Err(Failure::Refused { code: 1, .. })),
+            "{refused:?}"
+        );
         let list = reference(fabric, "1.0.0")?;
-        let nameless = runtime.prepare(Verb::Add, &list, 0, Some(&attachment))?.without("CNI_IFNAME");
+        let nameless = runtime
+            .prepare(Verb::Add, &list, 0, Some(&attachment))?
+            .without("CNI_IFNAME");
         let (code, text) = runtime.run(&nameless)?.refused()?;
         ensure!(code == 4 && text.contains("CNI_IFNAME"), "{code}: {text}");
         let absent = Conflist::of("1.0.0", "n", json!([{"type": "no-such-plugin"}]))?;
         let failure = runtime.add(&absent, &attachment);
-        ensure!(matches!(failure, Err(Failure::NotStarted { .. })), "{failure:?}");
-        let never = runtime.prepare(Verb::Add, &list, 0, Some(&attachment))?.limit(Duration::ZERO);
+        ensure!(
+            matches!(failure, Err(Failure::NotStarted { .. })),
+            "{failure:?}"
+        );
+        let never = runtime
+            .prepare(Verb::Add, &list, 0, Some(&attachment))?
+            .limit(Duration::ZERO);
         let failure = runtime.run(&never);
         ensure!(matches!(failure, Err(Failure::Late { .. })), "{failure:?}");
         ensure!(
@@ -80,7 +95,12 @@ fn errors_of_reference_plugins_are_distinguished() -> Result<()> {
             "1.0.0 has no GC and no STATUS"
         );
         let printed = runtime.version("bridge", b"")?;
-        ensure!(printed["supportedVersions"].as_array().is_some_and(|all| all.len() > 3), "{printed}");
+        ensure!(
+            printed["supportedVersions"]
+                .as_array()
+                .is_some_and(|all| all.len() > 3),
+            "{printed}"
+        );
         Ok(())
     })
 }

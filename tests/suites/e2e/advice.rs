@@ -7,10 +7,15 @@ use weft_tests::host::settle;
 use weft_tests::problems::{Code, Problem, find, follow_remedy, in_status, wait_problem};
 use weft_tests::{Host, deadline, scenario};
 
-/// Waits until the problem about `peer` has this code, and a remedy that names these settings or ports.
+/// Waits until the problem about `peer` has this code, and a remedy that names these settings or
+/// ports.
 fn wait_advice(host: &Host, peer: &str, code: Code, names: &str) -> Result<()> {
-    let is_it = |one: &Problem| one.code == code && one.subject == peer && one.remedy.text.ends_with(names);
-    deadline::until_true(names, Duration::from_secs(60), || Ok(in_status(host)?.iter().any(is_it))).map(drop)
+    let is_it =
+        |one: &Problem| one.code == code && one.subject == peer && one.remedy.text.ends_with(names);
+    deadline::until_true(names, Duration::from_secs(60), || {
+        Ok(in_status(host)?.iter().any(is_it))
+    })
+    .map(drop)
 }
 
 #[test]
@@ -18,11 +23,20 @@ fn settings_that_do_not_match_are_not_blamed_on_a_firewall() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(4)?;
         let first = hosts[0].address().to_string();
-        for (host, flag) in hosts.iter_mut().zip(["--vni=6784", "--vni=7", "--no-sleeve", "--no-fastpath"]) {
+        for (host, flag) in
+            hosts
+                .iter_mut()
+                .zip(["--vni=6784", "--vni=7", "--no-sleeve", "--no-fastpath"])
+        {
             host.launch(&[flag, &first])?;
         }
         wait_advice(&hosts[0], "host2", Code::SettingMismatch, "--vni")?;
-        wait_advice(&hosts[3], "host3", Code::SettingMismatch, "--no-sleeve on both hosts")
+        wait_advice(
+            &hosts[3],
+            "host3",
+            Code::SettingMismatch,
+            "--no-sleeve on both hosts",
+        )
     })
 }
 
@@ -62,7 +76,10 @@ fn a_dead_host_is_one_problem_after_a_boot_and_its_remedy_works_without_a_majori
         hosts[1].terminate()?;
         hosts[1].launch(&[&first])?;
         let problem = wait_problem(&hosts[1], Code::PeerUnreachable)?;
-        ensure!(problem.subject == "host1" && problem.message.contains(&first), "{problem:?}");
+        ensure!(
+            problem.subject == "host1" && problem.message.contains(&first),
+            "{problem:?}"
+        );
         ensure!(find(&hosts[1], Code::TargetUnreachable)?.is_none());
         follow_remedy(&hosts[1], Code::PeerUnreachable)?;
         ensure!(find(&hosts[1], Code::TargetUnreachable)?.is_none());
@@ -88,7 +105,9 @@ fn the_remedy_for_a_reinstalled_host_removes_only_its_old_identity() -> Result<(
         hosts[1].wait_reaches(&["host1"], Duration::from_secs(20))?;
         let problem = follow_remedy(&hosts[0], Code::PeerUnreachable)?;
         ensure!(problem.peers == [old], "{problem:?}");
-        hosts[0].wait_reaches(&["host2"], Duration::from_secs(20)).map(drop)
+        hosts[0]
+            .wait_reaches(&["host2"], Duration::from_secs(20))
+            .map(drop)
     })
 }
 
@@ -99,6 +118,8 @@ fn both_routers_report_that_their_sites_lack_a_gateway() -> Result<()> {
         let first = hosts[0].address().to_string();
         hosts[0].launch(&[])?;
         hosts[1].launch(&["--site", "office", "--gateway", &first])?;
-        hosts.iter().try_for_each(|host| wait_problem(host, Code::NoGateway).map(drop))
+        hosts
+            .iter()
+            .try_for_each(|host| wait_problem(host, Code::NoGateway).map(drop))
     })
 }

@@ -1,7 +1,8 @@
-//! Tests that need the machine for themselves: they saturate the CPUs, their routers must not be starved, or they use shared files.
+//! Tests that need the machine for themselves: they saturate the CPUs, their routers must not be
+//! starved, or they use shared files.
 //!
-//! They are in this module because tests start in name order, and an exclusive test waits for all running tests to
-//! finish.
+//! They are in this module because tests start in name order, and an exclusive test waits for all
+//! running tests to finish.
 
 pub(crate) mod names;
 

@@ -1,4 +1,5 @@
-//! Anti-spoofing applies to manually attached containers as it does to pods, unless `--no-spoof-check` is given.
+//! Anti-spoofing applies to manually attached containers as it does to pods, unless
+//! `--no-spoof-check` is given.
 
 use std::io::Write as _;
 use std::net::SocketAddrV4;
@@ -17,10 +18,19 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Broadcasts datagrams with a spoofed MAC address, and with a spoofed IP address.
 fn lie(from: &Container, about: &Container) -> Result<()> {
-    let (own, other) = (frames::mac_of(from.netns(), "eth0")?, frames::mac_of(about.netns(), "eth0")?);
+    let (own, other) = (
+        frames::mac_of(from.netns(), "eth0")?,
+        frames::mac_of(about.netns(), "eth0")?,
+    );
     let to = SocketAddrV4::new(std::net::Ipv4Addr::BROADCAST, 9);
     for (mac, address) in [(other, from.address()), (own, about.address())] {
-        let frame = frames::datagram(BROADCAST, mac, SocketAddrV4::new(address, 9), to, b"it is not me");
+        let frame = frames::datagram(
+            BROADCAST,
+            mac,
+            SocketAddrV4::new(address, 9),
+            to,
+            b"it is not me",
+        );
         frames::send_frame(from.netns(), "eth0", &frame)?;
     }
     Ok(())
@@ -29,7 +39,10 @@ fn lie(from: &Container, about: &Container) -> Result<()> {
 /// How many frames anti-spoofing has dropped.
 fn caught(host: &Host) -> Result<u64> {
     let drops = port_drops(host.netns())?;
-    Ok(["spoofed-mac", "spoofed-ipv4"].iter().filter_map(|why| drops.get(*why)).sum())
+    Ok(["spoofed-mac", "spoofed-ipv4"]
+        .iter()
+        .filter_map(|why| drops.get(*why))
+        .sum())
 }
 
 #[test]
@@ -41,7 +54,9 @@ fn a_manually_attached_container_cannot_spoof_unless_allowed_to() -> Result<()> 
         wait_all_on(&hosts, "fastpath")?;
         wait_reaches(containers[0].netns(), containers[1].address(), 5 * SECOND)?;
         lie(&containers[0], &containers[1])?;
-        deadline::until_true("both lies are caught", 2 * SECOND, || Ok(caught(&hosts[0])? == 2))?;
+        deadline::until_true("both lies are caught", 2 * SECOND, || {
+            Ok(caught(&hosts[0])? == 2)
+        })?;
 
         // Reattached with `--no-spoof-check`, it can spoof, even after a router restart.
         let netns = containers[0].netns().name();
@@ -57,8 +72,10 @@ fn a_manually_attached_container_cannot_spoof_unless_allowed_to() -> Result<()> 
         // Reattach it with the spoof check.
         hosts[0].expect(&["attach", netns])?;
         lie(&containers[0], &containers[1])?;
-        deadline::until_true("anti-spoofing is on again", 2 * SECOND, || Ok(caught(&hosts[0])? == 4))
-            .map(drop)
+        deadline::until_true("anti-spoofing is on again", 2 * SECOND, || {
+            Ok(caught(&hosts[0])? == 4)
+        })
+        .map(drop)
     })
 }
 
@@ -74,15 +91,27 @@ fn a_container_whose_spoof_check_fails_to_install_is_not_attached() -> Result<()
         let owner = Process::start(host.netns(), nft, &log)?;
         let mut input = std::fs::OpenOptions::new().write(true).open(&words)?;
         writeln!(input, "add table bridge weft-weft {{ flags owner; }}")?;
-        deadline::until_true("the table is there", 5 * SECOND, || Ok(port_drops(host.netns()).is_ok()))?;
+        deadline::until_true("the table is there", 5 * SECOND, || {
+            Ok(port_drops(host.netns()).is_ok())
+        })?;
 
         host.launch(&[])?;
         host.wait_ready()?;
         let mut container = fabric.container("c1")?;
         let refused = host.weft(&["attach", container.netns().name()])?;
-        ensure!(refused.code == 1 && refused.stderr.contains("limited to its own addresses"), "{refused:?}");
-        ensure!(host.status()?["attachments"].as_array().is_some_and(Vec::is_empty));
-        ensure!(container.netns().ip("-o link")?.lines().count() == 1, "it got an interface all the same");
+        ensure!(
+            refused.code == 1 && refused.stderr.contains("limited to its own addresses"),
+            "{refused:?}"
+        );
+        ensure!(
+            host.status()?["attachments"]
+                .as_array()
+                .is_some_and(Vec::is_empty)
+        );
+        ensure!(
+            container.netns().ip("-o link")?.lines().count() == 1,
+            "it got an interface all the same"
+        );
 
         drop((input, owner));
         host.attach(&mut container).map(drop)
@@ -113,6 +142,8 @@ fn a_router_that_has_lost_its_state_restores_the_spoof_checks_of_its_containers(
         wait_reaches(free.netns(), checked.address(), 15 * SECOND)?;
         let before = caught(&host)?;
         lie(&free, &checked)?;
-        deadline::throughout("the other has no anti-spoofing", SECOND / 2, || Ok(caught(&host)? == before))
+        deadline::throughout("the other has no anti-spoofing", SECOND / 2, || {
+            Ok(caught(&host)? == before)
+        })
     })
 }

@@ -1,4 +1,5 @@
-//! ARP suppression: the local bridge answers ARP requests for known addresses, so they do not leave the host.
+//! ARP suppression: the local bridge answers ARP requests for known addresses, so they do not leave
+//! the host.
 //!
 //! ```text
 //!   10 containers ── weft ─┬─ weft-vx ──┐
@@ -37,17 +38,25 @@ fn requests_stay_local(arguments: &[&str], datapath: &str) -> Result<()> {
         }
         deadline::pause(Duration::from_millis(500));
 
-        let ports = hosts.iter().flat_map(|host| ["weft-vx", "weft-sl"].map(|port| (host, port)));
+        let ports = hosts
+            .iter()
+            .flat_map(|host| ["weft-vx", "weft-sl"].map(|port| (host, port)));
         let ports = ports.filter(|(_, port)| datapath == "fastpath" || *port != "weft-vx");
-        let sniffers =
-            ports.map(|(host, port)| Sniffer::start_at(host.netns(), port)).collect::<Result<Vec<_>>>()?;
+        let sniffers = ports
+            .map(|(host, port)| Sniffer::start_at(host.netns(), port))
+            .collect::<Result<Vec<_>>>()?;
         let addresses: Vec<Ipv4Addr> = containers.iter().map(Container::address).collect();
         let silent = std::thread::scope(|scope| {
-            let ask =
-                |from: &'_ Container| unanswered_addresses(from.netns(), &addresses, Duration::from_secs(10));
-            let asking: Vec<_> = containers.iter().map(|from| scope.spawn(move || ask(from))).collect();
-            let answers =
-                asking.into_iter().map(|one| one.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
+            let ask = |from: &'_ Container| {
+                unanswered_addresses(from.netns(), &addresses, Duration::from_secs(10))
+            };
+            let asking: Vec<_> = containers
+                .iter()
+                .map(|from| scope.spawn(move || ask(from)))
+                .collect();
+            let answers = asking
+                .into_iter()
+                .map(|one| one.join().unwrap_or_else(|e| std::panic::resume_unwind(e)));
             answers.collect::<Result<Vec<_>>>()
         })?;
         ensure!(
@@ -59,10 +68,17 @@ fn requests_stay_local(arguments: &[&str], datapath: &str) -> Result<()> {
         for sniffer in sniffers {
             let seen = sniffer.finish()?;
             frames += seen.frames;
-            left.extend(seen.asked.into_iter().filter(|(address, _)| addresses.contains(address)));
+            left.extend(
+                seen.asked
+                    .into_iter()
+                    .filter(|(address, _)| addresses.contains(address)),
+            );
         }
         // Every ping between two hosts leaves one of them and enters the other.
-        ensure!(frames > (2 * EACH * EACH * 3) as u64, "the sniffers saw almost nothing: {frames} frames");
+        ensure!(
+            frames > (2 * EACH * EACH * 3) as u64,
+            "the sniffers saw almost nothing: {frames} frames"
+        );
         ensure!(left.is_empty(), "requests that left a host: {left:?}");
         Ok(())
     })
@@ -89,13 +105,24 @@ fn traffic_between_a_host_and_its_container_takes_no_room_in_the_neighbour_table
         let gateway = first_address(&host.expect(&["expose"])?)?;
         host.attach(&mut web)?;
         let netns = host.netns().clone();
-        let permanent = || anyhow::Ok(netns.ip("neigh show dev weft nud permanent")?.lines().count());
+        let permanent = || {
+            anyhow::Ok(
+                netns
+                    .ip("neigh show dev weft nud permanent")?
+                    .lines()
+                    .count(),
+            )
+        };
         ensure!(permanent()? == 2, "one entry for each IP version");
-        deadline::until_true("the container resolves its gateway in an exempt entry", SOON, || {
-            wait_reaches(&netns, web.address(), SOON)?;
-            let entry = web.netns().ip(&format!("neigh show {gateway}"))?;
-            Ok(entry.contains("lladdr") && entry.contains("extern_learn"))
-        })?;
+        deadline::until_true(
+            "the container resolves its gateway in an exempt entry",
+            SOON,
+            || {
+                wait_reaches(&netns, web.address(), SOON)?;
+                let entry = web.netns().ip(&format!("neigh show {gateway}"))?;
+                Ok(entry.contains("lladdr") && entry.contains("extern_learn"))
+            },
+        )?;
         netns.ip("-6 neigh flush dev weft nud permanent")?;
         deadline::until_true("the entry is restored", SOON, || Ok(permanent()? == 2))?;
 
@@ -106,7 +133,10 @@ fn traffic_between_a_host_and_its_container_takes_no_room_in_the_neighbour_table
         host.attach_with(&mut web, &["--no-spoof-check"])?;
         web.netns().ip("link set eth0 address 02:00:00:00:00:07")?;
         wait_reaches(&netns, web.address(), SOON)?;
-        ensure!(permanent()? == 0, "the entries have outlived the first attachment");
+        ensure!(
+            permanent()? == 0,
+            "the entries have outlived the first attachment"
+        );
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! `--cipher` pins sleeve's cipher. Hosts without a common cipher exchange no frames, and report why.
+//! `--cipher` pins sleeve's cipher. Hosts without a common cipher exchange no frames, and report
+//! why.
 
 use std::time::Duration;
 
@@ -33,7 +34,9 @@ fn relaunch(hosts: &mut [Host], index: usize, cipher: &str) -> Result<()> {
 fn hosts_use_the_pinned_cipher_and_report_a_mismatch() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        hosts
+            .iter_mut()
+            .for_each(|host| host.set_secret("a secret of some length"));
         let first = hosts[0].address().to_string();
         hosts[0].launch(&[])?;
         hosts[1].launch(&["--cipher", CHACHA, &first])?;
@@ -42,7 +45,10 @@ fn hosts_use_the_pinned_cipher_and_report_a_mismatch() -> Result<()> {
         let transfer = || -> Result<()> {
             wait_reaches(containers[0].netns(), containers[1].address(), LIMIT)?;
             let file = pattern(200_000);
-            ensure!(carry(&containers[0], &containers[1], &file)? == file, "the TCP stream was corrupted");
+            ensure!(
+                carry(&containers[0], &containers[1], &file)? == file,
+                "the TCP stream was corrupted"
+            );
             Ok(())
         };
         wait_cipher(&hosts, CHACHA)?;
@@ -52,8 +58,9 @@ fn hosts_use_the_pinned_cipher_and_report_a_mismatch() -> Result<()> {
         for (host, other, here, there) in [(0, 1, AES, CHACHA), (1, 0, CHACHA, AES)] {
             let reason = format!("no common cipher: {here} here, {there} at the peer (--cipher)");
             hosts[host].wait_status(&reason, LIMIT, |status| {
-                peer(status, hosts[other].name())
-                    .is_some_and(|peer| peer["datapath"].is_null() && peer["reason"] == reason.as_str())
+                peer(status, hosts[other].name()).is_some_and(|peer| {
+                    peer["datapath"].is_null() && peer["reason"] == reason.as_str()
+                })
             })?;
         }
 

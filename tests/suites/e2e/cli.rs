@@ -1,4 +1,5 @@
-//! Invalid input and badly timed commands: a one-line error, the right exit code, and no change of state.
+//! Invalid input and badly timed commands: a one-line error, the right exit code, and no change of
+//! state.
 
 use std::time::Duration;
 
@@ -14,13 +15,27 @@ fn ready(fabric: &Fabric) -> Result<Host> {
     Ok(host)
 }
 
-/// Checks for an empty stdout and exactly one line on stderr, which has the documented prefix and names the problem.
+/// Checks for an empty stdout and exactly one line on stderr, which has the documented prefix and
+/// names the problem.
 fn one_clear_line(outcome: &Outcome, code: i32, names: &str) -> Result<()> {
     ensure!(outcome.code == code, "expected exit {code}: {outcome:?}");
-    let lines: Vec<&str> = outcome.stderr.lines().filter(|line| !line.trim().is_empty()).collect();
-    ensure!(lines.len() == 1 && lines[0].starts_with("weft: "), "not one clear line: {outcome:?}");
-    ensure!(lines[0].contains(names), "the line does not name {names:?}: {outcome:?}");
-    ensure!(outcome.stdout.is_empty(), "stdout is for results: {outcome:?}");
+    let lines: Vec<&str> = outcome
+        .stderr
+        .lines()
+        .filter(|line| !line.trim().is_empty())
+        .collect();
+    ensure!(
+        lines.len() == 1 && lines[0].starts_with("weft: "),
+        "not one clear line: {outcome:?}"
+    );
+    ensure!(
+        lines[0].contains(names),
+        "the line does not name {names:?}: {outcome:?}"
+    );
+    ensure!(
+        outcome.stdout.is_empty(),
+        "stdout is for results: {outcome:?}"
+    );
     Ok(())
 }
 
@@ -30,15 +45,25 @@ fn a_refused_command_says_why_in_one_line_and_changes_nothing() -> Result<()> {
         let host = ready(fabric)?;
         let container = fabric.container("c1")?;
         let name = container.netns().name();
-        let before = (host.netns().snapshot()?, container.netns().snapshot()?, host.status()?);
+        let before = (
+            host.netns().snapshot()?,
+            container.netns().snapshot()?,
+            host.status()?,
+        );
         for (arguments, names) in [
             (vec!["peer", "remove", "nobody"], "nobody"),
             (vec!["attach", "no-such-namespace"], "no-such-namespace"),
             (vec!["attach", "pid:4194305"], "4194305"),
             (vec!["attach", "/dev/null"], "/dev/null"),
             (vec!["ipam", "lookup", "--id", "unheard-of"], "unheard-of"),
-            (vec!["ipam", "claim", "--id", "x", "10.32.0.0/12"], "10.32.0.0"),
-            (vec!["ipam", "claim", "--id", "x", "10.47.255.255/12"], "10.47.255.255"),
+            (
+                vec!["ipam", "claim", "--id", "x", "10.32.0.0/12"],
+                "10.32.0.0",
+            ),
+            (
+                vec!["ipam", "claim", "--id", "x", "10.47.255.255/12"],
+                "10.47.255.255",
+            ),
         ] {
             one_clear_line(&host.weft(&arguments)?, 1, names)?;
         }
@@ -55,14 +80,31 @@ fn a_refused_command_says_why_in_one_line_and_changes_nothing() -> Result<()> {
             vec!["status", "-o", "yaml"],
         ] {
             let outcome = host.weft(&arguments)?;
-            ensure!(outcome.code == 2 && !outcome.stderr.is_empty(), "{arguments:?}: {outcome:?}");
+            ensure!(
+                outcome.code == 2 && !outcome.stderr.is_empty(),
+                "{arguments:?}: {outcome:?}"
+            );
         }
         let now = host.netns().snapshot()?;
-        ensure!(now == before.0, "the host was changed:\n{}\nto\n{now}", before.0);
-        ensure!(container.netns().snapshot()? == before.1, "the container was changed");
+        ensure!(
+            now == before.0,
+            "the host was changed:\n{}\nto\n{now}",
+            before.0
+        );
+        ensure!(
+            container.netns().snapshot()? == before.1,
+            "the container was changed"
+        );
         let after = host.status()?;
-        ensure!(after["targets"] == before.2["targets"] && after["attachments"] == before.2["attachments"]);
-        ensure!(after["ipam"]["used"] == before.2["ipam"]["used"], "{:#}", after["ipam"]);
+        ensure!(
+            after["targets"] == before.2["targets"]
+                && after["attachments"] == before.2["attachments"]
+        );
+        ensure!(
+            after["ipam"]["used"] == before.2["ipam"]["used"],
+            "{:#}",
+            after["ipam"]
+        );
         Ok(())
     })
 }
@@ -94,8 +136,14 @@ fn offline_commands_work_without_a_router() -> Result<()> {
         let host = fabric.host("host1")?;
         let first = host.expect(&["secret", "generate"])?;
         let second = host.expect(&["secret", "generate"])?;
-        ensure!(first.trim().len() >= 43 && first != second, "no 256-bit secret: {first:?} {second:?}");
-        ensure!(host.expect(&["version"])?.contains(env!("CARGO_PKG_VERSION")));
+        ensure!(
+            first.trim().len() >= 43 && first != second,
+            "no 256-bit secret: {first:?} {second:?}"
+        );
+        ensure!(
+            host.expect(&["version"])?
+                .contains(env!("CARGO_PKG_VERSION"))
+        );
         ensure!(host.expect(&["completions", "bash"])?.contains("weft"));
         ensure!(host.expect(&["--help"])?.contains("launch"));
         Ok(())
@@ -111,16 +159,45 @@ fn a_second_launch_on_the_same_state_or_socket_is_refused() -> Result<()> {
         let elsewhere = fabric.home().join("elsewhere");
         let (state, elsewhere) = (state.to_string_lossy(), elsewhere.to_string_lossy());
         let other_socket = format!("{}.other", socket.display());
-        let spare = ["--port", "7783", "--bridge", "weft2", "--metrics", "none", "--range", "none"];
-        let same_state = [&["--state-dir", &state, "--socket", &other_socket][..], &spare].concat();
+        let spare = [
+            "--port",
+            "7783",
+            "--bridge",
+            "weft2",
+            "--metrics",
+            "none",
+            "--range",
+            "none",
+        ];
+        let same_state = [
+            &["--state-dir", &state, "--socket", &other_socket][..],
+            &spare,
+        ]
+        .concat();
         let outcome = host.launch_refused(&same_state)?;
-        ensure!(outcome.code == 1 && outcome.stderr.contains(&*state), "{outcome:?}");
+        ensure!(
+            outcome.code == 1 && outcome.stderr.contains(&*state),
+            "{outcome:?}"
+        );
         let socket = socket.to_string_lossy();
-        let same_socket = [&["--state-dir", &elsewhere, "--socket", &socket][..], &spare].concat();
+        let same_socket = [
+            &["--state-dir", &elsewhere, "--socket", &socket][..],
+            &spare,
+        ]
+        .concat();
         let outcome = host.launch_refused(&same_socket)?;
-        ensure!(outcome.code == 1 && outcome.stderr.contains(&*socket), "{outcome:?}");
-        ensure!(host.netns().snapshot()? == before, "a refused launch changed the host");
-        ensure!(host.status()?["ready"] == true, "the first router was disturbed");
+        ensure!(
+            outcome.code == 1 && outcome.stderr.contains(&*socket),
+            "{outcome:?}"
+        );
+        ensure!(
+            host.netns().snapshot()? == before,
+            "a refused launch changed the host"
+        );
+        ensure!(
+            host.status()?["ready"] == true,
+            "the first router was disturbed"
+        );
         Ok(())
     })
 }
@@ -143,8 +220,14 @@ fn the_state_of_an_older_version_is_refused_with_what_to_do_and_stays_as_it_is()
             outcome.stderr.contains(&*state) && outcome.stderr.contains("install the version"),
             "{outcome:?}"
         );
-        ensure!(std::fs::read(&file)? == OLD_STATE, "the refused state was changed");
-        ensure!(host.netns().snapshot()? == before, "a refused launch changed the host");
+        ensure!(
+            std::fs::read(&file)? == OLD_STATE,
+            "the refused state was changed"
+        );
+        ensure!(
+            host.netns().snapshot()? == before,
+            "a refused launch changed the host"
+        );
         // The state can be discarded on purpose.
         host.expect(&["reset", "--force", "--state-dir", &state])?;
         host.launch(&[])?;
@@ -165,7 +248,10 @@ fn a_range_that_overlaps_a_route_of_the_host_is_refused() -> Result<()> {
             outcome.stderr.contains("10.99.0.0/16") && outcome.stderr.contains("10.99.0.0/24"),
             "{outcome:?}"
         );
-        ensure!(host.netns().snapshot()? == before, "a refused launch changed the host");
+        ensure!(
+            host.netns().snapshot()? == before,
+            "a refused launch changed the host"
+        );
         // A default route overlaps every range, and is ignored.
         host.netns().ip("route add default via 10.99.0.254")?;
         let mut host = host;
@@ -192,7 +278,10 @@ fn a_malformed_launch_exits_2_and_touches_nothing() -> Result<()> {
             let outcome = host.launch_refused(&arguments)?;
             ensure!(outcome.code == 2, "{arguments:?}: {outcome:?}");
         }
-        ensure!(host.netns().snapshot()? == before, "a refused launch changed the host");
+        ensure!(
+            host.netns().snapshot()? == before,
+            "a refused launch changed the host"
+        );
         ensure!(!host.state_dir().exists(), "a refused launch wrote state");
         Ok(())
     })
@@ -204,9 +293,11 @@ fn waiting_ends_with_exit_4_at_its_deadline() -> Result<()> {
         let mut host = fabric.host("host1")?;
         // The quorum of two is never reached.
         host.launch(&["--init", "consensus=3"])?;
-        let status = host.wait_status("it waits and says for what", Duration::from_secs(5), |status| {
-            status["ipam"]["state"] == "waiting" && status["ipam"]["reason"].is_string()
-        })?;
+        let status = host.wait_status(
+            "it waits and says for what",
+            Duration::from_secs(5),
+            |status| status["ipam"]["state"] == "waiting" && status["ipam"]["reason"].is_string(),
+        )?;
         ensure!(status["ready"] == false, "{status:#}");
         let asked = deadline::now();
         one_clear_line(&host.allocate("x")?, 4, "")?;
@@ -215,8 +306,15 @@ fn waiting_ends_with_exit_4_at_its_deadline() -> Result<()> {
         ensure_in_time!(passed < Duration::from_secs(5), "it waited {passed:?}");
         let container = fabric.container("c1")?;
         let before = container.netns().snapshot()?;
-        one_clear_line(&host.weft(&["attach", "--timeout", "1s", container.netns().name()])?, 4, "")?;
-        ensure!(container.netns().snapshot()? == before, "the container was changed");
+        one_clear_line(
+            &host.weft(&["attach", "--timeout", "1s", container.netns().name()])?,
+            4,
+            "",
+        )?;
+        ensure!(
+            container.netns().snapshot()? == before,
+            "the container was changed"
+        );
         Ok(())
     })
 }
@@ -236,25 +334,35 @@ fn attach_and_detach_are_idempotent_and_leave_the_namespace_as_it_was() -> Resul
         ensure!(kernel == [format!("{address}/12")], "{kernel:?}");
         let link = container.netns().ip("-o link show dev eth0")?;
         let mac = address.octets().map(|byte| format!("{byte:02x}")).join(":");
-        ensure!(link.contains(&format!("0a:58:{mac}")), "the MAC does not follow from the address: {link}");
+        ensure!(
+            link.contains(&format!("0a:58:{mac}")),
+            "the MAC does not follow from the address: {link}"
+        );
         ensure!(link.contains("mtu 1450"), "{link}");
         let name = container.netns().name().to_owned();
         host.expect(&["detach", &name])?;
         host.expect(&["detach", &name])?;
-        ensure!(container.netns().snapshot()? == before.1, "the container was not left as it was");
+        ensure!(
+            container.netns().snapshot()? == before.1,
+            "the container was not left as it was"
+        );
         // The filter's set of ports is updated asynchronously.
         let as_before = || Ok(host.netns().snapshot()? == before.0);
         deadline::until_true("the host is as it was", Duration::from_secs(2), as_before)?;
         let status = host.status()?;
-        ensure!(leases(&status) == Some(0) && status["attachments"].as_array().is_some_and(Vec::is_empty));
+        ensure!(
+            leases(&status) == Some(0)
+                && status["attachments"].as_array().is_some_and(Vec::is_empty)
+        );
         Ok(())
     })
 }
 
-/// Races a detach against an attach. Whatever they return, the container is either attached, recorded and has its
-/// address, or it is detached and the address is free.
+/// Races a detach against an attach. Whatever they return, the container is either attached,
+/// recorded and has its address, or it is detached and the address is free.
 #[test]
-fn a_detach_during_an_attach_leaves_the_container_attached_or_not_and_nothing_in_between() -> Result<()> {
+fn a_detach_during_an_attach_leaves_the_container_attached_or_not_and_nothing_in_between()
+-> Result<()> {
     const ROUNDS: u32 = 40;
     scenario(|fabric| {
         let host = ready(fabric)?;
@@ -271,18 +379,35 @@ fn a_detach_during_an_attach_leaves_the_container_attached_or_not_and_nothing_in
                 // The delays of these rounds span more than a whole attach.
                 deadline::pause(Duration::from_micros(u64::from(round % ROUNDS) * 500));
                 let detached = host.weft(&["detach", name]);
-                (attaching.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), detached)
+                (
+                    attaching
+                        .join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+                    detached,
+                )
             });
             let (attach, detach) = (attach?, detach?);
             ensure!(detach.code == 0, "round {round}: {detach:?}");
             let what = || format!("round {round}: {attach:?}, {detach:?}");
-            let known = deadline::until("the record and the kernel agree", Duration::from_secs(5), || {
-                let status = host.status()?;
-                let known = status["attachments"].as_array().is_some_and(|all| !all.is_empty());
-                let wired = !container.addresses_in_kernel().unwrap_or_default().is_empty();
-                ensure!(leases(&status) == Some(known.into()) && wired == known, "{status:#}, eth0: {wired}");
-                Ok(Some(known))
-            });
+            let known = deadline::until(
+                "the record and the kernel agree",
+                Duration::from_secs(5),
+                || {
+                    let status = host.status()?;
+                    let known = status["attachments"]
+                        .as_array()
+                        .is_some_and(|all| !all.is_empty());
+                    let wired = !container
+                        .addresses_in_kernel()
+                        .unwrap_or_default()
+                        .is_empty();
+                    ensure!(
+                        leases(&status) == Some(known.into()) && wired == known,
+                        "{status:#}, eth0: {wired}"
+                    );
+                    Ok(Some(known))
+                },
+            );
             let (known, _) = known.with_context(what)?;
             if attach.code == 0 {
                 attached += 1;
@@ -292,7 +417,10 @@ fn a_detach_during_an_attach_leaves_the_container_attached_or_not_and_nothing_in
             }
             host.expect(&["detach", name])?;
         }
-        ensure!(attached > 0 && refused > 0, "the two never met: {attached} attached, {refused} refused");
+        ensure!(
+            attached > 0 && refused > 0,
+            "the two never met: {attached} attached, {refused} refused"
+        );
         Ok(())
     })
 }
@@ -327,7 +455,10 @@ fn a_killed_router_can_be_reset_by_force() -> Result<()> {
         let mut container = fabric.container("c1")?;
         host.attach(&mut container)?;
         host.kill()?;
-        ensure!(host.weft(&["reset", "--yes"])?.code == 3, "with the router down it takes --force");
+        ensure!(
+            host.weft(&["reset", "--yes"])?.code == 3,
+            "with the router down it takes --force"
+        );
         let state = host.state_dir();
         host.expect(&["reset", "--force", "--state-dir", &state.to_string_lossy()])?;
         let clean = || Ok(host.netns().snapshot()? == before);
@@ -354,7 +485,11 @@ fn doctor_finds_a_healthy_mesh_healthy_and_names_what_is_blocked() -> Result<()>
             let outcome = hosts[0].weft(&["doctor"])?;
             Ok(outcome.code == 1 && outcome.stdout.contains("host2"))
         };
-        deadline::until_true("doctor names the peer it cannot reach", Duration::from_secs(20), found)
-            .map(drop)
+        deadline::until_true(
+            "doctor names the peer it cannot reach",
+            Duration::from_secs(20),
+            found,
+        )
+        .map(drop)
     })
 }

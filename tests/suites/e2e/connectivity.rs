@@ -1,5 +1,6 @@
-//! `weft connectivity-test` with a fake `kubectl`: a script that prints canned replies and runs `exec` in this test's
-//! network namespaces. The tests on a real cluster run all checks; these verify that the checks detect faults.
+//! `weft connectivity-test` with a fake `kubectl`: a script that prints canned replies and runs
+//! `exec` in this test's network namespaces. The tests on a real cluster run all checks; these
+//! verify that the checks detect faults.
 //!
 //! ```text
 //!   weft connectivity-test ── kubectl (script) ──┬─ exec pods-1 ── namespace of c1 ─┐
@@ -68,8 +69,14 @@ fn cluster(fabric: &Fabric, hosts: &[Host]) -> Result<Cluster> {
         host.attach(&mut container)?;
         let name = format!("pods-{}", host.name());
         let mut server = Command::new(&weft);
-        server.args(["connectivity-test", "serve", "8080"]).env("POD", &name);
-        servers.push(Process::start(container.netns(), server, &dir.join(format!("{name}.log")))?);
+        server
+            .args(["connectivity-test", "serve", "8080"])
+            .env("POD", &name);
+        servers.push(Process::start(
+            container.netns(),
+            server,
+            &dir.join(format!("{name}.log")),
+        )?);
         place(&name, &container.netns().path())?;
         pods.push(ready(&name, host.name(), &container.address().to_string()));
         let router = format!("weft-{}", host.name());
@@ -91,7 +98,11 @@ fn cluster(fabric: &Fabric, hosts: &[Host]) -> Result<Cluster> {
     let script = dir.join("kubectl");
     std::fs::write(&script, KUBECTL)?;
     std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))?;
-    Ok(Cluster { dir, containers, _servers: servers })
+    Ok(Cluster {
+        dir,
+        containers,
+        _servers: servers,
+    })
 }
 
 impl Cluster {
@@ -114,21 +125,28 @@ impl Cluster {
     /// Runs the test, and returns its exit code and the checks by name.
     fn test(&self) -> Result<(i32, impl Fn(&str) -> Value + use<>)> {
         // Only two of the five pods exist, so the wait for the others times out.
-        let outcome = weft_tests::command::run(&mut self.command("0")?, "", Duration::from_secs(90))?;
-        let report: Value = serde_json::from_str(&outcome.stdout).with_context(|| format!("{outcome:?}"))?;
+        let outcome =
+            weft_tests::command::run(&mut self.command("0")?, "", Duration::from_secs(90))?;
+        let report: Value =
+            serde_json::from_str(&outcome.stdout).with_context(|| format!("{outcome:?}"))?;
         if outcome.code == 1 {
             crate::golden::json::check("connectivity-test", &report)?;
         }
         let check = move |name: &str| {
             let mut checks = report["checks"].as_array().into_iter().flatten();
-            checks.find(|check| check["name"] == name).cloned().unwrap_or_default()
+            checks
+                .find(|check| check["name"] == name)
+                .cloned()
+                .unwrap_or_default()
         };
         Ok((outcome.code, check))
     }
 
     fn deleted(&self) -> Result<bool> {
         let calls = std::fs::read_to_string(self.dir.join("calls"))?;
-        Ok(calls.lines().any(|call| call.starts_with("delete namespace weft-test-")))
+        Ok(calls
+            .lines()
+            .any(|call| call.starts_with("delete namespace weft-test-")))
     }
 }
 
@@ -154,15 +172,25 @@ fn a_fault_between_pods_fails_the_checks_that_it_concerns_and_says_what_came_bac
             "tcp-many",
             "multicast",
         ] {
-            ensure!(check(name)["verdict"] == "passed", "{name}: {:#}", check(name));
+            ensure!(
+                check(name)["verdict"] == "passed",
+                "{name}: {:#}",
+                check(name)
+            );
         }
-        ensure!(check("encryption-wire")["verdict"] == "skipped", "{:#}", check("encryption-wire"));
+        ensure!(
+            check("encryption-wire")["verdict"] == "skipped",
+            "{:#}",
+            check("encryption-wire")
+        );
         ensure!(cluster.deleted()?, "the namespace is still there");
 
         // Datagrams to the second pod are dropped, and so are large packets to the first.
         let rules = [
-            "table inet test { chain input { type filter hook input priority 0; udp dport 8080 drop; }; }",
-            "table inet test { chain input { type filter hook input priority 0; ip length > 1300 drop; }; }",
+            "table inet test { chain input { type filter hook input priority 0; udp dport 8080 \
+             drop; }; }",
+            "table inet test { chain input { type filter hook input priority 0; ip length > 1300 \
+             drop; }; }",
         ];
         for (container, rules) in cluster.containers.iter().rev().zip(rules) {
             let mut nft = Command::new("nft");
@@ -175,12 +203,27 @@ fn a_fault_between_pods_fails_the_checks_that_it_concerns_and_says_what_came_bac
         ensure!(code == 1, "exit code {code}");
         let udp = check("pod-other-node-udp");
         let target = format!("host1 → host2 ({}:8080)", cluster.containers[1].address());
-        ensure!(udp["failures"].as_array().is_some_and(|all| all.len() == 1), "{udp:#}");
+        ensure!(
+            udp["failures"].as_array().is_some_and(|all| all.len() == 1),
+            "{udp:#}"
+        );
         ensure!(udp["failures"][0]["tried"] == target.as_str(), "{udp:#}");
-        ensure!(udp["failures"][0]["found"].to_string().contains("no answer after"), "{udp:#}");
+        ensure!(
+            udp["failures"][0]["found"]
+                .to_string()
+                .contains("no answer after"),
+            "{udp:#}"
+        );
         let size = check("size-pods")["failures"].to_string();
-        ensure!(size.contains("are lost; the largest that arrived had 1"), "{size}");
-        ensure!(check("pod-other-node-tcp")["verdict"] == "passed", "{:#}", check("pod-other-node-tcp"));
+        ensure!(
+            size.contains("are lost; the largest that arrived had 1"),
+            "{size}"
+        );
+        ensure!(
+            check("pod-other-node-tcp")["verdict"] == "passed",
+            "{:#}",
+            check("pod-other-node-tcp")
+        );
         Ok(())
     })
 }
@@ -191,8 +234,11 @@ fn an_interrupted_test_removes_what_it_has_created() -> Result<()> {
         let mut hosts = fabric.hosts(1)?;
         host::mesh(&mut hosts, &[])?;
         let cluster = cluster(fabric, &hosts)?;
-        let mut running =
-            Process::start(hosts[0].netns(), cluster.command("60s")?, &cluster.dir.join("log"))?;
+        let mut running = Process::start(
+            hosts[0].netns(),
+            cluster.command("60s")?,
+            &cluster.dir.join("log"),
+        )?;
         let calls = cluster.dir.join("calls");
         deadline::until_true("the test pods are created", Duration::from_secs(20), || {
             Ok(std::fs::read_to_string(&calls).is_ok_and(|calls| calls.contains("create")))

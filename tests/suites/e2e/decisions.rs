@@ -46,10 +46,17 @@ fn each_decision_is_logged_once_with_its_fields() -> Result<()> {
                 ["VIP owner changed address=10.99.1.51", &name],
                 ["subnet routed through a host subnet=10.99.1.0/24", &name],
             ] {
-                ensure!(logged(host, &words)? == 1, "{words:?} is repeated:\n{}", host.log()?);
+                ensure!(
+                    logged(host, &words)? == 1,
+                    "{words:?} is repeated:\n{}",
+                    host.log()?
+                );
             }
         }
-        ensure!(!host.log()?.contains("lease verdict"), "no address was contested");
+        ensure!(
+            !host.log()?.contains("lease verdict"),
+            "no address was contested"
+        );
 
         other.kill()?;
         host.wait_reaches(&[], SOON)?;
@@ -59,6 +66,12 @@ fn each_decision_is_logged_once_with_its_fields() -> Result<()> {
         let mut younger = fabric.container("younger")?;
         host.attach_with(&mut younger, &["--address", &format!("{address}/12")])?;
         other.launch(&[&second])?;
-        logged(host, &[&format!("lease verdict address={address} winner={name} claims=2")]).map(drop)
+        logged(
+            host,
+            &[&format!(
+                "lease verdict address={address} winner={name} claims=2"
+            )],
+        )
+        .map(drop)
     })
 }

@@ -1,5 +1,5 @@
-//! Peer discovery: with it, two routers connect through a common peer; without it, they dial only their targets. Frames
-//! take the direct path in both cases.
+//! Peer discovery: with it, two routers connect through a common peer; without it, they dial only
+//! their targets. Frames take the direct path in both cases.
 //!
 //! ```text
 //!   a ──▶ b ◀── c        b is the only target of a and c; all three could reach each other
@@ -35,16 +35,24 @@ fn stage(fabric: &Fabric, arguments: &[&str]) -> Result<Stage> {
     let mut cc = fabric.container("cc")?;
     a.attach(&mut ca)?;
     c.attach(&mut cc)?;
-    Ok(Stage { a, b, _c: c, ca, cc })
+    Ok(Stage {
+        a,
+        b,
+        _c: c,
+        ca,
+        cc,
+    })
 }
 
 #[test]
 fn with_discovery_routers_connect_and_outlive_their_common_peer() -> Result<()> {
     scenario(|fabric| {
         let mut stage = stage(fabric, &["--no-fastpath"])?;
-        stage.a.wait_status("a is linked with c", Duration::from_secs(10), |status| {
-            host::connection(status, "c").is_some()
-        })?;
+        stage
+            .a
+            .wait_status("a is linked with c", Duration::from_secs(10), |status| {
+                host::connection(status, "c").is_some()
+            })?;
         wait_reaches(stage.ca.netns(), stage.cc.address(), Duration::from_secs(5))?;
         stage.b.kill()?;
         stage.a.wait_reaches(&["c"], Duration::from_secs(5))?;
@@ -67,7 +75,10 @@ fn without_discovery_routers_make_no_session_but_frames_go_directly() -> Result<
         stage.b.kill()?;
         // No peer relays gossip any more. The routers notice that after three unanswered probes.
         stage.a.wait_reaches(&[], Duration::from_secs(25))?;
-        ensure!(reaches(stage.ca.netns(), stage.cc.address())?, "frames do not take the direct path");
+        ensure!(
+            reaches(stage.ca.netns(), stage.cc.address())?,
+            "frames do not take the direct path"
+        );
         Ok(())
     })
 }

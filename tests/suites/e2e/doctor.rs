@@ -33,8 +33,16 @@ fn expect(host: &Host, wanted: [&str; 5]) -> Result<()> {
         let verdict = check.map(|check| if check.skipped { "skipped" } else { "ok" });
         problem.map(|problem| problem.severity.as_str()).or(verdict)
     });
-    ensure!(found == wanted.map(Some), "{found:?}, not {wanted:?}: {}", outcome.stdout);
-    ensure!(outcome.code == i32::from(wanted.contains(&"error")), "{}", outcome.stdout);
+    ensure!(
+        found == wanted.map(Some),
+        "{found:?}, not {wanted:?}: {}",
+        outcome.stdout
+    );
+    ensure!(
+        outcome.code == i32::from(wanted.contains(&"error")),
+        "{}",
+        outcome.stdout
+    );
     Ok(())
 }
 
@@ -42,7 +50,9 @@ fn with_cluster(body: impl Fn(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         let gateway = fabric.host("gateway")?;
-        hosts[0].netns().ip(&format!("route add default via {}", gateway.address()))?;
+        hosts[0]
+            .netns()
+            .ip(&format!("route add default via {}", gateway.address()))?;
         host::mesh(&mut hosts, &[])?;
         hosts[0].expect(&["expose"])?;
         let containers = host::attach_each(fabric, &hosts)?;
@@ -55,7 +65,8 @@ fn with_cluster(body: impl Fn(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
 /// Drops packets with a rule that only a probe can detect, not an inspection of the ruleset.
 fn drop_at(host: &Host, hook: &str, condition: &str) -> Result<()> {
     let chain = format!("type filter hook {hook} priority 0; {condition} meta length > 0 drop;");
-    let rules = format!("add table ip t\ndelete table ip t\ntable ip t {{\n chain c {{ {chain} }}\n}}\n");
+    let rules =
+        format!("add table ip t\ndelete table ip t\ntable ip t {{\n chain c {{ {chain} }}\n}}\n");
     kernel::nft(host.netns(), &rules).map(drop)
 }
 
@@ -65,10 +76,26 @@ fn each_broken_path_is_found_and_no_other() -> Result<()> {
         expect(&hosts[0], ["ok"; 5])?;
         expect(&hosts[1], ["skipped", "ok", "ok", "skipped", "ok"])?;
         for (hook, condition, wanted) in [
-            ("input", "iifname weft", ["error", "ok", "ok", "ok", "error"]),
-            ("forward", "ip protocol tcp", ["ok", "error", "error", "ok", "ok"]),
-            ("forward", "ip protocol icmp", ["ok", "ok", "warning", "error", "ok"]),
-            ("postrouting", "oifname eth0 ip protocol icmp", ["ok", "ok", "ok", "skipped", "ok"]),
+            (
+                "input",
+                "iifname weft",
+                ["error", "ok", "ok", "ok", "error"],
+            ),
+            (
+                "forward",
+                "ip protocol tcp",
+                ["ok", "error", "error", "ok", "ok"],
+            ),
+            (
+                "forward",
+                "ip protocol icmp",
+                ["ok", "ok", "warning", "error", "ok"],
+            ),
+            (
+                "postrouting",
+                "oifname eth0 ip protocol icmp",
+                ["ok", "ok", "ok", "skipped", "ok"],
+            ),
         ] {
             drop_at(&hosts[0], hook, condition)?;
             expect(&hosts[0], wanted)?;
@@ -83,11 +110,16 @@ fn each_broken_path_is_found_and_no_other() -> Result<()> {
 fn what_a_policy_forbids_is_neither_ok_nor_an_error() -> Result<()> {
     with_cluster(|fabric, hosts| {
         let file = fabric.home().join("policy.yaml");
-        let policy = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: closed}\n\
-                      spec: {podSelector: {}, policyTypes: [Ingress, Egress]}\n";
+        let policy = "apiVersion: networking.k8s.io/v1\n\
+             kind: NetworkPolicy\n\
+             metadata: {name: closed}\n\
+             spec: {podSelector: {}, policyTypes: [Ingress, Egress]}\n";
         std::fs::write(&file, policy)?;
         hosts[0].expect(&["policy", "apply", &file.to_string_lossy()])?;
-        expect(&hosts[0], ["skipped", "skipped", "skipped", "skipped", "ok"])
+        expect(
+            &hosts[0],
+            ["skipped", "skipped", "skipped", "skipped", "ok"],
+        )
     })
 }
 
@@ -97,14 +129,20 @@ fn a_doctor_that_is_killed_leaves_nothing() -> Result<()> {
         let host = &hosts[0];
         let look = || -> Result<_> {
             let status = host.status()?;
-            Ok((kernel::links(host.netns())?, status["attachments"].clone(), status["ipam"]["used"].clone()))
+            Ok((
+                kernel::links(host.netns())?,
+                status["attachments"].clone(),
+                status["ipam"]["used"].clone(),
+            ))
         };
         let before = look()?;
         drop_at(host, "forward", "")?;
         let mut doctor = Command::new(host::binary()?);
         doctor.arg("doctor").env("WEFT_SOCKET", host.socket());
         let mut doctor = Process::start(host.netns(), doctor, &fabric.home().join("doctor.log"))?;
-        host.wait_status("has the doctor's containers", SOON, |status| !status["attachments"][2].is_null())?;
+        host.wait_status("has the doctor's containers", SOON, |status| {
+            !status["attachments"][2].is_null()
+        })?;
         doctor.kill();
         deadline::until_true("all is as before", SOON, || Ok(look()? == before)).map(drop)
     })
@@ -117,7 +155,10 @@ fn doctor_does_not_bootstrap_the_ring() -> Result<()> {
         hosts[0].launch(&[])?;
         hosts[0].wait_ready()?;
         let said = hosts[0].expect(&["doctor"])?;
-        ensure!(said.contains("skipped  packets") && !said.contains(" names "), "{said}");
+        ensure!(
+            said.contains("skipped  packets") && !said.contains(" names "),
+            "{said}"
+        );
         ensure!(hosts[0].status()?["ipam"]["owners"][0].is_null());
         Ok(())
     })

@@ -1,4 +1,5 @@
-//! What Weft drops appears with its reason and container in the status, the events, the metrics and the problems.
+//! What Weft drops appears with its reason and container in the status, the events, the metrics and
+//! the problems.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -17,7 +18,9 @@ use crate::inspection::{prints, start};
 const SOON: Duration = Duration::from_secs(10);
 
 fn send(from: &Container, to: &str, count: usize) -> Result<()> {
-    let socket = from.netns().run(|| Ok(UdpSocket::bind((from.address(), 0))?))?;
+    let socket = from
+        .netns()
+        .run(|| Ok(UdpSocket::bind((from.address(), 0))?))?;
     let to: SocketAddr = to.parse()?;
     socket.set_broadcast(true)?;
     (0..count).try_for_each(|_| Ok(socket.send_to(b"x", to).map(drop)?))
@@ -39,19 +42,45 @@ fn listed(host: &Host, container: &Container, reason: &str) -> Result<u64> {
 fn each_limit_and_rule_names_its_container_and_the_setting_that_lifts_it() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(1)?;
-        mesh(&mut hosts, &["--multicast-limit=5", "--broadcast-limit=5", "--dns-limit=1"])?;
-        let (host, mut culprit, mut other) =
-            (&hosts[0], fabric.container("culprit")?, fabric.container("other")?);
+        mesh(
+            &mut hosts,
+            &[
+                "--multicast-limit=5",
+                "--broadcast-limit=5",
+                "--dns-limit=1",
+            ],
+        )?;
+        let (host, mut culprit, mut other) = (
+            &hosts[0],
+            fabric.container("culprit")?,
+            fabric.container("other")?,
+        );
         let gateway = weft_tests::host::first_address(&host.expect(&["expose"])?)?;
         host.attach(&mut culprit)?;
         host.attach(&mut other)?;
         let events = start(fabric, host, &["events"])?;
         prints(&events, &["is attached with"])?;
         let cases = [
-            ("239.1.1.1:9".to_owned(), "multicast-limit", "--multicast-limit"),
-            ("255.255.255.255:9".to_owned(), "broadcast-limit", "--broadcast-limit"),
-            (format!("{}:9", weft_api::DNS_ADDRESS), "dns-limit", "--dns-limit"),
-            (format!("{}:68", other.address()), "rogue-dhcp", "--no-spoof-check"),
+            (
+                "239.1.1.1:9".to_owned(),
+                "multicast-limit",
+                "--multicast-limit",
+            ),
+            (
+                "255.255.255.255:9".to_owned(),
+                "broadcast-limit",
+                "--broadcast-limit",
+            ),
+            (
+                format!("{}:9", weft_api::DNS_ADDRESS),
+                "dns-limit",
+                "--dns-limit",
+            ),
+            (
+                format!("{}:68", other.address()),
+                "rogue-dhcp",
+                "--no-spoof-check",
+            ),
             (format!("{gateway}:6783"), "mesh-port", "--vxlan-port"),
         ];
         for (to, reason, _) in &cases {
@@ -65,20 +94,28 @@ fn each_limit_and_rule_names_its_container_and_the_setting_that_lifts_it() -> Re
         wait_problem(host, Code::FramesForbidden)?;
         let problems = problems::in_status(host)?;
         let status = host.expect(&["status"])?;
-        let (metrics, name) = (Counters::of(host)?, culprit.netns().path().display().to_string());
+        let (metrics, name) = (
+            Counters::of(host)?,
+            culprit.netns().path().display().to_string(),
+        );
         for (_, reason, setting) in cases {
-            let lifts = |one: &problems::Problem| one.subject == name && one.remedy.text.contains(setting);
+            let lifts =
+                |one: &problems::Problem| one.subject == name && one.remedy.text.contains(setting);
             ensure!(problems.iter().any(lifts), "{problems:#?}");
             ensure!(status.contains(&format!("{name}: {reason}")), "{status}");
-            let series =
-                format!("weft_container_dropped_frames_total{{container=\"{name}\",reason=\"{reason}\"");
+            let series = format!(
+                "weft_container_dropped_frames_total{{container=\"{name}\",reason=\"{reason}\""
+            );
             ensure!(metrics.sum(&series) > 0.0, "{series}");
         }
         prints(&events, &["multicast-limit", &format!("frames of {name}")])?;
 
         host.expect(&["detach", culprit.netns().name()])?;
         host.attach(&mut culprit)?;
-        ensure!(listed(host, &culprit, "multicast-limit")? == 0, "a new container inherits no drops");
+        ensure!(
+            listed(host, &culprit, "multicast-limit")? == 0,
+            "a new container inherits no drops"
+        );
         Ok(())
     })
 }
@@ -89,17 +126,29 @@ fn a_full_set_of_counters_lets_no_frame_through() -> Result<()> {
         let mut hosts = fabric.hosts(1)?;
         mesh(&mut hosts, &[])?;
         let (host, culprit) = (&hosts[0], attach_each(fabric, &hosts)?.remove(0));
-        let elements: Vec<String> = (0..1024).map(|mark| format!("x . {mark} timeout 1h")).collect();
+        let elements: Vec<String> = (0..1024)
+            .map(|mark| format!("x . {mark} timeout 1h"))
+            .collect();
         kernel::nft(
             host.netns(),
-            &format!("add element bridge weft-weft dropped-ports {{ {} }}\n", elements.join(",")),
+            &format!(
+                "add element bridge weft-weft dropped-ports {{ {} }}\n",
+                elements.join(",")
+            ),
         )?;
         let forged = frames::frame(frames::BROADCAST, [2, 0x99, 0, 0, 0, 1], b"forged");
         frames::send_frame(culprit.netns(), "eth0", &forged)?;
-        host.wait_status("the drop is counted", SOON, |status| status["drops"]["spoofed-mac"] == 1)?;
-        ensure!(listed(host, &culprit, "spoofed-mac")? == 0, "the set is not full");
+        host.wait_status("the drop is counted", SOON, |status| {
+            status["drops"]["spoofed-mac"] == 1
+        })?;
         ensure!(
-            !kernel::forwarding(host.netns())?.concat().contains("02:99:00:00:00:01"),
+            listed(host, &culprit, "spoofed-mac")? == 0,
+            "the set is not full"
+        );
+        ensure!(
+            !kernel::forwarding(host.netns())?
+                .concat()
+                .contains("02:99:00:00:00:01"),
             "the bridge saw it"
         );
         Ok(())
@@ -110,7 +159,9 @@ fn a_full_set_of_counters_lets_no_frame_through() -> Result<()> {
 fn the_limit_between_sites_names_its_container_and_its_setting() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        hosts
+            .iter_mut()
+            .for_each(|host| host.set_secret("a secret of some length"));
         let east = format!("quic://{}", hosts[0].address());
         hosts[0].launch(&["--site=east", "--gateway", "--uplink-rate=100kbit"])?;
         hosts[1].launch(&["--site=west", "--gateway", &east])?;
@@ -118,7 +169,11 @@ fn the_limit_between_sites_names_its_container_and_its_setting() -> Result<()> {
         let containers = attach_each(fabric, &hosts)?;
         wait_reaches(containers[0].netns(), containers[1].address(), SOON)?;
         deadline::until_true("it is counted", SOON, || {
-            send(&containers[0], &format!("{}:9", containers[1].address()), 2000)?;
+            send(
+                &containers[0],
+                &format!("{}:9", containers[1].address()),
+                2000,
+            )?;
             Ok(listed(&hosts[0], &containers[0], "site-limit")? > 0)
         })?;
         let problem = wait_problem(&hosts[0], Code::LimitExceeded)?;
@@ -154,7 +209,12 @@ fn what_a_policy_drops_is_only_in_the_metrics() -> Result<()> {
         }
         ensure!(status["drops"] == serde_json::json!({}), "{status:#}");
         let problems = problems::in_doctor(host)?;
-        ensure!(problems.iter().all(|problem| problem.code != Code::FramesForbidden), "{problems:#?}");
+        ensure!(
+            problems
+                .iter()
+                .all(|problem| problem.code != Code::FramesForbidden),
+            "{problems:#?}"
+        );
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! Duplicate addresses: the older lease keeps the address, the younger gives way, and both hosts report it.
+//! Duplicate addresses: the older lease keeps the address, the younger gives way, and both hosts
+//! report it.
 
 use std::time::Duration;
 
@@ -13,22 +14,35 @@ const FLAGS: [&str; 2] = ["--range", "10.32.0.0/24"];
 const LIMIT: Duration = Duration::from_secs(30);
 
 fn has_carrier(container: &Container) -> Result<bool> {
-    Ok(container.netns().ip("-o link show dev eth0")?.contains("LOWER_UP"))
+    Ok(container
+        .netns()
+        .ip("-o link show dev eth0")?
+        .contains("LOWER_UP"))
 }
 
 fn wait_duplicate(host: &Host, [winner, settlement]: [&str; 2], ended: bool) -> Result<Value> {
-    host.wait_status(&format!("a duplicate that {winner} has won; ended: {ended}"), LIMIT, |status| {
-        let duplicate = &status["ipam"]["duplicates"][0];
-        duplicate["winner"] == winner && duplicate["settlement"] == settlement && duplicate["ended"] == ended
-    })
+    host.wait_status(
+        &format!("a duplicate that {winner} has won; ended: {ended}"),
+        LIMIT,
+        |status| {
+            let duplicate = &status["ipam"]["duplicates"][0];
+            duplicate["winner"] == winner
+                && duplicate["settlement"] == settlement
+                && duplicate["ended"] == ended
+        },
+    )
 }
 
 /// Stops the router of `victim`, whose containers keep running, and has `remover` remove it.
 fn remove(victim: &mut Host, remover: &Host) -> Result<()> {
-    remover.wait_status("the owners are known", LIMIT, |status| status["ipam"]["owners"][0].is_object())?;
+    remover.wait_status("the owners are known", LIMIT, |status| {
+        status["ipam"]["owners"][0].is_object()
+    })?;
     victim.kill()?;
     remover.wait_reaches(&[], LIMIT)?;
-    remover.expect(&["peer", "remove", "--force", victim.name()]).map(drop)
+    remover
+        .expect(&["peer", "remove", "--force", victim.name()])
+        .map(drop)
 }
 
 fn relaunch(host: &mut Host, peer: &Host) -> Result<()> {
@@ -41,7 +55,9 @@ fn the_older_container_wins_without_its_state_and_the_younger_returns_when_it_en
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &FLAGS)?;
-        let [first, second] = &mut hosts[..] else { unreachable!() };
+        let [first, second] = &mut hosts[..] else {
+            unreachable!()
+        };
         let (mut older, mut younger) = (fabric.container("older")?, fabric.container("younger")?);
         let mut client = fabric.container("client")?;
         let address = first.attach(&mut older)?;
@@ -56,7 +72,9 @@ fn the_older_container_wins_without_its_state_and_the_younger_returns_when_it_en
             wait_duplicate(host, ["host1", "disconnected"], false)?;
             ensure!(wait_problem(host, Code::DuplicateAddress)?.subject == address.to_string());
         }
-        deadline::until_true("the younger is disconnected", LIMIT, || Ok(!has_carrier(&younger)?))?;
+        deadline::until_true("the younger is disconnected", LIMIT, || {
+            Ok(!has_carrier(&younger)?)
+        })?;
         wait_reaches(client.netns(), address, LIMIT)?;
         ensure!(has_carrier(&older)?);
 
@@ -72,12 +90,15 @@ fn the_remedy_gives_the_younger_container_another_address_and_changes_nothing_el
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &FLAGS)?;
-        let [first, second] = &mut hosts[..] else { unreachable!() };
+        let [first, second] = &mut hosts[..] else {
+            unreachable!()
+        };
         let mut older = fabric.container("older")?;
         let mut younger = fabric.container("younger")?;
         let address = first.attach(&mut older)?;
         remove(first, second)?;
-        let options = "--id web --ifname net0 --name web --name www --namespace shop --label tier=front --no-default-route";
+        let options = "--id web --ifname net0 --name web --name www --namespace shop --label \
+                       tier=front --no-default-route";
         let options = format!("{options} --address {address}/24");
         second.attach_with(&mut younger, &Vec::from_iter(options.split(' ')))?;
         let before = second.status()?["attachments"][0].take();
@@ -104,7 +125,10 @@ fn a_mac_address_on_two_hosts_is_reported() -> Result<()> {
         for (host, pod) in hosts.iter().zip(&pods) {
             let namespace = Namespace::open(pod.netns().name())?;
             let add = CniAdd {
-                name: CniName { container: "pod".to_owned(), ifname: "eth0".to_owned() },
+                name: CniName {
+                    container: "pod".to_owned(),
+                    ifname: "eth0".to_owned(),
+                },
                 network: "weft".to_owned(),
                 netns: namespace.path().display().to_string(),
                 bridge: None,
@@ -122,10 +146,14 @@ fn a_mac_address_on_two_hosts_is_reported() -> Result<()> {
                 pod_uid: None,
                 names: Vec::new(),
             };
-            Client::new(host.socket())
-                .call_with(&Request::CniAdd(Box::new(add)), &namespace.into_descriptors()?)?;
+            Client::new(host.socket()).call_with(
+                &Request::CniAdd(Box::new(add)),
+                &namespace.into_descriptors()?,
+            )?;
         }
-        hosts.iter().try_for_each(|host| wait_problem(host, Code::DuplicateMac).map(drop))
+        hosts
+            .iter()
+            .try_for_each(|host| wait_problem(host, Code::DuplicateMac).map(drop))
     })
 }
 
@@ -134,7 +162,9 @@ fn a_younger_bridge_address_is_replaced_and_containers_get_the_new_gateway() -> 
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &FLAGS)?;
-        let [first, second] = &mut hosts[..] else { unreachable!() };
+        let [first, second] = &mut hosts[..] else {
+            unreachable!()
+        };
         let (mut older, mut client) = (fabric.container("older")?, fabric.container("client")?);
         let address = first.attach(&mut older)?;
         remove(first, second)?;
@@ -145,18 +175,30 @@ fn a_younger_bridge_address_is_replaced_and_containers_get_the_new_gateway() -> 
         second.attach(&mut client)?;
         wait_reaches(client.netns(), address, LIMIT)?;
         // Without an announcement, the client would keep the MAC address of the bridge for an hour.
-        client.netns().ip("ntable change name arp_cache dev eth0 base_reachable 7200000")?;
+        client
+            .netns()
+            .ip("ntable change name arp_cache dev eth0 base_reachable 7200000")?;
 
         relaunch(first, second)?;
         let status = second.wait_status("another bridge address", LIMIT, |status| {
-            status["exposed"][0].as_str().is_some_and(|exposed| exposed != contested)
+            status["exposed"][0]
+                .as_str()
+                .is_some_and(|exposed| exposed != contested)
         })?;
-        let gateway = status["exposed"][0].as_str().unwrap_or_default().replace("/24", " ");
+        let gateway = status["exposed"][0]
+            .as_str()
+            .unwrap_or_default()
+            .replace("/24", " ");
         deadline::until_true("the container has the new gateway", LIMIT, || {
             Ok(client.netns().ip("route show default")?.contains(&gateway))
         })?;
         wait_reaches(client.netns(), address, LIMIT)?;
-        ensure!(!second.netns().ip("addr show dev weft")?.contains(&contested));
+        ensure!(
+            !second
+                .netns()
+                .ip("addr show dev weft")?
+                .contains(&contested)
+        );
         [first, second]
             .iter()
             .try_for_each(|host| wait_duplicate(host, ["host1", "replaced"], true).map(drop))
@@ -164,16 +206,22 @@ fn a_younger_bridge_address_is_replaced_and_containers_get_the_new_gateway() -> 
 }
 
 #[test]
-fn a_router_without_its_state_file_recovers_its_bridge_address_and_its_external_leases() -> Result<()> {
+fn a_router_without_its_state_file_recovers_its_bridge_address_and_its_external_leases()
+-> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &FLAGS)?;
-        let [first, second] = &mut hosts[..] else { unreachable!() };
+        let [first, second] = &mut hosts[..] else {
+            unreachable!()
+        };
         let leased = first.allocated("external")?;
         let exposed = first.expect(&["expose"])?;
         let bridge_address = exposed.split('/').next().unwrap_or_default();
         deadline::until_true("the peer has the record with both leases", LIMIT, || {
-            Ok(second.netns().ip("neigh show dev weft")?.contains(&format!("{bridge_address} ")))
+            Ok(second
+                .netns()
+                .ip("neigh show dev weft")?
+                .contains(&format!("{bridge_address} ")))
         })?;
         first.kill()?;
         for file in std::fs::read_dir(first.state_dir())? {

@@ -1,5 +1,5 @@
-//! Endpoint location in a mesh of fastpath, sleeve and relays: a flooded frame arrives everywhere exactly once, and
-//! both moved containers and addresses that no router allocated are reachable.
+//! Endpoint location in a mesh of fastpath, sleeve and relays: a flooded frame arrives everywhere
+//! exactly once, and both moved containers and addresses that no router allocated are reachable.
 //!
 //! ```text
 //!        ca, da
@@ -62,10 +62,17 @@ fn mesh(fabric: &Fabric, third: Third) -> Result<Mesh> {
     a.wait_reaches(&["b", "c"], DATAPATH_LIMIT)?;
     b.wait_reaches(&["a", "c"], DATAPATH_LIMIT)?;
     c.wait_reaches(&["a", "b"], DATAPATH_LIMIT)?;
-    let datapath = if let Third::Fast = third { "fastpath" } else { "sleeve" };
-    for (host, peer, datapath) in
-        [(&a, &b, "fastpath"), (&b, &a, "fastpath"), (&a, &c, datapath), (&c, &a, datapath)]
-    {
+    let datapath = if let Third::Fast = third {
+        "fastpath"
+    } else {
+        "sleeve"
+    };
+    for (host, peer, datapath) in [
+        (&a, &b, "fastpath"),
+        (&b, &a, "fastpath"),
+        (&a, &c, datapath),
+        (&c, &a, datapath),
+    ] {
         host.wait_datapath(peer, datapath, DATAPATH_LIMIT)?;
     }
     let mut containers = Vec::new();
@@ -75,12 +82,20 @@ fn mesh(fabric: &Fabric, third: Third) -> Result<Mesh> {
         containers.push(container);
     }
     for from in &containers {
-        for to in containers.iter().filter(|to| to.address() != from.address()) {
+        for to in containers
+            .iter()
+            .filter(|to| to.address() != from.address())
+        {
             wait_reaches(from.netns(), to.address(), Duration::from_secs(5))
                 .with_context(|| format!("{} → {}", from.name(), to.name()))?;
         }
     }
-    Ok(Mesh { a, b, c, containers })
+    Ok(Mesh {
+        a,
+        b,
+        c,
+        containers,
+    })
 }
 
 /// Broadcast, multicast and unknown unicast.
@@ -98,8 +113,9 @@ fn floods_once(third: Third) -> Result<()> {
             .iter()
             .map(|container| Sniffer::start(container.netns(), b""))
             .collect::<Result<_>>()?;
-        let payload =
-            |kind: &str, round: usize, from: &Container| format!("{kind} {round} of {}", from.name());
+        let payload = |kind: &str, round: usize, from: &Container| {
+            format!("{kind} {round} of {}", from.name())
+        };
         for round in 0..5 {
             for from in &mesh.containers {
                 let own = frames::mac(&own_mac(from)?)?;
@@ -114,7 +130,11 @@ fn floods_once(third: Third) -> Result<()> {
         let mut wrong = BTreeMap::new();
         for (sniffer, at) in sniffers.into_iter().zip(&mesh.containers) {
             let seen = sniffer.finish()?;
-            for from in mesh.containers.iter().filter(|from| from.name() != at.name()) {
+            for from in mesh
+                .containers
+                .iter()
+                .filter(|from| from.name() != at.name())
+            {
                 for (kind, _) in KINDS {
                     for round in 0..5 {
                         let payload = payload(kind, round, from);
@@ -133,8 +153,13 @@ fn floods_once(third: Third) -> Result<()> {
 
 fn own_mac(container: &Container) -> Result<String> {
     let shown = container.netns().ip("-o link show dev eth0")?;
-    let mut words = shown.split_whitespace().skip_while(|word| *word != "link/ether");
-    words.nth(1).map(str::to_owned).with_context(|| format!("no address: {shown}"))
+    let mut words = shown
+        .split_whitespace()
+        .skip_while(|word| *word != "link/ether");
+    words
+        .nth(1)
+        .map(str::to_owned)
+        .with_context(|| format!("no address: {shown}"))
 }
 
 #[test]
@@ -148,17 +173,20 @@ fn a_flooded_frame_arrives_everywhere_once_where_a_peer_does_without_fastpath() 
 }
 
 #[test]
-fn a_flooded_frame_arrives_everywhere_once_where_the_relay_is_on_fastpath_with_both_ends() -> Result<()> {
+fn a_flooded_frame_arrives_everywhere_once_where_the_relay_is_on_fastpath_with_both_ends()
+-> Result<()> {
     floods_once(Third::Fast)
 }
 
 #[test]
-fn a_container_that_moves_between_datapaths_is_reached_within_a_second_from_everywhere() -> Result<()> {
+fn a_container_that_moves_between_datapaths_is_reached_within_a_second_from_everywhere()
+-> Result<()> {
     moves(Third::Blocked)
 }
 
 #[test]
-fn a_container_that_moves_beyond_a_relay_is_reached_within_a_second_from_everywhere() -> Result<()> {
+fn a_container_that_moves_beyond_a_relay_is_reached_within_a_second_from_everywhere() -> Result<()>
+{
     moves(Third::Fast)
 }
 
@@ -203,8 +231,8 @@ fn moves(third: Third) -> Result<()> {
     })
 }
 
-/// A virtual machine or nested container behind a container's port has its own MAC address, which only the bridge
-/// learns.
+/// A virtual machine or nested container behind a container's port has its own MAC address, which
+/// only the bridge learns.
 #[test]
 fn an_address_that_the_bridge_learns_behind_a_container_is_announced_to_every_host() -> Result<()> {
     const MAC: &str = "02:00:5e:10:00:07";
@@ -224,14 +252,31 @@ fn an_address_that_the_bridge_learns_behind_a_container_is_announced_to_every_ho
         ))?;
         inner.set_address(hosts[0].allocated("inner")?);
         inner.netns().ip("link set dev inner0 name eth0 up")?;
-        inner.netns().ip(&format!("addr add {}/12 dev eth0", inner.address()))?;
-        wait_reaches(inner.netns(), containers[1].address(), Duration::from_secs(5))?;
+        inner
+            .netns()
+            .ip(&format!("addr add {}/12 dev eth0", inner.address()))?;
+        wait_reaches(
+            inner.netns(),
+            containers[1].address(),
+            Duration::from_secs(5),
+        )?;
         let announced = || {
             let entries = kernel::forwarding(hosts[1].netns())?;
-            Ok(entries.iter().any(|entry| entry.starts_with(MAC) && entry.contains("dst 10.99.0.1")))
+            Ok(entries
+                .iter()
+                .any(|entry| entry.starts_with(MAC) && entry.contains("dst 10.99.0.1")))
         };
-        deadline::until_true("the other host knows where it is", Duration::from_secs(5), announced)?;
-        wait_reaches(containers[1].netns(), inner.address(), Duration::from_secs(5)).map(drop)
+        deadline::until_true(
+            "the other host knows where it is",
+            Duration::from_secs(5),
+            announced,
+        )?;
+        wait_reaches(
+            containers[1].netns(),
+            inner.address(),
+            Duration::from_secs(5),
+        )
+        .map(drop)
     })
 }
 

@@ -16,7 +16,8 @@ fn a_host_always_reaches_containers_and_accepts_them_only_while_exposed() -> Res
 }
 
 #[test]
-fn a_host_on_fastpath_always_reaches_containers_and_accepts_them_only_while_exposed() -> Result<()> {
+fn a_host_on_fastpath_always_reaches_containers_and_accepts_them_only_while_exposed() -> Result<()>
+{
     exposed_and_hidden(&[], "fastpath")
 }
 
@@ -34,8 +35,16 @@ fn exposed_and_hidden(arguments: &[&str], datapath: &str) -> Result<()> {
 
         let printed = hosts[0].expect(&["expose"])?;
         let address = host::first_address(&printed)?;
-        ensure!(hosts[0].expect(&["expose"])? == printed, "expose is not idempotent");
-        ensure!(hosts[0].netns().ip("-o addr show dev weft")?.contains(&format!("{address}/12")));
+        ensure!(
+            hosts[0].expect(&["expose"])? == printed,
+            "expose is not idempotent"
+        );
+        ensure!(
+            hosts[0]
+                .netns()
+                .ip("-o addr show dev weft")?
+                .contains(&format!("{address}/12"))
+        );
         wait_reaches(hosts[0].netns(), near.address(), Duration::from_secs(3))?;
         wait_reaches(hosts[0].netns(), far.address(), Duration::from_secs(3))?;
         wait_reaches(far.netns(), address, Duration::from_secs(3))?;
@@ -46,12 +55,18 @@ fn exposed_and_hidden(arguments: &[&str], datapath: &str) -> Result<()> {
         hosts[0].launch(&[arguments, &[&peer]].concat())?;
         hosts[0].wait_ready()?;
         let mut late = fabric.container("late")?;
-        ensure!(hosts[0].attach(&mut late)? != address, "the host's own address was given away");
+        ensure!(
+            hosts[0].attach(&mut late)? != address,
+            "the host's own address was given away"
+        );
         wait_reaches(hosts[0].netns(), near.address(), Duration::from_secs(5))?;
 
         hosts[0].expect(&["hide"])?;
         hosts[0].expect(&["hide"])?;
-        ensure!(!reaches(near.netns(), address)? && !reaches(far.netns(), address)?, "a hidden host answers");
+        ensure!(
+            !reaches(near.netns(), address)? && !reaches(far.netns(), address)?,
+            "a hidden host answers"
+        );
         wait_reaches(hosts[0].netns(), near.address(), Duration::from_secs(5)).map(drop)
     })
 }
@@ -66,7 +81,12 @@ fn a_host_can_be_exposed_at_an_address_of_its_choice() -> Result<()> {
         host.attach(&mut container)?;
         let printed = host.expect(&["expose", "10.40.0.7/12"])?;
         ensure!(printed.trim() == "10.40.0.7/12", "{printed}");
-        wait_reaches(container.netns(), Ipv4Addr::new(10, 40, 0, 7), Duration::from_secs(3)).map(drop)
+        wait_reaches(
+            container.netns(),
+            Ipv4Addr::new(10, 40, 0, 7),
+            Duration::from_secs(3),
+        )
+        .map(drop)
     })
 }
 
@@ -80,27 +100,43 @@ fn a_container_has_a_default_route_only_if_there_is_a_gateway() -> Result<()> {
         host.attach(&mut container)?;
         let routes = container.netns().ip("route show")?;
         ensure!(!routes.contains("default"), "it leads nowhere:\n{routes}");
-        ensure!(routes.contains("224.0.0.0/4") && routes.contains("255.255.255.255"), "{routes}");
+        ensure!(
+            routes.contains("224.0.0.0/4") && routes.contains("255.255.255.255"),
+            "{routes}"
+        );
         let gateway = host::first_address(&host.expect(&["expose"])?)?;
         let routes = container.netns().ip("route show")?;
-        ensure!(routes.contains(&format!("default via {gateway}")), "{routes}");
+        ensure!(
+            routes.contains(&format!("default via {gateway}")),
+            "{routes}"
+        );
         Ok(())
     })
 }
 
 #[test]
-fn old_and_new_containers_reach_external_hosts_and_a_hidden_gateway_is_not_reallocated() -> Result<()> {
+fn old_and_new_containers_reach_external_hosts_and_a_hidden_gateway_is_not_reallocated()
+-> Result<()> {
     scenario(|fabric| {
         let (mut host, outside) = (fabric.host("host1")?, fabric.host("outside")?);
         host.launch(&[])?;
         host.wait_ready()?;
-        let [mut early, mut routeless, mut late] =
-            [fabric.container("early")?, fabric.container("routeless")?, fabric.container("late")?];
-        host.attach_with(&mut early, &["--no-spoof-check", "--id", "mine", "--name", "web"])?;
+        let [mut early, mut routeless, mut late] = [
+            fabric.container("early")?,
+            fabric.container("routeless")?,
+            fabric.container("late")?,
+        ];
+        host.attach_with(
+            &mut early,
+            &["--no-spoof-check", "--id", "mine", "--name", "web"],
+        )?;
         host.attach_with(&mut routeless, &["--no-default-route"])?;
         let before = host.status()?["attachments"].clone();
         let gateway = host::first_address(&host.expect(&["expose"])?)?;
-        ensure!(host.status()?["attachments"] == before, "containers have lost their names or options");
+        ensure!(
+            host.status()?["attachments"] == before,
+            "containers have lost their names or options"
+        );
         wait_reaches(early.netns(), outside.address(), Duration::from_secs(5))?;
         ensure!(!routeless.netns().ip("route show")?.contains("default"));
 
@@ -109,7 +145,8 @@ fn old_and_new_containers_reach_external_hosts_and_a_hidden_gateway_is_not_reall
         host.launch(&[])?;
         host.wait_ready()?;
         ensure!(
-            host.attach_with(&mut late, &["--address", &format!("{gateway}/12")]).is_err(),
+            host.attach_with(&mut late, &["--address", &format!("{gateway}/12")])
+                .is_err(),
             "it has got the gateway"
         );
         ensure!(host.attach(&mut late)? != gateway);
@@ -140,7 +177,9 @@ fn a_container_answers_what_another_host_forwards_and_nothing_leaves_unencrypted
         let mut hosts = fabric.hosts(2)?;
         let client = fabric.host("client")?;
         host::cluster(&mut hosts, &[])?;
-        hosts.iter().try_for_each(|host| host.expect(&["expose"]).map(drop))?;
+        hosts
+            .iter()
+            .try_for_each(|host| host.expect(&["expose"]).map(drop))?;
         let mut web = fabric.container("web")?;
         let target = hosts[1].attach(&mut web)?;
         let _echo = Echo::start(web.netns())?;
@@ -150,7 +189,10 @@ fn a_container_answers_what_another_host_forwards_and_nothing_leaves_unencrypted
                 &format!("iptables -t nat -A {chain} -p udp --dport 7007 -j DNAT --to {target}"),
             )?;
         }
-        shell(hosts[1].netns(), "iptables -t mangle -A POSTROUTING -o eth0 -p udp --sport 7007")?;
+        shell(
+            hosts[1].netns(),
+            "iptables -t mangle -A POSTROUTING -o eth0 -p udp --sport 7007",
+        )?;
         for from in [&hosts[0], &client] {
             let wire = Sniffer::start(fabric.netns(), MARKER)?;
             deadline::until_true("an answer", Duration::from_secs(8), || {
@@ -163,7 +205,10 @@ fn a_container_answers_what_another_host_forwards_and_nothing_leaves_unencrypted
             );
         }
         let counted = shell(hosts[1].netns(), "iptables-save -c -t mangle")?;
-        ensure!(counted.contains("[0:0] -A POSTROUTING"), "answers have left host2 unencrypted: {counted}");
+        ensure!(
+            counted.contains("[0:0] -A POSTROUTING"),
+            "answers have left host2 unencrypted: {counted}"
+        );
         Ok(())
     })
 }

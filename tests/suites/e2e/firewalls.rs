@@ -1,4 +1,5 @@
-//! With another firewall on the host, either containers work, or `weft status` names the chain and a command to fix it.
+//! With another firewall on the host, either containers work, or `weft status` names the chain and
+//! a command to fix it.
 //!
 //! ```text
 //!      c1 ── host1 (with the firewall) ──┬── host2 ── c2
@@ -15,8 +16,9 @@ use weft_tests::{Container, Fabric, Host, System, deadline, host, scenario};
 
 const SOON: Duration = Duration::from_secs(20);
 /// The `nft` rules that allow traffic between routers.
-const ROUTERS: &str = "ct state established,related accept; iif lo accept; meta l4proto { icmp, icmpv6 } accept; \
-                       meta l4proto . th dport { tcp . 6783, udp . 6783, udp . 6784 } accept;";
+const ROUTERS: &str = "ct state established,related accept; iif lo accept; meta l4proto { icmp, \
+                       icmpv6 } accept; meta l4proto . th dport { tcp . 6783, udp . 6783, udp . \
+                       6784 } accept;";
 
 struct Site {
     system: System,
@@ -37,12 +39,19 @@ impl Site {
             "--no-new-privs",
             "--bounding-set=-all,+net_admin,+net_raw,+net_bind_service",
         ]);
-        hosts[0].netns().ip(&format!("route add default via {}", gateway.address()))?;
+        hosts[0]
+            .netns()
+            .ip(&format!("route add default via {}", gateway.address()))?;
         host::mesh(&mut hosts, &["--ipv6-prefix", "fd00:32::/96"])?;
         let system = System::boot(fabric, &hosts[0])?;
         system.run("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")?;
         let containers = host::attach_each(fabric, &hosts)?;
-        Ok(Self { system, hosts, containers, _gateway: gateway })
+        Ok(Self {
+            system,
+            hosts,
+            containers,
+            _gateway: gateway,
+        })
     }
 
     fn exposed(fabric: &Fabric) -> Result<Self> {
@@ -55,14 +64,19 @@ impl Site {
     /// What `weft status` says about firewalls.
     fn problems(&self) -> Result<Vec<Problem>> {
         let all = in_status(&self.hosts[0])?;
-        Ok(all.into_iter().filter(|problem| problem.code == Code::FirewallDrops).collect())
+        Ok(all
+            .into_iter()
+            .filter(|problem| problem.code == Code::FirewallDrops)
+            .collect())
     }
 
     /// Checks that the test packets of this check of `weft doctor` are lost.
     fn loses(&self, check: &str) -> Result<()> {
         let found = in_doctor(&self.hosts[0])?;
         ensure!(
-            found.iter().any(|one| one.code == Code::TestPacketsLost && one.subject == check),
+            found
+                .iter()
+                .any(|one| one.code == Code::TestPacketsLost && one.subject == check),
             "{found:#?}"
         );
         Ok(())
@@ -76,10 +90,8 @@ impl Site {
             let doctor = self.hosts[0].weft(&["doctor"])?;
             ensure!(
                 doctor.code == 0
-                    && doctor
-                        .stdout
-                        .lines()
-                        .any(|line| line.contains("can ping") && line.ends_with(" on host2, and TCP passes")),
+                    && doctor.stdout.lines().any(|line| line.contains("can ping")
+                        && line.ends_with(" on host2, and TCP passes")),
                 "{}",
                 doctor.stdout
             );
@@ -88,7 +100,8 @@ impl Site {
         deadline::until_true("everything works", SOON, works).map(drop)
     }
 
-    /// Waits for a problem with this chain whose commands begin with `start`, and runs them in the host's system.
+    /// Waits for a problem with this chain whose commands begin with `start`, and runs them in the
+    /// host's system.
     #[expect(clippy::print_stdout, reason = "the figures of docs/faults.md")]
     fn follow_advice(&self, chain: &str, start: &str) -> Result<()> {
         let is_it = |problem: &&Problem| {
@@ -98,13 +111,19 @@ impl Site {
         };
         let (problem, took) = deadline::until(chain, SOON, || {
             let problems = self.problems()?;
-            problems.iter().find(is_it).cloned().map(Some).with_context(|| format!("{problems:#?}"))
+            problems
+                .iter()
+                .find(is_it)
+                .cloned()
+                .map(Some)
+                .with_context(|| format!("{problems:#?}"))
         })?;
         println!("after {took:.1?}: {}: {}", problem.message, problem.remedy);
         for command in &problem.remedy.commands {
             self.system.run(&command.to_string())?;
         }
-        self.wait_works().with_context(|| format!("after {}", problem.remedy))
+        self.wait_works()
+            .with_context(|| format!("after {}", problem.remedy))
     }
 }
 
@@ -114,16 +133,46 @@ fn a_table_made_by_hand_is_named_and_the_command_helps() -> Result<()> {
         let site = Site::exposed(fabric)?;
         let closed = format!("policy drop; {ROUTERS}");
         for (family, hook, rules, chain) in [
-            ("inet", "forward", "ct state established accept; ct status dnat accept; reject;", "first"),
-            ("ip", "forward", "policy drop; tcp dport { 22, 80-90 } accept;", "first"),
-            ("ip", "forward", "iifname weft oifname != weft counter jump ending;", "ending"),
-            ("ip6", "forward", "iifname vmap { eth0 : accept, * : goto ending };", "ending"),
+            (
+                "inet",
+                "forward",
+                "ct state established accept; ct status dnat accept; reject;",
+                "first",
+            ),
+            (
+                "ip",
+                "forward",
+                "policy drop; tcp dport { 22, 80-90 } accept;",
+                "first",
+            ),
+            (
+                "ip",
+                "forward",
+                "iifname weft oifname != weft counter jump ending;",
+                "ending",
+            ),
+            (
+                "ip6",
+                "forward",
+                "iifname vmap { eth0 : accept, * : goto ending };",
+                "ending",
+            ),
             ("inet", "input", &closed, "first"),
             ("ip", "input", "udp dport 6784 drop;", "first"),
             ("inet", "output", &closed, "first"),
-            ("ip", "prerouting", "ip saddr { 10.32.0.0/11, 172.16.0.0/12 } jump ending;", "ending"),
+            (
+                "ip",
+                "prerouting",
+                "ip saddr { 10.32.0.0/11, 172.16.0.0/12 } jump ending;",
+                "ending",
+            ),
             ("bridge", "forward", "policy drop;", "first"),
-            ("bridge", "input", "ether type arp accept; goto ending;", "ending"),
+            (
+                "bridge",
+                "input",
+                "ether type arp accept; goto ending;",
+                "ending",
+            ),
         ] {
             site.system.run(&format!(
                 "nft 'table {family} mine {{ chain ending {{ tcp dport 22 return; drop; }}; \
@@ -131,7 +180,8 @@ fn a_table_made_by_hand_is_named_and_the_command_helps() -> Result<()> {
             ))?;
             site.follow_advice(&format!("chain {chain} in table {family} mine"), "nft")
                 .context(rules.to_owned())?;
-            site.system.run(&format!("nft delete table {family} mine"))?;
+            site.system
+                .run(&format!("nft delete table {family} mine"))?;
         }
         Ok(())
     })
@@ -140,19 +190,35 @@ fn a_table_made_by_hand_is_named_and_the_command_helps() -> Result<()> {
 fn iptables_is_named(program: &str) -> Result<()> {
     scenario(|fabric| {
         let site = Site::exposed(fabric)?;
-        let input = ":INPUT DROP [0:0]\n-A INPUT -m state --state ESTABLISHED -j ACCEPT\n-A INPUT -p tcp --dport 6783 -j ACCEPT\n\
-                     -A INPUT -p udp -m multiport --dports 123,6783:6784 -j ACCEPT\n-A INPUT -i lo -j ACCEPT";
-        let forward = ":LAST - [0:0]\n-A FORWARD -j LAST\n-A LAST -i eth+ -j RETURN\n-A LAST -j REJECT";
+        let input = ":INPUT DROP [0:0]\n\
+             -A INPUT -m state --state ESTABLISHED -j ACCEPT\n\
+             -A INPUT -p tcp --dport 6783 -j ACCEPT\n\
+             -A INPUT -p udp -m multiport --dports 123,6783:6784 -j ACCEPT\n\
+             -A INPUT -i lo -j ACCEPT";
+        let forward =
+            ":LAST - [0:0]\n-A FORWARD -j LAST\n-A LAST -i eth+ -j RETURN\n-A LAST -j REJECT";
         let program6 = program.replace("ip", "ip6");
         for (program, table, rules, chain) in [
             (program, "filter", input, "INPUT"),
             (program, "filter", forward, "LAST"),
-            (program, "mangle", "-A OUTPUT -d 10.0.0.0/8 ! -o eth0 -j DROP", "OUTPUT"),
+            (
+                program,
+                "mangle",
+                "-A OUTPUT -d 10.0.0.0/8 ! -o eth0 -j DROP",
+                "OUTPUT",
+            ),
             (&program6, "filter", forward, "LAST"),
         ] {
-            site.system.run(&format!("echo '*{table}\n{rules}\nCOMMIT' | {program}-restore -w"))?;
-            site.follow_advice(&format!("chain {chain} in table {table} of {program}"), program)?;
-            site.system.run(&format!("{program} -w -P INPUT ACCEPT; {program} -w -t {table} -F"))?;
+            site.system.run(&format!(
+                "echo '*{table}\n{rules}\nCOMMIT' | {program}-restore -w"
+            ))?;
+            site.follow_advice(
+                &format!("chain {chain} in table {table} of {program}"),
+                program,
+            )?;
+            site.system.run(&format!(
+                "{program} -w -P INPUT ACCEPT; {program} -w -t {table} -F"
+            ))?;
         }
         Ok(())
     })
@@ -194,11 +260,14 @@ fn rules_that_let_our_packets_pass_are_not_reported() -> Result<()> {
     scenario(|fabric| {
         let site = Site::exposed(fabric)?;
         for program in ["iptables-nft", "iptables-legacy"] {
-            site.system.run(&format!("echo '{DOCKER_AND_KUBE_PROXY}' | {program}-restore -w"))?;
+            site.system.run(&format!(
+                "echo '{DOCKER_AND_KUBE_PROXY}' | {program}-restore -w"
+            ))?;
         }
         let harmless = [
             "policy drop; ct state established accept; iif weft accept;",
-            "policy drop; ct state vmap { established : accept, invalid : drop }; iifname { weft, lo } accept;",
+            "policy drop; ct state vmap { established : accept, invalid : drop }; iifname { weft, \
+             lo } accept;",
             "policy drop; meta length > 0 accept;",
             "ip daddr . meta l4proto . th dport vmap { 10.96.0.1 . tcp . 443 : drop };",
             "ip saddr { 10.0.0.0/11, 10.48.0.0/12 } drop; limit rate over 100000/second drop;",
@@ -207,11 +276,13 @@ fn rules_that_let_our_packets_pass_are_not_reported() -> Result<()> {
         ];
         for (number, rules) in harmless.iter().enumerate() {
             site.system.run(&format!(
-                "nft 'table inet mine {{ chain c{number} {{ type filter hook forward priority {number}; {rules} }}; }}'"
+                "nft 'table inet mine {{ chain c{number} {{ type filter hook forward priority \
+                 {number}; {rules} }}; }}'"
             ))?;
         }
         site.system.run(
-            "nft 'table inet off { flags dormant; chain c { type filter hook input priority 0; drop; }; }'",
+            "nft 'table inet off { flags dormant; chain c { type filter hook input priority 0; \
+             drop; }; }'",
         )?;
         site.wait_works()?;
         deadline::throughout("nothing is reported", Duration::from_secs(1), || {
@@ -224,7 +295,8 @@ fn rules_that_let_our_packets_pass_are_not_reported() -> Result<()> {
 fn ufw_is_named_and_the_command_helps_for_good() -> Result<()> {
     scenario(|fabric| {
         let site = Site::exposed(fabric)?;
-        site.system.run("ufw allow 6783; ufw allow 6784; ufw --force enable")?;
+        site.system
+            .run("ufw allow 6783; ufw allow 6784; ufw --force enable")?;
         site.loses("names")?;
         site.follow_advice("chain INPUT", "ufw prepend allow in on weft")?;
         site.system.run("ufw reload")?;
@@ -248,7 +320,11 @@ fn start_firewalld(system: &System) -> Result<Process> {
 fn firewalld_trusts_the_bridge_from_its_start_until_a_reset() -> Result<()> {
     scenario(|fabric| {
         let site = Site::new(fabric)?;
-        let (system, from, to) = (&site.system, site.containers[0].netns(), site.containers[1].address());
+        let (system, from, to) = (
+            &site.system,
+            site.containers[0].netns(),
+            site.containers[1].address(),
+        );
         system.run("firewall-offline-cmd --add-port=6783/tcp --add-port=6783-6784/udp")?;
         let firewalld = start_firewalld(system)?;
         system.wait(IS_TRUSTED)?;
@@ -263,7 +339,12 @@ fn firewalld_trusts_the_bridge_from_its_start_until_a_reset() -> Result<()> {
         site.wait_works()?;
 
         site.hosts[0].expect(&["reset", "--yes"])?;
-        ensure!(system.run("firewall-cmd --zone=trusted --list-interfaces")?.trim().is_empty());
+        ensure!(
+            system
+                .run("firewall-cmd --zone=trusted --list-interfaces")?
+                .trim()
+                .is_empty()
+        );
         Ok(())
     })
 }
@@ -277,10 +358,12 @@ fn a_zone_that_the_administrator_has_chosen_stays_and_is_named() -> Result<()> {
         let settled = || Ok(!site.problems()?.iter().any(Problem::is_error));
         deadline::until_true("only the ports of routers are closed", SOON, settled)?;
         site.follow_advice("chain filter_", "firewall-cmd --zone=public --add-port")?;
-        site.system.run("firewall-cmd --zone=work --change-interface=eth0")?;
-        site.follow_advice("chain filter_", "firewall-cmd --zone=work --add-port")?;
         site.system
-            .run("firewall-cmd --permanent --zone=block --add-interface=weft; firewall-cmd --reload")?;
+            .run("firewall-cmd --zone=work --change-interface=eth0")?;
+        site.follow_advice("chain filter_", "firewall-cmd --zone=work --add-port")?;
+        site.system.run(
+            "firewall-cmd --permanent --zone=block --add-interface=weft; firewall-cmd --reload",
+        )?;
         site.loses("names")?;
         site.follow_advice("chain filter_IN_block", "firewall-cmd --zone=trusted")
     })
@@ -291,10 +374,13 @@ fn the_zone_of_the_package_admits_containers_without_a_call_by_the_router() -> R
     scenario(|fabric| {
         let site = Site::exposed(fabric)?;
         let zone = concat!(env!("CARGO_MANIFEST_DIR"), "/../packages/weft-zone.xml");
-        site.system.run(&format!("install -D {zone} /etc/firewalld/zones/weft.xml"))?;
-        site.system.run("firewall-offline-cmd --add-port=6783/tcp --add-port=6783-6784/udp")?;
+        site.system
+            .run(&format!("install -D {zone} /etc/firewalld/zones/weft.xml"))?;
+        site.system
+            .run("firewall-offline-cmd --add-port=6783/tcp --add-port=6783-6784/udp")?;
         let _firewalld = start_firewalld(&site.system)?;
-        site.system.wait("firewall-cmd --zone=weft --query-interface=weft")?;
+        site.system
+            .wait("firewall-cmd --zone=weft --query-interface=weft")?;
         site.wait_works()
     })
 }
@@ -304,16 +390,26 @@ fn routes_beside_firewalld(has_package: bool) -> Result<()> {
     scenario(|fabric| {
         let mut site = Site::exposed(fabric)?;
         site.hosts[0].terminate()?;
-        site.hosts[0].launch(&["--ipv6-prefix=fd00:32::/96", "--routed-subnets=10.99.0.0/24"])?;
+        site.hosts[0].launch(&[
+            "--ipv6-prefix=fd00:32::/96",
+            "--routed-subnets=10.99.0.0/24",
+        ])?;
         let machine = fabric.host("machine")?;
-        machine.netns().ip(&format!("route add default via {}", site.hosts[0].address()))?;
+        machine.netns().ip(&format!(
+            "route add default via {}",
+            site.hosts[0].address()
+        ))?;
         if has_package {
             let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/../packages");
-            site.system.run(&format!("install -D {packages}/weft-zone.xml /etc/firewalld/zones/weft.xml"))?;
-            site.system
-                .run(&format!("install -D {packages}/weft-policy.xml /etc/firewalld/policies/to-weft.xml"))?;
+            site.system.run(&format!(
+                "install -D {packages}/weft-zone.xml /etc/firewalld/zones/weft.xml"
+            ))?;
+            site.system.run(&format!(
+                "install -D {packages}/weft-policy.xml /etc/firewalld/policies/to-weft.xml"
+            ))?;
         }
-        site.system.run("firewall-offline-cmd --add-port=6783/tcp --add-port=6783-6784/udp")?;
+        site.system
+            .run("firewall-offline-cmd --add-port=6783/tcp --add-port=6783-6784/udp")?;
         let _firewalld = start_firewalld(&site.system)?;
         if !has_package {
             site.system.wait(IS_TRUSTED)?;
@@ -342,12 +438,17 @@ fn the_installer_of_the_daemonset_configures_firewalld_without_any_capability() 
         let _firewalld = start_firewalld(&system)?;
         let weft = host::binary()?;
         let installer = system.start(&format!(
-            "setpriv --bounding-set=-all {weft:?} cni install --stay --bin-dir=/run/bin --conf-dir=/run/conf"
+            "setpriv --bounding-set=-all {weft:?} cni install --stay --bin-dir=/run/bin \
+             --conf-dir=/run/conf"
         ))?;
         system.wait(IS_TRUSTED)?;
         drop(installer);
         // A router in another network namespace is not on firewalld's host.
-        system.run(&format!("unshare --net {weft:?} reset --force; {IS_TRUSTED}"))?;
-        system.run(&format!("{weft:?} reset --force; ! {IS_TRUSTED}")).map(drop)
+        system.run(&format!(
+            "unshare --net {weft:?} reset --force; {IS_TRUSTED}"
+        ))?;
+        system
+            .run(&format!("{weft:?} reset --force; ! {IS_TRUSTED}"))
+            .map(drop)
     })
 }

@@ -1,4 +1,5 @@
-//! A cluster is founded once: hosts that lose their state join it again, and only a command replaces it.
+//! A cluster is founded once: hosts that lose their state join it again, and only a command
+//! replaces it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,7 +51,10 @@ fn the_first_host_waits_for_its_cluster_after_losing_its_state_in_a_partition() 
             first.launch(&FLAGS)?;
             first.wait_answers()?;
             let refused = first.allocate("new")?;
-            ensure!(refused.code == 4 && only_joins(&first.status()?), "{refused:?}");
+            ensure!(
+                refused.code == 4 && only_joins(&first.status()?),
+                "{refused:?}"
+            );
             first.kill()?;
         }
         first.launch(&FLAGS)?;
@@ -65,7 +69,8 @@ fn the_first_host_waits_for_its_cluster_after_losing_its_state_in_a_partition() 
 }
 
 #[test]
-fn after_every_host_has_lost_its_state_one_command_founds_the_cluster_around_the_containers() -> Result<()> {
+fn after_every_host_has_lost_its_state_one_command_founds_the_cluster_around_the_containers()
+-> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &FLAGS)?;
@@ -104,10 +109,18 @@ fn after_every_host_has_lost_its_state_one_command_founds_the_cluster_around_the
 fn a_new_host_whose_peer_is_silent_is_not_told_to_found_a_cluster() -> Result<()> {
     scenario(|fabric| {
         let [mut host, silent] = [fabric.host("host1")?, fabric.host("host2")?];
-        host.launch(&["--cluster-id", &"6e".repeat(16), &silent.address().to_string()])?;
+        host.launch(&[
+            "--cluster-id",
+            &"6e".repeat(16),
+            &silent.address().to_string(),
+        ])?;
         host.wait_answers()?;
         wait_problem(&host, Code::NoRing)?;
-        let said = format!("{} {}", host.status()?["problems"], host.allocate("new")?.stderr);
+        let said = format!(
+            "{} {}",
+            host.status()?["problems"],
+            host.allocate("new")?.stderr
+        );
         ensure!(!said.contains("weft found"), "{said}");
         Ok(())
     })
@@ -120,7 +133,9 @@ fn a_dead_owner_whose_record_is_lost_is_removed_by_its_name() -> Result<()> {
         host::mesh(&mut hosts, &["--range", "10.32.0.0/24"])?;
         hosts[0].allocated("first")?;
         for host in &hosts {
-            host.wait_status("three owners", LIMIT, |status| status["ipam"]["owners"][2].is_object())?;
+            host.wait_status("three owners", LIMIT, |status| {
+                status["ipam"]["owners"][2].is_object()
+            })?;
         }
         for host in &mut hosts {
             host.terminate()?;

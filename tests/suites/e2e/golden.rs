@@ -1,5 +1,5 @@
-//! What scripts, other versions of the clients and other versions of the router rely on. The files in `tests/golden`
-//! pin it: a later version may add to it, but may not remove or rename anything.
+//! What scripts, other versions of the clients and other versions of the router rely on. The files
+//! in `tests/golden` pin it: a later version may add to it, but may not remove or rename anything.
 
 mod api;
 pub(crate) mod json;
@@ -30,8 +30,12 @@ fn files(area: &str) -> Result<Vec<(String, String)>> {
 
 /// Returns the lines of the file with this name in every version.
 fn lines(area: &str, name: &str) -> Result<Vec<String>> {
-    let texts = files(area)?.into_iter().filter(|(file, _)| file.ends_with(name));
-    let lines: Vec<_> = texts.flat_map(|(_, text)| Vec::from_iter(text.lines().map(str::to_owned))).collect();
+    let texts = files(area)?
+        .into_iter()
+        .filter(|(file, _)| file.ends_with(name));
+    let lines: Vec<_> = texts
+        .flat_map(|(_, text)| Vec::from_iter(text.lines().map(str::to_owned)))
+        .collect();
     ensure!(!lines.is_empty(), "{area}/{name} is missing");
     Ok(lines)
 }

@@ -1,7 +1,8 @@
-//! Runs every command of the guides on hosts like a reader's, and compares the output with the pages.
+//! Runs every command of the guides on hosts like a reader's, and compares the output with the
+//! pages.
 //!
-//! `WEFT_ARCHIVE` names an archive from `make release` to start from. Otherwise, the binary under test is packed into
-//! one.
+//! `WEFT_ARCHIVE` names an archive from `make release` to start from. Otherwise, the binary under
+//! test is packed into one.
 
 mod bridging;
 mod moving;
@@ -26,11 +27,19 @@ pub(crate) fn copy_archive(machine: &Machine, binaries: &str) -> Result<()> {
 }
 
 fn follow(page: &str, headings: &[&str], hosts: usize) -> Result<()> {
-    let steps = headings.iter().map(|heading| page::section(page, heading)).collect::<Result<Vec<_>>>()?;
+    let steps = headings
+        .iter()
+        .map(|heading| page::section(page, heading))
+        .collect::<Result<Vec<_>>>()?;
     scenario(|fabric| {
         let machines = Machine::several(fabric, hosts)?;
-        machines.iter().try_for_each(|machine| copy_archive(machine, "weft"))?;
-        steps.iter().flatten().try_for_each(|step| step.follow(&machines))
+        machines
+            .iter()
+            .try_for_each(|machine| copy_archive(machine, "weft"))?;
+        steps
+            .iter()
+            .flatten()
+            .try_for_each(|step| step.follow(&machines))
     })
 }
 
@@ -54,16 +63,28 @@ fn a_host_is_added_promoted_and_removed_as_the_guide_says() -> Result<()> {
         }
         machines[0].shell("weft init")?;
         machines[2].shell("ssh host1 weft token | weft join -")?;
-        let follow = |heading| section(heading)?.iter().try_for_each(|step| step.follow(&machines));
-        ["## Add a host", "## Promote or demote a host", "## Remove a host"]
-            .into_iter()
-            .try_for_each(follow)?;
+        let follow = |heading| {
+            section(heading)?
+                .iter()
+                .try_for_each(|step| step.follow(&machines))
+        };
+        [
+            "## Add a host",
+            "## Promote or demote a host",
+            "## Remove a host",
+        ]
+        .into_iter()
+        .try_for_each(follow)?;
 
         let backup = machines[0].shell("cat /etc/weft/secret")?;
         machines[0].lose_disk()?;
-        machines[0].run("echo '192.0.2.2 host2' >> /etc/hosts; umask 077; cat > /root/BACKUP", &backup)?;
+        machines[0].run(
+            "echo '192.0.2.2 host2' >> /etc/hosts; umask 077; cat > /root/BACKUP",
+            &backup,
+        )?;
         follow("## Restore an admin")?;
-        machines[1].shell("rm /etc/weft/secret; ssh host1 weft token | weft join -; weft status --wait")?;
+        machines[1]
+            .shell("rm /etc/weft/secret; ssh host1 weft token | weft join -; weft status --wait")?;
         anyhow::ensure!(machines[1].host().status()?["peer"]["role"] == "member");
         Ok(())
     })

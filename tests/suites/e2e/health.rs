@@ -23,12 +23,24 @@ fn the_error_of_a_peer_stops_a_rollout_and_its_death_adds_no_code_to_other_hosts
 
         hosts[2].weft(&["peer", "add", &format!("{}:9", hosts[1].address())])?;
         let error = json!({"code": "target-unreachable", "severity": "error"});
-        hosts[0]
-            .wait_status("the error of host3", SOON, |status| problems_of(status, "host3")[0] == error)?;
-        ensure!(hosts[0].expect(&["status"])?.contains("target-unreachable on host3"));
-        ensure!(hosts[0].expect(&["peer", "list"])?.contains("target-unreachable"));
+        hosts[0].wait_status("the error of host3", SOON, |status| {
+            problems_of(status, "host3")[0] == error
+        })?;
+        ensure!(
+            hosts[0]
+                .expect(&["status"])?
+                .contains("target-unreachable on host3")
+        );
+        ensure!(
+            hosts[0]
+                .expect(&["peer", "list"])?
+                .contains("target-unreachable")
+        );
         let gate = hosts[0].weft(&["status", "--wait=1s"])?;
-        ensure!(gate.code == 1 && gate.stderr.contains("host3 has target-unreachable"), "{gate:?}");
+        ensure!(
+            gate.code == 1 && gate.stderr.contains("host3 has target-unreachable"),
+            "{gate:?}"
+        );
 
         hosts[2].kill()?;
         wait_problem(&hosts[1], Code::PeerUnreachable)?;
@@ -54,7 +66,10 @@ fn the_wait_outlasts_a_restart_and_ends_only_when_the_peers_answer() -> Result<(
         let target = hosts[0].address().to_string();
         hosts[1].launch(&[&target])?;
         let gate = hosts[1].weft(&["status", "--wait=5s"])?;
-        ensure!(gate.code == 1 && gate.stderr.contains("not healthy"), "{gate:?}");
+        ensure!(
+            gate.code == 1 && gate.stderr.contains("not healthy"),
+            "{gate:?}"
+        );
         hosts[0].thaw()?;
         hosts[1].expect(&["status", "--wait=20s"]).map(drop)
     })

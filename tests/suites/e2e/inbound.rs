@@ -1,4 +1,5 @@
-//! What a host forwards from its LAN into the bridge: replies, published ports and `--routed-subnets`, and no more.
+//! What a host forwards from its LAN into the bridge: replies, published ports and
+//! `--routed-subnets`, and no more.
 //!
 //! ```text
 //!   web ── host1 ──┬── lan, with a route to the containers through host1
@@ -22,7 +23,10 @@ const PORT: u16 = 5432;
 
 /// Returns the IPv4 and IPv6 addresses of a container, in a cluster with the prefix `fd00:32::/96`.
 pub(super) fn both(address: Ipv4Addr) -> [IpAddr; 2] {
-    [address.into(), Ipv6Addr::from_bits((0xfd00_0032 << 96) + u128::from(address.to_bits())).into()]
+    [
+        address.into(),
+        Ipv6Addr::from_bits((0xfd00_0032 << 96) + u128::from(address.to_bits())).into(),
+    ]
 }
 
 struct Site {
@@ -37,40 +41,73 @@ impl Site {
         let (mut hosts, lan) = (fabric.hosts(2)?, fabric.host("lan")?);
         let forwards = "sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1";
         let loose = "sysctl -w net.ipv4.conf.all.rp_filter=2";
-        shell(&hosts[0], &format!("ip addr add fd99::1/64 dev eth0 nodad; {forwards}; {loose}"))?;
-        host::mesh(&mut hosts, &[&["--ipv6-prefix", "fd00:32::/96"], flags].concat())?;
+        shell(
+            &hosts[0],
+            &format!("ip addr add fd99::1/64 dev eth0 nodad; {forwards}; {loose}"),
+        )?;
+        host::mesh(
+            &mut hosts,
+            &[&["--ipv6-prefix", "fd00:32::/96"], flags].concat(),
+        )?;
         let (mut web, mut far) = (fabric.container("web")?, fabric.container("far")?);
         hosts[0].attach_with(&mut web, &["--name", "web"])?;
         hosts[1].attach(&mut far)?;
         wait_reaches(web.netns(), far.address(), SOON)?;
         lan.netns().ip("addr add fd99::9/64 dev eth0 nodad")?;
-        lan.netns().ip(&format!("route add 10.32.0.0/12 via {}", hosts[0].address()))?;
+        lan.netns().ip(&format!(
+            "route add 10.32.0.0/12 via {}",
+            hosts[0].address()
+        ))?;
         lan.netns().ip("route add fd00:32::/96 via fd99::1")?;
-        Ok(Self { hosts, lan, web, far })
+        Ok(Self {
+            hosts,
+            lan,
+            web,
+            far,
+        })
     }
 
     fn lan_addresses(&self) -> Result<[IpAddr; 2]> {
         Ok([self.lan.address().into(), "fd99::9".parse()?])
     }
 
-    /// Sends from the LAN until host1 counts a drop for `reason`, and checks that `server` has received nothing.
-    fn drops(&self, source: IpAddr, to: SocketAddr, server: &UdpSocket, reason: &str) -> Result<()> {
-        let count = || self.hosts[0].status().map(|status| status["drops"][reason].as_u64());
+    /// Sends from the LAN until host1 counts a drop for `reason`, and checks that `server` has
+    /// received nothing.
+    fn drops(
+        &self,
+        source: IpAddr,
+        to: SocketAddr,
+        server: &UdpSocket,
+        reason: &str,
+    ) -> Result<()> {
+        let count = || {
+            self.hosts[0]
+                .status()
+                .map(|status| status["drops"][reason].as_u64())
+        };
         let before = count()?;
-        deadline::until_true(&format!("a drop from {source} to {to} is counted"), SOON, || {
-            send_datagram(self.lan.netns(), (source, 0).into(), to, b"?")?;
-            ensure!(!hears(server), "a datagram from {source} has reached {to}");
-            Ok(count()? > before)
-        })
+        deadline::until_true(
+            &format!("a drop from {source} to {to} is counted"),
+            SOON,
+            || {
+                send_datagram(self.lan.netns(), (source, 0).into(), to, b"?")?;
+                ensure!(!hears(server), "a datagram from {source} has reached {to}");
+                Ok(count()? > before)
+            },
+        )
         .map(drop)
     }
 
     /// Sends from the LAN until `server` receives a datagram, and then empties the server's queue.
     fn delivers(&self, source: IpAddr, to: SocketAddr, server: &UdpSocket) -> Result<()> {
-        deadline::until_true(&format!("a datagram from {source} reaches {to}"), SOON, || {
-            send_datagram(self.lan.netns(), (source, 0).into(), to, b"?")?;
-            Ok(hears(server))
-        })?;
+        deadline::until_true(
+            &format!("a datagram from {source} reaches {to}"),
+            SOON,
+            || {
+                send_datagram(self.lan.netns(), (source, 0).into(), to, b"?")?;
+                Ok(hears(server))
+            },
+        )?;
         while hears(server) {}
         Ok(())
     }
@@ -78,14 +115,20 @@ impl Site {
     /// Gives the LAN machine the addresses of `far`, and returns them.
     fn impersonate(&self) -> Result<[IpAddr; 2]> {
         let addresses = both(self.far.address());
-        self.lan.netns().ip(&format!("addr add {} dev lo", addresses[0]))?;
-        self.lan.netns().ip(&format!("addr add {} dev lo nodad", addresses[1]))?;
+        self.lan
+            .netns()
+            .ip(&format!("addr add {} dev lo", addresses[0]))?;
+        self.lan
+            .netns()
+            .ip(&format!("addr add {} dev lo nodad", addresses[1]))?;
         Ok(addresses)
     }
 }
 
 fn listen(container: &Container, port: u16) -> Result<UdpSocket> {
-    let socket = container.netns().run(|| Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?))?;
+    let socket = container
+        .netns()
+        .run(|| Ok(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?))?;
     socket.set_read_timeout(Some(Duration::from_millis(200)))?;
     Ok(socket)
 }
@@ -102,7 +145,10 @@ fn a_published_port_exposes_that_port_only() -> Result<()> {
         }
         for container in [&site.web, &site.far] {
             let server = listen(container, PORT)?;
-            for (to, source) in both(container.address()).into_iter().zip(site.lan_addresses()?) {
+            for (to, source) in both(container.address())
+                .into_iter()
+                .zip(site.lan_addresses()?)
+            {
                 site.drops(source, (to, PORT).into(), &server, NOT_ROUTED)?;
             }
         }
@@ -117,9 +163,16 @@ fn a_published_port_exposes_that_port_only() -> Result<()> {
 fn a_host_that_is_not_exposed_forwards_nothing_even_with_a_route() -> Result<()> {
     scenario(|fabric| {
         let site = Site::new(fabric, &[])?;
-        site.hosts[0].netns().ip(&format!("route add {} dev weft", site.web.address()))?;
+        site.hosts[0]
+            .netns()
+            .ip(&format!("route add {} dev weft", site.web.address()))?;
         let server = listen(&site.web, PORT)?;
-        site.drops(site.lan.address().into(), (site.web.address(), PORT).into(), &server, NOT_ROUTED)
+        site.drops(
+            site.lan.address().into(),
+            (site.web.address(), PORT).into(),
+            &server,
+            NOT_ROUTED,
+        )
     })
 }
 
@@ -137,7 +190,9 @@ fn routed_subnets_reach_containers_but_never_with_the_address_of_one() -> Result
             site.drops(source, to, &server, SPOOFED)?;
         }
         site.lan.netns().ip("addr add 198.51.100.7 dev lo")?;
-        site.hosts[0].netns().ip(&format!("route add default via {}", site.lan.address()))?;
+        site.hosts[0]
+            .netns()
+            .ip(&format!("route add default via {}", site.lan.address()))?;
         site.drops("198.51.100.7".parse()?, targets[0], &server, NOT_ROUTED)
     })
 }

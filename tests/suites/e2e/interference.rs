@@ -1,5 +1,5 @@
-//! When other software changes a host, the router reverts the change, or `weft status` reports it with a command to fix
-//! it.
+//! When other software changes a host, the router reverts the change, or `weft status` reports it
+//! with a command to fix it.
 //!
 //! ```text
 //!   near ── host1 ──┬── host2 ── far      all the damage is done on host1, which is exposed
@@ -8,7 +8,10 @@
 //!
 //! With `--nocapture`, these tests print the times in `docs/faults.md`.
 
-#![expect(clippy::print_stdout, reason = "the times are printed for the documentation")]
+#![expect(
+    clippy::print_stdout,
+    reason = "the times are printed for the documentation"
+)]
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -28,7 +31,13 @@ pub(crate) const VPN: &str =
 
 /// Runs a command of the shell in a namespace.
 pub(crate) fn shell(netns: &Netns, command: &str) -> Result<String> {
-    netns.execute(Command::new("sh").args(["-ec", command]), "", Duration::from_secs(20))?.success(command)
+    netns
+        .execute(
+            Command::new("sh").args(["-ec", command]),
+            "",
+            Duration::from_secs(20),
+        )?
+        .success(command)
 }
 
 struct Site {
@@ -43,20 +52,34 @@ impl Site {
     fn new(fabric: &Fabric) -> Result<Self> {
         let mut hosts = fabric.hosts(2)?;
         let outside = fabric.host("outside")?;
-        shell(hosts[0].netns(), &format!("{VPN}; ip route replace default via {}", outside.address()))?;
+        shell(
+            hosts[0].netns(),
+            &format!("{VPN}; ip route replace default via {}", outside.address()),
+        )?;
         mesh(&mut hosts, &["--ipv6-prefix", "fd00:32::/96"])?;
         let gateway = first_address(&hosts[0].expect(&["expose"])?)?;
         let (mut near, mut far) = (fabric.container("near")?, fabric.container("far")?);
         hosts[0].attach(&mut near)?;
         hosts[1].attach(&mut far)?;
         wait_all_on(&hosts, "fastpath")?;
-        let site = Self { hosts, near, far, outside, gateway };
+        let site = Self {
+            hosts,
+            near,
+            far,
+            outside,
+            gateway,
+        };
         site.works()?;
         Ok(site)
     }
 
     fn targets(&self) -> [Ipv4Addr; 4] {
-        [self.far.address(), self.gateway, weft_api::DNS_ADDRESS, self.outside.address()]
+        [
+            self.far.address(),
+            self.gateway,
+            weft_api::DNS_ADDRESS,
+            self.outside.address(),
+        ]
     }
 
     fn works(&self) -> Result<()> {
@@ -80,8 +103,8 @@ impl Site {
         let damaged = self.run(&format!("{damage}; ! ({proof})"));
         self.hosts[0].thaw()?;
         damaged.context("no damage was done")?;
-        let took =
-            deadline::until_true(proof, LIMIT, || Ok(self.run(proof).is_ok())).context(damage.to_owned())?;
+        let took = deadline::until_true(proof, LIMIT, || Ok(self.run(proof).is_ok()))
+            .context(damage.to_owned())?;
         self.works().context(damage.to_owned())?;
         let mut gap = Duration::ZERO;
         for pulse in pulses {
@@ -103,7 +126,10 @@ fn settings_that_weft_relies_on_are_restored() -> Result<()> {
             ("ipv6/conf/weft/disable_ipv6", 1),
         ] {
             let file = format!("/proc/sys/net/{setting}");
-            site.repairs(&format!("echo {wrong} >{file}"), &format!("grep -v {wrong} {file}"))?;
+            site.repairs(
+                &format!("echo {wrong} >{file}"),
+                &format!("grep -v {wrong} {file}"),
+            )?;
         }
         site.repairs(
             "sysctl -w net.ipv4.ip_forward=1 net.ipv4.ip_forward=0",
@@ -118,16 +144,26 @@ fn routes_and_addresses_of_the_bridge_are_restored() -> Result<()> {
         let mut site = Site::new(fabric)?;
         let routed = "ip route get 10.32.7.7 | grep weft";
         site.repairs("ip route flush dev weft", routed)?;
-        site.repairs("ip -6 route flush dev weft", "ip -6 route show dev weft | grep fd00:32")?;
+        site.repairs(
+            "ip -6 route flush dev weft",
+            "ip -6 route show dev weft | grep fd00:32",
+        )?;
         site.repairs("ip address flush dev weft", routed)?;
         site.repairs("ip link set weft down", routed)?;
-        site.repairs("ip address add fe80::7/64 dev weft", "! ip address show weft | grep fe80::7/")?;
+        site.repairs(
+            "ip address add fe80::7/64 dev weft",
+            "! ip address show weft | grep fe80::7/",
+        )?;
         site.repairs("ip route replace 10.32.0.0/12 dev vpn0", routed)?;
-        site.run("ip route show dev vpn0 | grep 10.32.0.0/12").context("the route of the VPN was removed")?;
+        site.run("ip route show dev vpn0 | grep 10.32.0.0/12")
+            .context("the route of the VPN was removed")?;
         site.hosts[0].expect(&["expose", "172.30.0.1/24"])?;
         site.hosts[0].expect(&["hide"])?;
         let left = site.run("ip route show dev weft")?;
-        ensure!(!left.contains("172.30"), "routes have outlived their addresses: {left}");
+        ensure!(
+            !left.contains("172.30"),
+            "routes have outlived their addresses: {left}"
+        );
         Ok(())
     })
 }
@@ -148,8 +184,14 @@ fn interfaces_entries_and_rules_are_restored() -> Result<()> {
             &format!("ip neighbour show {far} | grep PERMANENT"),
         )?;
         site.repairs("nft flush ruleset", "nft list ruleset | grep masquerade")?;
-        site.repairs("ip link set weft mtu 1300", "ip link show weft | grep 'mtu 1450'")?;
-        site.repairs("ip link set group 0x77656674 nomaster", "ip link show master weft | grep wv")?;
+        site.repairs(
+            "ip link set weft mtu 1300",
+            "ip link show weft | grep 'mtu 1450'",
+        )?;
+        site.repairs(
+            "ip link set group 0x77656674 nomaster",
+            "ip link show master weft | grep wv",
+        )?;
         site.repairs("ip link delete weft-vx", "ip link show weft-vx")?;
         site.repairs("ip link delete weft", "ip link show master weft | grep wv")
     })
@@ -165,12 +207,17 @@ fn containers_learn_that_the_bridge_has_its_mac_address_back() -> Result<()> {
         site.run(&format!("ip link set weft address {wrong}"))?;
         site.near.netns().ip("neighbour flush all")?;
         site.works()?;
-        let believed =
-            |near: &Container| anyhow::Ok(near.netns().ip("neighbour show")?.matches(wrong).count());
-        ensure!(believed(&site.near)? >= 3, "the container has not learned the wrong address");
+        let believed = |near: &Container| {
+            anyhow::Ok(near.netns().ip("neighbour show")?.matches(wrong).count())
+        };
+        ensure!(
+            believed(&site.near)? >= 3,
+            "the container has not learned the wrong address"
+        );
         site.hosts.iter_mut().try_for_each(Host::thaw)?;
-        let took =
-            deadline::until_true("the container is notified", LIMIT, || Ok(believed(&site.near)? == 0))?;
+        let took = deadline::until_true("the container is notified", LIMIT, || {
+            Ok(believed(&site.near)? == 0)
+        })?;
         println!("another MAC address: put right after {took:.2?}");
         site.works()
     })
@@ -185,28 +232,42 @@ fn what_belongs_to_others_is_reported_with_a_command_that_helps() -> Result<()> 
         site.run("ip address add 192.0.2.9/24 dev weft")?;
         follow_remedy(host, Code::ForeignAddress)?;
         site.run("ip address add 192.0.2.9/24 dev vpn0")?;
-        let forwards = || Ok(site.run("grep 1 /proc/sys/net/ipv4/conf/vpn0/forwarding").is_ok());
+        let forwards = || {
+            Ok(site
+                .run("grep 1 /proc/sys/net/ipv4/conf/vpn0/forwarding")
+                .is_ok())
+        };
         deadline::until_true("the new NIC forwards", LIMIT, forwards)?;
         for name in ["all.arp_ignore=2", "vpn0.forwarding=0"] {
             site.run(&format!("sysctl -w net.ipv4.conf.{name}"))?;
             follow_remedy(host, Code::Sysctl)?;
             site.works()?;
         }
-        let everything = "ip route add default dev vpn0 table 52; ip rule add to 10.0.0.0/10 lookup 52";
+        let everything =
+            "ip route add default dev vpn0 table 52; ip rule add to 10.0.0.0/10 lookup 52";
         for damage in [everything, "ip -6 rule add to fd00::/8 prohibit"] {
             site.run(damage)?;
             follow_remedy(host, Code::RouteDiverted)?;
             site.works()?;
         }
         for (damage, cure) in [
-            ("ip route add blackhole 10.44.0.0/24", "ip route delete 10.44.0.0/24"),
-            ("ip route add 10.32.0.0/24 dev vpn0", "ip route delete 10.32.0.0/24"),
+            (
+                "ip route add blackhole 10.44.0.0/24",
+                "ip route delete 10.44.0.0/24",
+            ),
+            (
+                "ip route add 10.32.0.0/24 dev vpn0",
+                "ip route delete 10.32.0.0/24",
+            ),
             ("ip route add 10.0.0.0/8 dev vpn0", "ip link set vpn0 down"),
         ] {
             site.run(damage)?;
             wait_problem(host, Code::RouteOverlap)?;
             let found = in_status(host)?;
-            ensure!(found.iter().all(|one| one.code != Code::RouteDiverted), "no rule helps: {found:#?}");
+            ensure!(
+                found.iter().all(|one| one.code != Code::RouteDiverted),
+                "no rule helps: {found:#?}"
+            );
             site.run(cure)?;
             wait_ended(host, Code::RouteOverlap)?;
         }

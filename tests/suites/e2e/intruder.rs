@@ -31,7 +31,11 @@ fn stage(fabric: &Fabric) -> Result<(Vec<Host>, Vec<Container>)> {
     mesh(&mut hosts, &[])?;
     let containers = attach_each(fabric, &hosts)?;
     wait_all_on(&hosts, "fastpath")?;
-    wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;
+    wait_reaches(
+        containers[0].netns(),
+        containers[1].address(),
+        Duration::from_secs(5),
+    )?;
     Ok((hosts, containers))
 }
 
@@ -59,8 +63,10 @@ impl Attack<'_> {
     /// Sends broadcast, unknown-unicast and per-container frames from these source ports.
     fn run(&self, ports: [u16; 2], hosts: &[Host], containers: &[Container]) -> Result<Harm> {
         let network = vni(hosts[0].netns(), "weft-vx")?;
-        let sniffers: Vec<Sniffer> =
-            containers.iter().map(|it| Sniffer::start(it.netns(), b"")).collect::<Result<_>>()?;
+        let sniffers: Vec<Sniffer> = containers
+            .iter()
+            .map(|it| Sniffer::start(it.netns(), b""))
+            .collect::<Result<_>>()?;
         let mut targets = vec![BROADCAST, [0x0a, 0x58, 0xde, 0xad, 0xbe, 0xef]];
         for container in containers {
             let [a, b, c, d] = container.address().octets();
@@ -68,7 +74,10 @@ impl Attack<'_> {
         }
         let payload = format!("of the intruder {}", self.last);
         for target in targets {
-            let packet = frames::vxlan(network, &frames::frame(target, self.source(), payload.as_bytes()));
+            let packet = frames::vxlan(
+                network,
+                &frames::frame(target, self.source(), payload.as_bytes()),
+            );
             for host in &self.to {
                 for port in ports {
                     let source = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
@@ -79,7 +88,12 @@ impl Attack<'_> {
         deadline::pause(SOON);
         let mut seen = 0;
         for sniffer in sniffers {
-            seen += sniffer.finish()?.handmade.get(payload.as_bytes()).copied().unwrap_or(0);
+            seen += sniffer
+                .finish()?
+                .handmade
+                .get(payload.as_bytes())
+                .copied()
+                .unwrap_or(0);
         }
         let text = self.source().map(|byte| format!("{byte:02x}")).join(":");
         let mut learned = Vec::new();
@@ -90,12 +104,21 @@ impl Attack<'_> {
         Ok(Harm { seen, learned })
     }
 
-    /// Checks that nothing arrives, from root or from a user who cannot bind the source ports of VXLAN devices.
+    /// Checks that nothing arrives, from root or from a user who cannot bind the source ports of
+    /// VXLAN devices.
     fn must_fail(&self, what: &str, hosts: &[Host], containers: &[Container]) -> Result<()> {
         for ports in [ORDINARY, PRIVILEGED] {
             let harm = self.run(ports, hosts, containers)?;
-            ensure!(harm.seen == 0, "{what}, from {ports:?}: {} frames reached containers", harm.seen);
-            ensure!(harm.learned.is_empty(), "{what}, from {ports:?}: learned {:?}", harm.learned);
+            ensure!(
+                harm.seen == 0,
+                "{what}, from {ports:?}: {} frames reached containers",
+                harm.seen
+            );
+            ensure!(
+                harm.learned.is_empty(),
+                "{what}, from {ports:?}: learned {:?}",
+                harm.learned
+            );
         }
         Ok(())
     }
@@ -106,24 +129,45 @@ fn addresses(hosts: &[Host]) -> Vec<Ipv4Addr> {
     hosts.iter().map(Host::address).collect()
 }
 
-/// Control experiment: the same packets do arrive when root on a peer sends them, so the filter is what blocks the
-/// others. From an unprivileged process on that peer they neither arrive nor create FDB entries.
+/// Control experiment: the same packets do arrive when root on a peer sends them, so the filter is
+/// what blocks the others. From an unprivileged process on that peer they neither arrive nor create
+/// FDB entries.
 fn only_root_of_a_peer_is_let_in(hosts: &[Host], containers: &[Container]) -> Result<()> {
-    let peer = Attack { from: hosts[1].netns(), to: vec![hosts[0].address()], last: 1 };
+    let peer = Attack {
+        from: hosts[1].netns(),
+        to: vec![hosts[0].address()],
+        last: 1,
+    };
     let harm = peer.run(PRIVILEGED, hosts, containers)?;
-    ensure!(harm.seen > 0, "a peer's frames did not arrive: this test proves nothing");
-    ensure!(harm.learned.is_empty(), "learned from a frame of another host: {:?}", harm.learned);
+    ensure!(
+        harm.seen > 0,
+        "a peer's frames did not arrive: this test proves nothing"
+    );
+    ensure!(
+        harm.learned.is_empty(),
+        "learned from a frame of another host: {:?}",
+        harm.learned
+    );
     let harm = peer.run(ORDINARY, hosts, containers)?;
-    ensure!(harm.seen == 0, "an ordinary process of a peer's host sent {} frames to containers", harm.seen);
+    ensure!(
+        harm.seen == 0,
+        "an ordinary process of a peer's host sent {} frames to containers",
+        harm.seen
+    );
     Ok(())
 }
 
 #[test]
-fn a_stranger_on_the_underlay_gets_no_frame_to_a_container_and_no_entry_into_a_table() -> Result<()> {
+fn a_stranger_on_the_underlay_gets_no_frame_to_a_container_and_no_entry_into_a_table() -> Result<()>
+{
     scenario(|fabric| {
         let stranger = fabric.host("stranger")?;
         let (hosts, containers) = stage(fabric)?;
-        let attack = Attack { from: stranger.netns(), to: addresses(&hosts), last: 2 };
+        let attack = Attack {
+            from: stranger.netns(),
+            to: addresses(&hosts),
+            last: 2,
+        };
         attack.must_fail("the stranger", &hosts, &containers)?;
         only_root_of_a_peer_is_let_in(&hosts, &containers)
     })
@@ -136,21 +180,41 @@ fn a_container_gets_no_frame_in_through_the_masquerade_of_its_host() -> Result<(
         // Every host masquerades its containers, as container hosts usually do.
         for (host, container) in hosts.iter().zip(&containers) {
             let gateway = host.expect(&["expose"])?;
-            let gateway = gateway.trim().split('/').next().context("no address")?.to_owned();
-            host.netns().run(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
+            let gateway = gateway
+                .trim()
+                .split('/')
+                .next()
+                .context("no address")?
+                .to_owned();
+            host.netns()
+                .run(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
             let rules = "table ip out {\nchain out {\ntype nat hook postrouting priority 100\n\
                          ip saddr 10.32.0.0/12 oifname \"eth0\" masquerade\n}\n}\n";
             nft(host.netns(), rules)?;
-            container.netns().ip(&format!("route replace 10.99.0.0/24 via {gateway}"))?;
+            container
+                .netns()
+                .ip(&format!("route replace 10.99.0.0/24 via {gateway}"))?;
         }
         let _echo = Echo::start(hosts[0].netns())?;
         let inside = containers[1].netns();
         let through = || udp_round_trip(inside, hosts[0].address(), b"out and back");
-        deadline::until_true("c2 reaches host1 through the masquerade", Duration::from_secs(5), through)?;
+        deadline::until_true(
+            "c2 reaches host1 through the masquerade",
+            Duration::from_secs(5),
+            through,
+        )?;
 
-        let attack = Attack { from: inside, to: addresses(&hosts), last: 3 };
+        let attack = Attack {
+            from: inside,
+            to: addresses(&hosts),
+            last: 3,
+        };
         attack.must_fail("a container of a peer's host", &hosts, &containers)?;
-        let attack = Attack { from: containers[0].netns(), to: addresses(&hosts), last: 4 };
+        let attack = Attack {
+            from: containers[0].netns(),
+            to: addresses(&hosts),
+            last: 4,
+        };
         attack.must_fail("a container of the same host", &hosts, &containers)?;
         only_root_of_a_peer_is_let_in(&hosts, &containers)
     })
@@ -165,7 +229,11 @@ fn a_peer_that_is_served_by_sleeve_gets_no_frame_in_by_vxlan() -> Result<()> {
         hosts.push(third);
         weft_tests::host::settle(&mut hosts)?;
         hosts[0].wait_datapath(&hosts[2], "sleeve", Duration::from_secs(15))?;
-        let attack = Attack { from: hosts[2].netns(), to: addresses(&hosts[..2]), last: 5 };
+        let attack = Attack {
+            from: hosts[2].netns(),
+            to: addresses(&hosts[..2]),
+            last: 5,
+        };
         attack.must_fail("a peer on sleeve", &hosts[..2], &containers)?;
         only_root_of_a_peer_is_let_in(&hosts, &containers)
     })

@@ -1,4 +1,5 @@
-//! Membership: routers launched separately merge into one cluster, and hosts join and leave under traffic.
+//! Membership: routers launched separately merge into one cluster, and hosts join and leave under
+//! traffic.
 
 use std::time::Duration;
 
@@ -9,7 +10,14 @@ use weft_tests::traffic::{Echo, Flow, wait_reaches};
 use weft_tests::{Fabric, deadline, host, scenario};
 
 /// All orders in which three hosts can be joined one to the next.
-const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+const ORDERS: [[usize; 3]; 6] = [
+    [0, 1, 2],
+    [0, 2, 1],
+    [1, 0, 2],
+    [1, 2, 0],
+    [2, 0, 1],
+    [2, 1, 0],
+];
 
 /// Launches three routers alone, joins them in `order` and checks that one cluster came of it.
 fn join(fabric: &Fabric, order: [usize; 3], first_in_use: bool) -> Result<()> {
@@ -18,8 +26,9 @@ fn join(fabric: &Fabric, order: [usize; 3], first_in_use: bool) -> Result<()> {
         host.launch(&[])?;
         host.wait_ready()?;
     }
-    let mut containers =
-        (1..=3).map(|number| fabric.container(&format!("c{number}"))).collect::<Result<Vec<_>>>()?;
+    let mut containers = (1..=3)
+        .map(|number| fabric.container(&format!("c{number}")))
+        .collect::<Result<Vec<_>>>()?;
     if first_in_use {
         hosts[order[0]].attach(&mut containers[order[0]])?;
     }
@@ -33,7 +42,12 @@ fn join(fabric: &Fabric, order: [usize; 3], first_in_use: bool) -> Result<()> {
         let status = host.wait_status("ready and not split", Duration::from_secs(5), |status| {
             status["ready"] == true && status["ipam"]["state"] == "ready"
         })?;
-        ensure!(leases(&status) == Some(1), "{}: {:#}", host.name(), status["ipam"]);
+        ensure!(
+            leases(&status) == Some(1),
+            "{}: {:#}",
+            host.name(),
+            status["ipam"]
+        );
     }
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
         let (from, to) = (&containers[from], &containers[to]);
@@ -46,7 +60,8 @@ fn join(fabric: &Fabric, order: [usize; 3], first_in_use: bool) -> Result<()> {
 #[test]
 fn routers_launched_alone_become_one_cluster_in_any_order() -> Result<()> {
     for order in ORDERS {
-        scenario(|fabric| join(fabric, order, false)).with_context(|| format!("order {order:?}"))?;
+        scenario(|fabric| join(fabric, order, false))
+            .with_context(|| format!("order {order:?}"))?;
     }
     Ok(())
 }
@@ -86,16 +101,25 @@ fn a_host_joins_and_leaves_a_live_mesh_without_a_loss_between_the_others() -> Re
         let target = fourth.address().to_string();
         hosts[2].expect(&["peer", "forget", &target])?;
         let status = hosts[2].status()?;
-        ensure!(!status["targets"].to_string().contains(&target), "still a target: {}", status["targets"]);
+        ensure!(
+            !status["targets"].to_string().contains(&target),
+            "still a target: {}",
+            status["targets"]
+        );
         let refused = hosts[0].weft(&["peer", "remove", "host4"])?;
-        ensure!(refused.code == 1, "a reachable peer was removed: {refused:?}");
+        ensure!(
+            refused.code == 1,
+            "a reachable peer was removed: {refused:?}"
+        );
         fourth.terminate()?;
         hosts[0].wait_reaches(&["host2", "host3"], Duration::from_secs(5))?;
         hosts[0].expect(&["peer", "remove", "host4"])?;
         for host in &hosts {
-            host.wait_status("the fourth is forgotten", Duration::from_secs(5), |status| {
-                host::peer(status, "host4").is_none()
-            })?;
+            host.wait_status(
+                "the fourth is forgotten",
+                Duration::from_secs(5),
+                |status| host::peer(status, "host4").is_none(),
+            )?;
         }
         let report = flow.finish()?;
         ensure!(
@@ -124,7 +148,11 @@ fn targets_survive_a_kill() -> Result<()> {
         hosts[0].wait_ready()?;
         let status = hosts[0].wait_reaches(&["host2"], Duration::from_secs(6))?;
         let target = hosts[1].address().to_string();
-        ensure!(status["targets"].to_string().contains(&target), "{}", status["targets"]);
+        ensure!(
+            status["targets"].to_string().contains(&target),
+            "{}",
+            status["targets"]
+        );
         Ok(())
     })
 }
@@ -132,13 +160,20 @@ fn targets_survive_a_kill() -> Result<()> {
 #[test]
 fn a_restart_keeps_the_added_targets_and_takes_the_others_from_the_config() -> Result<()> {
     scenario(|fabric| {
-        let [dropped, added, forgotten] = ["10.99.0.201:6783", "10.99.0.202:6783", "10.99.0.203:6783"];
+        let [dropped, added, forgotten] =
+            ["10.99.0.201:6783", "10.99.0.202:6783", "10.99.0.203:6783"];
         let mut host = fabric.host("host1")?;
         host.launch(&[dropped, added, forgotten])?;
         host.wait_answers()?;
         host.weft(&["peer", "add", added])?;
-        ensure!(host.expect(&["peer", "forget", forgotten])?.contains("returns at a restart"));
-        for (configured, expected) in [(vec![forgotten], vec![added, forgotten]), (vec![], vec![added])] {
+        ensure!(
+            host.expect(&["peer", "forget", forgotten])?
+                .contains("returns at a restart")
+        );
+        for (configured, expected) in [
+            (vec![forgotten], vec![added, forgotten]),
+            (vec![], vec![added]),
+        ] {
             host.kill()?;
             host.launch(&configured)?;
             host.wait_answers()?;
@@ -158,14 +193,24 @@ fn targets_can_be_replaced_and_forgotten_while_running() -> Result<()> {
             host.wait_ready()?;
         }
         let unanswered = hosts[0].weft(&["peer", "add", "10.99.0.201", "10.99.0.202:7000"])?;
-        ensure!(unanswered.code == 4 && unanswered.stderr.contains("10.99.0.201"), "{unanswered:?}");
+        ensure!(
+            unanswered.code == 4 && unanswered.stderr.contains("10.99.0.201"),
+            "{unanswered:?}"
+        );
         let status = hosts[0].status()?;
         let bogus = status["targets"].to_string();
-        ensure!(bogus.contains("10.99.0.201") && bogus.contains("10.99.0.202:7000"), "{bogus}");
+        ensure!(
+            bogus.contains("10.99.0.201") && bogus.contains("10.99.0.202:7000"),
+            "{bogus}"
+        );
         let good = hosts[1].address().to_string();
         hosts[0].expect(&["peer", "add", "--replace", &good])?;
         let status = hosts[0].wait_reaches(&["host2"], Duration::from_secs(3))?;
-        ensure!(!status["targets"].to_string().contains("10.99.0.20"), "{}", status["targets"]);
+        ensure!(
+            !status["targets"].to_string().contains("10.99.0.20"),
+            "{}",
+            status["targets"]
+        );
 
         // After `forget`, the live connection stays, but is not redialled once it ends.
         hosts[0].expect(&["peer", "forget", &good])?;

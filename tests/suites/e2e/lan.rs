@@ -40,23 +40,50 @@ struct Site {
 
 impl Site {
     /// With a secret, frames travel by sleeve.
-    fn new(fabric: &Fabric, size: usize, secret: Option<&str>, flags: &[&'static str]) -> Result<Self> {
+    fn new(
+        fabric: &Fabric,
+        size: usize,
+        secret: Option<&str>,
+        flags: &[&'static str],
+    ) -> Result<Self> {
         let hosts = (1..=size).map(|number| fabric.host_on(&format!("host{number}"), &[0, 1]));
-        let (mut hosts, outside) = (hosts.collect::<Result<Vec<_>>>()?, fabric.host_on("outside", &[1])?);
+        let (mut hosts, outside) = (
+            hosts.collect::<Result<Vec<_>>>()?,
+            fabric.host_on("outside", &[1])?,
+        );
         for (number, machine) in (1..).zip(hosts.iter().chain([&outside])) {
-            machine.netns().ip(&format!("addr add 2001:db8:1::{number}/64 dev eth1 nodad"))?;
+            machine
+                .netns()
+                .ip(&format!("addr add 2001:db8:1::{number}/64 dev eth1 nodad"))?;
         }
         for host in &mut hosts {
-            secret.into_iter().for_each(|secret| host.set_secret(secret));
+            secret
+                .into_iter()
+                .for_each(|secret| host.set_secret(secret));
             // Before Linux 6.17, IPv6 can be forwarded only by all interfaces or none.
             host.netns().run(|| {
                 let is_old = !std::fs::exists("/proc/sys/net/ipv6/conf/all/force_forwarding")?;
-                Ok(std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", if is_old { "1" } else { "0" })?)
+                Ok(std::fs::write(
+                    "/proc/sys/net/ipv6/conf/all/forwarding",
+                    if is_old { "1" } else { "0" },
+                )?)
             })?;
         }
         host::mesh(&mut hosts, flags)?;
-        host::wait_all_on(&hosts, if secret.is_some() { "sleeve" } else { "fastpath" })?;
-        Ok(Self { hosts, outside, containers: Vec::new(), flags: flags.to_vec() })
+        host::wait_all_on(
+            &hosts,
+            if secret.is_some() {
+                "sleeve"
+            } else {
+                "fastpath"
+            },
+        )?;
+        Ok(Self {
+            hosts,
+            outside,
+            containers: Vec::new(),
+            flags: flags.to_vec(),
+        })
     }
 
     /// Attaches a container with this name to a host. It greets as `NAME-on-HOST`.
@@ -81,7 +108,11 @@ impl Site {
     fn owners(&self) -> Result<Vec<usize>> {
         let mut owners = Vec::new();
         for (at, host) in self.hosts.iter().enumerate() {
-            if host.netns().ip("-o addr show dev eth1")?.contains(&format!(" {VIP}/32")) {
+            if host
+                .netns()
+                .ip("-o addr show dev eth1")?
+                .contains(&format!(" {VIP}/32"))
+            {
                 owners.push(at);
             }
         }
@@ -94,21 +125,29 @@ impl Site {
         Ok(deadline::until("one host has the address", limit, only)?.0[0])
     }
 
-    /// Waits until the VIP has moved to one host that `is_expected`. An answer at the VIP does not show that, because
-    /// the former owner serves clients until it has released the VIP.
+    /// Waits until the VIP has moved to one host that `is_expected`. An answer at the VIP does not
+    /// show that, because the former owner serves clients until it has released the VIP.
     fn wait_owner(&self, is_expected: impl Fn(usize) -> bool) -> Result<usize> {
-        let moved = || Ok(<[usize; 1]>::try_from(self.owners()?).ok().filter(|[owner]| is_expected(*owner)));
+        let moved = || {
+            Ok(<[usize; 1]>::try_from(self.owners()?)
+                .ok()
+                .filter(|[owner]| is_expected(*owner)))
+        };
         Ok(deadline::until("the address moves to the expected host", SOON, moved)?.0[0])
     }
 
-    /// Waits until exactly one host has a new VIP and all routers name it as the owner. On a busy machine two hosts may
-    /// claim the VIP at once, and the one that yields may be the first to show it.
+    /// Waits until exactly one host has a new VIP and all routers name it as the owner. On a busy
+    /// machine two hosts may claim the VIP at once, and the one that yields may be the first to
+    /// show it.
     fn first_owner(&self) -> Result<usize> {
         let agreed = || {
             let owner = self.owner(SOON)?;
             for host in &self.hosts {
                 let status = host.status()?;
-                let named = [&status["published"][0]["host"], &status["egress"][0]["host"]];
+                let named = [
+                    &status["published"][0]["host"],
+                    &status["egress"][0]["host"],
+                ];
                 if !named.iter().any(|name| **name == self.hosts[owner].name()) {
                     return Ok(None);
                 }
@@ -127,7 +166,10 @@ impl Site {
     fn power_off(&mut self, fabric: &Fabric, at: usize) -> Result<()> {
         fabric.silence(&self.hosts[at])?;
         self.hosts[at].kill()?;
-        self.hosts[at].netns().ip(&format!("addr del {VIP}/32 dev eth1")).map(drop)
+        self.hosts[at]
+            .netns()
+            .ip(&format!("addr del {VIP}/32 dev eth1"))
+            .map(drop)
     }
 
     fn launch_again(&mut self, at: usize) -> Result<()> {

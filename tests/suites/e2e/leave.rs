@@ -1,4 +1,5 @@
-//! Cleanup after a peer leaves, is removed or disables fastpath: no kernel state remains, and no router waits for it.
+//! Cleanup after a peer leaves, is removed or disables fastpath: no kernel state remains, and no
+//! router waits for it.
 //!
 //! ```text
 //!   c1 ── host1 ─────── host2 ── c2      fastpath
@@ -23,20 +24,34 @@ fn pair(fabric: &Fabric) -> Result<(Vec<Host>, Container, Container)> {
     hosts[1].attach(&mut c2)?;
     wait_all_on(&hosts, "fastpath")?;
     wait_reaches(c1.netns(), c2.address(), Duration::from_secs(5))?;
-    ensure!(rules_name_peers(&hosts[0])?, "the filter names no peer: what follows would prove nothing");
+    ensure!(
+        rules_name_peers(&hosts[0])?,
+        "the filter names no peer: what follows would prove nothing"
+    );
     Ok((hosts, c1, c2))
 }
 
-/// Waits until a host has no FDB entry for another host, and its filter accepts nothing from that host.
+/// Waits until a host has no FDB entry for another host, and its filter accepts nothing from that
+/// host.
 fn nothing_left_of(gone: &Host, host: &Host) -> Result<()> {
     let address = gone.address().to_string();
-    let names =
-        |text: &str| text.split(|c: char| !c.is_ascii_digit() && c != '.').any(|word| word == address);
+    let names = |text: &str| {
+        text.split(|c: char| !c.is_ascii_digit() && c != '.')
+            .any(|word| word == address)
+    };
     let nothing = || {
         let rules = kernel::nft(host.netns(), "list table inet weft-weft\n")?;
-        Ok(!names(&rules) && !kernel::forwarding(host.netns())?.iter().any(|entry| names(entry)))
+        Ok(!names(&rules)
+            && !kernel::forwarding(host.netns())?
+                .iter()
+                .any(|entry| names(entry)))
     };
-    deadline::until_true("the kernel forgets the peer", Duration::from_secs(5), nothing).map(drop)
+    deadline::until_true(
+        "the kernel forgets the peer",
+        Duration::from_secs(5),
+        nothing,
+    )
+    .map(drop)
 }
 
 fn rules_name_peers(host: &Host) -> Result<bool> {
@@ -44,8 +59,8 @@ fn rules_name_peers(host: &Host) -> Result<bool> {
 }
 
 #[test]
-fn a_router_that_comes_back_without_fastpath_leaves_both_on_sleeve_and_nothing_in_the_kernels() -> Result<()>
-{
+fn a_router_that_comes_back_without_fastpath_leaves_both_on_sleeve_and_nothing_in_the_kernels()
+-> Result<()> {
     scenario(|fabric| {
         let (mut hosts, c1, c2) = pair(fabric)?;
         hosts[1].terminate()?;
@@ -58,7 +73,10 @@ fn a_router_that_comes_back_without_fastpath_leaves_both_on_sleeve_and_nothing_i
         wait_reaches(c2.netns(), c1.address(), Duration::from_secs(2))?;
         nothing_left_of(&hosts[1], &hosts[0])?;
         let links = kernel::links(hosts[1].netns())?;
-        ensure!(!links.contains_key("weft-vx"), "the unused device still exists: {links:?}");
+        ensure!(
+            !links.contains_key("weft-vx"),
+            "the unused device still exists: {links:?}"
+        );
         Ok(())
     })
 }
@@ -69,7 +87,10 @@ fn nothing_is_left_in_the_kernel_of_a_peer_that_was_removed() -> Result<()> {
         let (mut hosts, ..) = pair(fabric)?;
         hosts[1].kill()?;
         hosts[0].wait_reaches(&[], Duration::from_secs(5))?;
-        ensure!(rules_name_peers(&hosts[0])?, "the kernel forgot a peer that may come back");
+        ensure!(
+            rules_name_peers(&hosts[0])?,
+            "the kernel forgot a peer that may come back"
+        );
         hosts[0].expect(&["peer", "remove", "--force", "host2"])?;
         nothing_left_of(&hosts[1], &hosts[0])
     })
@@ -91,7 +112,10 @@ fn the_address_of_a_peer_that_left_is_no_problem_and_leads_to_its_successor() ->
         // Each is a target of both others.
         mesh(&mut hosts, &[])?;
         hosts[2].expect(&["reset", "--yes"])?;
-        ensure!(hosts[2].process()?.wait(Duration::from_secs(10))? == 0, "the router must end with 0");
+        ensure!(
+            hosts[2].process()?.wait(Duration::from_secs(10))? == 0,
+            "the router must end with 0"
+        );
         let has_left = |status: &serde_json::Value| peer(status, "host3").is_none();
         hosts[0].wait_status("host3 has left", Duration::from_secs(10), has_left)?;
         hosts[0].terminate()?;
@@ -101,14 +125,24 @@ fn the_address_of_a_peer_that_left_is_no_problem_and_leads_to_its_successor() ->
         deadline::pause(WATCHED);
         for host in &hosts[..2] {
             let status = host.status()?;
-            ensure!(peer(&status, "host3").is_none(), "{} still knows host3: {status:#}", host.name());
+            ensure!(
+                peer(&status, "host3").is_none(),
+                "{} still knows host3: {status:#}",
+                host.name()
+            );
             let left = hosts[2].address().to_string();
-            ensure!(!status["connections"].to_string().contains(&left), "{:#}", status["connections"]);
+            ensure!(
+                !status["connections"].to_string().contains(&left),
+                "{:#}",
+                status["connections"]
+            );
         }
         // The successor dials nobody, and only the restarted router can find it.
         hosts[1].kill()?;
         hosts[2].launch(&[])?;
-        hosts[2].wait_reaches(&["host1"], Duration::from_secs(90)).map(drop)
+        hosts[2]
+            .wait_reaches(&["host1"], Duration::from_secs(90))
+            .map(drop)
     })
 }
 
@@ -119,11 +153,23 @@ fn a_host_whose_reset_fails_keeps_the_addresses_of_its_containers() -> Result<()
         // It still counts as reachable, but would not pass on a tombstone.
         hosts[1].freeze()?;
         let reset = hosts[0].weft(&["reset", "--yes"])?;
-        ensure!(reset.code == 4 && reset.stderr.contains("no peer answers"), "{reset:?}");
+        ensure!(
+            reset.code == 4 && reset.stderr.contains("no peer answers"),
+            "{reset:?}"
+        );
         hosts[1].thaw()?;
         hosts[0].wait_reaches(&["host2"], Duration::from_secs(20))?;
-        let claim = hosts[1].weft(&["ipam", "claim", "--id", "thief", &format!("{}/12", c1.address())])?;
-        ensure!(claim.code == 1 && claim.stderr.contains("in use"), "{claim:?}");
+        let claim = hosts[1].weft(&[
+            "ipam",
+            "claim",
+            "--id",
+            "thief",
+            &format!("{}/12", c1.address()),
+        ])?;
+        ensure!(
+            claim.code == 1 && claim.stderr.contains("in use"),
+            "{claim:?}"
+        );
         hosts[0].allocated("one-more")?;
         hosts[0].expect(&["reset", "--yes"]).map(drop)
     })

@@ -35,21 +35,42 @@ fn is_private(path: &Path) -> Result<bool> {
 fn the_browser_gets_the_address_of_the_map_in_a_private_file() -> Result<()> {
     scenario(|fabric| {
         let (host, home) = (launched(fabric, "host1", &[])?, fabric.home());
-        write(&home.join("xdg-open"), "#!/bin/sh\necho \"$@\" > \"$0.arguments\"\n", 0o755)?;
+        write(
+            &home.join("xdg-open"),
+            "#!/bin/sh\necho \"$@\" > \"$0.arguments\"\n",
+            0o755,
+        )?;
         let mut weft = Command::new("unshare");
-        weft.args(["--map-user=1000", "--map-group=1000"]).arg(host::binary()?).arg("map");
+        weft.args(["--map-user=1000", "--map-group=1000"])
+            .arg(host::binary()?)
+            .arg("map");
         weft.env("WEFT_SOCKET", host.socket()).env("DISPLAY", ":0");
-        weft.env("PATH", format!("{}:{}", home.display(), std::env::var("PATH")?));
+        weft.env(
+            "PATH",
+            format!("{}:{}", home.display(), std::env::var("PATH")?),
+        );
         let mut map = Process::start(host.netns(), weft, &home.join("map.txt"))?;
-        let opened =
-            || Ok(fs::read_to_string(home.join("xdg-open.arguments"))?.strip_suffix('\n').map(str::to_owned));
+        let opened = || {
+            Ok(fs::read_to_string(home.join("xdg-open.arguments"))?
+                .strip_suffix('\n')
+                .map(str::to_owned))
+        };
         let (argument, _) = deadline::until("the browser is opened", SOON, opened)?;
         let printed = fs::read_to_string(map.log())?;
-        let address = printed.lines().find(|line| line.starts_with("http://")).context("no address")?;
+        let address = printed
+            .lines()
+            .find(|line| line.starts_with("http://"))
+            .context("no address")?;
         let file = Path::new(&argument);
-        ensure!(is_private(file)? && fs::read_to_string(file)?.contains(address), "{argument}");
+        ensure!(
+            is_private(file)? && fs::read_to_string(file)?.contains(address),
+            "{argument}"
+        );
         map.signal(Signal::SIGINT)?;
-        ensure!(map.wait(SOON)? == 0 && !file.exists(), "{argument} is left behind");
+        ensure!(
+            map.wait(SOON)? == 0 && !file.exists(),
+            "{argument} is left behind"
+        );
         Ok(())
     })
 }
@@ -61,9 +82,13 @@ fn a_capture_is_private_also_if_the_file_was_there_before() -> Result<()> {
         write(&home.join("old.pcap"), "", 0o644)?;
         for file in [home.join("new.pcap"), home.join("old.pcap")] {
             let mut weft = Command::new(host::binary()?);
-            weft.args(["capture", "-w"]).arg(&file).env("WEFT_SOCKET", host.socket());
+            weft.args(["capture", "-w"])
+                .arg(&file)
+                .env("WEFT_SOCKET", host.socket());
             let _capture = Process::start(host.netns(), weft, &home.join("capture.txt"))?;
-            deadline::until_true("the capture begins", SOON, || Ok(fs::metadata(&file)?.len() > 0))?;
+            deadline::until_true("the capture begins", SOON, || {
+                Ok(fs::metadata(&file)?.len() > 0)
+            })?;
             ensure!(is_private(&file)?, "{}", file.display());
         }
         Ok(())
@@ -77,7 +102,12 @@ fn a_world_readable_secret_file_is_reported() -> Result<()> {
         let secret = fabric.host("maker")?.expect(&["secret", "generate"])?;
         for (name, mode, warns) in [("host1", 0o644, true), ("host2", 0o600, false)] {
             write(&file, &secret, mode)?;
-            let log = launched(fabric, name, &["--secret-file", &file.display().to_string()])?.log()?;
+            let log = launched(
+                fabric,
+                name,
+                &["--secret-file", &file.display().to_string()],
+            )?
+            .log()?;
             ensure!(log.contains("chmod 600") == warns, "mode {mode:o}: {log}");
         }
         Ok(())
@@ -87,8 +117,13 @@ fn a_world_readable_secret_file_is_reported() -> Result<()> {
 #[test]
 fn metrics_on_loopback_are_refused_to_pages_from_elsewhere() -> Result<()> {
     let is_served = |host: &Host, path: &str, name: &str| -> Result<bool> {
-        let mut stream = host.netns().run(|| Ok(TcpStream::connect("127.0.0.1:6782")?))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {name}:6782\r\nConnection: close\r\n\r\n")?;
+        let mut stream = host
+            .netns()
+            .run(|| Ok(TcpStream::connect("127.0.0.1:6782")?))?;
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nHost: {name}:6782\r\nConnection: close\r\n\r\n"
+        )?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         Ok(answer.starts_with("HTTP/1.1 200"))
@@ -100,8 +135,14 @@ fn metrics_on_loopback_are_refused_to_pages_from_elsewhere() -> Result<()> {
             for name in ["127.0.0.1", "localhost", "[::1]"] {
                 ensure!(is_served(&private, path, name)?, "{name}{path}");
             }
-            ensure!(!is_served(&private, path, "127.0.0.1.evil.example")?, "{path}");
-            ensure!(is_served(&public, path, "host2.example")?, "Prometheus gets no {path}");
+            ensure!(
+                !is_served(&private, path, "127.0.0.1.evil.example")?,
+                "{path}"
+            );
+            ensure!(
+                is_served(&public, path, "host2.example")?,
+                "Prometheus gets no {path}"
+            );
         }
         Ok(())
     })
@@ -114,13 +155,23 @@ fn reports_and_errors_repeat_no_secret() -> Result<()> {
         let mut web = fabric.container("web")?;
         host.attach_with(&mut web, &["--label", "api-token=hunter2"])?;
         let report = host.expect(&["report"])?;
-        ensure!(report.contains("api-token") && !report.contains("hunter2"), "{report}");
+        ensure!(
+            report.contains("api-token") && !report.contains("hunter2"),
+            "{report}"
+        );
         let token = format!("weft-join-{}", "5a".repeat(40));
-        let misplaced =
-            [&[token.as_str()][..], &["init", &token], &["status", &token], &["peer", "add", &token]];
+        let misplaced = [
+            &[token.as_str()][..],
+            &["init", &token],
+            &["status", &token],
+            &["peer", "add", &token],
+        ];
         for words in misplaced {
             let refused = host.weft(words)?;
-            ensure!(refused.code != 0 && !refused.stderr.contains("5a5a"), "{refused:?}");
+            ensure!(
+                refused.code != 0 && !refused.stderr.contains("5a5a"),
+                "{refused:?}"
+            );
         }
         Ok(())
     })

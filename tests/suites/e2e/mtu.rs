@@ -8,12 +8,22 @@ use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::traffic::ping;
 use weft_tests::{Host, deadline, host, scenario};
 
-/// Checks that `weft doctor` names these containers, and passes the check of the MTU only if there are none.
+/// Checks that `weft doctor` names these containers, and passes the check of the MTU only if there
+/// are none.
 fn doctor_names(host: &Host, containers: Option<&str>) -> Result<()> {
     let found: Diagnosis = serde_json::from_str(&host.weft(&["doctor", "-o", "json"])?.stdout)?;
-    let problem = found.problems.iter().find(|problem| problem.code == Code::ContainerMtu);
-    ensure!(problem.map(|problem| problem.subject.as_str()) == containers, "{found:#?}");
-    ensure!(found.checks.iter().any(|check| check.check == "mtu") == containers.is_none(), "{found:#?}");
+    let problem = found
+        .problems
+        .iter()
+        .find(|problem| problem.code == Code::ContainerMtu);
+    ensure!(
+        problem.map(|problem| problem.subject.as_str()) == containers,
+        "{found:#?}"
+    );
+    ensure!(
+        found.checks.iter().any(|check| check.check == "mtu") == containers.is_none(),
+        "{found:#?}"
+    );
     Ok(())
 }
 
@@ -58,16 +68,32 @@ fn a_host_with_a_smaller_underlay_inherits_the_jumbo_frames_of_the_founder() -> 
         host::settle(&mut hosts)?;
         let containers = host::attach_each(fabric, &hosts)?;
         for (from, to) in [(0, 1), (1, 0)] {
-            ensure!(containers[from].netns().ip("link show eth0")?.contains("mtu 8950"));
-            let passes =
-                || Ok(ping(containers[from].netns(), containers[to].address(), 1, 20_000)?.received == 1);
+            ensure!(
+                containers[from]
+                    .netns()
+                    .ip("link show eth0")?
+                    .contains("mtu 8950")
+            );
+            let passes = || {
+                Ok(ping(
+                    containers[from].netns(),
+                    containers[to].address(),
+                    1,
+                    20_000,
+                )?
+                .received
+                    == 1)
+            };
             deadline::until_true("a large ping is answered", Duration::from_secs(30), passes)?;
         }
 
         hosts[1].terminate()?;
         hosts[1].launch(&["--mtu", "1400", &founder])?;
         let problem = wait_problem(&hosts[0], Code::ContainerMtu)?;
-        ensure!(problem.is_error() && problem.subject == "host2", "{problem:?}");
+        ensure!(
+            problem.is_error() && problem.subject == "host2",
+            "{problem:?}"
+        );
         Ok(())
     })
 }

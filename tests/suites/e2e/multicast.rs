@@ -1,4 +1,5 @@
-//! Streams to many receivers pass at full rate, and a container that exceeds a limit keeps its other traffic.
+//! Streams to many receivers pass at full rate, and a container that exceeds a limit keeps its
+//! other traffic.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
@@ -18,7 +19,9 @@ const PER_SECOND: u32 = 9_500;
 
 /// Sends datagrams at a constant rate, and returns how long that took.
 fn stream(from: &Container, count: u32) -> Result<Duration> {
-    let socket = from.netns().run(|| Ok(UdpSocket::bind((from.address(), 0))?))?;
+    let socket = from
+        .netns()
+        .run(|| Ok(UdpSocket::bind((from.address(), 0))?))?;
     let begin = deadline::now();
     for number in 0..count {
         if number % 10 == 0 {
@@ -30,23 +33,38 @@ fn stream(from: &Container, count: u32) -> Result<Duration> {
     Ok(begin.elapsed())
 }
 
-/// Joins the group. The container's kernel counts what it would deliver, so that no slow reader adds to the loss.
+/// Joins the group. The container's kernel counts what it would deliver, so that no slow reader
+/// adds to the loss.
 fn join(receiver: &Container) -> Result<()> {
-    receiver.netns().ip(&format!("addr add {GROUP}/32 dev eth0 autojoin"))?;
+    receiver
+        .netns()
+        .ip(&format!("addr add {GROUP}/32 dev eth0 autojoin"))?;
     let chain = format!("type filter hook input priority 0; udp dport {PORT} counter drop;");
-    kernel::nft(receiver.netns(), &format!("table ip viewer {{ chain input {{ {chain} }}; }}\n")).map(drop)
+    kernel::nft(
+        receiver.netns(),
+        &format!("table ip viewer {{ chain input {{ {chain} }}; }}\n"),
+    )
+    .map(drop)
 }
 
 fn received(receiver: &Container) -> Result<u32> {
     let shown = kernel::nft(receiver.netns(), "list table ip viewer\n")?;
-    Ok(shown.split(' ').skip_while(|word| *word != "packets").nth(1).context("no counter")?.parse()?)
+    Ok(shown
+        .split(' ')
+        .skip_while(|word| *word != "packets")
+        .nth(1)
+        .context("no counter")?
+        .parse()?)
 }
 
-/// Streams 100 Mbit/s to three other hosts. Only a timed run can expect the routers to get enough CPU time.
+/// Streams 100 Mbit/s to three other hosts. Only a timed run can expect the routers to get enough
+/// CPU time.
 pub(crate) fn video(fabric: &Fabric, datapath: &str) -> Result<()> {
     let mut hosts = fabric.hosts(4)?;
     if datapath == "sleeve" {
-        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        hosts
+            .iter_mut()
+            .for_each(|host| host.set_secret("a secret of some length"));
     }
     mesh(&mut hosts, &[])?;
     let containers = attach_each(fabric, &hosts)?;
@@ -56,7 +74,11 @@ pub(crate) fn video(fabric: &Fabric, datapath: &str) -> Result<()> {
         join(viewer)?;
         wait_reaches(camera.netns(), viewer.address(), SOON)?;
     }
-    let seconds = if timing::Mode::current() == timing::Mode::Timed { 10 } else { 1 };
+    let seconds = if timing::Mode::current() == timing::Mode::Timed {
+        10
+    } else {
+        1
+    };
     let sent = seconds * PER_SECOND;
     let megabits = f64::from(100 * seconds) / stream(camera, sent)?.as_secs_f64();
     ensure_in_time!(megabits > 99.0, "{datapath}: {megabits:.1} Mbit/s sent");
@@ -64,9 +86,17 @@ pub(crate) fn video(fabric: &Fabric, datapath: &str) -> Result<()> {
         deadline::happens_within(Duration::from_secs(1), || {
             received(viewer).is_ok_and(|count| count == sent)
         });
-        deadline::until_true("the stream arrives", SOON, || Ok(received(viewer)? > sent / 4))?;
-        let lost = sent.checked_sub(received(viewer)?).context("datagrams were duplicated")?;
-        ensure_in_time!(lost * 1000 < sent, "{datapath}: {} lost {lost} of {sent}", viewer.name());
+        deadline::until_true("the stream arrives", SOON, || {
+            Ok(received(viewer)? > sent / 4)
+        })?;
+        let lost = sent
+            .checked_sub(received(viewer)?)
+            .context("datagrams were duplicated")?;
+        ensure_in_time!(
+            lost * 1000 < sent,
+            "{datapath}: {} lost {lost} of {sent}",
+            viewer.name()
+        );
     }
     let dropped = kernel::port_drops(hosts[0].netns())?;
     ensure!(dropped["total"] == 0, "{dropped:?}");
@@ -74,14 +104,23 @@ pub(crate) fn video(fabric: &Fabric, datapath: &str) -> Result<()> {
 }
 
 #[test]
-fn a_container_that_is_over_its_limits_keeps_arp_and_mdns_and_costs_its_neighbour_nothing() -> Result<()> {
+fn a_container_that_is_over_its_limits_keeps_arp_and_mdns_and_costs_its_neighbour_nothing()
+-> Result<()> {
     const MDNS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
     scenario(|fabric| {
         let mut hosts = fabric.hosts(1)?;
-        mesh(&mut hosts, &["--multicast-limit", "1", "--broadcast-limit", "1"])?;
-        let mut containers =
-            [fabric.container("loud")?, fabric.container("quiet")?, fabric.container("listener")?];
-        containers.iter_mut().try_for_each(|container| hosts[0].attach(container).map(drop))?;
+        mesh(
+            &mut hosts,
+            &["--multicast-limit", "1", "--broadcast-limit", "1"],
+        )?;
+        let mut containers = [
+            fabric.container("loud")?,
+            fabric.container("quiet")?,
+            fabric.container("listener")?,
+        ];
+        containers
+            .iter_mut()
+            .try_for_each(|container| hosts[0].attach(container).map(drop))?;
         let [loud, quiet, listener] = &containers;
         wait_reaches(quiet.netns(), listener.address(), SOON)?;
         let heard = Copies::start(listener, 5353, Some(MDNS))?;
@@ -112,9 +151,14 @@ fn a_gso_frame_counts_as_many_broadcasts_or_multicasts() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(1)?;
         // As single packets, all frames would fit into the bursts.
-        mesh(&mut hosts, &["--multicast-limit", "256", "--broadcast-limit", "256"])?;
+        mesh(
+            &mut hosts,
+            &["--multicast-limit", "256", "--broadcast-limit", "256"],
+        )?;
         let containers = attach_each(fabric, &hosts)?;
-        let socket = containers[0].netns().run(|| Ok(UdpSocket::bind((containers[0].address(), 0))?))?;
+        let socket = containers[0]
+            .netns()
+            .run(|| Ok(UdpSocket::bind((containers[0].address(), 0))?))?;
         socket.set_broadcast(true)?;
         setsockopt(&socket, sockopt::UdpGsoSegment, &100)?;
         let dropped = || Ok::<_, anyhow::Error>(kernel::port_drops(hosts[0].netns())?["total"]);
@@ -127,7 +171,10 @@ fn a_gso_frame_counts_as_many_broadcasts_or_multicasts() -> Result<()> {
             for _ in 0..FRAMES {
                 socket.send_to(&[0; 6400], (destination, PORT))?;
             }
-            ensure!(dropped()? - before > FRAMES / 2, "GSO frames to {destination} pass");
+            ensure!(
+                dropped()? - before > FRAMES / 2,
+                "GSO frames to {destination} pass"
+            );
         }
         Ok(())
     })

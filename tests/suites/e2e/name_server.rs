@@ -1,4 +1,5 @@
-//! All containers of a host share its DNS server. None can deny it to the others, or use it to bypass a policy.
+//! All containers of a host share its DNS server. None can deny it to the others, or use it to
+//! bypass a policy.
 //!
 //! ```text
 //!   evil ─┬─ host ── resolver at 127.0.0.1
@@ -32,41 +33,79 @@ impl Stage {
     fn new(fabric: &Fabric, hosts: usize) -> Result<Self> {
         let mut hosts = fabric.hosts(hosts)?;
         dns::use_local_resolver(fabric, &mut hosts[0])?;
-        let resolver = Resolver::start(&hosts[0], Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 80))?;
+        let resolver =
+            Resolver::start(&hosts[0], Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 80))?;
         host::mesh(&mut hosts, &[])?;
         let (mut evil, mut user) = (fabric.container("evil")?, fabric.container("user")?);
         hosts[hosts.len() - 1].attach_with(&mut evil, &["--name", "evil", "--no-spoof-check"])?;
         hosts[0].attach_with(&mut user, &["--name", "user"])?;
-        let stage = Self { hosts, resolver, evil, user };
-        deadline::until("the DNS server answers", SOON, || stage.user_is_served().map(Some))?;
+        let stage = Self {
+            hosts,
+            resolver,
+            evil,
+            user,
+        };
+        deadline::until("the DNS server answers", SOON, || {
+            stage.user_is_served().map(Some)
+        })?;
         Ok(stage)
     }
 
-    /// Floods the first host with DNS queries from `evil`, using the source addresses that `source` returns.
+    /// Floods the first host with DNS queries from `evil`, using the source addresses that `source`
+    /// returns.
     fn send(&self, name: &str, frames: u64, source: impl Fn(u64) -> Ipv4Addr) -> Result<()> {
         let to = frames::mac_of(self.hosts[0].netns(), "weft")?;
         let (from, query) = (frames::mac_of(self.evil.netns(), "eth0")?, query(name));
-        let frame =
-            |number| frames::datagram(to, from, SocketAddrV4::new(source(number), 9), NAME_SERVER, &query);
-        Storm::send(self.evil.netns(), "eth0", Amount { frames, per_second: 1_000_000 }, frame).map(drop)
+        let frame = |number| {
+            frames::datagram(
+                to,
+                from,
+                SocketAddrV4::new(source(number), 9),
+                NAME_SERVER,
+                &query,
+            )
+        };
+        Storm::send(
+            self.evil.netns(),
+            "eth0",
+            Amount {
+                frames,
+                per_second: 1_000_000,
+            },
+            frame,
+        )
+        .map(drop)
     }
 
     fn user_is_served(&self) -> Result<()> {
-        let codes = [ask(self.user.netns(), "shop.example")?, ask_by_tcp(self.user.netns(), "user")?];
-        ensure!(codes == [Code::FOUND; 2], "another container gets {codes:?}");
+        let codes = [
+            ask(self.user.netns(), "shop.example")?,
+            ask_by_tcp(self.user.netns(), "user")?,
+        ];
+        ensure!(
+            codes == [Code::FOUND; 2],
+            "another container gets {codes:?}"
+        );
         Ok(())
     }
 
     fn wait_for_limit_warning(&self) -> Result<()> {
-        let words = ["evil were dropped: too many pending DNS queries", "--dns-pending-limit"];
-        self.hosts[0].wait_status("status names the container and the setting", SOON, |status| {
-            words.iter().all(|words| status.to_string().contains(words))
-        })?;
+        let words = [
+            "evil were dropped: too many pending DNS queries",
+            "--dns-pending-limit",
+        ];
+        self.hosts[0].wait_status(
+            "status names the container and the setting",
+            SOON,
+            |status| words.iter().all(|words| status.to_string().contains(words)),
+        )?;
         Ok(())
     }
 
     fn has_dropped(&self, reason: &str) -> Result<bool> {
-        Ok(port_drops(self.hosts[0].netns())?.get(reason).is_some_and(|count| *count > 0))
+        Ok(port_drops(self.hosts[0].netns())?
+            .get(reason)
+            .is_some_and(|count| *count > 0))
     }
 }
 
@@ -81,7 +120,10 @@ fn queries_that_no_resolver_answers_cost_only_their_sender() -> Result<()> {
         let stage = Stage::new(fabric, 1)?;
         stage.send("silent.example", 500, |_| stage.evil.address())?;
         stage.user_is_served()?;
-        ensure!(stage.resolver.heard("silent") > 100, "the places were not taken");
+        ensure!(
+            stage.resolver.heard("silent") > 100,
+            "the places were not taken"
+        );
         stage.wait_for_limit_warning()?;
         stage.send("silent.example", 500, invented)?;
         stage.user_is_served()
@@ -92,7 +134,9 @@ fn queries_that_no_resolver_answers_cost_only_their_sender() -> Result<()> {
 fn silent_connections_cost_only_their_sender() -> Result<()> {
     scenario(|fabric| {
         let stage = Stage::new(fabric, 1)?;
-        let _held = (0..100).map(|_| dns::connect(stage.evil.netns())).collect::<Result<Vec<_>>>()?;
+        let _held = (0..100)
+            .map(|_| dns::connect(stage.evil.netns()))
+            .collect::<Result<Vec<_>>>()?;
         stage.user_is_served()?;
         stage.wait_for_limit_warning()
     })
@@ -102,14 +146,20 @@ fn silent_connections_cost_only_their_sender() -> Result<()> {
 fn a_gso_frame_gets_at_most_one_answer() -> Result<()> {
     scenario(|fabric| {
         let stage = Stage::new(fabric, 1)?;
-        let socket = stage.evil.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+        let socket = stage
+            .evil
+            .netns()
+            .run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
         let one = query("user");
         setsockopt(&socket, sockopt::UdpGsoSegment, &i32::try_from(one.len())?)?;
         socket.send_to(&one.repeat(50), NAME_SERVER)?;
         stage.user_is_served()?;
         socket.set_read_timeout(Some(Duration::from_millis(200)))?;
         let answers = std::iter::from_fn(|| socket.recv(&mut [0; 512]).ok()).count();
-        ensure!(answers <= 1, "{answers} answers to a frame that the rate limit has counted once");
+        ensure!(
+            answers <= 1,
+            "{answers} answers to a frame that the rate limit has counted once"
+        );
         Ok(())
     })
 }
@@ -136,7 +186,10 @@ fn queries_from_containers_of_other_hosts_are_ignored() -> Result<()> {
             stage.has_dropped("remote-dns-query")
         })?;
         stage.user_is_served()?;
-        ensure!(stage.resolver.heard("distant") == 0, "the resolver was asked");
+        ensure!(
+            stage.resolver.heard("distant") == 0,
+            "the resolver was asked"
+        );
         Ok(())
     })
 }
@@ -147,19 +200,34 @@ fn queries_are_forwarded_only_where_policies_allow_the_resolver() -> Result<()> 
         let mut stage = Stage::new(fabric, 1)?;
         let evil = stage.evil.netns().clone();
         let allow = |rule: &str| {
-            apply(fabric, &stage.hosts[0], "evil", &format!("policyTypes: [Egress], egress: [{rule}]"))
+            apply(
+                fabric,
+                &stage.hosts[0],
+                "evil",
+                &format!("policyTypes: [Egress], egress: [{rule}]"),
+            )
         };
-        for rule in ["{ports: [{port: 53, protocol: UDP}]}", "{to: [{ipBlock: {cidr: 127.0.0.1/32}}]}"] {
+        for rule in [
+            "{ports: [{port: 53, protocol: UDP}]}",
+            "{to: [{ipBlock: {cidr: 127.0.0.1/32}}]}",
+        ] {
             allow(rule)?;
             ensure!(ask(&evil, "allowed.example")? == Code::FOUND, "{rule}");
         }
-        for rule in ["{ports: [{port: 443}]}", "{to: [{ipBlock: {cidr: 192.0.2.0/24}}]}", ""] {
+        for rule in [
+            "{ports: [{port: 443}]}",
+            "{to: [{ipBlock: {cidr: 192.0.2.0/24}}]}",
+            "",
+        ] {
             allow(rule)?;
             ensure!(
                 [ask(&evil, "thief.example")?, ask_by_tcp(&evil, "thief")?] == [Code::REFUSED; 2],
                 "{rule}"
             );
-            ensure!(ask(&evil, "user")? == Code::FOUND, "names of containers stay");
+            ensure!(
+                ask(&evil, "user")? == Code::FOUND,
+                "names of containers stay"
+            );
         }
         stage.send("thief.example", 1, invented)?;
         stage.user_is_served()?;
@@ -176,7 +244,10 @@ fn queries_are_forwarded_only_where_policies_allow_the_resolver() -> Result<()> 
         });
         stage.hosts[0].launch(&[])?;
         asking.join().expect("it does not panic")?;
-        ensure!(ask(&evil, "thief.example")? == Code::REFUSED, "after a restart");
+        ensure!(
+            ask(&evil, "thief.example")? == Code::REFUSED,
+            "after a restart"
+        );
         ensure!(stage.resolver.heard("thief") == 0, "the resolver was asked");
         Ok(())
     })

@@ -1,5 +1,6 @@
-//! Native routing (`--native-routing`): IPv4 packets travel without a tunnel between hosts of one subnet, for as long
-//! as the underlay delivers them. Network policies, services and source addresses work as on every other datapath.
+//! Native routing (`--native-routing`): IPv4 packets travel without a tunnel between hosts of one
+//! subnet, for as long as the underlay delivers them. Network policies, services and source
+//! addresses work as on every other datapath.
 //!
 //! ```text
 //!   c1            c2
@@ -14,7 +15,8 @@ use weft_tests::host::{DATAPATH_LIMIT, attach_each, first_address, mesh, wait_al
 use weft_tests::kernel::nft;
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{
-    Copies, Echo, Pinger, Stream, broadcast, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches,
+    Copies, Echo, Pinger, Stream, broadcast, pattern, ping, tcp_round_trip, udp_round_trip,
+    wait_reaches,
 };
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
@@ -24,7 +26,11 @@ const NATIVE: &[&str] = &["--native-routing", "eth0"];
 const VXLAN: u16 = 6784;
 
 /// Two hosts with native routing, and a container on each.
-fn pair(fabric: &Fabric, arguments: &[&str], secret: Option<&str>) -> Result<(Vec<Host>, Vec<Container>)> {
+fn pair(
+    fabric: &Fabric,
+    arguments: &[&str],
+    secret: Option<&str>,
+) -> Result<(Vec<Host>, Vec<Container>)> {
     let mut hosts = fabric.hosts(2)?;
     if let Some(secret) = secret {
         hosts.iter_mut().for_each(|host| host.set_secret(secret));
@@ -42,27 +48,50 @@ fn neighbours_exchange_everything_and_only_what_is_not_ipv4_takes_a_tunnel() -> 
         let (hosts, containers) = pair(fabric, &["--ipv6-prefix", "fd00:32::/96"], None)?;
         let (one, two) = (&containers[0], &containers[1]);
         let connection = hosts[0].wait_reason(&hosts[1], "native", "no secret", DATAPATH_LIMIT)?;
-        ensure!(connection["encrypted"] == false && connection["mtu"] == 1450, "{connection:#}");
+        ensure!(
+            connection["encrypted"] == false && connection["mtu"] == 1450,
+            "{connection:#}"
+        );
         let pinged = hosts[0].expect(&["ping", "-c", "1", "host2"])?;
         ensure!(pinged.contains("native"), "{pinged}");
 
         let _echo = Echo::start(two.netns())?;
         let sniffer = Sniffer::start(fabric.netns(), b"no marker")?;
         let sent = pattern(2_000_000);
-        ensure!(tcp_round_trip(one.netns(), two.address(), &sent)? == sent, "TCP garbled");
-        ensure!(udp_round_trip(one.netns(), two.address(), &pattern(9000))?, "no large UDP");
+        ensure!(
+            tcp_round_trip(one.netns(), two.address(), &sent)? == sent,
+            "TCP garbled"
+        );
+        ensure!(
+            udp_round_trip(one.netns(), two.address(), &pattern(9000))?,
+            "no large UDP"
+        );
         ensure!(ping(one.netns(), two.address(), 3, 10_000)?.received == 3);
         let seen = sniffer.finish()?;
         let tunnelled = seen.udp.get(&VXLAN).copied().unwrap_or_default();
-        ensure!(seen.frames > 3000 && tunnelled < 100, "{tunnelled} of {} frames in VXLAN", seen.frames);
-        let strange = seen.sources.iter().filter(|source| source.starts_with(&[0x0a, 0x58])).count();
-        ensure!(strange == 0, "the network saw MAC addresses of containers: {:02x?}", seen.sources);
+        ensure!(
+            seen.frames > 3000 && tunnelled < 100,
+            "{tunnelled} of {} frames in VXLAN",
+            seen.frames
+        );
+        let strange = seen
+            .sources
+            .iter()
+            .filter(|source| source.starts_with(&[0x0a, 0x58]))
+            .count();
+        ensure!(
+            strange == 0,
+            "the network saw MAC addresses of containers: {:02x?}",
+            seen.sources
+        );
 
         let copies = Copies::start(two, 4711, None)?;
         broadcast(one, 4711, b"to all")?;
         deadline::until_true("a broadcast", SECOND, || Ok(copies.of(b"to all") == 1))?;
         let address = two.netns().ip("-6 -o addr show dev eth0 scope global")?;
-        let address = address.split_whitespace().find_map(|word| word.strip_suffix("/108"));
+        let address = address
+            .split_whitespace()
+            .find_map(|word| word.strip_suffix("/108"));
         let address: std::net::Ipv6Addr = address.context("no IPv6 address")?.parse()?;
         wait_reaches(one.netns(), address, 3 * SECOND).map(drop)
     })
@@ -81,7 +110,12 @@ fn native_routing_fails_over_to_vxlan_within_a_second_and_back_without_loss() ->
                      ip saddr 10.32.0.0/12 drop\n}\n}\n";
         nft(fabric.netns(), rules)?;
         for (host, peer) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
-            host.wait_reason(peer, "fastpath", "drops natively routed container packets", DATAPATH_LIMIT)?;
+            host.wait_reason(
+                peer,
+                "fastpath",
+                "drops natively routed container packets",
+                DATAPATH_LIMIT,
+            )?;
         }
         deadline::pause(SECOND);
         let unblocked = deadline::now();
@@ -93,7 +127,10 @@ fn native_routing_fails_over_to_vxlan_within_a_second_and_back_without_loss() ->
             let back = trail.between(unblocked, deadline::now());
             ensure!(away.doubled() == 0, "{what}, when it was blocked: {away}");
             ensure!(away.arrives_at_the_end(), "it never arrived again: {away}");
-            ensure_in_time!(away.longest_gap() < SECOND, "{what}, when it was blocked: {away}");
+            ensure_in_time!(
+                away.longest_gap() < SECOND,
+                "{what}, when it was blocked: {away}"
+            );
             ensure!(
                 back.sent() > 100 && back.lost() == 0 && back.doubled() == 0,
                 "{what}, after that: {back}"
@@ -118,7 +155,10 @@ fn a_router_that_restarts_or_is_stopped_costs_nothing() -> Result<()> {
         wait_all_on(&hosts, "native")?;
         deadline::pause(SECOND);
         let trail = pulse.finish()?;
-        ensure!(trail.sent() > 300 && trail.lost() == 0 && trail.doubled() == 0, "{trail}");
+        ensure!(
+            trail.sent() > 300 && trail.lost() == 0 && trail.doubled() == 0,
+            "{trail}"
+        );
         hosts[1].expect(&["reset", "--force"])?;
         let left = nft(hosts[1].netns(), "list tables\n")?;
         ensure!(!left.contains("netdev"), "{left}");
@@ -126,7 +166,8 @@ fn a_router_that_restarts_or_is_stopped_costs_nothing() -> Result<()> {
     })
 }
 
-/// As with kube-proxy: the client's host translates the service address, and reverses that for the replies.
+/// As with kube-proxy: the client's host translates the service address, and reverses that for the
+/// replies.
 #[test]
 fn containers_reach_services_and_hosts_reach_containers_of_neighbours() -> Result<()> {
     scenario(|fabric| {
@@ -148,24 +189,37 @@ fn containers_reach_services_and_hosts_reach_containers_of_neighbours() -> Resul
              ip daddr {service} dnat to {to}\n}}\n}}\n"
         );
         nft(host, &translate)?;
-        containers[0].netns().ip(&format!("route replace {service} via {gateway}"))?;
+        containers[0]
+            .netns()
+            .ip(&format!("route replace {service} via {gateway}"))?;
         let _echo = Echo::start(containers[1].netns())?;
         let sent = pattern(200_000);
-        let received = tcp_round_trip(containers[0].netns(), service, &sent).context("the service")?;
+        let received =
+            tcp_round_trip(containers[0].netns(), service, &sent).context("the service")?;
         ensure!(received == sent, "the service has sent something else");
-        hosts[0].wait_datapath(&hosts[1], "native", SECOND).map(drop)
+        hosts[0]
+            .wait_datapath(&hosts[1], "native", SECOND)
+            .map(drop)
     })
 }
 
 #[test]
-fn with_a_secret_both_ends_must_trust_the_network_and_one_side_alone_changes_nothing() -> Result<()> {
+fn with_a_secret_both_ends_must_trust_the_network_and_one_side_alone_changes_nothing() -> Result<()>
+{
     scenario(|fabric| {
         let trusted = &["--trusted-subnets", "10.99.0.0/24"];
         let (mut hosts, containers) = pair(fabric, trusted, Some("a secret of some length"))?;
         hosts[0].wait_reason(&hosts[1], "native", "trusted at both ends", DATAPATH_LIMIT)?;
-        let addresses: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
+        let addresses: Vec<String> = hosts
+            .iter()
+            .map(|host| host.address().to_string())
+            .collect();
         for (arguments, datapath, words) in [
-            (&trusted[..], "fastpath", "--native-routing is not set there"),
+            (
+                &trusted[..],
+                "fastpath",
+                "--native-routing is not set there",
+            ),
             (NATIVE, "sleeve", "not trusted at the peer"),
         ] {
             hosts[1].terminate()?;
@@ -175,7 +229,10 @@ fn with_a_secret_both_ends_must_trust_the_network_and_one_side_alone_changes_not
             wait_reaches(containers[0].netns(), containers[1].address(), 5 * SECOND)?;
         }
         let refused = hosts[0].launch_refused(&["--native-routing", "eth0", "--no-sleeve"])?;
-        ensure!(refused.code == 2 && refused.stderr.contains("requires fastpath"), "{refused:?}");
+        ensure!(
+            refused.code == 2 && refused.stderr.contains("requires fastpath"),
+            "{refused:?}"
+        );
         Ok(())
     })
 }

@@ -1,6 +1,6 @@
-//! With the package's configuration files, systemd-networkd, udev and NetworkManager leave our interfaces alone, even
-//! if they are configured to manage everything. The routers are stopped, so they cannot undo a change. A foreign
-//! interface proves that the manager is active.
+//! With the package's configuration files, systemd-networkd, udev and NetworkManager leave our
+//! interfaces alone, even if they are configured to manage everything. The routers are stopped, so
+//! they cannot undo a change. A foreign interface proves that the manager is active.
 
 use anyhow::{Result, ensure};
 use weft_tests::traffic::reaches;
@@ -58,7 +58,10 @@ fn udev_leaves_our_mac_addresses_alone() -> Result<()> {
                udevadm test-builtin --action=add net_setup_link $link
              done",
         )?;
-        ensure!(system.run("cat /sys/class/net/other/address")? != before, "udev has done nothing");
+        ensure!(
+            system.run("cat /sys/class/net/other/address")? != before,
+            "udev has done nothing"
+        );
         Ok(())
     })
 }
@@ -66,7 +69,9 @@ fn udev_leaves_our_mac_addresses_alone() -> Result<()> {
 #[test]
 fn network_manager_leaves_our_interfaces_alone() -> Result<()> {
     leaves_us_alone(|system| {
-        system.run(r"printf '[main]\nno-auto-default=*\n' > /etc/NetworkManager/NetworkManager.conf")?;
+        system.run(
+            r"printf '[main]\nno-auto-default=*\n' > /etc/NetworkManager/NetworkManager.conf",
+        )?;
         let _manager = system.start("NetworkManager --debug")?;
         system.wait(
             "nmcli connection add type ethernet connection.multi-connect multiple \
@@ -74,7 +79,10 @@ fn network_manager_leaves_our_interfaces_alone() -> Result<()> {
         )?;
         system.wait("ip link set other up; ip address show other | grep 192.0.2.7")?;
         let ours = system.run("nmcli -t -f DEVICE,STATE device | grep ^w")?;
-        ensure!(ours.lines().all(|line| line.ends_with(":unmanaged")), "{ours}");
+        ensure!(
+            ours.lines().all(|line| line.ends_with(":unmanaged")),
+            "{ours}"
+        );
         Ok(())
     })
 }

@@ -1,7 +1,8 @@
-//! Containers offload checksums and segmentation to their interface, for many protocols. All of them must cross sleeve.
+//! Containers offload checksums and segmentation to their interface, for many protocols. All of
+//! them must cross sleeve.
 //!
-//! Some kernels are built without GRE, IPIP, Geneve or SCTP; what a kernel lacks is left out. `make e2e-kernel` sets
-//! `WEFT_ALL_PROTOCOLS`, and then nothing may be left out.
+//! Some kernels are built without GRE, IPIP, Geneve or SCTP; what a kernel lacks is left out.
+//! `make e2e-kernel` sets `WEFT_ALL_PROTOCOLS`, and then nothing may be left out.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -20,7 +21,8 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// The segment size of a UDP GSO send, in bytes.
 const SEGMENT: u16 = 1200;
 
-/// Runs `body` with a container on each of two encrypting hosts, and checks that no router loses its capture.
+/// Runs `body` with a container on each of two encrypting hosts, and checks that no router loses
+/// its capture.
 fn on_sleeve(body: impl Fn(&mut [Host], &Container, &Container) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
@@ -31,17 +33,25 @@ fn on_sleeve(body: impl Fn(&mut [Host], &Container, &Container) -> Result<()>) -
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "sleeve")?;
         wait_reaches(containers[0].netns(), containers[1].address(), LIMIT)?;
-        let lost = |host: &Host| anyhow::Ok(host.log()?.matches("the capture interface is gone").count());
+        let lost =
+            |host: &Host| anyhow::Ok(host.log()?.matches("the capture interface is gone").count());
         let before = lost(&hosts[0])? + lost(&hosts[1])?;
         body(&mut hosts, &containers[0], &containers[1])?;
-        ensure!(lost(&hosts[0])? + lost(&hosts[1])? == before, "a router has lost its capture");
+        ensure!(
+            lost(&hosts[0])? + lost(&hosts[1])? == before,
+            "a router has lost its capture"
+        );
         Ok(())
     })
 }
 
 /// Whether the kernel supports a protocol, found by trying to use it.
 fn is_supported<T>(attempt: Result<T>) -> Result<bool> {
-    if std::env::var_os("WEFT_ALL_PROTOCOLS").is_some() { attempt.map(|_| true) } else { Ok(attempt.is_ok()) }
+    if std::env::var_os("WEFT_ALL_PROTOCOLS").is_some() {
+        attempt.map(|_| true)
+    } else {
+        Ok(attempt.is_ok())
+    }
 }
 
 fn ethtool(netns: &Netns, words: &str) -> Result<()> {
@@ -50,9 +60,14 @@ fn ethtool(netns: &Netns, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// Sends four megabytes over a connection. The sender's router must be able to use every frame, and the receiver's
-/// kernel too.
-fn stream(hosts: &[Host], [from, to]: [&Container; 2], address: IpAddr, protocol: Protocol) -> Result<()> {
+/// Sends four megabytes over a connection. The sender's router must be able to use every frame, and
+/// the receiver's kernel too.
+fn stream(
+    hosts: &[Host],
+    [from, to]: [&Container; 2],
+    address: IpAddr,
+    protocol: Protocol,
+) -> Result<()> {
     let address = SocketAddr::new(address, 0);
     let open = || {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(protocol))?;
@@ -63,24 +78,41 @@ fn stream(hosts: &[Host], [from, to]: [&Container; 2], address: IpAddr, protocol
     let (listener, sender) = (to.netns().run(open)?, from.netns().run(open)?);
     listener.bind(&address.into())?;
     listener.listen(1)?;
-    sender.connect_timeout(&listener.local_addr()?, LIMIT).context("connect")?;
+    sender
+        .connect_timeout(&listener.local_addr()?, LIMIT)
+        .context("connect")?;
     let (mut receiver, _) = TcpListener::from(listener).accept()?;
     receiver.set_read_timeout(Some(LIMIT))?;
     let before = hosts.iter().map(Counters::of).collect::<Result<Vec<_>>>()?;
     let (sent, mut sender) = (pattern(4 << 20), TcpStream::from(sender));
     let mut arrived = vec![0; sent.len()];
-    let message = if protocol == Protocol::TCP { sent.len() } else { 32 << 10 };
+    let message = if protocol == Protocol::TCP {
+        sent.len()
+    } else {
+        32 << 10
+    };
     std::thread::scope(|scope| {
-        scope.spawn(|| sent.chunks(message).try_for_each(|chunk| sender.write_all(chunk)));
-        receiver.read_exact(&mut arrived).context("the stream stands still")
+        scope.spawn(|| {
+            sent.chunks(message)
+                .try_for_each(|chunk| sender.write_all(chunk))
+        });
+        receiver
+            .read_exact(&mut arrived)
+            .context("the stream stands still")
     })?;
     ensure!(arrived == sent, "other bytes have arrived");
     for (host, before) in hosts.iter().zip(&before) {
         let mut counted = Counters::of(host)?.since(before);
         counted.retain(|name, _| {
-            ["malformed", "oversized", "inject-failed"].iter().any(|why| name.contains(why))
+            ["malformed", "oversized", "inject-failed"]
+                .iter()
+                .any(|why| name.contains(why))
         });
-        ensure!(counted.is_empty(), "{} has dropped frames: {counted:?}", host.name());
+        ensure!(
+            counted.is_empty(),
+            "{} has dropped frames: {counted:?}",
+            host.name()
+        );
     }
     Ok(())
 }
@@ -89,7 +121,9 @@ fn stream(hosts: &[Host], [from, to]: [&Container; 2], address: IpAddr, protocol
 fn udp_pair(from: &Container, to: &Container, address: IpAddr) -> Result<(UdpSocket, UdpSocket)> {
     let receiver = to.netns().run(|| Ok(UdpSocket::bind((address, 0))?))?;
     receiver.set_read_timeout(Some(LIMIT))?;
-    let sender = from.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+    let sender = from
+        .netns()
+        .run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
     setsockopt(&sender, sockopt::UdpGsoSegment, &SEGMENT.into())?;
     sender.connect(receiver.local_addr()?)?;
     Ok((sender, receiver))
@@ -101,8 +135,13 @@ fn udp_in_large_chunks(from: &Container, to: &Container, address: IpAddr) -> Res
     for _ in 0..20 {
         sender.send(&chunk)?;
         for datagram in chunk.chunks(SEGMENT.into()) {
-            let length = receiver.recv(&mut buffer).context("a datagram is missing")?;
-            ensure!(buffer[..length] == *datagram, "another datagram has arrived");
+            let length = receiver
+                .recv(&mut buffer)
+                .context("a datagram is missing")?;
+            ensure!(
+                buffer[..length] == *datagram,
+                "another datagram has arrived"
+            );
         }
     }
     Ok(())
@@ -134,9 +173,11 @@ fn tcp_and_udp_flow_in_tunnels_between_containers() -> Result<()> {
             let inner = |end| IpAddr::from([192, 168, number, end]);
             let make = |here: &Container, there: &Container, end| {
                 let remote = there.address();
+                here.netns().ip(&format!(
+                    "link add inner{number} up mtu 1300 type {tunnel} remote {remote}"
+                ))?;
                 here.netns()
-                    .ip(&format!("link add inner{number} up mtu 1300 type {tunnel} remote {remote}"))?;
-                here.netns().ip(&format!("addr add {}/24 dev inner{number}", inner(end)))
+                    .ip(&format!("addr add {}/24 dev inner{number}", inner(end)))
             };
             // Weft itself needs VXLAN, so that is never left out.
             if is_supported(make(from, to, 1))? || tunnel.starts_with("vxlan") {
@@ -155,10 +196,15 @@ fn big_tcp_flows() -> Result<()> {
     on_sleeve(|hosts, from, to| {
         for (end, (host, container)) in (1..).zip(hosts.iter().zip([from, to])) {
             host.expect(&["attach", "--no-spoof-check", container.netns().name()])?;
+            container.netns().run(|| {
+                Ok(std::fs::write(
+                    "/proc/sys/net/ipv6/conf/eth0/disable_ipv6",
+                    "0",
+                )?)
+            })?;
             container
                 .netns()
-                .run(|| Ok(std::fs::write("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "0")?))?;
-            container.netns().ip(&format!("addr add fd00:7::{end}/64 dev eth0 nodad"))?;
+                .ip(&format!("addr add fd00:7::{end}/64 dev eth0 nodad"))?;
         }
         from.netns().ip("link set eth0 gso_max_size 185000")?;
         stream(hosts, [from, to], "fd00:7::2".parse()?, Protocol::TCP)
@@ -170,8 +216,14 @@ fn big_tcp_flows() -> Result<()> {
 fn gro_fraglist_packets_arrive() -> Result<()> {
     on_sleeve(|hosts, from, to| {
         let links = weft_tests::kernel::links(hosts[0].netns())?;
-        let port = links.keys().find(|name| name.starts_with("wv")).context("no port")?;
-        ethtool(hosts[0].netns(), &format!("-K {port} gro on rx-gro-list on rx-udp-gro-forwarding on"))?;
+        let port = links
+            .keys()
+            .find(|name| name.starts_with("wv"))
+            .context("no port")?;
+        ethtool(
+            hosts[0].netns(),
+            &format!("-K {port} gro on rx-gro-list on rx-udp-gro-forwarding on"),
+        )?;
         ethtool(from.netns(), "-K eth0 tso off tx-udp-segmentation off")?;
         udp_in_large_chunks(from, to, to.address().into())?;
         stream(hosts, [from, to], to.address().into(), Protocol::TCP)

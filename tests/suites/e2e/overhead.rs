@@ -49,10 +49,15 @@ fn caches_follow_an_address_from_a_removed_hosts_bridge_to_a_container() -> Resu
         hosts[0].attach(&mut client)?;
         deadline::pause(ANNOUNCEMENTS);
         // Unlike an ordinary entry, this one is safe from the garbage collector.
-        let old = MacAddr::from_peer(hosts[2].peer_name()?.parse::<weft_gossip::PeerName>()?.as_u64());
-        client
-            .netns()
-            .ip(&format!("neigh replace {address} lladdr {old} dev eth0 nud stale extern_learn"))?;
+        let old = MacAddr::from_peer(
+            hosts[2]
+                .peer_name()?
+                .parse::<weft_gossip::PeerName>()?
+                .as_u64(),
+        );
+        client.netns().ip(&format!(
+            "neigh replace {address} lladdr {old} dev eth0 nud stale extern_learn"
+        ))?;
         hosts[2].expect(&["reset", "--force"])?;
 
         let mut heir = fabric.container("heir")?;
@@ -72,7 +77,9 @@ fn caches_follow_an_address_from_a_removed_hosts_bridge_to_a_container() -> Resu
 fn renice(host: &Host, value: &str) -> Result<()> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", host.running()?.pid()))?;
     let mut renice = Command::new("renice");
-    renice.args([value, "-p"]).args(threads.flatten().map(|thread| thread.file_name()));
+    renice
+        .args([value, "-p"])
+        .args(threads.flatten().map(|thread| thread.file_name()));
     // The status is an error if a short-lived thread has ended meanwhile.
     renice.output()?;
     Ok(())
@@ -87,7 +94,10 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     let follow_the_remedy = || {
         renice(&hosts[0], "12")?;
         let problem = wait_problem(&hosts[0], Code::CpuStarved)?;
-        ensure!(problem.remedy.to_string().contains("CPUWeight"), "{problem:?}");
+        ensure!(
+            problem.remedy.to_string().contains("CPUWeight"),
+            "{problem:?}"
+        );
         renice(&hosts[0], "-20")?;
         wait_ended(&hosts[0], Code::CpuStarved)
     };

@@ -31,16 +31,25 @@ impl Cluster {
             containers.push(container);
         }
         let probers = containers.iter().map(Prober::new).collect::<Result<_>>()?;
-        Ok(Self { hosts, probers, _containers: containers })
+        Ok(Self {
+            hosts,
+            probers,
+            _containers: containers,
+        })
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        self.probers.iter().map(|prober| prober.address().into()).collect()
+        self.probers
+            .iter()
+            .map(|prober| prober.address().into())
+            .collect()
     }
 
     /// Sends the policies to both routers, as weft-kube does.
     fn enforce(&self, policies: &Policies) -> Result<()> {
-        self.hosts.iter().try_for_each(|host| enforce(host, policies))
+        self.hosts
+            .iter()
+            .try_for_each(|host| enforce(host, policies))
     }
 
     /// Probes which servers each client reaches, and waits for the expected connections.
@@ -52,20 +61,31 @@ impl Cluster {
                 .iter()
                 .zip(expected)
                 .map(|(prober, expected)| {
-                    let others: Vec<Ipv4Addr> =
-                        targets.iter().copied().filter(|one| *one != prober.address()).collect();
+                    let others: Vec<Ipv4Addr> = targets
+                        .iter()
+                        .copied()
+                        .filter(|one| *one != prober.address())
+                        .collect();
                     scope.spawn(move || prober.probe(&others, expected))
                 })
                 .collect();
-            probes.into_iter().map(|probe| probe.join().expect("a probe does not panic")).collect()
+            probes
+                .into_iter()
+                .map(|probe| probe.join().expect("a probe does not panic"))
+                .collect()
         })
     }
 }
 
 fn enforce(host: &Host, policies: &Policies) -> Result<()> {
-    let request =
-        Request::SetPolicies { policies: policies.clone().into(), confirmed: [].into(), nodes: Vec::new() };
-    Client::new(host.socket()).call(&request).with_context(|| host.name().to_owned())?;
+    let request = Request::SetPolicies {
+        policies: policies.clone().into(),
+        confirmed: [].into(),
+        nodes: Vec::new(),
+    };
+    Client::new(host.socket())
+        .call(&request)
+        .with_context(|| host.name().to_owned())?;
     Ok(())
 }
 
@@ -76,12 +96,21 @@ fn expected(objects: &Objects) -> Vec<Reached> {
         other => panic!("{other:?} is no IPv4 address"),
     };
     let of = |client: &Pod| {
-        let others = objects.pods.iter().filter(|server| server.full_name() != client.full_name());
-        let ports =
-            others.flat_map(|server| PORTS.iter().enumerate().map(move |(at, port)| (server, at, *port)));
-        let allowed =
-            ports.filter(|(server, _, port)| allowed(objects, &objects.policies, client, server, *port));
-        allowed.map(|(server, at, _)| (address(server), at)).collect()
+        let others = objects
+            .pods
+            .iter()
+            .filter(|server| server.full_name() != client.full_name());
+        let ports = others.flat_map(|server| {
+            PORTS
+                .iter()
+                .enumerate()
+                .map(move |(at, port)| (server, at, *port))
+        });
+        let allowed = ports
+            .filter(|(server, _, port)| allowed(objects, &objects.policies, client, server, *port));
+        allowed
+            .map(|(server, at, _)| (address(server), at))
+            .collect()
     };
     objects.pods.iter().map(of).collect()
 }
@@ -91,12 +120,20 @@ fn differences(objects: &Objects, seen: &[Reached], expected: &[Reached]) -> Vec
     let names: BTreeMap<IpAddr, String> = objects
         .pods
         .iter()
-        .flat_map(|pod| pod.addresses.iter().map(|address| (*address, pod.full_name())))
+        .flat_map(|pod| {
+            pod.addresses
+                .iter()
+                .map(|address| (*address, pod.full_name()))
+        })
         .collect();
     let mut lines = Vec::new();
     for ((client, seen), expected) in objects.pods.iter().zip(seen).zip(expected) {
         for (server, at) in seen.symmetric_difference(expected) {
-            let word = if seen.contains(&(*server, *at)) { "reaches" } else { "does not reach" };
+            let word = if seen.contains(&(*server, *at)) {
+                "reaches"
+            } else {
+                "does not reach"
+            };
             lines.push(format!(
                 "{} {word} {} at {:?}",
                 client.full_name(),
@@ -111,31 +148,50 @@ fn differences(objects: &Objects, seen: &[Reached], expected: &[Reached]) -> Vec
 /// 200 situations; `WEFT_SEED` plays one again, and `WEFT_SEEDS` says how many.
 #[test]
 fn real_connections_are_what_the_policies_say_in_every_situation() -> Result<()> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
-    let seeds =
-        number("WEFT_SEED").map_or_else(|| 0..number("WEFT_SEEDS").unwrap_or(200), |seed| seed..seed + 1);
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .and_then(|value| value.parse::<u64>().ok())
+    };
+    let seeds = number("WEFT_SEED").map_or_else(
+        || 0..number("WEFT_SEEDS").unwrap_or(200),
+        |seed| seed..seed + 1,
+    );
     scenario(|fabric| {
         let cluster_of = Cluster::new(fabric)?;
         let addresses = cluster_of.addresses();
         for seed in seeds {
             let situation = Situation::new(seed, &addresses);
-            let objects = Objects { policies: situation.policies, ..cluster(&addresses) };
+            let objects = Objects {
+                policies: situation.policies,
+                ..cluster(&addresses)
+            };
             let expected = expected(&objects);
             cluster_of.enforce(&objects.resolve())?;
             let seen = cluster_of.probe(&expected)?;
             let wrong = differences(&objects, &seen, &expected);
-            ensure!(wrong.is_empty(), "WEFT_SEED={seed}: {wrong:#?}\n{:#?}", objects.policies);
+            ensure!(
+                wrong.is_empty(),
+                "WEFT_SEED={seed}: {wrong:#?}\n{:#?}",
+                objects.policies
+            );
         }
         cluster_of.enforce(&Policies::default())?;
         let left = cluster_of.hosts[0].netns().filters()?;
-        ensure!(!left.contains("weftpolicy"), "without policies there must be no rules of them:\n{left}");
+        ensure!(
+            !left.contains("weftpolicy"),
+            "without policies there must be no rules of them:\n{left}"
+        );
         Ok(())
     })
 }
 
 /// One policy selects a thousand of five thousand containers, and a thousand more select five each.
 /// (`fastpath/src/policy/tests.rs` checks that one more container costs only a few set elements.)
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
     // On an idle machine it takes a tenth of this.
     const LIMIT: Duration = Duration::from_secs(1);
@@ -146,7 +202,11 @@ fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
     hosts[0].attach(&mut other)?;
     ensure!(reaches(here.netns(), other.address())?);
     let pod = |at: u32| {
-        let address = if at == 0 { here.address() } else { Ipv4Addr::from_bits(0x0a2f_0000 + at) };
+        let address = if at == 0 {
+            here.address()
+        } else {
+            Ipv4Addr::from_bits(0x0a2f_0000 + at)
+        };
         let kind = if at < 1000 { "few" } else { "many" };
         Pod {
             namespace: format!("n{}", at / 5),
@@ -156,18 +216,27 @@ fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
             ..Pod::default()
         }
     };
-    let object = |kind, namespace: String, spec| Object { kind, namespace, name: "some".to_owned(), spec };
-    let few = json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"kind": "few"}}}});
-    let among =
-        json!([{"action": "Accept", "to": [few]}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
+    let object = |kind, namespace: String, spec| Object {
+        kind,
+        namespace,
+        name: "some".to_owned(),
+        spec,
+    };
+    let few =
+        json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"kind": "few"}}}});
+    let among = json!([{"action": "Accept", "to": [few]}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
     let all = json!({"tier": "Admin", "priority": 1, "subject": few, "egress": among});
     let own = json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]});
     let namespaces = || (0..1000).map(|at| format!("n{at}"));
     let policies = namespaces().map(|name| object(Kind::NetworkPolicy, name, own.clone()));
     let objects = Objects {
         pods: (0..5000).map(pod).collect(),
-        namespaces: namespaces().map(|name| (name, labels([("a", "b")]))).collect(),
-        policies: policies.chain([object(Kind::ClusterNetworkPolicy, String::new(), all)]).collect(),
+        namespaces: namespaces()
+            .map(|name| (name, labels([("a", "b")])))
+            .collect(),
+        policies: policies
+            .chain([object(Kind::ClusterNetworkPolicy, String::new(), all)])
+            .collect(),
         ..Objects::default()
     };
     let policies = objects.resolve();

@@ -1,5 +1,5 @@
-//! Policies are cluster state: they apply on every host, outlive the host they were applied on, and report what they
-//! deny.
+//! Policies are cluster state: they apply on every host, outlive the host they were applied on, and
+//! report what they deny.
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -28,8 +28,14 @@ fn isolate(fabric: &Fabric, host: &Host, policy: &str, name: &str) -> Result<wef
     let file = fabric.home().join(format!("{policy}.yaml"));
     std::fs::write(
         &file,
-        WEB.replace("metadata: {name: web}", &format!("metadata: {{name: {policy}}}"))
-            .replace("{matchLabels: {name: web}}", &format!("{{matchLabels: {{name: {name}}}}}")),
+        WEB.replace(
+            "metadata: {name: web}",
+            &format!("metadata: {{name: {policy}}}"),
+        )
+        .replace(
+            "{matchLabels: {name: web}}",
+            &format!("{{matchLabels: {{name: {name}}}}}"),
+        ),
     )?;
     host.weft(&["policy", "apply", &file.display().to_string()])
 }
@@ -37,7 +43,8 @@ fn isolate(fabric: &Fabric, host: &Host, policy: &str, name: &str) -> Result<wef
 /// Waits until a host has the policies with these names, and no others.
 fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
     let has_them = || {
-        let shown: Vec<Value> = serde_json::from_str(&host.expect(&["policy", "show", "-o", "json"])?)?;
+        let shown: Vec<Value> =
+            serde_json::from_str(&host.expect(&["policy", "show", "-o", "json"])?)?;
         Ok(shown.iter().map(|policy| &policy["name"]).eq(names))
     };
     deadline::until_true(&format!("{} has {names:?}", host.name()), SOON, has_them).map(drop)
@@ -45,18 +52,28 @@ fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
 
 /// The 31 routers need all CPUs of a small machine, so a timed run takes the best of five rounds.
 pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
-    // The CPUs are the limit: each router also verifies the signed acknowledgements of all 30 others.
+    // The CPUs are the limit: each router also verifies the signed acknowledgements of all 30
+    // others.
     let limit = SECOND / 2;
     let rounds = if Mode::current() == Mode::Timed { 5 } else { 1 };
     let mut hosts = fabric.hosts(31)?;
     host::mesh(&mut hosts, &[])?;
     let client = named(fabric, &hosts[0], "other")?;
-    let webs = hosts[1..].iter().map(|host| named(fabric, host, "web")).collect::<Result<Vec<_>>>()?;
-    let _echoes = webs.iter().map(|web| Echo::start(web.netns())).collect::<Result<Vec<_>>>()?;
-    webs.iter().try_for_each(|web| wait_reaches(client.netns(), web.address(), SOON).map(drop))?;
-    // The 31 hosts share one kernel, which would enable conntrack for them one at a time. So they start with a policy
-    // that allows the client.
-    let before = WEB.replace("name: front", "name: other").replace("port: 80", "port: 7007, protocol: UDP");
+    let webs = hosts[1..]
+        .iter()
+        .map(|host| named(fabric, host, "web"))
+        .collect::<Result<Vec<_>>>()?;
+    let _echoes = webs
+        .iter()
+        .map(|web| Echo::start(web.netns()))
+        .collect::<Result<Vec<_>>>()?;
+    webs.iter()
+        .try_for_each(|web| wait_reaches(client.netns(), web.address(), SOON).map(drop))?;
+    // The 31 hosts share one kernel, which would enable conntrack for them one at a time. So they
+    // start with a policy that allows the client.
+    let before = WEB
+        .replace("name: front", "name: other")
+        .replace("port: 80", "port: 7007, protocol: UDP");
     let mut times = Vec::new();
     while times.len() < rounds && times.iter().all(|time| *time > limit) {
         apply(fabric, &hosts[0], &before)?;
@@ -70,14 +87,30 @@ pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
         apply(fabric, &hosts[0], WEB)?;
         deadline::pause(3 * SECOND);
         let reports = std::thread::scope(|scope| {
-            let threads: Vec<_> = flows.into_iter().map(|flow| scope.spawn(|| flow.finish())).collect();
-            threads.into_iter().map(|thread| thread.join().expect("a flow ends")).collect::<Result<Vec<_>>>()
+            let threads: Vec<_> = flows
+                .into_iter()
+                .map(|flow| scope.spawn(|| flow.finish()))
+                .collect();
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("a flow ends"))
+                .collect::<Result<Vec<_>>>()
         })?;
-        ensure!(reports.iter().all(|report| report.lost() < report.sent()), "a container never answered");
+        ensure!(
+            reports.iter().all(|report| report.lost() < report.sent()),
+            "a container never answered"
+        );
         let is_open = |after: &Duration| {
-            reports.iter().any(|report| report.first_answer_after(began + *after).is_some())
+            reports
+                .iter()
+                .any(|report| report.first_answer_after(began + *after).is_some())
         };
-        times.push((0..).map(|step| SECOND / 200 * step).find(|after| !is_open(after)).context("never")?);
+        times.push(
+            (0..)
+                .map(|step| SECOND / 200 * step)
+                .find(|after| !is_open(after))
+                .context("never")?,
+        );
     }
     deadline::until_true("every host enforces the policy", SOON, || {
         std::thread::scope(|scope| {
@@ -87,16 +120,21 @@ pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
                 scope.spawn(move || udp_round_trip(client, to, b"denied"))
             };
             let requests: Vec<_> = webs.iter().map(ask).collect();
-            Ok(requests.into_iter().all(|request| matches!(request.join(), Ok(Ok(false)))))
+            Ok(requests
+                .into_iter()
+                .all(|request| matches!(request.join(), Ok(Ok(false)))))
         })
     })?;
-    ensure_in_time!(times.iter().any(|time| *time <= limit), "in force everywhere after {times:?}");
+    ensure_in_time!(
+        times.iter().any(|time| *time <= limit),
+        "in force everywhere after {times:?}"
+    );
     Ok(())
 }
 
 #[test]
-fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_no_deleted_one() -> Result<()>
-{
+fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_no_deleted_one()
+-> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         host::mesh(&mut hosts, &[])?;
@@ -146,19 +184,28 @@ fn the_halves_of_a_broken_network_keep_their_policies_and_agree_afterwards() -> 
         isolate(fabric, &hosts[1], "both", "front")?.success("apply")?;
         isolate(fabric, &hosts[1], "both", "web")?.success("apply")?;
         fabric.heal()?;
-        hosts.iter().try_for_each(|host| wait_policies(host, &["both", "left"]))?;
+        hosts
+            .iter()
+            .try_for_each(|host| wait_policies(host, &["both", "left"]))?;
         wait_reaches(web.netns(), other.address(), SOON)?;
         deadline::until_true("the higher version counts", SOON, || {
             Ok(!reaches(other.netns(), web.address())?)
         })?;
         for host in &hosts {
             ensure!(
-                host.weft(&["policy", "test", "other", "web", "80"])?.stdout == "denied by both (ingress)\n"
+                host.weft(&["policy", "test", "other", "web", "80"])?.stdout
+                    == "denied by both (ingress)\n"
             );
-            ensure!(host.weft(&["policy", "test", &front.address().to_string(), "web", "80"])?.code == 0);
+            ensure!(
+                host.weft(&["policy", "test", &front.address().to_string(), "web", "80"])?
+                    .code
+                    == 0
+            );
             let shown = host.expect(&["policy", "show"])?;
             ensure!(
-                shown.lines().any(|line| line.trim().starts_with("both") && line.contains(" web ")),
+                shown
+                    .lines()
+                    .any(|line| line.trim().starts_with("both") && line.contains(" web ")),
                 "{shown}"
             );
         }
@@ -187,7 +234,8 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
             let listed: Value = serde_json::from_str(&host.expect(&["entries", "-o", "json"])?)?;
             let mut entries = listed["entries"].as_array().context("no entries")?.iter();
             ensure!(
-                entries.any(|one| one["name"] == "policy/default/host2" && one["author"] == "host2"),
+                entries
+                    .any(|one| one["name"] == "policy/default/host2" && one["author"] == "host2"),
                 "{listed}"
             );
         }
@@ -195,13 +243,21 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
         // While a host is cut off, it cannot know that the entry is still the same elsewhere.
         fabric.cut(&hosts[0], &hosts[1])?;
         hosts[1].wait_reaches(&[], 3 * SOON)?;
-        ensure!(wait_problem(&hosts[1], Code::EntryConflict)?.remedy.commands.is_empty());
+        ensure!(
+            wait_problem(&hosts[1], Code::EntryConflict)?
+                .remedy
+                .commands
+                .is_empty()
+        );
         fabric.heal()?;
         hosts[1].wait_reaches(&["host1"], 3 * SOON)?;
         let hash = hosts[0].status()?["policies"]["hash"].take();
         follow_remedy(&hosts[1], Code::EntryConflict)?;
         wait_ended(&hosts[0], Code::EntryConflict)?;
-        ensure!(hash.is_string() && hosts[0].status()?["policies"]["hash"] == hash, "a policy has changed");
+        ensure!(
+            hash.is_string() && hosts[0].status()?["policies"]["hash"] == hash,
+            "a policy has changed"
+        );
         Ok(())
     })
 }
@@ -215,12 +271,17 @@ fn each_denied_connection_is_shown_once_on_every_host_and_a_flood_only_in_part()
         let (mut events, log) = (Command::new(host::binary()?), fabric.home().join("events"));
         events.arg("--socket").arg(hosts[1].socket()).arg("events");
         let _events = Process::start(hosts[1].netns(), events, &log)?;
-        deadline::until_true("events begin", SOON, || Ok(std::fs::read_to_string(&log)?.contains("ready")))?;
+        deadline::until_true("events begin", SOON, || {
+            Ok(std::fs::read_to_string(&log)?.contains("ready"))
+        })?;
         // TCP tries twice within this time.
         ensure!(
             other
                 .netns()
-                .run(|| Ok(TcpStream::connect_timeout(&(web.address(), 80).into(), 3 * SECOND / 2)))?
+                .run(|| Ok(TcpStream::connect_timeout(
+                    &(web.address(), 80).into(),
+                    3 * SECOND / 2
+                )))?
                 .is_err()
         );
         ensure!(!reaches(front.netns(), web.address())?);
@@ -238,9 +299,21 @@ fn each_denied_connection_is_shown_once_on_every_host_and_a_flood_only_in_part()
                 .join(" ")
         };
         let shown: Vec<String> = drops(&hosts[1])?.iter().map(words).collect();
-        ensure!(shown == ["other web 80 web ingress host1", "front web icmp web ingress host1"], "{shown:?}");
+        ensure!(
+            shown
+                == [
+                    "other web 80 web ingress host1",
+                    "front web icmp web ingress host1"
+                ],
+            "{shown:?}"
+        );
         let told = std::fs::read_to_string(&log)?;
-        ensure!(told.matches("other  → web 80 denied by web (ingress)").count() == 1, "{told}");
+        ensure!(
+            told.matches("other  → web 80 denied by web (ingress)")
+                .count()
+                == 1,
+            "{told}"
+        );
 
         let began = deadline::now();
         other.netns().run(|| {
@@ -252,18 +325,31 @@ fn each_denied_connection_is_shown_once_on_every_host_and_a_flood_only_in_part()
         ensure!(
             front
                 .netns()
-                .run(|| Ok(TcpStream::connect_timeout(&(web.address(), ECHO_PORT).into(), SECOND)))?
+                .run(|| Ok(TcpStream::connect_timeout(
+                    &(web.address(), ECHO_PORT).into(),
+                    SECOND
+                )))?
                 .is_err()
         );
-        let is_named = || Ok(drops(&hosts[0])?.iter().any(|one| words(one).starts_with("front web 7007")));
+        let is_named = || {
+            Ok(drops(&hosts[0])?
+                .iter()
+                .any(|one| words(one).starts_with("front web 7007")))
+        };
         deadline::until_true("the flood hides no other client", SOON, is_named)?;
-        let (count, allowed) =
-            (drops(&hosts[0])?.len(), 25 + 10 * usize::try_from(began.elapsed().as_secs() + 1)?);
+        let (count, allowed) = (
+            drops(&hosts[0])?.len(),
+            25 + 10 * usize::try_from(began.elapsed().as_secs() + 1)?,
+        );
         ensure!(count <= allowed, "{count} connections were noted");
         let mut wget = Command::new("busybox");
         let metrics = hosts[0]
             .netns()
-            .execute(wget.args(["wget", "-qO-", "http://127.0.0.1:6782/metrics"]), "", SOON)?
+            .execute(
+                wget.args(["wget", "-qO-", "http://127.0.0.1:6782/metrics"]),
+                "",
+                SOON,
+            )?
             .success("wget")?;
         ensure!(
             metrics.contains("weft_denied_connections_total{direction=\"ingress\",policy=\"web\"}"),
@@ -277,10 +363,14 @@ fn each_denied_connection_is_shown_once_on_every_host_and_a_flood_only_in_part()
 fn an_export_changes_nothing_in_its_cluster_and_restores_the_policies_in_a_new_one() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        hosts.chunks_mut(1).try_for_each(|alone| host::mesh(alone, &[]))?;
+        hosts
+            .chunks_mut(1)
+            .try_for_each(|alone| host::mesh(alone, &[]))?;
         let changes = |host: &Host, line: &str| -> Result<bool> {
             let words: Vec<&str> = line.split(' ').chain(["-o", "json"]).collect();
-            serde_json::from_str::<Value>(&host.expect(&words)?)?["changed"].as_bool().context("no `changed`")
+            serde_json::from_str::<Value>(&host.expect(&words)?)?["changed"]
+                .as_bool()
+                .context("no `changed`")
         };
         let file = fabric.home().join("export.yaml");
         let restores = |host: &Host| -> Result<bool> {
@@ -289,7 +379,11 @@ fn an_export_changes_nothing_in_its_cluster_and_restores_the_policies_in_a_new_o
         };
         ensure!(!restores(&hosts[0])?, "an empty export changes something");
         apply(fabric, &hosts[0], WEB)?;
-        apply(fabric, &hosts[0], &WEB.replace("metadata: {", "metadata: {namespace: shop, "))?;
+        apply(
+            fabric,
+            &hosts[0],
+            &WEB.replace("metadata: {", "metadata: {namespace: shop, "),
+        )?;
         ensure!(!restores(&hosts[0])? && restores(&hosts[1])?);
         wait_policies(&hosts[1], &["shop/web", "web"])?;
         ensure!(hosts[0].status()?["policies"]["hash"] == hosts[1].status()?["policies"]["hash"]);
@@ -300,7 +394,10 @@ fn an_export_changes_nothing_in_its_cluster_and_restores_the_policies_in_a_new_o
             "egress db 10.99.0.51",
             "egress --remove db",
         ] {
-            ensure!(changes(&hosts[0], line)? && !changes(&hosts[0], line)?, "{line}");
+            ensure!(
+                changes(&hosts[0], line)? && !changes(&hosts[0], line)?,
+                "{line}"
+            );
         }
         Ok(())
     })

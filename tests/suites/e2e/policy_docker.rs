@@ -1,5 +1,5 @@
-//! The policy matrix for Docker's published ports, and the other ways around a policy that Docker opens: its gateway
-//! bridge and its resolver.
+//! The policy matrix for Docker's published ports, and the other ways around a policy that Docker
+//! opens: its gateway bridge and its resolver.
 //!
 //! ```text
 //!   friend ───┬── host ─┬─ weft, docker_gwbridge ── web, open, jail
@@ -8,7 +8,9 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::net::{
+    IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket,
+};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -46,7 +48,10 @@ impl Site {
         let mut host = fabric.host("host1")?;
         let resolver = use_local_resolver(fabric, &mut host)?;
         let docker = Docker::start_with_resolver(fabric, &host, &resolver)?;
-        mesh(std::slice::from_mut(&mut host), &["--ipv6-prefix", "fd00:32::/96"])?;
+        mesh(
+            std::slice::from_mut(&mut host),
+            &["--ipv6-prefix", "fd00:32::/96"],
+        )?;
         docker.wait()?;
         let site = Self { docker, host };
         site.docker(&format!("{CREATE} net"))?;
@@ -54,12 +59,19 @@ impl Site {
     }
 
     fn docker(&self, words: &str) -> Result<String> {
-        self.docker.expect(&Vec::from_iter(words.split_whitespace()))
+        self.docker
+            .expect(&Vec::from_iter(words.split_whitespace()))
     }
 
     fn run(&self, name: &str, options: &str) -> Result<Netns> {
-        self.docker(&format!("run -d --stop-timeout 0 --name {name} {options} {IMAGE} /bin/sleep 1000"))?;
-        Netns::of_process(name, self.docker(&format!("inspect -f {{{{.State.Pid}}}} {name}"))?.parse()?)
+        self.docker(&format!(
+            "run -d --stop-timeout 0 --name {name} {options} {IMAGE} /bin/sleep 1000"
+        ))?;
+        Netns::of_process(
+            name,
+            self.docker(&format!("inspect -f {{{{.State.Pid}}}} {name}"))?
+                .parse()?,
+        )
     }
 
     /// Waits until the router has the name of a container.
@@ -80,10 +92,21 @@ struct Gateway {
 impl Gateway {
     fn of(container: &Netns) -> Result<Self> {
         let route = container.ip("route get 192.0.2.1")?;
-        let after = |key| route.split_whitespace().skip_while(|word| *word != key).nth(1).context("no route");
+        let after = |key| {
+            route
+                .split_whitespace()
+                .skip_while(|word| *word != key)
+                .nth(1)
+                .context("no route")
+        };
         let interface = after("dev")?.to_owned();
         let mac = mac_of(container, &interface)?;
-        Ok(Self { interface, address: after("src")?.parse()?, router: after("via")?.parse()?, mac })
+        Ok(Self {
+            interface,
+            address: after("src")?.parse()?,
+            router: after("via")?.parse()?,
+            mac,
+        })
     }
 }
 
@@ -92,7 +115,12 @@ struct Server(TcpListener, UdpSocket);
 
 impl Server {
     fn start(netns: &Netns) -> Result<Self> {
-        let server = netns.run(|| Ok(Self(TcpListener::bind("[::]:80")?, UdpSocket::bind("[::]:80")?)))?;
+        let server = netns.run(|| {
+            Ok(Self(
+                TcpListener::bind("[::]:80")?,
+                UdpSocket::bind("[::]:80")?,
+            ))
+        })?;
         server.0.set_nonblocking(true)?;
         server.1.set_nonblocking(true)?;
         Ok(server)
@@ -154,26 +182,36 @@ impl Matrix<'_> {
                 }
             }
         }
-        let mut missing: BTreeSet<&String> = cells.iter().filter(|cell| cell.4).map(|cell| &cell.3).collect();
+        let mut missing: BTreeSet<&String> = cells
+            .iter()
+            .filter(|cell| cell.4)
+            .map(|cell| &cell.3)
+            .collect();
         let all_arrive = deadline::until_true("the allowed cells arrive", SOON, || {
             std::thread::scope(|scope| {
                 let send = cells.iter().map(|(way, port, protocol, message, _)| {
                     scope.spawn(|| way.send(*port, protocol, message))
                 });
-                Vec::from_iter(send)
-                    .into_iter()
-                    .try_for_each(|sent| sent.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                Vec::from_iter(send).into_iter().try_for_each(|sent| {
+                    sent.join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                })
             })?;
             deadline::pause(SILENCE);
             for (_, _, server) in &self.servers {
                 for heard in server.heard()? {
-                    ensure!(cells.iter().all(|cell| cell.4 || cell.3 != heard), "forbidden: {heard}");
+                    ensure!(
+                        cells.iter().all(|cell| cell.4 || cell.3 != heard),
+                        "forbidden: {heard}"
+                    );
                     missing.remove(&heard);
                 }
             }
             Ok(missing.is_empty())
         });
-        all_arrive.map(drop).with_context(|| format!("missing: {missing:#?}"))
+        all_arrive
+            .map(drop)
+            .with_context(|| format!("missing: {missing:#?}"))
     }
 }
 
@@ -236,8 +274,9 @@ fn policies_hold_on_every_way_to_a_published_port() -> Result<()> {
         matrix.check("no policy", |_, _| true)?;
 
         apply(fabric, &site.host, &admitting(friend.address()))?;
-        let only_friend =
-            |way: &str, server: &str| !way.starts_with("jail") && (server != "web" || way == "friend");
+        let only_friend = |way: &str, server: &str| {
+            !way.starts_with("jail") && (server != "web" || way == "friend")
+        };
         matrix.check("steady", only_friend)?;
         for (client, to, code) in [
             (stranger.address().to_string(), four, 1),
@@ -245,11 +284,23 @@ fn policies_hold_on_every_way_to_a_published_port() -> Result<()> {
             ("2001:db8::2".to_owned(), six, 1),
             ("open".to_owned(), four, 1),
         ] {
-            let agrees =
-                || Ok(site.host.weft(&["policy", "test", &client, &to.to_string(), "8080"])?.code == code);
-            deadline::until_true(&format!("`policy test` follows {client} to web"), SOON, agrees)?;
+            let agrees = || {
+                Ok(site
+                    .host
+                    .weft(&["policy", "test", &client, &to.to_string(), "8080"])?
+                    .code
+                    == code)
+            };
+            deadline::until_true(
+                &format!("`policy test` follows {client} to web"),
+                SOON,
+                agrees,
+            )?;
         }
-        ensure!(site.docker("port web")?.contains(":8080") && site.docker("ps")?.contains(":8080->80/tcp"));
+        ensure!(
+            site.docker("port web")?.contains(":8080")
+                && site.docker("ps")?.contains(":8080->80/tcp")
+        );
         ensure!(find(&site.host, Code::PolicyBypassed)?.is_none());
         site.host.kill()?;
         matrix.check("router killed", only_friend)?;
@@ -275,7 +326,13 @@ fn doctor_notices_that_docker_has_lost_its_nat() -> Result<()> {
         let doctor_says = |host: &Host, words: &str| {
             let says = || {
                 Ok(host
-                    .weft(&["doctor", "-o", "json", "--outside", &lan.address().to_string()])?
+                    .weft(&[
+                        "doctor",
+                        "-o",
+                        "json",
+                        "--outside",
+                        &lan.address().to_string(),
+                    ])?
                     .stdout
                     .contains(words))
             };
@@ -289,18 +346,34 @@ fn doctor_notices_that_docker_has_lost_its_nat() -> Result<()> {
     })
 }
 
-/// Claims the IP address and the MAC address of `victim` in every way, from an interface of `thief`.
+/// Claims the IP address and the MAC address of `victim` in every way, from an interface of
+/// `thief`.
 fn impersonate(thief: &Netns, own: &Gateway, victim: &Gateway) -> Result<()> {
     let request = [0x08, 0x06, 0, 1, 8, 0, 6, 4, 0, 1];
-    let addresses = [&own.mac[..], &victim.address.octets(), &[0; 6], &own.router.octets()].concat();
+    let addresses = [
+        &own.mac[..],
+        &victim.address.octets(),
+        &[0; 6],
+        &own.router.octets(),
+    ]
+    .concat();
     let [from, to] = [own.address, own.router].map(|address| SocketAddrV4::new(address, 9));
     let frames = [
         [&BROADCAST[..], &own.mac, &request, &addresses].concat(),
-        [&BROADCAST[..], &own.mac, &[0x81, 0, 0, 0], &request, &addresses].concat(),
+        [
+            &BROADCAST[..],
+            &own.mac,
+            &[0x81, 0, 0, 0],
+            &request,
+            &addresses,
+        ]
+        .concat(),
         datagram(BROADCAST, victim.mac, from, to, b"?"),
         datagram([0x01, 0x80, 0xc2, 0, 0, 0x0e], victim.mac, from, to, b"?"),
     ];
-    frames.iter().try_for_each(|frame| send_frame(thief, &own.interface, frame))
+    frames
+        .iter()
+        .try_for_each(|frame| send_frame(thief, &own.interface, frame))
 }
 
 #[test]
@@ -313,7 +386,11 @@ fn the_gateway_bridge_is_closed_and_checked_before_the_router_sees_a_port() -> R
         let victim = Gateway::of(&web)?;
         let server = Server::start(&web)?;
         let host = site.host.netns().clone();
-        let inbound = Way { name: "LAN", client: lan.netns(), to: site.host.address().into() };
+        let inbound = Way {
+            name: "LAN",
+            client: lan.netns(),
+            to: site.host.address().into(),
+        };
         let arrives = |way: &Way<'_>, port, server: &Server| {
             way.send(port, "udp", way.name)?;
             deadline::pause(SILENCE);
@@ -322,15 +399,23 @@ fn the_gateway_bridge_is_closed_and_checked_before_the_router_sees_a_port() -> R
         let cannot_steal = |thief: &Netns| -> Result<()> {
             deadline::until_true("web is served", SOON, || arrives(&inbound, 8080, &server))?;
             impersonate(thief, &Gateway::of(thief)?, &victim)?;
-            ensure!(arrives(&inbound, 8080, &server)?, "web has lost its traffic");
+            ensure!(
+                arrives(&inbound, 8080, &server)?,
+                "web has lost its traffic"
+            );
             Ok(())
         };
         let thief = site.run("thief", &format!("--network net {DNS}"))?;
-        let is_checked = || Ok(host.filters()?.contains(&Gateway::of(&thief)?.address.to_string()));
+        let is_checked = || {
+            Ok(host
+                .filters()?
+                .contains(&Gateway::of(&thief)?.address.to_string()))
+        };
         deadline::until_true("the port has a spoof check", SOON, is_checked)?;
         cannot_steal(&thief).context("without policies")?;
 
-        // Docker gives a container a gateway interface when it loses its bridge network, and asks no plugin.
+        // Docker gives a container a gateway interface when it loses its bridge network, and asks
+        // no plugin.
         apply(fabric, &site.host, JAIL)?;
         let jail = site.run("jail", DNS)?;
         site.docker("network connect net jail")?;
@@ -338,9 +423,19 @@ fn the_gateway_bridge_is_closed_and_checked_before_the_router_sees_a_port() -> R
         site.host.freeze()?;
         let plain = site.run("plain", "")?;
         site.docker("network disconnect bridge jail")?;
-        let outbound = |name, client| Way { name, client, to: lan.address().into() };
-        ensure!(arrives(&outbound("thief", &thief), 80, &outside)?, "a known port is closed");
-        ensure!(!arrives(&outbound("jail", &jail), 80, &outside)?, "an unknown port is open");
+        let outbound = |name, client| Way {
+            name,
+            client,
+            to: lan.address().into(),
+        };
+        ensure!(
+            arrives(&outbound("thief", &thief), 80, &outside)?,
+            "a known port is closed"
+        );
+        ensure!(
+            !arrives(&outbound("jail", &jail), 80, &outside)?,
+            "an unknown port is open"
+        );
         cannot_steal(&jail).context("from an unknown port")?;
         deadline::until_true("other networks work", SOON, || {
             arrives(&outbound("plain", &plain), 80, &outside)
@@ -348,10 +443,18 @@ fn the_gateway_bridge_is_closed_and_checked_before_the_router_sees_a_port() -> R
         site.host.thaw()?;
 
         let guest = site.run("guest", "--network docker_gwbridge")?;
-        deadline::until_true("a guest works", SOON, || arrives(&outbound("guest", &guest), 80, &outside))?;
+        deadline::until_true("a guest works", SOON, || {
+            arrives(&outbound("guest", &guest), 80, &outside)
+        })?;
         let gap = wait_problem(&site.host, Code::PolicyBypassed)?;
-        ensure!(gap.subject == "jail" && gap.message.contains("shares that bridge"), "{gap:?}");
-        ensure!(!arrives(&outbound("jail", &jail), 80, &outside)?, "a shared bridge opens a known port");
+        ensure!(
+            gap.subject == "jail" && gap.message.contains("shares that bridge"),
+            "{gap:?}"
+        );
+        ensure!(
+            !arrives(&outbound("jail", &jail), 80, &outside)?,
+            "a shared bridge opens a known port"
+        );
         Ok(())
     })
 }
@@ -365,11 +468,18 @@ fn the_first_packet_of_a_container_leaves_only_if_its_policies_allow_it() -> Res
         apply(fabric, &site.host, JAIL)?;
         // The first of these containers makes Docker create the bridge.
         for name in ["jail", "free", "jail", "free"] {
-            let ask = format!("/bin/nslookup -type=a -retry=1 -timeout=2 -port=80 {name} {}", lan.address());
+            let ask = format!(
+                "/bin/nslookup -type=a -retry=1 -timeout=2 -port=80 {name} {}",
+                lan.address()
+            );
             let run = format!("run --rm --name {name} --network net {DNS} {IMAGE} {ask}");
-            site.docker.docker(&Vec::from_iter(run.split_whitespace()))?; // Nobody answers.
+            site.docker
+                .docker(&Vec::from_iter(run.split_whitespace()))?; // Nobody answers.
             let heard = outside.heard()?;
-            ensure!(heard.len() == usize::from(name == "free"), "from {name}: {heard:?}");
+            ensure!(
+                heard.len() == usize::from(name == "free"),
+                "from {name}: {heard:?}"
+            );
         }
         Ok(())
     })
@@ -392,7 +502,9 @@ fn a_stopped_router_leaves_nothing_that_drops_other_traffic() -> Result<()> {
         };
         apply(fabric, &site.host, JAIL)?;
         let web = site.run("web", &format!("--network net {DNS}"))?;
-        let Gateway { address, router, .. } = Gateway::of(&web)?;
+        let Gateway {
+            address, router, ..
+        } = Gateway::of(&web)?;
         gets_out("web sends", &web)?;
         weft_tests::kernel::check_saved_ruleset(site.host.netns())?;
         site.host.kill()?;
@@ -412,10 +524,16 @@ fn a_stopped_router_leaves_nothing_that_drops_other_traffic() -> Result<()> {
 fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
     scenario(|fabric| {
         let site = Site::new(fabric)?;
-        let resolver = Resolver::start(&site.host, Ipv4Addr::LOCALHOST, Ipv4Addr::new(192, 0, 2, 80))?;
+        let resolver = Resolver::start(
+            &site.host,
+            Ipv4Addr::LOCALHOST,
+            Ipv4Addr::new(192, 0, 2, 80),
+        )?;
         let ask = |client: &str, name: &str| {
             Ok::<_, anyhow::Error>(
-                site.docker.docker(&["exec", client, "/bin/nslookup", "-type=a", name])?.stdout,
+                site.docker
+                    .docker(&["exec", client, "/bin/nslookup", "-type=a", name])?
+                    .stdout,
             )
         };
         let is_answered = |client| Ok(ask(client, "public.example.org")?.contains("192.0.2.80"));
@@ -426,36 +544,60 @@ fn no_resolver_forwards_for_an_isolated_or_internal_container() -> Result<()> {
                 Ok(answer.contains("REFUSED") || answer.contains("SERVFAIL"))
             })?;
             ask(client, "secret.example.org")?;
-            ensure!(resolver.heard("secret") == 0, "a query of {client} has left");
-            ensure!(ask(client, "jail")?.contains("Address: 10."), "{client} resolves no container");
+            ensure!(
+                resolver.heard("secret") == 0,
+                "a query of {client} has left"
+            );
+            ensure!(
+                ask(client, "jail")?.contains("Address: 10."),
+                "{client} resolves no container"
+            );
             Ok(())
         };
         let jail = site.run("jail", "--network net")?;
         site.wait_named("jail")?;
         deadline::until_true("Docker forwards", SOON, || is_answered("jail"))?;
-        let names_gap = || Ok(apply(fabric, &site.host, JAIL)?.contains("for jail on the DNS queries"));
+        let names_gap =
+            || Ok(apply(fabric, &site.host, JAIL)?.contains("for jail on the DNS queries"));
         deadline::until_true("apply names the gap", SOON, names_gap)?;
         ensure!(wait_problem(&site.host, Code::PolicyBypassed)?.subject == "jail");
-        let tested = site.host.weft(&["policy", "test", "jail", "192.0.2.53", "53/udp"])?;
-        ensure!(format!("{tested:?}").contains("on the DNS queries"), "{tested:?}");
+        let tested = site
+            .host
+            .weft(&["policy", "test", "jail", "192.0.2.53", "53/udp"])?;
+        ensure!(
+            format!("{tested:?}").contains("on the DNS queries"),
+            "{tested:?}"
+        );
         stays_inside("jail")?;
         // The resolver's real port is no way around the redirection.
         let sockets = jail.run(|| Ok(std::fs::read_to_string("/proc/thread-self/net/udp")?))?;
-        let port = sockets.split("0B00007F:").nth(1).and_then(|rest| rest.get(..4)).context("no resolver")?;
+        let port = sockets
+            .split("0B00007F:")
+            .nth(1)
+            .and_then(|rest| rest.get(..4))
+            .context("no resolver")?;
         let real = ("127.0.0.11", u16::from_str_radix(port, 16)?);
         jail.run(|| {
-            Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(&weft_tests::dns::query("secret.example.org"), real)?)
+            Ok(UdpSocket::bind("0.0.0.0:0")?
+                .send_to(&weft_tests::dns::query("secret.example.org"), real)?)
         })?;
 
         site.docker(&format!("{CREATE} --internal back"))?;
-        let first = format!("run --rm --network back {DNS} {IMAGE} /bin/nslookup -type=a secret.example.org");
-        ensure!(site.docker(&first).is_err(), "the first query of an internal container is answered");
+        let first = format!(
+            "run --rm --network back {DNS} {IMAGE} /bin/nslookup -type=a secret.example.org"
+        );
+        ensure!(
+            site.docker(&first).is_err(),
+            "the first query of an internal container is answered"
+        );
         site.run("inner", &format!("--network back {DNS}"))?;
         site.run("bare", "--network back")?;
         stays_inside("inner")?;
         stays_inside("bare")?;
         site.docker("network connect bridge inner")?;
-        deadline::until_true("an external network ends the restriction", SOON, || is_answered("inner"))?;
+        deadline::until_true("an external network ends the restriction", SOON, || {
+            is_answered("inner")
+        })?;
         apply(fabric, &site.host, "")?;
         deadline::until_true("Docker forwards again", SOON, || is_answered("jail")).map(drop)
     })

@@ -1,5 +1,5 @@
-//! Attempts to bypass a policy: a window without rules, a connection older than the rules, VLAN tags, ICMP errors, and
-//! packets whose ports, flags, types or addresses are chosen to look exempt.
+//! Attempts to bypass a policy: a window without rules, a connection older than the rules, VLAN
+//! tags, ICMP errors, and packets whose ports, flags, types or addresses are chosen to look exempt.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv6Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
@@ -8,7 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn};
+use nix::sys::socket::{
+    self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn,
+};
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_tests::frames::{BROADCAST, checksum, datagram, mac_of, send_frame};
 use weft_tests::policies::file::{WEB, apply};
@@ -31,7 +33,9 @@ spec: {podSelector: {matchLabels: {name: web}}, policyTypes: [Ingress, Egress]}
 ";
 
 pub(super) fn shell(host: &Host, script: &str) -> Result<String> {
-    host.netns().execute(Command::new("sh").args(["-ec", script]), "", LIMIT)?.success(script)
+    host.netns()
+        .execute(Command::new("sh").args(["-ec", script]), "", LIMIT)?
+        .success(script)
 }
 
 pub(super) fn udp(container: &Container, port: u16) -> Result<UdpSocket> {
@@ -56,7 +60,11 @@ fn a_flow_that_damaged_rules_let_in_ends_when_they_are_restored() -> Result<()> 
             "insert rule inet weftpolicy-weft evaluate return",
         ]) {
             let (server, client) = (udp(&web, port)?, udp(&other, 0)?);
-            let arrives = || Ok(client.send_to(b"?", (web.address(), port)).map(|_| hears(&server))?);
+            let arrives = || {
+                Ok(client
+                    .send_to(b"?", (web.address(), port))
+                    .map(|_| hears(&server))?)
+            };
             // While the router runs, nothing else can change its rules.
             host.kill()?;
             shell(&host, &format!("nft {damage}"))?;
@@ -86,22 +94,43 @@ fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
         while hears(&at_web) {}
         apply(fabric, &host, JAIL)?;
         let [source, target] = [&web, &front].map(|one| SocketAddrV4::new(one.address(), 9));
-        let forged =
-            datagram(mac_of(front.netns(), "eth0")?, mac_of(other.netns(), "eth0")?, source, target, b"?");
+        let forged = datagram(
+            mac_of(front.netns(), "eth0")?,
+            mac_of(other.netns(), "eth0")?,
+            source,
+            target,
+            b"?",
+        );
         let owned = |host: &Host| {
-            Ok::<_, anyhow::Error>(shell(host, "nft list ruleset")?.matches("flags owner").count())
+            Ok::<_, anyhow::Error>(
+                shell(host, "nft list ruleset")?
+                    .matches("flags owner")
+                    .count(),
+            )
         };
-        for damage in ["nft flush ruleset", "! nft delete table inet weftpolicy-weft"] {
-            let is_written =
-                || Ok(owned(&host)? >= 5 && host.expect(&["doctor", "--plan"])?.contains("nothing"));
+        for damage in [
+            "nft flush ruleset",
+            "! nft delete table inet weftpolicy-weft",
+        ] {
+            let is_written = || {
+                Ok(owned(&host)? >= 5 && host.expect(&["doctor", "--plan"])?.contains("nothing"))
+            };
             deadline::until_true("all tables are written", LIMIT, is_written)?;
             host.freeze()?;
             shell(&host, damage)?;
-            ensure!(!arrives(&at_other, &web, &at_web)?, "ingress after {damage}");
-            ensure!(!arrives(&at_web, &front, &at_front)?, "egress after {damage}");
+            ensure!(
+                !arrives(&at_other, &web, &at_web)?,
+                "ingress after {damage}"
+            );
+            ensure!(
+                !arrives(&at_web, &front, &at_front)?,
+                "egress after {damage}"
+            );
             send_frame(other.netns(), "eth0", &forged)?;
             ensure!(!hears(&at_front), "spoofing after {damage}");
-            deadline::until_true("others still talk", LIMIT, || arrives(&at_other, &front, &at_front))?;
+            deadline::until_true("others still talk", LIMIT, || {
+                arrives(&at_other, &front, &at_front)
+            })?;
             while hears(&at_front) {}
             host.thaw()?;
             let is_repaired = || Ok(host.expect(&["doctor", "--plan"])?.contains("nothing"));
@@ -113,10 +142,15 @@ fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
             host.wait_ready()?;
         }
         apply(fabric, &host, "")?;
-        deadline::until_true("protection ends with the last policy", LIMIT, || Ok(owned(&host)? == 0))?;
+        deadline::until_true("protection ends with the last policy", LIMIT, || {
+            Ok(owned(&host)? == 0)
+        })?;
         apply(fabric, &host, JAIL)?;
         host.expect(&["reset", "--force"])?;
-        ensure!(shell(&host, "nft list tables")?.is_empty(), "a reset leaves tables");
+        ensure!(
+            shell(&host, "nft list tables")?.is_empty(),
+            "a reset leaves tables"
+        );
         Ok(())
     })
 }
@@ -127,13 +161,28 @@ fn the_first_policy_ends_forbidden_connections_whatever_their_ports() -> Result<
         let mut host = fabric.host("host1")?;
         let [web, _front, other] = launch(fabric, &mut host)?;
         let mut connections = Vec::new();
-        for (from, to) in [(20_000, 50_051), (80, 50_000), (40_000, 50_002), (700, 2049)] {
-            let listener = web.netns().run(|| Ok(TcpListener::bind(("0.0.0.0", to))?))?;
+        for (from, to) in [
+            (20_000, 50_051),
+            (80, 50_000),
+            (40_000, 50_002),
+            (700, 2049),
+        ] {
+            let listener = web
+                .netns()
+                .run(|| Ok(TcpListener::bind(("0.0.0.0", to))?))?;
             let client = other.netns().run(|| {
-                Ok(socket::socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?)
+                Ok(socket::socket(
+                    AddressFamily::Inet,
+                    SockType::Stream,
+                    SockFlag::SOCK_CLOEXEC,
+                    None,
+                )?)
             })?;
             socket::bind(client.as_raw_fd(), &SockaddrIn::new(0, 0, 0, 0, from))?;
-            socket::connect(client.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(web.address(), to)))?;
+            socket::connect(
+                client.as_raw_fd(),
+                &SockaddrIn::from(SocketAddrV4::new(web.address(), to)),
+            )?;
             connections.push([listener.accept()?.0, TcpStream::from(client)]);
         }
         shell(&host, "conntrack -F")?;
@@ -170,10 +219,20 @@ fn tagged_frames_neither_reach_nor_leave_an_isolated_container() -> Result<()> {
                     target,
                     b"?",
                 );
-                for tags in [&[0x81, 0, 0, 0][..], &[0x88, 0xa8, 0xe0, 0], &[0x88, 0xa8, 0, 0, 0x81, 0, 0, 0]]
-                {
-                    send_frame(from.netns(), "eth0", &[&frame[..12], tags, &frame[12..]].concat())?;
-                    ensure!(hears(&server) == policies.is_empty(), "{tags:x?} to {target}");
+                for tags in [
+                    &[0x81, 0, 0, 0][..],
+                    &[0x88, 0xa8, 0xe0, 0],
+                    &[0x88, 0xa8, 0, 0, 0x81, 0, 0, 0],
+                ] {
+                    send_frame(
+                        from.netns(),
+                        "eth0",
+                        &[&frame[..12], tags, &frame[12..]].concat(),
+                    )?;
+                    ensure!(
+                        hears(&server) == policies.is_empty(),
+                        "{tags:x?} to {target}"
+                    );
                 }
             }
         }
@@ -187,14 +246,19 @@ fn only_the_other_end_of_a_connection_can_say_that_its_port_is_closed() -> Resul
         let mut host = fabric.host("host1")?;
         let [web, front, other] = launch(fabric, &mut host)?;
         apply(fabric, &host, WEB)?;
-        let (source, target) =
-            (SocketAddrV4::new(web.address(), 40_000), SocketAddrV4::new(front.address(), 9000));
+        let (source, target) = (
+            SocketAddrV4::new(web.address(), 40_000),
+            SocketAddrV4::new(front.address(), 9000),
+        );
         let (client, server) = (udp(&web, source.port())?, udp(&front, target.port())?);
         client.connect(target)?;
         client.send(b"?")?;
         ensure!(hears(&server));
-        let mut error =
-            [&[3, 3, 0, 0, 0, 0, 0, 0], &datagram([0; 6], [0; 6], source, target, b"")[14..]].concat();
+        let mut error = [
+            &[3, 3, 0, 0, 0, 0, 0, 0],
+            &datagram([0; 6], [0; 6], source, target, b"")[14..],
+        ]
+        .concat();
         let sum = checksum(&error);
         error[2..4].copy_from_slice(&sum);
         for (sender, believed) in [(&other, false), (&front, true), (&other, false)] {
@@ -206,9 +270,15 @@ fn only_the_other_end_of_a_connection_can_say_that_its_port_is_closed() -> Resul
                     SockProtocol::Icmp,
                 )?)
             })?;
-            socket::sendto(raw.as_raw_fd(), &error, &SockaddrIn::from(source), MsgFlags::empty())?;
-            let refused =
-                client.recv(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+            socket::sendto(
+                raw.as_raw_fd(),
+                &error,
+                &SockaddrIn::from(source),
+                MsgFlags::empty(),
+            )?;
+            let refused = client
+                .recv(&mut [0])
+                .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
             ensure!(refused == believed, "from {}", sender.name());
         }
         Ok(())
@@ -220,23 +290,45 @@ fn a_server_cannot_connect_from_the_port_that_it_serves() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         let [web, front, _other] = launch(fabric, &mut host)?;
-        for (port, policies) in [(50_000, String::new()), (50_001, JAIL.replace("]}", "], ingress: [{}]}"))] {
+        for (port, policies) in [
+            (50_000, String::new()),
+            (50_001, JAIL.replace("]}", "], ingress: [{}]}")),
+        ] {
             apply(fabric, &host, &policies)?;
-            let (source, target) =
-                (SocketAddrV4::new(web.address(), 80), SocketAddrV4::new(front.address(), port));
-            let server =
-                front.netns().run(|| Ok(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))?))?;
+            let (source, target) = (
+                SocketAddrV4::new(web.address(), 80),
+                SocketAddrV4::new(front.address(), port),
+            );
+            let server = front
+                .netns()
+                .run(|| Ok(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))?))?;
             server.set_read_timeout(Some(if policies.is_empty() { LIMIT } else { SILENCE }))?;
-            let raw = web.netns().run(|| Ok(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))?))?;
-            // Conntrack takes a bare ACK for the middle of a connection, which may have been opened from either end.
+            let raw = web
+                .netns()
+                .run(|| Ok(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))?))?;
+            // Conntrack takes a bare ACK for the middle of a connection, which may have been opened
+            // from either end.
             let ports = [source.port().to_be_bytes(), target.port().to_be_bytes()].concat();
-            let mut ack =
-                [&ports[..], &[0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0]].concat();
-            let sum =
-                checksum(&[&source.ip().octets()[..], &target.ip().octets(), &[0, 6, 0, 20], &ack].concat());
+            let mut ack = [
+                &ports[..],
+                &[0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0],
+            ]
+            .concat();
+            let sum = checksum(
+                &[
+                    &source.ip().octets()[..],
+                    &target.ip().octets(),
+                    &[0, 6, 0, 20],
+                    &ack,
+                ]
+                .concat(),
+            );
             ack[16..18].copy_from_slice(&sum);
             raw.send_to(&ack, &target.into())?;
-            ensure!((&server).read(&mut [0; 64]).is_ok() == policies.is_empty(), "with {policies:?}");
+            ensure!(
+                (&server).read(&mut [0; 64]).is_ok() == policies.is_empty(),
+                "with {policies:?}"
+            );
         }
         Ok(())
     })
@@ -244,7 +336,8 @@ fn a_server_cannot_connect_from_the_port_that_it_serves() -> Result<()> {
 
 const SECRET: &[u8] = b"smuggled past the policies";
 
-/// Returns frames that carry [`SECRET`] in the kinds of packets that policies might exempt, each with its description.
+/// Returns frames that carry [`SECRET`] in the kinds of packets that policies might exempt, each
+/// with its description.
 fn disguises(from: &Container, to: &Container) -> Result<Vec<(String, Vec<u8>)>> {
     let (sender, receiver) = (mac_of(from.netns(), "eth0")?, mac_of(to.netns(), "eth0")?);
     let six = |container: &Container| both(container.address())[1].to_string().parse::<Ipv6Addr>();
@@ -257,20 +350,36 @@ fn disguises(from: &Container, to: &Container) -> Result<Vec<(String, Vec<u8>)>>
     ] {
         for kind in kinds {
             let mut message = [&[*kind][..], &[0; 23], SECRET].concat();
-            let (addresses, length) =
-                ([source.octets(), target.octets()].concat(), u8::try_from(message.len())?);
+            let (addresses, length) = (
+                [source.octets(), target.octets()].concat(),
+                u8::try_from(message.len())?,
+            );
             let sum = checksum(&[&addresses[..], &[0, length, 0, 58], &message].concat());
             message[2..4].copy_from_slice(&sum);
             let header = [0x86, 0xdd, 0x60, 0, 0, 0, 0, length, 58, 255];
             let frame = [&receiver[..], &sender, &header, &addresses, &message].concat();
-            frames.push((format!("ICMPv6 type {kind} from {source} to {target}"), frame));
+            frames.push((
+                format!("ICMPv6 type {kind} from {source} to {target}"),
+                frame,
+            ));
         }
     }
-    let request =
-        [&[8, 6, 0, 1, 8, 0, 6, 4, 0, 1][..], &sender, &from.address().octets(), &[0; 6], &[10, 40, 0, 9]];
-    frames.push(("ARP".to_owned(), [&BROADCAST[..], &sender, &request.concat(), SECRET].concat()));
+    let request = [
+        &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1][..],
+        &sender,
+        &from.address().octets(),
+        &[0; 6],
+        &[10, 40, 0, 9],
+    ];
+    frames.push((
+        "ARP".to_owned(),
+        [&BROADCAST[..], &sender, &request.concat(), SECRET].concat(),
+    ));
     let own = SocketAddrV4::new(from.address(), 9000);
-    frames.push(("UDP to the sender's own address".to_owned(), datagram(receiver, sender, own, own, SECRET)));
+    frames.push((
+        "UDP to the sender's own address".to_owned(),
+        datagram(receiver, sender, own, own, SECRET),
+    ));
     Ok(frames)
 }
 
@@ -300,7 +409,9 @@ fn no_kind_of_packet_carries_data_to_or_from_an_isolated_container() -> Result<(
         }
         // Neighbour discovery still works, in both directions.
         apply(fabric, &host, &JAIL.replace("]}", "], ingress: [{}]}"))?;
-        [&web, &other].iter().try_for_each(|one| one.netns().ip("-6 neigh flush all").map(drop))?;
+        [&web, &other]
+            .iter()
+            .try_for_each(|one| one.netns().ip("-6 neigh flush all").map(drop))?;
         wait_reaches(other.netns(), both(web.address())[1], LIMIT).map(drop)
     })
 }

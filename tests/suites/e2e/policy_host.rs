@@ -21,8 +21,16 @@ const SILENCE: Duration = Duration::from_millis(200);
 /// Returns a dual-stack host, its bridge address, and its container `web`.
 fn launch(fabric: &Fabric) -> Result<(Host, Ipv4Addr, Container)> {
     let mut host = fabric.host("host1")?;
-    host::mesh(std::slice::from_mut(&mut host), &["--ipv6-prefix", "fd00:32::/96"])?;
-    let gateway = host.expect(&["expose"])?.split('/').next().context("no address")?.parse()?;
+    host::mesh(
+        std::slice::from_mut(&mut host),
+        &["--ipv6-prefix", "fd00:32::/96"],
+    )?;
+    let gateway = host
+        .expect(&["expose"])?
+        .split('/')
+        .next()
+        .context("no address")?
+        .parse()?;
     let mut web = fabric.container("web")?;
     host.attach_with(&mut web, &["--name", "web"])?;
     Ok((host, gateway, web))
@@ -32,9 +40,13 @@ fn launch(fabric: &Fabric) -> Result<(Host, Ipv4Addr, Container)> {
 fn egress_rules_apply_to_the_own_host_which_still_reaches_the_container() -> Result<()> {
     scenario(|fabric| {
         let (host, gateway, web) = launch(fabric)?;
-        let test =
-            |from: &str, to: &str, port| anyhow::Ok(host.weft(&["policy", "test", from, to, port])?.code);
-        let addresses: Vec<IpAddr> = both(gateway).into_iter().chain([host.address().into()]).collect();
+        let test = |from: &str, to: &str, port| {
+            anyhow::Ok(host.weft(&["policy", "test", from, to, port])?.code)
+        };
+        let addresses: Vec<IpAddr> = both(gateway)
+            .into_iter()
+            .chain([host.address().into()])
+            .collect();
         for address in &addresses {
             wait_reaches(web.netns(), *address, LIMIT)?;
         }
@@ -51,10 +63,15 @@ fn egress_rules_apply_to_the_own_host_which_still_reaches_the_container() -> Res
         for address in both(web.address()) {
             wait_reaches(host.netns(), address, LIMIT)?;
         }
-        let is_listed = || Ok(host.expect(&["policy", "drops"])?.contains(&host.address().to_string()));
+        let is_listed = || {
+            Ok(host
+                .expect(&["policy", "drops"])?
+                .contains(&host.address().to_string()))
+        };
         deadline::until_true("the drop is listed", LIMIT, is_listed)?;
         let name_server = SocketAddr::from((weft_api::DNS_ADDRESS, 53));
-        web.netns().run(|| Ok(TcpStream::connect_timeout(&name_server, LIMIT)?))?;
+        web.netns()
+            .run(|| Ok(TcpStream::connect_timeout(&name_server, LIMIT)?))?;
         ensure!(test("web", &name_server.ip().to_string(), "53")? == 0);
 
         // Conntrack now takes the host for the client.
@@ -62,7 +79,10 @@ fn egress_rules_apply_to_the_own_host_which_still_reaches_the_container() -> Res
         server.write_all(b"?")?;
         client.write_all(b"!")?;
         server.set_read_timeout(Some(SILENCE))?;
-        ensure!(server.read(&mut [0]).is_err(), "an older connection survives");
+        ensure!(
+            server.read(&mut [0]).is_err(),
+            "an older connection survives"
+        );
         Ok(())
     })
 }
@@ -73,16 +93,31 @@ fn the_rule_of_the_guide_opens_a_node_local_resolver() -> Result<()> {
         let (host, _, web) = launch(fabric)?;
         let untracked =
             "table ip cache { chain raw { type filter hook prerouting priority raw; notrack; }; }";
-        shell(&host, &format!("ip address add 169.254.20.10/32 dev lo; nft '{untracked}'"))?;
+        shell(
+            &host,
+            &format!("ip address add 169.254.20.10/32 dev lo; nft '{untracked}'"),
+        )?;
         let resolver = host.netns().run(|| bind_udp([169, 254, 20, 10], 53))?;
         resolver.set_read_timeout(Some(SILENCE))?;
         let client = udp(&web, 0)?;
-        let arrives = || anyhow::Ok(client.send_to(b"?", "169.254.20.10:53").map(|_| hears(&resolver))?);
+        let arrives = || {
+            anyhow::Ok(
+                client
+                    .send_to(b"?", "169.254.20.10:53")
+                    .map(|_| hears(&resolver))?,
+            )
+        };
         apply(fabric, &host, JAIL)?;
         ensure!(!arrives()?, "an untracked packet passes");
         let mut guide = include_str!("../../../docs/network-policy.md").lines();
-        let rule = guide.find(|line| line.contains("169.254.20.10/32")).context("the guide has no rule")?;
-        apply(fabric, &host, &JAIL.replace("Egress]", &format!("Egress], {rule}")))?;
+        let rule = guide
+            .find(|line| line.contains("169.254.20.10/32"))
+            .context("the guide has no rule")?;
+        apply(
+            fabric,
+            &host,
+            &JAIL.replace("Egress]", &format!("Egress], {rule}")),
+        )?;
         deadline::until_true("the query arrives", LIMIT, arrives).map(drop)
     })
 }
@@ -101,7 +136,8 @@ fn no_frame_reaches_the_host_on_a_veth() -> Result<()> {
         let interfaces = [("eth0", web.address()), ("eth1", second)];
         let arrives = |(interface, source), groups: &[u8]| {
             let mac = mac_of(web.netns(), interface)?;
-            let [from, to] = [source, Ipv4Addr::BROADCAST].map(|address| SocketAddrV4::new(address, 9));
+            let [from, to] =
+                [source, Ipv4Addr::BROADCAST].map(|address| SocketAddrV4::new(address, 9));
             for group in groups {
                 send_frame(
                     web.netns(),
@@ -112,12 +148,17 @@ fn no_frame_reaches_the_host_on_a_veth() -> Result<()> {
             anyhow::Ok(hears(&server))
         };
         for interface in interfaces {
-            ensure!(!arrives(interface, &Vec::from_iter(1..16))?, "from {interface:?}");
+            ensure!(
+                !arrives(interface, &Vec::from_iter(1..16))?,
+                "from {interface:?}"
+            );
         }
         host.freeze()?;
         shell(&host, "nft flush ruleset")?;
         for interface in interfaces {
-            deadline::until_true("a frame arrives without the rules", LIMIT, || arrives(interface, &[3]))?;
+            deadline::until_true("a frame arrives without the rules", LIMIT, || {
+                arrives(interface, &[3])
+            })?;
         }
         host.thaw()
     })

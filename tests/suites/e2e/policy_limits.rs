@@ -1,4 +1,5 @@
-//! Large policies, and state files that cannot be written or read: the router keeps running and reports the problem.
+//! Large policies, and state files that cannot be written or read: the router keeps running and
+//! reports the problem.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -19,7 +20,11 @@ const LIMIT: Duration = Duration::from_secs(10);
 pub(super) fn launch(fabric: &Fabric, host: &mut Host) -> Result<[Container; 3]> {
     host.launch(&[])?;
     host.wait_ready()?;
-    let mut containers = [fabric.container("web")?, fabric.container("front")?, fabric.container("other")?];
+    let mut containers = [
+        fabric.container("web")?,
+        fabric.container("front")?,
+        fabric.container("other")?,
+    ];
     for (container, name) in containers.iter_mut().zip(["web", "front", "other"]) {
         host.attach_with(container, &["--name", name])?;
     }
@@ -42,13 +47,23 @@ fn many_peers_and_ports_are_one_rule_and_too_many_rules_allow_nothing() -> Resul
         let [web, front, other] = launch(fabric, &mut host)?;
         let _echo = Echo::start(web.netns())?;
         let asks = |from: &Container| udp_round_trip(from.netns(), web.address(), b"hello");
-        let names = (0..300).map(|at| format!("n{at}")).chain(["front".to_owned()]);
-        let from: Vec<Value> =
-            names.map(|name| json!({"podSelector": {"matchLabels": {"name": name}}})).collect();
+        let names = (0..300)
+            .map(|at| format!("n{at}"))
+            .chain(["front".to_owned()]);
+        let from: Vec<Value> = names
+            .map(|name| json!({"podSelector": {"matchLabels": {"name": name}}}))
+            .collect();
         // The server listens at port 7007.
         for (first, allowed) in [(7000, false), (7001, true)] {
-            let ports: Vec<Value> = (0..300).map(|at| udp(first + 2 * at)).chain([udp(65_535)]).collect();
-            apply(fabric, &host, &file(&[json!({"from": from, "ports": ports})]))?;
+            let ports: Vec<Value> = (0..300)
+                .map(|at| udp(first + 2 * at))
+                .chain([udp(65_535)])
+                .collect();
+            apply(
+                fabric,
+                &host,
+                &file(&[json!({"from": from, "ports": ports})]),
+            )?;
             ensure!(asks(&front)? == allowed && !asks(&other)?);
             ensure!(
                 super::policy_gaps::shell(&host, "nft list table inet weftpolicy-weft")?
@@ -62,11 +77,19 @@ fn many_peers_and_ports_are_one_rule_and_too_many_rules_allow_nothing() -> Resul
                 "the table is read as it was written"
             );
         }
-        let rules: Vec<Value> = (7000..8000).map(|port| json!({"ports": [udp(port)]})).collect();
+        let rules: Vec<Value> = (7000..8000)
+            .map(|port| json!({"ports": [udp(port)]}))
+            .collect();
         let said = apply(fabric, &host, &file(&rules))?;
         ensure!(said.contains("policy big allows nothing"), "{said}");
         ensure!(wait_problem(&host, Code::PolicyInvalid)?.severity == weft_api::Severity::Error);
-        ensure!(!asks(&front)? && host.weft(&["policy", "test", "front", "web", "7007/udp"])?.code == 1);
+        ensure!(
+            !asks(&front)?
+                && host
+                    .weft(&["policy", "test", "front", "web", "7007/udp"])?
+                    .code
+                    == 1
+        );
         apply(fabric, &host, &file(&rules[..700]))?;
         wait_problem(&host, Code::PolicyNearLimit)?;
         ensure!(asks(&front)?, "with fewer rules, the policy works again");
@@ -101,8 +124,9 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
             |at| json!({"ports": [udp(at), udp(at + 2)]}),
             |at| json!({"from": [{"podSelector": {"matchExpressions": [{"key": format!("k{at}"), "operator": "DoesNotExist"}]}}]}),
             |at| {
-                let except: Vec<String> =
-                    (0..50).map(|hole| format!("fd00:{at}:{}::/48", 2 * hole)).collect();
+                let except: Vec<String> = (0..50)
+                    .map(|hole| format!("fd00:{at}:{}::/48", 2 * hole))
+                    .collect();
                 json!({"from": [{"ipBlock": {"cidr": "::/0", "except": except}}]})
             },
         ];
@@ -113,24 +137,37 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
                 namespaces: ["modest", "greedy"]
                     .map(|name| (name.to_owned(), labels([("name", name)])))
                     .into(),
-                policies: (1..5000).map(|at| policy("greedy", at, shape(at))).chain([modest]).collect(),
+                policies: (1..5000)
+                    .map(|at| policy("greedy", at, shape(at)))
+                    .chain([modest])
+                    .collect(),
                 ..Objects::default()
             };
             let (policies, before) = (objects.resolve().into(), host.running()?.cpu_time()?);
-            // The request costs about a second of CPU time, so a starved router misses its timeout. Like weft-kube,
-            // send it again.
-            let request = Request::SetPolicies { policies, confirmed: [].into(), nodes: Vec::new() };
+            // The request costs about a second of CPU time, so a starved router misses its timeout.
+            // Like weft-kube, send it again.
+            let request = Request::SetPolicies {
+                policies,
+                confirmed: [].into(),
+                nodes: Vec::new(),
+            };
             deadline::until("the policies are enforced", LIMIT, || {
                 Ok(Some(Client::new(host.socket()).call(&request)?))
             })?;
-            let (time, bytes) = (host.running()?.cpu_time()? - before, host.running()?.resident_bytes()?);
+            let (time, bytes) = (
+                host.running()?.cpu_time()? - before,
+                host.running()?.resident_bytes()?,
+            );
             println!("{time:?} of CPU time, {} MiB", bytes >> 20);
             ensure!(bytes < 128 << 20, "{bytes} bytes");
             wait_reaches(front.netns(), web.address(), LIMIT)?;
             ensure!(!reaches(other.netns(), web.address())?);
         }
         let said = format!("{:?}", in_status(&host)?);
-        ensure!(said.contains("policy greedy/") && !said.contains("policy modest/"), "{said}");
+        ensure!(
+            said.contains("policy greedy/") && !said.contains("policy modest/"),
+            "{said}"
+        );
         Ok(())
     })
 }
@@ -145,7 +182,9 @@ fn a_policy_that_was_confirmed_after_a_full_disk_outlives_its_router() -> Result
             disk.fill()?;
             ensure!(apply(fabric, &host, policies).is_err());
             disk.free()?;
-            deadline::until("it is confirmed", LIMIT, || apply(fabric, &host, policies).map(Some))?;
+            deadline::until("it is confirmed", LIMIT, || {
+                apply(fabric, &host, policies).map(Some)
+            })?;
             host.kill()?;
             host.launch(&[])?;
             host.wait_ready()?;

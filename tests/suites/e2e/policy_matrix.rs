@@ -1,8 +1,9 @@
-//! The policy matrix: every way to or from an isolated container, with every kind of packet, at every moment in the
-//! life of a cluster. `site` builds the cluster, `cells` lists the ways and kinds, and `probe` sends the packets.
+//! The policy matrix: every way to or from an isolated container, with every kind of packet, at
+//! every moment in the life of a cluster. `site` builds the cluster, `cells` lists the ways and
+//! kinds, and `probe` sends the packets.
 //!
-//! Without policies every cell must arrive, so that no cell passes by being broken. With policies no forbidden packet
-//! may arrive, apart from the two documented cases of [`Gap`].
+//! Without policies every cell must arrive, so that no cell passes by being broken. With policies
+//! no forbidden packet may arrive, apart from the two documented cases of [`Gap`].
 
 mod cells;
 mod probe;
@@ -29,9 +30,17 @@ fn network_policies_hold_for_a_reused_address_and_after_a_lost_state() -> Result
         site.apply(&[])?;
         site.check("steady", Expect::Allowed, None)?;
         site.replace_web()?;
-        site.check("a new container has the same address", Expect::Allowed, None)?;
+        site.check(
+            "a new container has the same address",
+            Expect::Allowed,
+            None,
+        )?;
         site.lose_state(0)?;
-        site.check("a router has lost its state", Expect::NothingForbidden, None)
+        site.check(
+            "a router has lost its state",
+            Expect::NothingForbidden,
+            None,
+        )
     })
 }
 
@@ -63,7 +72,11 @@ fn network_policies_hold_except_on_a_host_that_is_named_as_lagging() -> Result<(
 
 fn apply_without_holder(site: &Site<'_>) -> Result<()> {
     site.apply(&[HOLDER])?;
-    site.check("applied without the holder", Expect::NothingForbidden, Some(Gap::LaggingHolder))
+    site.check(
+        "applied without the holder",
+        Expect::NothingForbidden,
+        Some(Gap::LaggingHolder),
+    )
 }
 
 #[test]
@@ -74,6 +87,10 @@ fn deny_rules_hold_except_at_the_host_ports_of_other_nodes() -> Result<()> {
         site.check("steady", Expect::Allowed, Some(Gap::RemoteHostPort))?;
         Host::kill_all(&mut site.hosts)?;
         site.launch(&[0, 1, HOLDER])?;
-        site.check("all routers have restarted", Expect::Allowed, Some(Gap::RemoteHostPort))
+        site.check(
+            "all routers have restarted",
+            Expect::Allowed,
+            Some(Gap::RemoteHostPort),
+        )
     })
 }

@@ -1,4 +1,5 @@
-//! A router enforces the last policies that it had. What it knows nothing about, it leaves closed and reports.
+//! A router enforces the last policies that it had. What it knows nothing about, it leaves closed
+//! and reports.
 
 use std::time::Duration;
 
@@ -41,22 +42,30 @@ fn start_in_docker(fabric: &Fabric, host: &Host, id: &str) -> Result<Container> 
         labels: ContainerLabels::new(),
     });
     let answer = Client::new(host.socket()).call_with(&request, &namespace.into_descriptors()?)?;
-    let Response::Addresses(addresses) = answer else { anyhow::bail!("{answer:?}") };
+    let Response::Addresses(addresses) = answer else {
+        anyhow::bail!("{answer:?}")
+    };
     container.set_address(weft_tests::host::first_address(&addresses[0])?);
     Ok(container)
 }
 
 fn send_name(host: &Host, id: &str, name: &str) -> Result<()> {
-    let request =
-        Request::SetNames { id: id.to_owned(), names: vec![name.to_owned()], labels: ContainerLabels::new() };
+    let request = Request::SetNames {
+        id: id.to_owned(),
+        names: vec![name.to_owned()],
+        labels: ContainerLabels::new(),
+    };
     Ok(Client::new(host.socket()).call(&request).map(drop)?)
 }
 
 fn wait_closed(host: &Host, count: usize) -> Result<()> {
     let has_count = |status: &serde_json::Value| {
-        status["policies"]["closed"].as_array().is_some_and(|closed| closed.len() == count)
+        status["policies"]["closed"]
+            .as_array()
+            .is_some_and(|closed| closed.len() == count)
     };
-    host.wait_status(&format!("{count} containers are closed"), LIMIT, has_count).map(drop)
+    host.wait_status(&format!("{count} containers are closed"), LIMIT, has_count)
+        .map(drop)
 }
 
 pub(super) fn lose_state(host: &mut Host) -> Result<()> {
@@ -77,7 +86,10 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
         let [_web, _front, other] = launch(fabric, &mut host)?;
         let early = start_in_docker(fabric, &host, "early")?;
         wait_reaches(early.netns(), other.address(), LIMIT)?;
-        ensure!(!host.netns().filters()?.contains(TABLE), "a cluster that never had a policy has no permits");
+        ensure!(
+            !host.netns().filters()?.contains(TABLE),
+            "a cluster that never had a policy has no permits"
+        );
         host.expect(&["detach", "--id", "early", early.netns().name()])?;
 
         apply(fabric, &host, JAIL)?;
@@ -85,8 +97,11 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
         for (name, arrives) in [("web", false), ("free", true)] {
             let id = format!("docker-{name}");
             let container = start_in_docker(fabric, &host, &id)?;
-            // The container asks only once, so the datagram arrives only if the router answers that request.
-            container.netns().ip("ntable change name arp_cache dev eth0 retrans 600000")?;
+            // The container asks only once, so the datagram arrives only if the router answers that
+            // request.
+            container
+                .netns()
+                .ip("ntable change name arp_cache dev eth0 retrans 600000")?;
             udp(&container, 0)?.send_to(b"first", (other.address(), 9000))?;
             wait_closed(&host, 1)?;
             // The datagram must also survive the second gratuitous ARP of the attachment.
@@ -140,8 +155,13 @@ fn a_cut_off_router_is_named_and_enforces_its_saved_policies_on_new_containers_t
         let stricter = JAIL.replace("{matchLabels: {name: web}}", "{matchLabels: {name: other}}");
         let said = apply(fabric, &hosts[0], &stricter)?;
         ensure!(said.contains("not in force on host2"), "{said}");
-        let tested = hosts[0].weft(&["policy", "test", "web", "other", "80"])?.stdout;
-        ensure!(tested.starts_with("unknown: ") && tested.contains("host2"), "{tested}");
+        let tested = hosts[0]
+            .weft(&["policy", "test", "web", "other", "80"])?
+            .stdout;
+        ensure!(
+            tested.starts_with("unknown: ") && tested.contains("host2"),
+            "{tested}"
+        );
         ensure!(hosts[0].status()?["policies"]["lagging"] == json!(["host2"]));
 
         hosts[1].launch(&[&peer])?;
@@ -163,7 +183,9 @@ fn a_cut_off_router_is_named_and_enforces_its_saved_policies_on_new_containers_t
         shell(&hosts[1], HEAL)?;
         hosts[1].wait_ready()?;
         hosts[0].peer_add(&hosts[1])?;
-        hosts[0].wait_status("no host lags", LIMIT, |status| status["policies"]["lagging"] == json!([]))?;
+        hosts[0].wait_status("no host lags", LIMIT, |status| {
+            status["policies"]["lagging"] == json!([])
+        })?;
         wait_reaches(web.netns(), new.address(), LIMIT)?;
         ensure!(!reaches(web.netns(), other.address())?);
         Ok(())
@@ -179,8 +201,18 @@ fn a_new_host_attaches_no_container_until_a_peer_has_answered() -> Result<()> {
         hosts[0].wait_answers()?;
         let mut containers = [fabric.container("one")?, fabric.container("two")?];
         let netns = containers[0].netns().name();
-        let refused = hosts[0].weft(&["attach", "--timeout", "3s", "--address", "10.32.0.1/24", netns])?;
-        ensure!(refused.code == 4 && refused.stderr.contains("no peer has sent"), "{refused:?}");
+        let refused = hosts[0].weft(&[
+            "attach",
+            "--timeout",
+            "3s",
+            "--address",
+            "10.32.0.1/24",
+            netns,
+        ])?;
+        ensure!(
+            refused.code == 4 && refused.stderr.contains("no peer has sent"),
+            "{refused:?}"
+        );
         wait_problem(&hosts[0], Code::PoliciesUnknown)?;
 
         let first = hosts[0].address().to_string();
@@ -194,7 +226,8 @@ fn a_new_host_attaches_no_container_until_a_peer_has_answered() -> Result<()> {
 }
 
 #[test]
-fn policies_that_every_host_has_lost_keep_the_containers_closed_until_they_are_applied_again() -> Result<()> {
+fn policies_that_every_host_has_lost_keep_the_containers_closed_until_they_are_applied_again()
+-> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         let [mut web, _front, mut other] = launch(fabric, &mut host)?;
@@ -204,8 +237,18 @@ fn policies_that_every_host_has_lost_keep_the_containers_closed_until_they_are_a
         host.wait_answers()?;
         host.expect(&["found", "--force"])?;
         wait_closed(&host, 3)?;
-        let refused = host.weft(&["attach", "--timeout", "1s", "--name", "web", web.netns().name()])?;
-        ensure!(refused.code == 4 && refused.stderr.contains("weft policy apply"), "{refused:?}");
+        let refused = host.weft(&[
+            "attach",
+            "--timeout",
+            "1s",
+            "--name",
+            "web",
+            web.netns().name(),
+        ])?;
+        ensure!(
+            refused.code == 4 && refused.stderr.contains("weft policy apply"),
+            "{refused:?}"
+        );
         ensure!(host.status()?["ready"] == false && host.weft(&["policy", "export"])?.code == 1);
 
         apply(fabric, &host, WEB)?;

@@ -12,7 +12,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weft_api::{Client, Request, SentPolicies};
-use weft_gossip::{BootId, ClusterEntry, Entropy, Identity, Incarnation, Keyring, Mesh, MeshConfig};
+use weft_gossip::{
+    BootId, ClusterEntry, Entropy, Identity, Incarnation, Keyring, Mesh, MeshConfig,
+};
 use weft_policy::Policies;
 use weft_router::policy::entries::AppliedPolicy;
 use weft_router::store::io::Store;
@@ -58,7 +60,8 @@ fn write_policy(host: &Host, spec: &Value) -> Result<()> {
     Ok(store.save(&state.encode())?)
 }
 
-/// Starts a router on a state with the header of a later format, which it refuses, and then on the state as it was.
+/// Starts a router on a state with the header of a later format, which it refuses, and then on the
+/// state as it was.
 fn refuse_and_restart(host: &mut Host) -> Result<()> {
     let file = host.state_dir().join("state");
     let sound = fs::read(&file)?;
@@ -66,7 +69,10 @@ fn refuse_and_restart(host: &mut Host) -> Result<()> {
     later[8] += 1;
     fs::write(&file, &later)?;
     let refused = host.launch_refused(&["--state-dir", &host.state_dir().to_string_lossy()])?;
-    ensure!(refused.code == 2 && fs::read(&file)? == later, "{refused:?}");
+    ensure!(
+        refused.code == 2 && fs::read(&file)? == later,
+        "{refused:?}"
+    );
     fs::write(&file, sound)?;
     host.launch(&[])
 }
@@ -85,7 +91,9 @@ fn a_policy_of_a_later_version_opens_no_container_and_every_router_reports_it() 
         let front = attached(&hosts[1], "front")?;
         let other = attached(&hosts[1], "other")?;
         let lone = attached(&hosts[2], "lone")?;
-        let policy = WEB.strip_suffix("      ports: [{port: 80}]\n").context("the policy has a port")?;
+        let policy = WEB
+            .strip_suffix("      ports: [{port: 80}]\n")
+            .context("the policy has a port")?;
         let is_in_force = || Ok(apply(fabric, &hosts[0], policy)? == "1 policy unchanged\n");
         deadline::until_true("all hosts enforce the policy", LIMIT, is_in_force)?;
         wait_reaches(other.netns(), lone.address(), LIMIT)?;
@@ -97,20 +105,31 @@ fn a_policy_of_a_later_version_opens_no_container_and_every_router_reports_it() 
 
         // A router that skipped the unknown field would allow every client.
         hosts[2].terminate()?;
-        write_policy(&hosts[2], &json!({"podSelector": {}, "ingress": [{"unless": {"name": "other"}}]}))?;
+        write_policy(
+            &hosts[2],
+            &json!({"podSelector": {}, "ingress": [{"unless": {"name": "other"}}]}),
+        )?;
         hosts[2].launch(&[])?;
         for host in &hosts {
             wait_problem(host, Code::PolicyUnreadable)?;
         }
         let names_peers = || {
             let problems = in_status(&hosts[1])?;
-            Ok(problems.iter().any(|one| one.code == Code::PolicyUnreadable && one.subject == "host1, host3"))
+            Ok(problems
+                .iter()
+                .any(|one| one.code == Code::PolicyUnreadable && one.subject == "host1, host3"))
         };
-        deadline::until_true("host2 names the peers that cannot read the policy", LIMIT, names_peers)?;
+        deadline::until_true(
+            "host2 names the peers that cannot read the policy",
+            LIMIT,
+            names_peers,
+        )?;
         is_restricted()?;
         // This host has no earlier version of the policy.
         wait_problem(&hosts[2], Code::ContainerClosed)?;
-        deadline::until_true("lone is closed", LIMIT, || Ok(!reaches(other.netns(), lone.address())?))?;
+        deadline::until_true("lone is closed", LIMIT, || {
+            Ok(!reaches(other.netns(), lone.address())?)
+        })?;
 
         // A clean stop writes the state. The kernel then loses its rules, as in a reboot.
         hosts[0].terminate()?;
@@ -132,13 +151,18 @@ fn a_policy_of_a_later_version_opens_no_container_and_every_router_reports_it() 
 }
 
 #[test]
-fn unreadable_policies_of_kubernetes_close_the_containers_until_readable_ones_arrive() -> Result<()> {
+fn unreadable_policies_of_kubernetes_close_the_containers_until_readable_ones_arrive() -> Result<()>
+{
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         let [web, front, _other] = super::policy_limits::launch(fabric, &mut host)?;
         let client = Client::new(host.socket());
         let send = |policies| {
-            client.call(&Request::SetPolicies { policies, confirmed: [].into(), nodes: Vec::new() })
+            client.call(&Request::SetPolicies {
+                policies,
+                confirmed: [].into(),
+                nodes: Vec::new(),
+            })
         };
         let later = json!({"endpoints": [], "groups": [], "policies": [], "default": "deny"});
         let is_closed = || Ok(!reaches(front.netns(), web.address())?);

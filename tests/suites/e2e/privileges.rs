@@ -20,7 +20,11 @@ fn of_all_threads(pid: u32, field: &str) -> Result<BTreeSet<u64>> {
         let status = std::fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
         // The thread that enters a container may still be ending.
         let is_lasting = !status.contains("weft-inside");
-        for value in status.lines().filter_map(|line| line.strip_prefix(field)).filter(|_| is_lasting) {
+        for value in status
+            .lines()
+            .filter_map(|line| line.strip_prefix(field))
+            .filter(|_| is_lasting)
+        {
             values.insert(u64::from_str_radix(value.trim(), 16)?);
         }
     }
@@ -33,7 +37,11 @@ fn a_router_that_root_starts_drops_its_other_capabilities() -> Result<()> {
         let mut hosts = fabric.hosts(2)?;
         mesh(&mut hosts, &[])?;
         let containers = attach_each(fabric, &hosts)?;
-        wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(20))?;
+        wait_reaches(
+            containers[0].netns(),
+            containers[1].address(),
+            Duration::from_secs(20),
+        )?;
         let pid = hosts[0].process()?.pid();
         for (field, expected) in [
             ("CapEff:", NETWORK),
@@ -42,7 +50,10 @@ fn a_router_that_root_starts_drops_its_other_capabilities() -> Result<()> {
             ("NoNewPrivs:", 1),
         ] {
             // In a user namespace, the root directory belongs to another user.
-            let found: Vec<u64> = of_all_threads(pid, field)?.iter().map(|set| set & !DAC_OVERRIDE).collect();
+            let found: Vec<u64> = of_all_threads(pid, field)?
+                .iter()
+                .map(|set| set & !DAC_OVERRIDE)
+                .collect();
             ensure!(found == [expected], "{field} {found:x?}");
         }
         Ok(())

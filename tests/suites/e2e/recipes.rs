@@ -1,4 +1,5 @@
-//! Runs the recipes for the secret, line by line from `docs/key-rotation.md` and `docs/encryption.md`.
+//! Runs the recipes for the secret, line by line from `docs/key-rotation.md` and
+//! `docs/encryption.md`.
 //!
 //! ```text
 //!   web ── host1 ──┬── host2 ── shop        a policy isolates web, and shop has a VIP
@@ -10,7 +11,9 @@ use weft_tests::problems::{Code, wait_problem};
 use weft_tests::{deadline, scenario};
 
 use crate::guide::page::{section, shell_with_input};
-use crate::membership::{SOON, Server, Workload, arrives, cluster, servers, wait_arrives, without_loss};
+use crate::membership::{
+    SOON, Server, Workload, arrives, cluster, servers, wait_arrives, without_loss,
+};
 
 const GUIDE: &str = "docs/key-rotation.md";
 const REMOVE_HOST: &str = "Remove a compromised host";
@@ -18,16 +21,29 @@ const ROTATE: &str = "Rotate the cluster secret";
 const ROTATE_WITH_FILES: &str = "Rotate the secret with files";
 
 /// Stands in for `systemctl reload weft`, and returns when the router has reloaded.
-const RELOAD: &str = "count() { grep -c 'configuration reloaded' /var/log/weft.log; }; before=$(count)
+const RELOAD: &str =
+    "count() { grep -c 'configuration reloaded' /var/log/weft.log; }; before=$(count)
     kill -HUP $(cat /var/lib/weft/lock); while [ $(count) = $before ]; do sleep 0.05; done";
 
-/// Types the commands of a section on its `host1` and `host2`. Each must succeed at the first attempt.
+/// Types the commands of a section on its `host1` and `host2`. Each must succeed at the first
+/// attempt.
 fn follow(page: &str, title: &str, hosts: [&Server<'_>; 2]) -> Result<()> {
-    let shared = hosts[0].host().socket().with_file_name("new.secret").display().to_string();
+    let shared = hosts[0]
+        .host()
+        .socket()
+        .with_file_name("new.secret")
+        .display()
+        .to_string();
     for step in section(page, &format!("## {title}"))? {
-        let line = step.command.replace("systemctl reload weft", RELOAD).replace("new.secret", &shared);
+        let line = step
+            .command
+            .replace("systemctl reload weft", RELOAD)
+            .replace("new.secret", &shared);
         let line = line.replace("/media/vault", "/root");
-        let (input, line) = match line.strip_prefix("ssh host1 ").and_then(|rest| rest.split_once(" | ")) {
+        let (input, line) = match line
+            .strip_prefix("ssh host1 ")
+            .and_then(|rest| rest.split_once(" | "))
+        {
             Some((remote, local)) => (shell_with_input(&hosts[0].machine, remote, "")?, local),
             None => (String::new(), &*line),
         };
@@ -36,7 +52,9 @@ fn follow(page: &str, title: &str, hosts: [&Server<'_>; 2]) -> Result<()> {
             Some("host1") => &hosts[..1],
             Some(_) => &hosts[1..],
         };
-        named.iter().try_for_each(|host| shell_with_input(&host.machine, line, &input).map(drop))?;
+        named
+            .iter()
+            .try_for_each(|host| shell_with_input(&host.machine, line, &input).map(drop))?;
     }
     Ok(())
 }
@@ -47,12 +65,23 @@ fn every_recipe_has_a_test_and_the_security_policy_refers_to_no_other() {
     let tested = [ROTATE, ROTATE_WITH_FILES];
     let sections = include_str!("../../../docs/key-rotation.md").split("\n## ");
     let recipes = sections.filter(|text| text.contains("```console"));
-    assert_eq!(Vec::from_iter(recipes.filter_map(|text| text.lines().next())), tested);
+    assert_eq!(
+        Vec::from_iter(recipes.filter_map(|text| text.lines().next())),
+        tested
+    );
     let anchors = tested.map(|title| title.to_lowercase().replace(' ', "-"));
     for link in SECURITY.split("docs/key-rotation.md#").skip(1) {
-        assert!(anchors.iter().any(|anchor| link.starts_with(&format!("{anchor})"))), "{link:.40}");
+        assert!(
+            anchors
+                .iter()
+                .any(|anchor| link.starts_with(&format!("{anchor})"))),
+            "{link:.40}"
+        );
     }
-    assert!(!SECURITY.contains("```"), "commands belong in the guide, where they are run");
+    assert!(
+        !SECURITY.contains("```"),
+        "commands belong in the guide, where they are run"
+    );
 }
 
 /// Follows a recipe while `host3` has the old secret.
@@ -66,7 +95,9 @@ fn rotate(title: &str) -> Result<()> {
         without_loss(&workload.web, &workload.shop, || {
             follow(GUIDE, title, [admin, member])?;
             member.wait_peers(&["host1"])?;
-            deadline::until_true("the thief is out", SOON, || Ok(!arrives(&stolen, &workload.shop)?))?;
+            deadline::until_true("the thief is out", SOON, || {
+                Ok(!arrives(&stolen, &workload.shop)?)
+            })?;
             wait_problem(admin.host(), Code::SecretMismatch)?;
             follow("docs/hosts.md", REMOVE_HOST, [admin, member])
         })?;
@@ -93,7 +124,10 @@ fn a_rotation_turns_encryption_on() -> Result<()> {
         member.host().wait_datapath(admin.host(), "sleeve", SOON)?;
         stranger.wait_refused("other-secret")?;
         workload.check()?;
-        ensure!(!arrives(&outside, &workload.shop)?, "a host without the secret still gets packets in");
+        ensure!(
+            !arrives(&outside, &workload.shop)?,
+            "a host without the secret still gets packets in"
+        );
         Ok(())
     })
 }
@@ -111,18 +145,31 @@ fn the_secret_can_be_kept_off_all_hosts() -> Result<()> {
         founder.weft("init")?;
         member.join(founder, "")?;
         let workload = Workload::new(founder, [founder, member])?;
-        follow("docs/encryption.md", "Keep the secret off all hosts", [founder, member])?;
+        follow(
+            "docs/encryption.md",
+            "Keep the secret off all hosts",
+            [founder, member],
+        )?;
         workload.check()?;
 
         new.weft(&format!("join {}", founder.weft(&format!("token {KEY}"))?))?;
         founder.says(&format!("peer authorize {KEY}"), 0, "authorized host3")?;
-        [founder, member, new].into_iter().try_for_each(Server::wait_healthy)?;
-        founder.says(&format!("peer remove --force host3 {KEY}"), 0, "locked it out")?;
+        [founder, member, new]
+            .into_iter()
+            .try_for_each(Server::wait_healthy)?;
+        founder.says(
+            &format!("peer remove --force host3 {KEY}"),
+            0,
+            "locked it out",
+        )?;
         new.wait_refused("revoked")?;
         founder.weft("policy remove --all --key-file - < /root/secret")?;
         wait_arrives(&workload.shop, &workload.web)?;
         founder.says("token", 1, "--key-file")?;
-        ensure!(!founder.stores(&founder.shell("cat /root/secret")?)?, "the router has stored the secret");
+        ensure!(
+            !founder.stores(&founder.shell("cat /root/secret")?)?,
+            "the router has stored the secret"
+        );
         Ok(())
     })
 }

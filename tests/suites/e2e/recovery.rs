@@ -1,4 +1,5 @@
-//! What a router gets back from its peers after a lost or older state, and what it has on disk to find them.
+//! What a router gets back from its peers after a lost or older state, and what it has on disk to
+//! find them.
 
 use std::time::Duration;
 
@@ -15,13 +16,18 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Waits until `peer` has received this name of a container.
 fn wait_known(peer: &Host, name: &str) -> Result<()> {
-    let is_known = || Ok(peer.expect(&["status", "names", "-o", "json"])?.contains(&format!("\"{name}\"")));
+    let is_known = || {
+        Ok(peer
+            .expect(&["status", "names", "-o", "json"])?
+            .contains(&format!("\"{name}\"")))
+    };
     deadline::until_true("the peer has the name", LIMIT, is_known).map(drop)
 }
 
 fn wait_open_as(host: &Host, name: &str) -> Result<Value> {
     host.wait_status("the container is open and has its name", LIMIT, |status| {
-        status["attachments"][0]["names"] == json!([name]) && status["policies"]["closed"] == json!([])
+        status["attachments"][0]["names"] == json!([name])
+            && status["policies"]["closed"] == json!([])
     })
 }
 
@@ -55,7 +61,8 @@ fn names_come_back_after_a_lost_state_a_lost_identity_and_starts_without_a_peer(
     })
 }
 
-/// Any member can copy a lease from another's record. This test copies it from the host veth instead.
+/// Any member can copy a lease from another's record. This test copies it from the host veth
+/// instead.
 #[test]
 fn recovery_takes_no_name_from_a_strangers_record() -> Result<()> {
     scenario(|fabric| {
@@ -63,16 +70,21 @@ fn recovery_takes_no_name_from_a_strangers_record() -> Result<()> {
         host::mesh(&mut hosts, &[])?;
         // Of two equal leases, that of the lower peer name wins.
         hosts.sort_by_cached_key(|host| host.peer_name().ok());
-        let [owner, stranger, witness] = &mut hosts[..] else { anyhow::bail!("three hosts") };
+        let [owner, stranger, witness] = &mut hosts[..] else {
+            anyhow::bail!("three hosts")
+        };
         let [mut web, mut copy] = [fabric.container("web")?, fabric.container("copy")?];
         let address = owner.attach_with(&mut web, &["--id", "web", "--name", "web"])?;
         wait_known(witness, "web")?;
         stranger.allocated("synced")?;
-        let veths: Value = serde_json::from_str(&owner.netns().ip("-json link show master weft type veth")?)?;
+        let veths: Value =
+            serde_json::from_str(&owner.netns().ip("-json link show master weft type veth")?)?;
         let mut veths = veths.as_array().into_iter().flatten();
-        let veth =
-            veths.find(|veth| veth["ifalias"].to_string().contains("/link@")).context("no host veth")?;
-        let [name, mac, group, alias] = ["ifname", "address", "group", "ifalias"].map(|key| &veth[key]);
+        let veth = veths
+            .find(|veth| veth["ifalias"].to_string().contains("/link@"))
+            .context("no host veth")?;
+        let [name, mac, group, alias] =
+            ["ifname", "address", "group", "ifalias"].map(|key| &veth[key]);
         let inner_mac = &owner.status()?["attachments"][0]["mac"];
         let netns = copy.netns().name();
 
@@ -87,8 +99,9 @@ fn recovery_takes_no_name_from_a_strangers_record() -> Result<()> {
         shell(stranger, &forge)?;
         let peer = witness.address().to_string();
         stranger.launch(&[&peer])?;
-        stranger
-            .wait_status("it has adopted the copy", LIMIT, |status| status["attachments"][0].is_object())?;
+        stranger.wait_status("it has adopted the copy", LIMIT, |status| {
+            status["attachments"][0].is_object()
+        })?;
         stranger.attach_with(&mut copy, &["--id", "web", "--name", "renamed"])?;
         let mut marker = fabric.container("marker")?;
         stranger.attach_with(&mut marker, &["--name", "marker"])?;
@@ -115,10 +128,16 @@ fn a_container_that_was_renamed_after_a_backup_keeps_its_later_identity() -> Res
         hosts[0].attach_with(&mut web, &["--name", "shop", "--label", "tier=back"])?;
         wait_known(&hosts[1], "shop")?;
         hosts[0].kill()?;
-        shell(&hosts[0], &format!("rm -r {state} && mv {state}.copy {state}"))?;
+        shell(
+            &hosts[0],
+            &format!("rm -r {state} && mv {state}.copy {state}"),
+        )?;
         hosts[0].launch(&[])?;
         let status = wait_open_as(&hosts[0], "shop")?;
-        ensure!(status["attachments"][0]["labels"] == json!({"tier": "back"}), "{status:#}");
+        ensure!(
+            status["attachments"][0]["labels"] == json!({"tier": "back"}),
+            "{status:#}"
+        );
         Ok(())
     })
 }
@@ -140,7 +159,9 @@ fn a_founder_that_is_killed_at_once_remembers_who_has_joined_and_who_was_removed
         hosts[0].wait_answers()?;
         let connections = hosts[0].status()?["connections"].to_string();
         ensure!(
-            hosts[1..].iter().all(|peer| connections.contains(&peer.address().to_string())),
+            hosts[1..]
+                .iter()
+                .all(|peer| connections.contains(&peer.address().to_string())),
             "{connections}"
         );
 

@@ -20,11 +20,13 @@ const MOVED: Duration = Duration::from_secs(2);
 
 /// How long a router is down.
 fn absence() -> Result<Duration> {
-    let seconds = std::env::var("WEFT_LONG").map_or(Ok(8), |text| text.parse().context("WEFT_LONG"))?;
+    let seconds =
+        std::env::var("WEFT_LONG").map_or(Ok(8), |text| text.parse().context("WEFT_LONG"))?;
     Ok(Duration::from_secs(seconds))
 }
 
-/// Runs `away` under a ping and a TCP stream. No packet may be lost, and no kernel object recreated.
+/// Runs `away` under a ping and a TCP stream. No packet may be lost, and no kernel object
+/// recreated.
 fn unnoticed(away: impl Fn(&mut [Host]) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
@@ -35,11 +37,17 @@ fn unnoticed(away: impl Fn(&mut [Host]) -> Result<()>) -> Result<()> {
         hosts[1].attach(&mut c2)?;
         wait_all_on(&hosts, "fastpath")?;
         wait_reaches(c1.netns(), c2.address(), Duration::from_secs(5))?;
-        let look =
-            |hosts: &[Host]| hosts.iter().map(|host| Kernel::look(host.netns())).collect::<Result<Vec<_>>>();
+        let look = |hosts: &[Host]| {
+            hosts
+                .iter()
+                .map(|host| Kernel::look(host.netns()))
+                .collect::<Result<Vec<_>>>()
+        };
         let before = look(&hosts)?;
         ensure!(
-            before.iter().all(|kernel| kernel.links.contains_key("weft-vx") && !kernel.written.is_empty()),
+            before
+                .iter()
+                .all(|kernel| kernel.links.contains_key("weft-vx") && !kernel.written.is_empty()),
             "{before:#?}"
         );
         let there = Pinger::start(c1.netns(), c2.address(), BEAT)?;
@@ -49,16 +57,25 @@ fn unnoticed(away: impl Fn(&mut [Host]) -> Result<()>) -> Result<()> {
 
         away(&mut hosts)?;
         let now = look(&hosts)?;
-        ensure!(now == before, "while it was down: {now:#?}, before: {before:#?}");
+        ensure!(
+            now == before,
+            "while it was down: {now:#?}, before: {before:#?}"
+        );
         wait_all_on(&hosts, "fastpath")?;
         deadline::pause(Duration::from_secs(1));
         let after = look(&hosts)?;
-        ensure!(after == before, "after its return: {after:#?}, before: {before:#?}");
+        ensure!(
+            after == before,
+            "after its return: {after:#?}, before: {before:#?}"
+        );
         wait_all_on(&hosts, "fastpath")?;
 
         for (direction, pulse) in [("c1 → c2", there), ("c2 → c1", back)] {
             let trail = pulse.finish()?;
-            ensure!(trail.sent() > 100 && trail.lost() == 0 && trail.doubled() == 0, "{direction}: {trail}");
+            ensure!(
+                trail.sent() > 100 && trail.lost() == 0 && trail.doubled() == 0,
+                "{direction}: {trail}"
+            );
         }
         tcp.finish()?;
         Ok(())
@@ -110,30 +127,37 @@ fn all_routers_killed_and_started_again_cost_fastpath_no_packet() -> Result<()> 
     })
 }
 
-/// While a router is dead, its host's containers go on, and one that leaves that host is found where it has gone.
+/// While a router is dead, its host's containers go on, and one that leaves that host is found
+/// where it has gone.
 #[test]
 fn a_container_that_leaves_the_host_of_a_dead_router_is_reached_at_its_new_place_within_two_seconds()
 -> Result<()> {
     let absence = absence()?;
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
-        // No router can confirm that an address in the dead router's space is free, so the user specifies the
-        // addresses.
+        // No router can confirm that an address in the dead router's space is free, so the user
+        // specifies the addresses.
         mesh(&mut hosts, &["--range", "none"])?;
         wait_all_on(&hosts, "fastpath")?;
         let mut containers = Vec::new();
         for (number, host) in [(1, 0), (2, 1), (3, 2), (4, 2), (5, 2)] {
             let mut container = fabric.container(&format!("c{number}"))?;
-            hosts[host].attach_with(&mut container, &["--address", &format!("192.168.50.{number}/24")])?;
+            hosts[host].attach_with(
+                &mut container,
+                &["--address", &format!("192.168.50.{number}/24")],
+            )?;
             containers.push(container);
         }
-        let [c1, c2, c3, c4, mover] = &mut containers[..] else { anyhow::bail!("five containers") };
+        let [c1, c2, c3, c4, mover] = &mut containers[..] else {
+            anyhow::bail!("five containers")
+        };
         for from in [&*c1, c2, c3] {
             for to in [&*c4, mover] {
                 wait_reaches(from.netns(), to.address(), Duration::from_secs(5))?;
             }
         }
-        let pulse = |from: &Container, to: &Container| Pinger::start(from.netns(), to.address(), BEAT);
+        let pulse =
+            |from: &Container, to: &Container| Pinger::start(from.netns(), to.address(), BEAT);
         let staying = [
             ("on the host", pulse(c3, c4)?),
             ("to the host", pulse(c1, c3)?),
@@ -151,9 +175,18 @@ fn a_container_that_leaves_the_host_of_a_dead_router_is_reached_at_its_new_place
         for (host, pulse) in ["host1", "host2"].into_iter().zip(following) {
             let trail = pulse.finish()?.between(moved, deadline::now());
             let lost = trail.last_loss().unwrap_or_default();
-            ensure!(trail.sent() > 100, "from {host}, lost for {lost:.1?} after the move: {trail}");
-            ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
-            ensure_in_time!(lost < MOVED, "from {host}, lost for {lost:.1?} after the move: {trail}");
+            ensure!(
+                trail.sent() > 100,
+                "from {host}, lost for {lost:.1?} after the move: {trail}"
+            );
+            ensure!(
+                trail.arrives_at_the_end(),
+                "it never arrived again: {trail}"
+            );
+            ensure_in_time!(
+                lost < MOVED,
+                "from {host}, lost for {lost:.1?} after the move: {trail}"
+            );
         }
 
         // The restarted router does not claim the container that has left.
@@ -163,7 +196,10 @@ fn a_container_that_leaves_the_host_of_a_dead_router_is_reached_at_its_new_place
         wait_all_on(&hosts, "fastpath")?;
         for (direction, pulse) in staying {
             let trail = pulse.finish()?;
-            ensure!(trail.lost() == 0 && trail.doubled() == 0, "{direction}: {trail}");
+            ensure!(
+                trail.lost() == 0 && trail.doubled() == 0,
+                "{direction}: {trail}"
+            );
         }
         for from in [&*c1, c2, c3] {
             wait_reaches(from.netns(), mover.address(), Duration::from_secs(2))?;

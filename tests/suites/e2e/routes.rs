@@ -24,11 +24,19 @@ const SECRET: &str = "a secret of some length";
 fn machine(fabric: &Fabric, segment: u8, next_hop: Ipv4Addr) -> Result<Container> {
     let mut machine = fabric.container(&format!("machine{segment}"))?;
     let inside = machine.netns().name();
-    fabric.netns().ip(&format!("link add name lan{segment} type veth peer name eth0 netns {inside}"))?;
-    fabric.netns().ip(&format!("link set dev lan{segment} master seg{segment} up"))?;
+    fabric.netns().ip(&format!(
+        "link add name lan{segment} type veth peer name eth0 netns {inside}"
+    ))?;
+    fabric
+        .netns()
+        .ip(&format!("link set dev lan{segment} master seg{segment} up"))?;
     machine.netns().ip("link set dev eth0 gso_max_segs 1 up")?;
-    machine.netns().ip(&format!("addr add 10.99.{segment}.200/24 dev eth0"))?;
-    machine.netns().ip(&format!("route add default via {next_hop}"))?;
+    machine
+        .netns()
+        .ip(&format!("addr add 10.99.{segment}.200/24 dev eth0"))?;
+    machine
+        .netns()
+        .ip(&format!("route add default via {next_hop}"))?;
     machine.set_address(Ipv4Addr::new(10, 99, segment, 200));
     Ok(machine)
 }
@@ -39,7 +47,10 @@ fn seen_as(from: &Container, to: &Container) -> Result<IpAddr> {
     let server = udp(to, 0)?;
     deadline::until("a datagram arrives", SOON, || {
         client.send_to(b"?", (to.address(), server.local_addr()?.port()))?;
-        Ok(server.recv_from(&mut [0; 1]).ok().map(|(_, source)| source.ip()))
+        Ok(server
+            .recv_from(&mut [0; 1])
+            .ok()
+            .map(|(_, source)| source.ip()))
     })
     .map(|(source, _)| source)
 }
@@ -51,7 +62,8 @@ fn wait_routes(host: &Host, subnets: &[&str]) -> Result<()> {
             .as_array()
             .is_some_and(|routes| routes.iter().map(|route| &route["subnet"]).eq(subnets))
     };
-    host.wait_status("it has its routes", SOON, has_them).map(drop)
+    host.wait_status("it has its routes", SOON, has_them)
+        .map(drop)
 }
 
 /// ```text
@@ -59,26 +71,41 @@ fn wait_routes(host: &Host, subnets: &[&str]) -> Result<()> {
 ///                          └── host2 ──┘
 /// ```
 #[test]
-fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stateful_firewall() -> Result<()>
-{
+fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stateful_firewall()
+-> Result<()> {
     scenario(|fabric| {
-        let mut hosts =
-            [fabric.host_on("host1", &[0, 1])?, fabric.host_on("host2", &[0, 1])?, fabric.host("host3")?];
+        let mut hosts = [
+            fabric.host_on("host1", &[0, 1])?,
+            fabric.host_on("host2", &[0, 1])?,
+            fabric.host("host3")?,
+        ];
         let first = hosts[0].address().to_string();
-        let strict = "table ip strict { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }\n";
+        let strict = "table ip strict { chain forward { type filter hook forward priority 0; ct \
+                      state invalid drop; }; }\n";
         for host in &mut hosts[..2] {
             kernel::nft(host.netns(), strict)?;
-            host.launch(&["--routed-subnets", "10.99.1.0/24", "--no-route-masquerade", &first])?;
+            host.launch(&[
+                "--routed-subnets",
+                "10.99.1.0/24",
+                "--no-route-masquerade",
+                &first,
+            ])?;
         }
         hosts[2].launch(&[&first])?;
         settle(&mut hosts)?;
         wait_routes(&hosts[2], &["10.99.1.0/24"])?;
         let containers = attach_each(fabric, &hosts)?;
         let machine = machine(fabric, 1, hosts[0].addresses()[1])?;
-        let _servers = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
+        let _servers = containers
+            .iter()
+            .map(|one| Echo::start(one.netns()))
+            .collect::<Result<Vec<_>>>()?;
         let file = pattern(1 << 18);
         for next_hop in &hosts[..2] {
-            machine.netns().ip(&format!("route replace default via {}", next_hop.addresses()[1]))?;
+            machine.netns().ip(&format!(
+                "route replace default via {}",
+                next_hop.addresses()[1]
+            ))?;
             for container in &containers {
                 wait_reaches(machine.netns(), container.address(), SOON)?;
                 ensure!(tcp_round_trip(machine.netns(), container.address(), &file)? == file);
@@ -93,32 +120,56 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
         let used = hosts[2].status()?["routes"][0]["host"].clone();
         let unplugged = usize::from(used == hosts[1].name());
         fabric.set_port(&hosts[unplugged], 1, "down")?;
-        machine.netns().ip(&format!("route replace default via {}", hosts[1 - unplugged].addresses()[1]))?;
+        machine.netns().ip(&format!(
+            "route replace default via {}",
+            hosts[1 - unplugged].addresses()[1]
+        ))?;
         for container in &containers {
             wait_reaches(container.netns(), machine.address(), SOON)?;
         }
         wait_reaches(hosts[2].netns(), machine.address(), SOON)?;
-        ensure!(wait_problem(&hosts[2], Code::RouteRefused)?.message.contains("is down"));
+        ensure!(
+            wait_problem(&hosts[2], Code::RouteRefused)?
+                .message
+                .contains("is down")
+        );
         fabric.set_port(&hosts[unplugged], 1, "up")?;
         wait_ended(&hosts[2], Code::RouteRefused)?;
 
-        ensure!(hosts[2].expect(&["hide"])?.contains("accepts no new connections"));
+        ensure!(
+            hosts[2]
+                .expect(&["hide"])?
+                .contains("accepts no new connections")
+        );
         wait_reaches(containers[2].netns(), machine.address(), SOON)?;
 
         let policy = fabric.home().join("policy.yaml");
         let block = "{from: [{ipBlock: {cidr: 10.99.1.201/32}}]}";
-        let spec = format!("spec: {{podSelector: {{}}, policyTypes: [Ingress], ingress: [{block}]}}");
+        let spec =
+            format!("spec: {{podSelector: {{}}, policyTypes: [Ingress], ingress: [{block}]}}");
         std::fs::write(
             &policy,
-            format!("apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: lan}}\n{spec}"),
+            format!(
+                "apiVersion: networking.k8s.io/v1\n\
+                 kind: NetworkPolicy\n\
+                 metadata: {{name: lan}}\n\
+                 {spec}"
+            ),
         )?;
-        hosts[0].expect(&["policy", "apply", policy.to_str().context("a path of ours")?])?;
+        hosts[0].expect(&[
+            "policy",
+            "apply",
+            policy.to_str().context("a path of ours")?,
+        ])?;
         let far = containers[2].address();
-        deadline::until_true("the policy applies", SOON, || Ok(!reaches(machine.netns(), far)?))?;
+        deadline::until_true("the policy applies", SOON, || {
+            Ok(!reaches(machine.netns(), far)?)
+        })?;
         machine.netns().ip("addr add 10.99.1.201/24 dev eth0")?;
-        machine
-            .netns()
-            .ip(&format!("route replace default via {} src 10.99.1.201", hosts[0].addresses()[1]))?;
+        machine.netns().ip(&format!(
+            "route replace default via {} src 10.99.1.201",
+            hosts[0].addresses()[1]
+        ))?;
         wait_reaches(machine.netns(), far, SOON)?;
 
         hosts[2].expect(&["reset", "--force"])?;
@@ -127,7 +178,8 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
     })
 }
 
-/// Docker gives its containers a default route on another interface, and masquerades what they send there.
+/// Docker gives its containers a default route on another interface, and masquerades what they send
+/// there.
 #[test]
 fn a_container_of_docker_and_a_machine_reach_each_other_with_their_own_addresses() -> Result<()> {
     scenario(|fabric| {
@@ -148,13 +200,37 @@ fn a_container_of_docker_and_a_machine_reach_each_other_with_their_own_addresses
             "--subnet=10.32.0.0/12",
             "mynet",
         ])?;
-        docker.expect(&["run", "-d", "--name", "web", "--network", "mynet", IMAGE, "/bin/sleep", "1000"])?;
+        docker.expect(&[
+            "run",
+            "-d",
+            "--name",
+            "web",
+            "--network",
+            "mynet",
+            IMAGE,
+            "/bin/sleep",
+            "1000",
+        ])?;
         let format = "{{.NetworkSettings.Networks.mynet.IPAddress}}";
-        let web: Ipv4Addr = docker.expect(&["inspect", "-f", format, "web"])?.trim().parse()?;
+        let web: Ipv4Addr = docker
+            .expect(&["inspect", "-f", format, "web"])?
+            .trim()
+            .parse()?;
         let machine = machine(fabric, 1, hosts[0].addresses()[1])?;
         kernel::drop_arriving(machine.netns(), &format!("ip saddr != {web}"))?;
-        let ping = ["exec", "web", "/bin/ping", "-c", "1", "-W", "1", "10.99.1.200"];
-        deadline::until_true("web reaches the machine", SOON, || Ok(docker.docker(&ping)?.code == 0))?;
+        let ping = [
+            "exec",
+            "web",
+            "/bin/ping",
+            "-c",
+            "1",
+            "-W",
+            "1",
+            "10.99.1.200",
+        ];
+        deadline::until_true("web reaches the machine", SOON, || {
+            Ok(docker.docker(&ping)?.code == 0)
+        })?;
         wait_reaches(machine.netns(), web, SOON)?;
         docker.expect(&["rm", "-f", "web"]).map(drop)
     })
@@ -166,19 +242,35 @@ fn an_ipv6_subnet_is_routed() -> Result<()> {
         let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
         let first = hosts[0].address().to_string();
         for host in &hosts {
-            host.netns().run(|| Ok(std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1")?))?;
+            host.netns().run(|| {
+                Ok(std::fs::write(
+                    "/proc/sys/net/ipv6/conf/all/forwarding",
+                    "1",
+                )?)
+            })?;
         }
-        hosts[0].netns().ip("addr add fd99:1::1/64 dev eth1 nodad")?;
-        hosts[0].launch(&["--ipv6-prefix", "fd00:32::/96", "--routed-subnets", "fd99:1::/64"])?;
+        hosts[0]
+            .netns()
+            .ip("addr add fd99:1::1/64 dev eth1 nodad")?;
+        hosts[0].launch(&[
+            "--ipv6-prefix",
+            "fd00:32::/96",
+            "--routed-subnets",
+            "fd99:1::/64",
+        ])?;
         hosts[1].launch(&["--ipv6-prefix", "fd00:32::/96", &first])?;
         settle(&mut hosts)?;
         wait_routes(&hosts[1], &["fd99:1::/64"])?;
         let containers = attach_each(fabric, &hosts)?;
         let machine = machine(fabric, 1, hosts[0].addresses()[1])?;
-        machine.netns().ip("addr add fd99:1::200/64 dev eth0 nodad")?;
+        machine
+            .netns()
+            .ip("addr add fd99:1::200/64 dev eth0 nodad")?;
         machine.netns().ip("route add fd00:32::/96 via fd99:1::1")?;
         for container in &containers {
-            let own = Ipv6Addr::from_bits((0xfd00_0032 << 96) + u128::from(container.address().to_bits()));
+            let own = Ipv6Addr::from_bits(
+                (0xfd00_0032 << 96) + u128::from(container.address().to_bits()),
+            );
             wait_reaches(machine.netns(), own, SOON)?;
             wait_reaches(container.netns(), "fd99:1::200".parse::<Ipv6Addr>()?, SOON)?;
         }
@@ -192,10 +284,14 @@ fn a_host_reaches_its_own_link_without_the_announcer_and_is_reached_like_a_machi
         let mut hosts = fabric.hosts(3)?;
         let first = hosts[0].address().to_string();
         hosts[0].launch(&["--routed-subnets", "10.99.0.0/16", "--no-route-masquerade"])?;
-        hosts[1..].iter_mut().try_for_each(|host| host.launch(&[&first]))?;
+        hosts[1..]
+            .iter_mut()
+            .try_for_each(|host| host.launch(&[&first]))?;
         settle(&mut hosts)?;
         hosts[2].expect(&["expose"])?;
-        hosts.iter().try_for_each(|host| wait_routes(host, &["10.99.0.0/16"]))?;
+        hosts
+            .iter()
+            .try_for_each(|host| wait_routes(host, &["10.99.0.0/16"]))?;
         let containers = attach_each(fabric, &hosts)?;
         let machine = machine(fabric, 0, hosts[0].address())?;
         ensure!(seen_as(&containers[2], &machine)? == hosts[2].address());
@@ -241,10 +337,15 @@ fn an_announcer_that_owns_a_vip_asks_for_a_backend_of_its_own() -> Result<()> {
 ///   machine ──┬── east1 ──┬── internet ── west1 ── machine
 ///             └── east2 ──┘                                   the next hop in the east is a VIP
 /// ```
-fn survives_the_power_loss_of(gateway: impl Fn(&serde_json::Value) -> &serde_json::Value) -> Result<()> {
+fn survives_the_power_loss_of(
+    gateway: impl Fn(&serde_json::Value) -> &serde_json::Value,
+) -> Result<()> {
     scenario(|fabric| {
-        let mut hosts =
-            [fabric.host_on("east1", &[0])?, fabric.host_on("east2", &[0])?, fabric.host_on("west1", &[1])?];
+        let mut hosts = [
+            fabric.host_on("east1", &[0])?,
+            fabric.host_on("east2", &[0])?,
+            fabric.host_on("west1", &[1])?,
+        ];
         hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
         let wan = Wan::new(fabric, &hosts)?;
         wan.allow_only(&[6783])?;
@@ -287,8 +388,10 @@ fn survives_the_power_loss_of(gateway: impl Fn(&serde_json::Value) -> &serde_jso
         let stream = TcpFlow::start(&west, &east, Duration::from_millis(50))?;
         deadline::pause(Duration::from_secs(2));
         let status = hosts[2].status()?;
-        let lost =
-            hosts.iter_mut().find(|host| gateway(&status) == host.name()).context("no such gateway")?;
+        let lost = hosts
+            .iter_mut()
+            .find(|host| gateway(&status) == host.name())
+            .context("no such gateway")?;
         let began = deadline::now();
         fabric.silence(lost)?;
         lost.kill()?;
@@ -296,7 +399,10 @@ fn survives_the_power_loss_of(gateway: impl Fn(&serde_json::Value) -> &serde_jso
         deadline::pause(Duration::from_secs(2));
         let ended = deadline::now();
         let gap = stream.finish()?.longest_gap(began, ended);
-        ensure_in_time!(gap < Duration::from_secs(3), "the stream stood still for {gap:?}");
+        ensure_in_time!(
+            gap < Duration::from_secs(3),
+            "the stream stood still for {gap:?}"
+        );
         Ok(())
     })
 }
@@ -312,7 +418,8 @@ fn a_connection_between_two_lans_survives_the_power_loss_of_the_next_hop() -> Re
 }
 
 #[test]
-fn a_members_route_needs_the_approval_of_an_admin_who_cannot_allow_the_default_route() -> Result<()> {
+fn a_members_route_needs_the_approval_of_an_admin_who_cannot_allow_the_default_route() -> Result<()>
+{
     scenario(|fabric| {
         let [admin, member] = &crate::membership::cluster(fabric, "")?;
         let host = admin.host();
@@ -322,8 +429,15 @@ fn a_members_route_needs_the_approval_of_an_admin_who_cannot_allow_the_default_r
         admin.weft("route 192.0.2.0/24 host2")?;
         wait_ended(host, Code::RouteRefused)?;
         wait_routes(host, &["192.0.2.0/24"])?;
-        ensure!(wait_problem(host, Code::RouteUnreachable)?.message.contains("no working route"));
-        member.host().netns().ip("route add 192.0.2.0/24 dev eth0")?;
+        ensure!(
+            wait_problem(host, Code::RouteUnreachable)?
+                .message
+                .contains("no working route")
+        );
+        member
+            .host()
+            .netns()
+            .ip("route add 192.0.2.0/24 dev eth0")?;
         wait_ended(host, Code::RouteUnreachable)?;
         ensure!(member.weft("route 192.0.2.0/24 host2 --remove").is_err());
         admin.weft("route 192.0.2.0/24 host2 --remove")?;

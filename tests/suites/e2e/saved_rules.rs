@@ -29,7 +29,10 @@ fn own_config(fabric: &Fabric, host: &mut Host) -> Result<PathBuf> {
     let [etc, file] = ["etc", "nftables.conf"].map(|name| fabric.home().join(name));
     std::fs::create_dir(&etc)?;
     std::os::unix::fs::symlink(&file, etc.join("nftables.conf"))?;
-    let mount = format!("mount -t overlay -o lowerdir={}:/etc etc /etc && exec \"$@\"", etc.display());
+    let mount = format!(
+        "mount -t overlay -o lowerdir={}:/etc etc /etc && exec \"$@\"",
+        etc.display()
+    );
     host.set_under(&["unshare", "--mount", "sh", "-c", &mount, "sh"]);
     Ok(file)
 }
@@ -37,7 +40,9 @@ fn own_config(fabric: &Fabric, host: &mut Host) -> Result<PathBuf> {
 /// Waits until the ruleset has all these texts, and returns it.
 fn wait_rules(host: &Host, texts: &[&str]) -> Result<String> {
     for text in texts {
-        deadline::until_true(text, SOON, || Ok(shell(host, "nft list ruleset")?.contains(text)))?;
+        deadline::until_true(text, SOON, || {
+            Ok(shell(host, "nft list ruleset")?.contains(text))
+        })?;
     }
     shell(host, "nft list ruleset")
 }
@@ -52,11 +57,21 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
         let file = own_config(fabric, &mut hosts[0])?;
-        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        hosts
+            .iter_mut()
+            .for_each(|host| host.set_secret("a secret of some length"));
         drop_arriving(hosts[0].netns(), "tcp dport 22")?;
         nft(hosts[0].netns(), FORWARD)?;
         let own_rules = shell(&hosts[0], "nft list ruleset")?;
-        mesh(&mut hosts, &["--ipv6-prefix", "fd00:32::/96", "--routed-subnets", "198.51.100.0/24"])?;
+        mesh(
+            &mut hosts,
+            &[
+                "--ipv6-prefix",
+                "fd00:32::/96",
+                "--routed-subnets",
+                "198.51.100.0/24",
+            ],
+        )?;
         let [host, peer] = &hosts;
         let [mut web, mut far] = [fabric.container("web")?, fabric.container("far")?];
         host.attach_with(&mut web, &["--name", "web"])?;
@@ -68,8 +83,14 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
         host.expect(&["egress", "web", "10.99.1.51"])?;
         apply(fabric, host, &format!("{WEB}{MORE_RULES}"))?;
         // A denied packet adds elements to the dynamic sets.
-        ensure!(!reaches(far.netns(), web.address())?, "the policy is not in force");
-        let saved = wait_rules(host, &["weftviasleeve", "weftegress", "weftsubnets", "flags owner"])?;
+        ensure!(
+            !reaches(far.netns(), web.address())?,
+            "the policy is not in force"
+        );
+        let saved = wait_rules(
+            host,
+            &["weftviasleeve", "weftegress", "weftsubnets", "flags owner"],
+        )?;
         check_saved_ruleset(host.netns())?;
 
         std::fs::write(&file, &saved)?;
@@ -78,12 +99,18 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
         apply(fabric, host, &format!("{WEB}{allow_far}{MORE_RULES}"))?;
         let mut late = fabric.container("late")?;
         host.attach(&mut late)?;
-        nft(host.netns(), &format!("flush ruleset\n{}", saved.replace("dport 22", "dport 23")))?;
+        nft(
+            host.netns(),
+            &format!("flush ruleset\n{}", saved.replace("dport 22", "dport 23")),
+        )?;
         wait_repaired(host)?;
         wait_rules(host, &["tcp dport 23 drop", "weftviasleeve"])?;
         wait_reaches(far.netns(), web.address(), SOON)?;
         wait_reaches(late.netns(), far.address(), SOON)?;
-        ensure!(!reaches(late.netns(), web.address())?, "the policy is not in force");
+        ensure!(
+            !reaches(late.netns(), web.address())?,
+            "the policy is not in force"
+        );
 
         follow_remedy(host, Code::SavedRules)?;
         let left = std::fs::read_to_string(&file)?;

@@ -14,7 +14,9 @@ const VIP: &str = "10.99.0.200";
 /// Launches the hosts, which all dial the first one at `target`.
 fn launch(hosts: &mut [Host], target: &str, flags: &[&str]) -> Result<()> {
     hosts[0].launch(&[flags, &["--no-discovery"]].concat())?;
-    hosts[1..].iter_mut().try_for_each(|host| host.launch(&[flags, &[target]].concat()))?;
+    hosts[1..]
+        .iter_mut()
+        .try_for_each(|host| host.launch(&[flags, &[target]].concat()))?;
     settle(hosts)
 }
 
@@ -40,16 +42,24 @@ fn sleeve_answers_from_the_dialled_address_until_the_host_loses_it() -> Result<(
 fn fastpath_follows_a_dialled_vip_to_another_host() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
-        hosts[0].netns().ip(&format!("addr add {VIP}/24 dev eth0"))?;
+        hosts[0]
+            .netns()
+            .ip(&format!("addr add {VIP}/24 dev eth0"))?;
         launch(&mut hosts, VIP, &[])?;
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "fastpath")?;
-        hosts[0].netns().ip(&format!("addr del {VIP}/24 dev eth0"))?;
-        hosts[2].netns().ip(&format!("addr add {VIP}/24 dev eth0"))?;
+        hosts[0]
+            .netns()
+            .ip(&format!("addr del {VIP}/24 dev eth0"))?;
+        hosts[2]
+            .netns()
+            .ip(&format!("addr add {VIP}/24 dev eth0"))?;
         hosts[1].netns().ip("neigh flush dev eth0")?;
         talk(&containers)?;
-        deadline::until("all are back on fastpath", SOON, || wait_all_on(&hosts, "fastpath").map(Some))
-            .map(drop)
+        deadline::until("all are back on fastpath", SOON, || {
+            wait_all_on(&hosts, "fastpath").map(Some)
+        })
+        .map(drop)
     })
 }
 
@@ -58,14 +68,22 @@ fn fastpath_follows_a_new_ipv6_source_address() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         for (host, number) in hosts.iter().zip(1..) {
-            host.netns().ip(&format!("addr add fd99::{number}/64 dev eth0 nodad"))?;
+            host.netns()
+                .ip(&format!("addr add fd99::{number}/64 dev eth0 nodad"))?;
         }
-        launch(&mut hosts, "[fd99::1]:6783", &["--no-sleeve", "--mtu", "1400"])?;
+        launch(
+            &mut hosts,
+            "[fd99::1]:6783",
+            &["--no-sleeve", "--mtu", "1400"],
+        )?;
         let containers = attach_each(fabric, &hosts)?;
         talk(&containers)?;
-        // As when a temporary address is replaced: the session keeps the old one, and the kernel prefers the new one.
+        // As when a temporary address is replaced: the session keeps the old one, and the kernel
+        // prefers the new one.
         hosts[1].netns().ip("addr add fd99::22/64 dev eth0 nodad")?;
-        hosts[1].netns().ip("addr change fd99::2/64 dev eth0 nodad preferred_lft 0")?;
+        hosts[1]
+            .netns()
+            .ip("addr change fd99::2/64 dev eth0 nodad preferred_lft 0")?;
         hosts[1].netns().ip("route add fd99::1/128 dev eth0")?; // VXLAN caches the source until a route changes.
         deadline::until_true("the peer accepts the new source", SOON, || {
             Ok(nft(hosts[0].netns(), "list ruleset")?.contains("fd99::22"))

@@ -1,4 +1,5 @@
-//! A condition that fails a first launch is only a warning for a router that already serves containers.
+//! A condition that fails a first launch is only a warning for a router that already serves
+//! containers.
 //!
 //! ```text
 //!   c1 ── host1 ═══════ host2 ── c2      encrypted, so the containers need both routers
@@ -27,9 +28,14 @@ struct Pair {
 
 impl Pair {
     fn new(fabric: &Fabric, mut hosts: Vec<Host>, arguments: &[&str]) -> Result<Self> {
-        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
+        hosts
+            .iter_mut()
+            .for_each(|host| host.set_secret("a secret of some length"));
         mesh(&mut hosts, arguments)?;
-        let pair = Self { containers: attach_each(fabric, &hosts)?, hosts };
+        let pair = Self {
+            containers: attach_each(fabric, &hosts)?,
+            hosts,
+        };
         pair.talks()?;
         Ok(pair)
     }
@@ -45,7 +51,12 @@ impl Pair {
     }
 
     fn talks(&self) -> Result<()> {
-        wait_reaches(self.containers[0].netns(), self.containers[1].address(), LIMIT).map(drop)
+        wait_reaches(
+            self.containers[0].netns(),
+            self.containers[1].address(),
+            LIMIT,
+        )
+        .map(drop)
     }
 }
 
@@ -55,18 +66,26 @@ fn a_router_starts_beside_a_new_route_a_smaller_mtu_and_without_ipv6() -> Result
         let arguments = ["--ipv6-prefix", "fd00:32::/96"];
         let mut pair = Pair::new(fabric, fabric.hosts(2)?, &arguments)?;
         pair.hosts[0].expect(&["expose"])?;
-        let changes = "ip route add 10.0.0.0/8 dev vpn0; ip link set eth0 mtu 1300; sysctl -w net.ipv6.conf.all.disable_ipv6=1";
+        let changes = "ip route add 10.0.0.0/8 dev vpn0; ip link set eth0 mtu 1300; sysctl -w \
+                       net.ipv6.conf.all.disable_ipv6=1";
         pair.restart_after(&format!("{VPN}; {changes}"), &arguments)?;
         wait_problem(&pair.hosts[0], Code::RouteOverlap)?;
         pair.talks()?;
         ensure!(
-            pair.hosts[0].netns().ip("link show weft")?.contains("mtu 1450"),
+            pair.hosts[0]
+                .netns()
+                .ip("link show weft")?
+                .contains("mtu 1450"),
             "containers still have this MTU"
         );
         pair.hosts[0].kill()?;
         let state = pair.hosts[0].state_dir().display().to_string();
-        let refused = pair.hosts[0].launch_refused(&["--state-dir", &state, "--range", "10.64.0.0/12"])?;
-        ensure!(refused.stderr.contains("overlaps"), "a new range is still validated: {refused:?}");
+        let refused =
+            pair.hosts[0].launch_refused(&["--state-dir", &state, "--range", "10.64.0.0/12"])?;
+        ensure!(
+            refused.stderr.contains("overlaps"),
+            "a new range is still validated: {refused:?}"
+        );
         Ok(())
     })
 }
@@ -79,14 +98,21 @@ fn a_router_starts_without_its_address_and_uses_it_when_it_returns() -> Result<(
         pair.restart_after("ip -4 address flush dev eth0", &["--listen", &address])?;
         wait_problem(&pair.hosts[0], Code::ListenAddressMissing)?;
         pair.hosts[0].attach(&mut fabric.container("late")?)?;
-        pair.hosts[0].netns().ip(&format!("address add {address}/24 dev eth0"))?;
+        pair.hosts[0]
+            .netns()
+            .ip(&format!("address add {address}/24 dev eth0"))?;
         pair.talks()
     })
 }
 
 fn files(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
-    let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-    paths.into_iter().map(|path| Ok((path.clone(), fs::read(path)?))).collect()
+    let paths = fs::read_dir(directory)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<Result<Vec<_>>>()?;
+    paths
+        .into_iter()
+        .map(|path| Ok((path.clone(), fs::read(path)?)))
+        .collect()
 }
 
 #[test]
@@ -106,10 +132,25 @@ fn a_refusal_exits_with_2_and_changes_nothing_however_often_it_is_repeated() -> 
         let state = directory.display().to_string();
         let other_cluster = "6e".repeat(16);
         let cases: [(&[&str], &str, Change, &str); 7] = [
-            (&["--cluster-id", &other_cluster], "state", |_| {}, "belongs to the cluster"),
-            (&["--cluster-id", &other_cluster], "state", |file| file.truncate(20), "belongs to the cluster"),
+            (
+                &["--cluster-id", &other_cluster],
+                "state",
+                |_| {},
+                "belongs to the cluster",
+            ),
+            (
+                &["--cluster-id", &other_cluster],
+                "state",
+                |file| file.truncate(20),
+                "belongs to the cluster",
+            ),
             (&["--range", "10.99.0.0/16"], "state", |_| {}, "overlaps"),
-            (&["--secret-file", "/nonexistent"], "state", |_| {}, "cannot read the secret file"),
+            (
+                &["--secret-file", "/nonexistent"],
+                "state",
+                |_| {},
+                "cannot read the secret file",
+            ),
             (&[], "state", newer, "written by Weft 99.0.0"),
             (&[], "identity", newer, "install the newer version"),
             (&[], "identity", |file| file.truncate(20), "restore it"),
@@ -121,10 +162,17 @@ fn a_refusal_exits_with_2_and_changes_nothing_however_often_it_is_repeated() -> 
             fs::write(directory.join(name), changed)?;
             let before = (files(&directory)?, host.netns().snapshot()?);
             for check in [&["--check"][..], &[], &[], &[]] {
-                let refused = host.launch_refused(&[&["--state-dir", &state], flags, check].concat())?;
-                ensure!(refused.code == 2 && refused.stderr.contains(words), "{words}: {refused:?}");
+                let refused =
+                    host.launch_refused(&[&["--state-dir", &state], flags, check].concat())?;
+                ensure!(
+                    refused.code == 2 && refused.stderr.contains(words),
+                    "{words}: {refused:?}"
+                );
             }
-            ensure!((files(&directory)?, host.netns().snapshot()?) == before, "{words}: something changed");
+            ensure!(
+                (files(&directory)?, host.netns().snapshot()?) == before,
+                "{words}: something changed"
+            );
             fs::write(directory.join(name), sound)?;
         }
         host.launch(&[])?;
@@ -135,7 +183,8 @@ fn a_refusal_exits_with_2_and_changes_nothing_however_often_it_is_repeated() -> 
 }
 
 #[test]
-fn a_router_without_containers_starts_on_a_read_only_disk_whatever_other_users_lock() -> Result<()> {
+fn a_router_without_containers_starts_on_a_read_only_disk_whatever_other_users_lock() -> Result<()>
+{
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         let directory = host.state_dir();
@@ -157,7 +206,9 @@ fn a_router_without_containers_starts_on_a_read_only_disk_whatever_other_users_l
         host.wait_answers()?;
         wait_problem(&host, Code::StateUnwritable)?;
         disk.read_only(false)?;
-        deadline::until_true("an address", LIMIT, || Ok(host.allocate("second")?.code == 0))?;
+        deadline::until_true("an address", LIMIT, || {
+            Ok(host.allocate("second")?.code == 0)
+        })?;
         ensure!(fs::read(directory.join("state.damaged"))? == b"damaged");
         host.kill()
     })
@@ -170,7 +221,10 @@ fn a_router_starts_again_and_again_with_a_full_disk() -> Result<()> {
         let disk = Disk::mount(&hosts[0].state_dir(), 64)?;
         let mut pair = Pair::new(fabric, hosts, &[])?;
         pair.hosts[0].freeze()?;
-        shell(pair.hosts[0].netns(), &format!("rm -f {}/*.new", pair.hosts[0].state_dir().display()))?;
+        shell(
+            pair.hosts[0].netns(),
+            &format!("rm -f {}/*.new", pair.hosts[0].state_dir().display()),
+        )?;
         disk.fill()?;
         for _ in 0..3 {
             let peer = pair.hosts[1].address().to_string();
@@ -183,7 +237,9 @@ fn a_router_starts_again_and_again_with_a_full_disk() -> Result<()> {
         }
         disk.free()?;
         let mut late = fabric.container("late")?;
-        deadline::until_true("a new container", LIMIT, || Ok(pair.hosts[0].attach(&mut late).is_ok()))
-            .map(drop)
+        deadline::until_true("a new container", LIMIT, || {
+            Ok(pair.hosts[0].attach(&mut late).is_ok())
+        })
+        .map(drop)
     })
 }

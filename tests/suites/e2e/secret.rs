@@ -1,4 +1,5 @@
-//! Secret rotation in a running cluster, one router at a time, with at most a brief outage for containers.
+//! Secret rotation in a running cluster, one router at a time, with at most a brief outage for
+//! containers.
 
 use std::time::Duration;
 
@@ -14,7 +15,11 @@ const SECOND: Duration = Duration::from_secs(1);
 fn roll_out(hosts: &mut [Host], secret: &str) -> Result<()> {
     let names: Vec<String> = hosts.iter().map(|host| host.name().to_owned()).collect();
     for at in 0..hosts.len() {
-        let others: Vec<&str> = names.iter().filter(|name| **name != names[at]).map(String::as_str).collect();
+        let others: Vec<&str> = names
+            .iter()
+            .filter(|name| **name != names[at])
+            .map(String::as_str)
+            .collect();
         let first = hosts[(at + 1) % names.len()].address().to_string();
         hosts[at].terminate()?;
         hosts[at].set_secret(secret);
@@ -42,30 +47,48 @@ fn a_cluster_gets_a_secret_and_later_another_while_its_containers_talk() -> Resu
         let containers = attach_each(fabric, &hosts)?;
         let _echo = Echo::start(containers[1].netns())?;
         wait_reaches(containers[0].netns(), containers[1].address(), 5 * SECOND)?;
-        let flow = Flow::start(containers[0].netns(), containers[1].address(), Duration::from_millis(10))?;
+        let flow = Flow::start(
+            containers[0].netns(),
+            containers[1].address(),
+            Duration::from_millis(10),
+        )?;
 
         roll_out(&mut hosts, "the first\nnone")?;
         wait_datapath(&hosts, "fastpath")?;
         let report = flow.finish()?;
-        ensure!(report.lost() == 0, "{} of {} lost without encryption", report.lost(), report.sent());
+        ensure!(
+            report.lost() == 0,
+            "{} of {} lost without encryption",
+            report.lost(),
+            report.sent()
+        );
 
         for secret in ["the first", "the second\nthe first", "the second"] {
-            let flow =
-                Flow::start(containers[0].netns(), containers[1].address(), Duration::from_millis(10))?;
+            let flow = Flow::start(
+                containers[0].netns(),
+                containers[1].address(),
+                Duration::from_millis(10),
+            )?;
             roll_out(&mut hosts, secret)?;
             wait_datapath(&hosts, "sleeve")?;
             deadline::pause(SECOND);
             let report = flow.finish()?;
             let silence = report.longest_silence();
             ensure!(report.arrives_at_the_end(), "it was never answered again");
-            ensure_in_time!(silence < 2 * SECOND, "silent for {silence:?} while {secret:?} came");
+            ensure_in_time!(
+                silence < 2 * SECOND,
+                "silent for {silence:?} while {secret:?} came"
+            );
         }
 
         let mut late = fabric.host("late")?;
         late.set_secret("the first");
         late.launch(&[&hosts[0].address().to_string()])?;
         let problem = wait_problem(&late, Code::SecretMismatch)?;
-        ensure!(problem.subject == format!("{}:6783", hosts[0].address()), "{problem:?}");
+        ensure!(
+            problem.subject == format!("{}:6783", hosts[0].address()),
+            "{problem:?}"
+        );
         ensure!(late.status()?["connections"][0]["error_code"] == "other-secret");
         Ok(())
     })

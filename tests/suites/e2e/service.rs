@@ -1,4 +1,5 @@
-//! The router as a systemd service: it notifies the service manager when it is ready, while it works, and when it stops.
+//! The router as a systemd service: it notifies the service manager when it is ready, while it
+//! works, and when it stops.
 //!
 //! `tests/package/guest.sh` has the same with systemd itself.
 
@@ -68,7 +69,9 @@ fn the_watchdog_fires_when_one_thread_hangs() -> Result<()> {
         manager.expect("READY=1\n")?;
         for thread in ["weft", "weft-data", "weft-timers", "weft-dns", "weft-quic"] {
             let has_fired = || Ok(manager.next(WATCHDOG_TIMEOUT).is_err());
-            stall.during(thread, || until_true(&format!("{thread} is missed"), SOON, has_fired).map(drop))?;
+            stall.during(thread, || {
+                until_true(&format!("{thread} is missed"), SOON, has_fired).map(drop)
+            })?;
             manager.expect(FEED)?;
         }
         ensure!(host.log()?.contains("the DNS server does not respond"));

@@ -1,6 +1,7 @@
 //! `weft init`, `weft token`, `weft join` and `weft uninstall` on hosts without systemd.
 //!
-//! `guide.rs` and `lan/docker.rs` run the lines of the README, and `tests/package/archive.sh` covers systemd.
+//! `guide.rs` and `lan/docker.rs` run the lines of the README, and `tests/package/archive.sh`
+//! covers systemd.
 
 use std::time::Duration;
 
@@ -17,20 +18,32 @@ const TRACES: &str = "find /etc /run /usr/local/bin /var/lib /var/log -name '*we
 /// Prints the settings, the secret and the router's pid.
 const IDENTITY: &str = "cat /etc/weft/weft.toml /etc/weft/secret /var/lib/weft/lock";
 
-/// Runs the binary under test, which is not installed yet, and checks its exit code. Returns all that it has printed.
+/// Runs the binary under test, which is not installed yet, and checks its exit code. Returns all
+/// that it has printed.
 pub(crate) fn weft(machine: &Machine, arguments: &str, input: &str, code: i32) -> Result<String> {
     let outcome = machine.run(&format!("./weft {arguments}"), input)?;
-    ensure!(outcome.code == code, "weft {arguments} should exit with {code}: {outcome:?}");
+    ensure!(
+        outcome.code == code,
+        "weft {arguments} should exit with {code}: {outcome:?}"
+    );
     Ok(outcome.stdout + &outcome.stderr)
 }
 
 /// Runs the commands for a problem of `weft doctor`, which must then be gone.
 fn follow_remedy(machine: &Machine, code: Code) -> Result<()> {
     let find = || -> Result<_> {
-        let found: Diagnosis = serde_json::from_str(&machine.run("./weft doctor -o json", "")?.stdout)?;
-        Ok(found.problems.into_iter().find(|problem| problem.code == code))
+        let found: Diagnosis =
+            serde_json::from_str(&machine.run("./weft doctor -o json", "")?.stdout)?;
+        Ok(found
+            .problems
+            .into_iter()
+            .find(|problem| problem.code == code))
     };
-    for command in find()?.context("the problem is not reported")?.remedy.commands {
+    for command in find()?
+        .context("the problem is not reported")?
+        .remedy
+        .commands
+    {
         shell(machine, &command.to_string())?;
     }
     ensure!(find()?.is_none(), "{code} stays");
@@ -45,26 +58,43 @@ pub(crate) fn refused(
     reason: &str,
 ) -> Result<()> {
     let said = weft(machine, arguments, input, code)?;
-    ensure!(said.contains(reason), "weft {arguments} should say {reason:?}: {said}");
+    ensure!(
+        said.contains(reason),
+        "weft {arguments} should say {reason:?}: {said}"
+    );
     Ok(())
 }
 
 /// Runs `weft init` or `weft join`, and returns whether it says that it has changed the host.
 pub(crate) fn changes(machine: &Machine, command: &str, input: &str) -> Result<bool> {
-    let printed = machine.run(&format!("{command} -o json"), input)?.success(command)?;
-    serde_json::from_str::<serde_json::Value>(&printed)?["changed"].as_bool().context(printed)
+    let printed = machine
+        .run(&format!("{command} -o json"), input)?
+        .success(command)?;
+    serde_json::from_str::<serde_json::Value>(&printed)?["changed"]
+        .as_bool()
+        .context(printed)
 }
 
 pub(crate) fn check_is_clean(machine: &Machine) -> Result<()> {
     let traces = shell(machine, TRACES)?;
-    ensure!(traces.is_empty(), "{} still has\n{traces}", machine.host().name());
+    ensure!(
+        traces.is_empty(),
+        "{} still has\n{traces}",
+        machine.host().name()
+    );
     Ok(())
 }
 
 pub(crate) fn stop_router(machine: &Machine) -> Result<()> {
     shell(machine, "kill $(cat /var/lib/weft/lock)")?;
     let has_ended = || {
-        Ok(machine.run("flock --nonblock /var/lib/weft/lock true && ! pgrep -r D,R,S weft", "")?.code == 0)
+        Ok(machine
+            .run(
+                "flock --nonblock /var/lib/weft/lock true && ! pgrep -r D,R,S weft",
+                "",
+            )?
+            .code
+            == 0)
     };
     deadline::until_true("the router has ended", SOON, has_ended).map(drop)
 }
@@ -91,9 +121,15 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
             refused(host, "init --bridge other", "", 1, "'bridge' cannot change")?;
             refused(host, "uninstall", "y\n", 2, "`weft uninstall --yes`")?;
             refused(host, "reset", "y\n", 2, "`weft reset --yes`")?;
-            ensure!(shell(host, IDENTITY)? == before, "`weft {again}` has changed the host");
+            ensure!(
+                shell(host, IDENTITY)? == before,
+                "`weft {again}` has changed the host"
+            );
             ensure!(shell(host, "stat -c %a /etc/weft/secret")? == "600\n");
-            printed += &shell(host, "cat /var/log/weft.log /etc/weft/weft.toml; ps axeww; weft report")?;
+            printed += &shell(
+                host,
+                "cat /var/log/weft.log /etc/weft/weft.toml; ps axeww; weft report",
+            )?;
         }
         let secret = shell(&hosts[0], "cat /etc/weft/secret")?;
         let digits = &secret.trim_start_matches("weft-secret-")[..32];
@@ -104,8 +140,20 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
 
         stop_router(&hosts[1])?;
         refused(&hosts[1], "status", "", 3, "`weft init`")?;
-        refused(&hosts[1], "launch --config /dev/null", "", 2, "was made with a secret")?;
-        refused(&hosts[1], "launch --config /dev/null --check", "", 2, "was made with a secret")?;
+        refused(
+            &hosts[1],
+            "launch --config /dev/null",
+            "",
+            2,
+            "was made with a secret",
+        )?;
+        refused(
+            &hosts[1],
+            "launch --config /dev/null --check",
+            "",
+            2,
+            "was made with a secret",
+        )?;
         refused(&hosts[1], "uninstall --yes", "", 3, "must run")?;
         follow_remedy(&hosts[1], Code::NoRouter)?;
 
@@ -114,7 +162,12 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
                 weft(host, "uninstall --yes", "", 0).map(|_| true)
             })?;
             check_is_clean(host)?;
-            let is_alone = || Ok(!hosts[0].run("./weft peer list", "")?.stdout.contains("host2"));
+            let is_alone = || {
+                Ok(!hosts[0]
+                    .run("./weft peer list", "")?
+                    .stdout
+                    .contains("host2"))
+            };
             deadline::until_true("host1 forgets host2", SOON, is_alone)?;
         }
         Ok(())
@@ -146,9 +199,21 @@ fn a_failed_attempt_leaves_the_host_as_it_was() -> Result<()> {
         weft(&hosts[0], "init", "", 0)?;
         let token = weft(&hosts[0], "token", "", 0)?;
 
-        refused(&hosts[1], "join -", &token[..token.len() - 9], 2, "mistyped or truncated")?;
+        refused(
+            &hosts[1],
+            "join -",
+            &token[..token.len() - 9],
+            2,
+            "mistyped or truncated",
+        )?;
         check_is_clean(&hosts[1])?;
-        refused(&hosts[1], "init --range 192.0.2.0/24", "", 1, "this host is unchanged")?;
+        refused(
+            &hosts[1],
+            "init --range 192.0.2.0/24",
+            "",
+            1,
+            "this host is unchanged",
+        )?;
         check_is_clean(&hosts[1])?;
 
         // The token outlives its cluster, and the new cluster on that host refuses its secret.
@@ -159,7 +224,10 @@ fn a_failed_attempt_leaves_the_host_as_it_was() -> Result<()> {
 
         let before = shell(&hosts[0], IDENTITY)?;
         refused(&hosts[0], "join -", &token, 1, "belongs to another cluster")?;
-        ensure!(shell(&hosts[0], IDENTITY)? == before, "the host of another cluster has changed");
+        ensure!(
+            shell(&hosts[0], IDENTITY)? == before,
+            "the host of another cluster has changed"
+        );
         Ok(())
     })
 }
@@ -170,9 +238,13 @@ fn another_build_and_other_flags_are_applied_or_taken_back() -> Result<()> {
     const FILES: &str = "cat /etc/weft/weft.toml; ls -A /etc/weft /usr/local/bin";
     scenario(|fabric| {
         let host = &Machine::several(fabric, 1)?[0];
-        host.run("cp weft /root/weft && echo next >> /root/weft", "")?.success("making another build")?;
+        host.run("cp weft /root/weft && echo next >> /root/weft", "")?
+            .success("making another build")?;
         ensure!(changes(host, "./weft init", "")?);
-        shell(host, "ip netns add web; weft attach web; echo 'mtu = 1400 # VPN' >> /etc/weft/weft.toml")?;
+        shell(
+            host,
+            "ip netns add web; weft attach web; echo 'mtu = 1400 # VPN' >> /etc/weft/weft.toml",
+        )?;
         let check_runs = |binary: &str| {
             let check = format!("cmp {binary} /usr/local/bin/weft && cmp {binary} {RUNS}");
             host.run(&check, "")?.success(&check)?;
@@ -181,11 +253,15 @@ fn another_build_and_other_flags_are_applied_or_taken_back() -> Result<()> {
 
         // The check refuses the first, and the second shows only when the router binds its port.
         let before = shell(host, FILES)?;
-        for (flags, outcome) in
-            [("--gateway --no-sleeve", "is unchanged"), ("--listen 192.0.2.99", "previous build")]
-        {
+        for (flags, outcome) in [
+            ("--gateway --no-sleeve", "is unchanged"),
+            ("--listen 192.0.2.99", "previous build"),
+        ] {
             let failed = host.run(&format!("/root/weft init {flags}"), "")?;
-            ensure!(failed.code == 1 && failed.stderr.contains(outcome), "{failed:?}");
+            ensure!(
+                failed.code == 1 && failed.stderr.contains(outcome),
+                "{failed:?}"
+            );
             ensure!(shell(host, FILES)? == before);
             check_runs("weft")?;
         }
@@ -197,8 +273,14 @@ fn another_build_and_other_flags_are_applied_or_taken_back() -> Result<()> {
         ensure!(status.peer.gateway);
         ensure!(!changes(host, "/root/weft init --gateway", "")?);
 
-        shell(host, "sed -i 's/^gateway = true/gateway = false/' /etc/weft/weft.toml")?;
-        ensure!(changes(host, "/root/weft init", "")?, "an edit by hand is not applied");
+        shell(
+            host,
+            "sed -i 's/^gateway = true/gateway = false/' /etc/weft/weft.toml",
+        )?;
+        ensure!(
+            changes(host, "/root/weft init", "")?,
+            "an edit by hand is not applied"
+        );
 
         // A key of the newer version stops the rollback before it begins.
         shell(host, "echo 'later = true' >> /etc/weft/weft.toml")?;
@@ -218,7 +300,10 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
         let hosts = Machine::several(fabric, 2)?;
         // Edits the secret file of host1, and returns its token.
         let step = |edit: &str| {
-            shell(&hosts[0], &format!("sed -i \"{edit}\" /etc/weft/secret; kill -HUP $({PID})"))?;
+            shell(
+                &hosts[0],
+                &format!("sed -i \"{edit}\" /etc/weft/secret; kill -HUP $({PID})"),
+            )?;
             shell(&hosts[0], "weft token --admin")
         };
         let follow = |token: &str| {
@@ -229,7 +314,10 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
         let ignore = |token: &str, code| {
             let before = shell(&hosts[1], IDENTITY)?;
             refused(&hosts[1], "join -", token, code, "the token is stale")?;
-            ensure!(shell(&hosts[1], IDENTITY)? == before, "a stale token has changed the host");
+            ensure!(
+                shell(&hosts[1], IDENTITY)? == before,
+                "a stale token has changed the host"
+            );
             Ok(())
         };
         weft(&hosts[0], "init", "", 0)?;
@@ -240,12 +328,23 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
         let both = step("1i $(weft secret generate)")?;
         follow(&both)?;
         ignore(&old, 0)?;
-        let is_spread = || Ok(hosts[0].run("./weft status -o json", "")?.stdout.contains("no peer needs it"));
+        let is_spread = || {
+            Ok(hosts[0]
+                .run("./weft status -o json", "")?
+                .stdout
+                .contains("no peer needs it"))
+        };
         deadline::until_true("host2 uses the new secret", SOON, is_spread)?;
         follow(&step("2d")?)?;
-        ensure!(!changes(&hosts[1], "./weft join -", &both)?, "the retired secret is back");
+        ensure!(
+            !changes(&hosts[1], "./weft join -", &both)?,
+            "the retired secret is back"
+        );
         ignore(&old, 1)?;
-        ensure!(shell(&hosts[1], PID)? == pid, "a rotation has restarted the router");
+        ensure!(
+            shell(&hosts[1], PID)? == pid,
+            "a rotation has restarted the router"
+        );
 
         // host2 misses a whole rotation.
         follow(&step("1c $(weft secret generate)")?)
@@ -256,8 +355,11 @@ fn joining_again_spreads_a_rotation_and_a_stale_token_harms_nothing() -> Result<
 fn a_program_that_another_user_could_have_planted_is_neither_installed_nor_run() -> Result<()> {
     const UNPACK: &str = "rm -rf /root/archive; install -D -t /root/archive weft; cd /root/archive
         install /bin/true weft-net; install /bin/true weft-connectivity";
-    const COMMANDS: [&str; 3] =
-        ["connectivity-test", "cni install --bin-dir /root/bin --conf-dir /root/conf", "init"];
+    const COMMANDS: [&str; 3] = [
+        "connectivity-test",
+        "cni install --bin-dir /root/bin --conf-dir /root/conf",
+        "init",
+    ];
     scenario(|fabric| {
         let host = &Machine::several(fabric, 1)?[0];
         let run = |command: &str| host.run(&format!("/root/archive/weft {command}"), "");
@@ -268,7 +370,8 @@ fn a_program_that_another_user_could_have_planted_is_neither_installed_nor_run()
             "chgrp 65534 weft-*; chmod g+w weft-*",
             "mkdir -m 777 shared; mv weft-* shared; ln -s shared/* .",
         ] {
-            host.run(&format!("{UNPACK}; {opening}"), "")?.success(opening)?;
+            host.run(&format!("{UNPACK}; {opening}"), "")?
+                .success(opening)?;
             for command in COMMANDS {
                 let outcome = run(command)?;
                 ensure!(
@@ -280,8 +383,14 @@ fn a_program_that_another_user_could_have_planted_is_neither_installed_nor_run()
         }
 
         // A user unpacks the archive, and runs it with sudo.
-        host.run(&format!("{UNPACK}; chown -R 65534:65534 .; chmod -R g+w ."), "")?.success("unpacking")?;
-        COMMANDS.into_iter().try_for_each(|command| run(command)?.success(command).map(drop))
+        host.run(
+            &format!("{UNPACK}; chown -R 65534:65534 .; chmod -R g+w ."),
+            "",
+        )?
+        .success("unpacking")?;
+        COMMANDS
+            .into_iter()
+            .try_for_each(|command| run(command)?.success(command).map(drop))
     })
 }
 
@@ -293,9 +402,15 @@ fn a_router_that_does_not_start_or_hangs_is_explained() -> Result<()> {
         stop_router(host)?;
         shell(host, "cp -a /etc/weft /root/sound")?;
         for (mistake, cause) in [
-            ("echo 'metrcs = 1' >> /etc/weft/weft.toml", "unknown setting 'metrcs'"),
+            (
+                "echo 'metrcs = 1' >> /etc/weft/weft.toml",
+                "unknown setting 'metrcs'",
+            ),
             ("rm /etc/weft/secret", "cannot read the secret file"),
-            ("sed -i /^secret-file/d /etc/weft/weft.toml", "was made with a secret"),
+            (
+                "sed -i /^secret-file/d /etc/weft/weft.toml",
+                "was made with a secret",
+            ),
         ] {
             shell(host, mistake)?;
             check_explains(host, 3, cause)?;
@@ -321,7 +436,9 @@ fn hold_port(machine: &Machine, name: &str, protocol: &str, port: u16) -> Result
         "$0 = q({name}); $port = IO::Socket::INET->new(Proto => q({protocol}), LocalPort => {port}) or die;
          $port->listen; if ($pid = fork) {{ print $pid }} else {{ close STDOUT; close STDERR; sleep 300 }}"
     );
-    machine.run("perl -MIO::Socket", &program)?.success("binding a port")
+    machine
+        .run("perl -MIO::Socket", &program)?
+        .success("binding a port")
 }
 
 #[test]
@@ -329,20 +446,34 @@ fn a_port_in_use_names_its_process_and_for_weave_the_guide() -> Result<()> {
     const GUIDE: &str = "docs/migrate-from-weave.md";
     scenario(|fabric| {
         let host = &Machine::several(fabric, 1)?[0];
-        for (name, protocol, port) in
-            [("weaver", "tcp", 6783), ("game", "udp", 6783), ("exporter", "tcp", 6782)]
-        {
+        for (name, protocol, port) in [
+            ("weaver", "tcp", 6783),
+            ("game", "udp", 6783),
+            ("exporter", "tcp", 6782),
+        ] {
             let pid = hold_port(host, name, protocol, port)?;
             for (command, code) in [("init", 1), ("launch", 1), ("status", 3), ("doctor", 1)] {
                 let said = weft(host, command, "", code)?;
-                ensure!(said.contains(name) && said.contains(&format!("pid {pid})")), "{command}: {said}");
-                ensure!(said.contains(GUIDE) == (name == "weaver"), "{command}: {said}");
+                ensure!(
+                    said.contains(name) && said.contains(&format!("pid {pid})")),
+                    "{command}: {said}"
+                );
+                ensure!(
+                    said.contains(GUIDE) == (name == "weaver"),
+                    "{command}: {said}"
+                );
             }
-            shell(host, &format!("kill {pid}; while ss -Hlntu | grep -q :{port}; do sleep 0.1; done"))?;
+            shell(
+                host,
+                &format!("kill {pid}; while ss -Hlntu | grep -q :{port}; do sleep 0.1; done"),
+            )?;
         }
 
         // A router that has run before starts without these ports.
-        shell(host, "ip link add vxlan-6784 up type vxlan id 1 dstport 6784 gbp")?;
+        shell(
+            host,
+            "ip link add vxlan-6784 up type vxlan id 1 dstport 6784 gbp",
+        )?;
         weft(host, "init --trusted-subnets 192.0.2.0/24", "", 0)?;
         stop_router(host)?;
         hold_port(host, "game", "tcp", 6783)?;
@@ -361,9 +492,14 @@ fn a_router_reports_its_flags_and_variables_but_no_secret_from_a_file() -> Resul
     scenario(|fabric| {
         let machine = &Machine::several(fabric, 1)?[0];
         weft(machine, "secret generate >/root/secret", "", 0)?;
-        machine.run("ln -s $PWD/weft /root/weft", "")?.success("ln")?;
+        machine
+            .run("ln -s $PWD/weft /root/weft", "")?
+            .success("ln")?;
         let launch = "WEFT_SECRET=$(cat secret) WEFT_PEERS= WEFT_MTU=1300 ./weft launch";
-        shell(machine, &format!("{launch} --secret-file secret --vni 9 >log 2>&1 &"))?;
+        shell(
+            machine,
+            &format!("{launch} --secret-file secret --vni 9 >log 2>&1 &"),
+        )?;
         let ask = r#"curl -fsS --unix-socket /run/weft/weft.sock --json '{"verb": "settings"}'"#;
         let (answer, _) = deadline::until("the router answers", SOON, || {
             shell(machine, &format!("{ask} http://weft/v1/call")).map(Some)

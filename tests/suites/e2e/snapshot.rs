@@ -1,4 +1,5 @@
-//! A host restarts from older state, as from a VM snapshot. Its peers remember later incarnations of its router.
+//! A host restarts from older state, as from a VM snapshot. Its peers remember later incarnations
+//! of its router.
 
 use std::process::Command;
 use std::time::Duration;
@@ -22,7 +23,13 @@ fn restore(fabric: &Fabric, count: usize, restarts: usize) -> Result<()> {
             host.kill()?;
             let (state, copy) = (host.state_dir(), host.state_dir().with_extension("copy"));
             if round == 0 {
-                ensure!(Command::new("cp").arg("-a").args([state, copy]).status()?.success());
+                ensure!(
+                    Command::new("cp")
+                        .arg("-a")
+                        .args([state, copy])
+                        .status()?
+                        .success()
+                );
             } else if round == restarts {
                 std::fs::remove_dir_all(&state)?;
                 std::fs::rename(copy, state)?;

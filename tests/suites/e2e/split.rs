@@ -1,4 +1,5 @@
-//! Two clusters refuse each other, and both report it until one is reset. No frames pass between them.
+//! Two clusters refuse each other, and both report it until one is reset. No frames pass between
+//! them.
 
 use std::time::Duration;
 
@@ -40,7 +41,10 @@ fn a_stray_host_is_told_to_start_afresh_and_the_cluster_to_change_nothing() -> R
         stray.launch(&[&member])?;
         let seen = wait_problem(&hosts[0], Code::OtherCluster)?;
         ensure!(!seen.is_error() && seen.subject == "stray", "{seen:?}");
-        ensure!(seen.message.contains(&stray.address().to_string()), "{seen:?}");
+        ensure!(
+            seen.message.contains(&stray.address().to_string()),
+            "{seen:?}"
+        );
         relaunching::follow_remedy(&mut stray, &[&member], Code::StrayHost)?;
         stray.wait_reaches(&["host1", "host2"], Duration::from_secs(20))?;
         wait_ended(&hosts[0], Code::OtherCluster)
@@ -57,13 +61,25 @@ fn a_peer_of_another_cluster_in_use_is_refused_and_both_stay_as_they_were() -> R
         }
         hosts[2].launch(&[])?;
         hosts[2].wait_ready()?;
-        let (other, fresh) = (hosts[1].address().to_string(), hosts[2].address().to_string());
+        let (other, fresh) = (
+            hosts[1].address().to_string(),
+            hosts[2].address().to_string(),
+        );
         for replace in [&[][..], &["--replace"]] {
             let refused = hosts[0].weft(&[&["peer", "add"], replace, &[&other]].concat())?;
-            ensure!(refused.code == 1 && refused.stdout.is_empty(), "{refused:?}");
-            for said in ["host1 and host2 belong to different clusters", "weft reset", "Nothing was changed"]
-            {
-                ensure!(refused.stderr.contains(said), "it does not say {said:?}: {refused:?}");
+            ensure!(
+                refused.code == 1 && refused.stdout.is_empty(),
+                "{refused:?}"
+            );
+            for said in [
+                "host1 and host2 belong to different clusters",
+                "weft reset",
+                "Nothing was changed",
+            ] {
+                ensure!(
+                    refused.stderr.contains(said),
+                    "it does not say {said:?}: {refused:?}"
+                );
             }
             for host in &hosts[..2] {
                 let status = reports_split(host)?;
@@ -76,22 +92,33 @@ fn a_peer_of_another_cluster_in_use_is_refused_and_both_stay_as_they_were() -> R
         }
         // With several targets, the compatible ones are still joined.
         let refused = hosts[0].weft(&["peer", "add", &other, &fresh])?;
-        ensure!(refused.code == 1 && refused.stdout.contains("connected to"), "{refused:?}");
+        ensure!(
+            refused.code == 1 && refused.stdout.contains("connected to"),
+            "{refused:?}"
+        );
         let status = hosts[0].wait_reaches(&["host3"], Duration::from_secs(5))?;
-        ensure!(status["targets"] == json!([format!("{fresh}:6783")]), "{:#}", status["targets"]);
+        ensure!(
+            status["targets"] == json!([format!("{fresh}:6783")]),
+            "{:#}",
+            status["targets"]
+        );
         Ok(())
     })
 }
 
 #[test]
-fn a_router_launched_with_a_peer_of_another_cluster_names_it_and_joins_once_that_is_reset() -> Result<()> {
+fn a_router_launched_with_a_peer_of_another_cluster_names_it_and_joins_once_that_is_reset()
+-> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         let mut containers = Vec::new();
         for (host, name) in hosts.iter_mut().zip(["c1", "c2"]) {
             containers.push(in_use(fabric, host, name)?);
         }
-        let (first, second) = (hosts[0].address().to_string(), hosts[1].address().to_string());
+        let (first, second) = (
+            hosts[0].address().to_string(),
+            hosts[1].address().to_string(),
+        );
         hosts[0].terminate()?;
         hosts[0].launch(&[&second])?;
         for host in &hosts {
@@ -109,7 +136,8 @@ fn a_router_launched_with_a_peer_of_another_cluster_names_it_and_joins_once_that
 }
 
 #[test]
-fn routers_that_know_each_other_and_found_two_clusters_say_split_and_no_frame_crosses() -> Result<()> {
+fn routers_that_know_each_other_and_found_two_clusters_say_split_and_no_frame_crosses() -> Result<()>
+{
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &[])?;
@@ -118,7 +146,8 @@ fn routers_that_know_each_other_and_found_two_clusters_say_split_and_no_frame_cr
             host.expect(&["found", "--force"])?;
         }
         fabric.heal()?;
-        // Two containers on each side, so that each side has traffic of its own, with the same addresses on both.
+        // Two containers on each side, so that each side has traffic of its own, with the same
+        // addresses on both.
         let mut left = [fabric.container("l1")?, fabric.container("l2")?];
         let mut right = [fabric.container("r1")?, fabric.container("r2")?];
         for (host, side) in [(&hosts[0], &mut left), (&hosts[1], &mut right)] {
@@ -126,10 +155,17 @@ fn routers_that_know_each_other_and_found_two_clusters_say_split_and_no_frame_cr
                 host.attach(container)?;
             }
         }
-        ensure!(left[0].address() == right[0].address(), "the sides do not collide: this test tests nothing");
+        ensure!(
+            left[0].address() == right[0].address(),
+            "the sides do not collide: this test tests nothing"
+        );
         let split = |host: &Host| {
             host.wait_status("it says split", Duration::from_secs(30), |status| {
-                let other = if host.name() == "host1" { "host2" } else { "host1" };
+                let other = if host.name() == "host1" {
+                    "host2"
+                } else {
+                    "host1"
+                };
                 status["ipam"]["state"] == "split"
                     && peer(status, other).is_some_and(|peer| peer["datapath"].is_null())
             })
@@ -137,19 +173,28 @@ fn routers_that_know_each_other_and_found_two_clusters_say_split_and_no_frame_cr
         hosts.iter().try_for_each(|host| split(host).map(drop))?;
 
         let sniffer = Sniffer::start(right[0].netns(), b"FROM-THE-LEFT")?;
-        let ears = [Copies::start(&right[0], 7100, None)?, Copies::start(&left[1], 7100, None)?];
+        let ears = [
+            Copies::start(&right[0], 7100, None)?,
+            Copies::start(&left[1], 7100, None)?,
+        ];
         for _ in 0..20 {
             traffic::broadcast(&left[0], 7100, b"FROM-THE-LEFT")?;
             deadline::pause(Duration::from_millis(50));
         }
-        deadline::until_true("the left side has its own frames", Duration::from_secs(5), || {
-            Ok(ears[1].of(b"FROM-THE-LEFT") == 20)
-        })?;
+        deadline::until_true(
+            "the left side has its own frames",
+            Duration::from_secs(5),
+            || Ok(ears[1].of(b"FROM-THE-LEFT") == 20),
+        )?;
         deadline::pause(Duration::from_millis(300));
         let seen = sniffer.finish()?;
-        ensure!(seen.marked == 0 && ears[0].of(b"FROM-THE-LEFT") == 0, "frames crossed: {seen:?}");
+        ensure!(
+            seen.marked == 0 && ears[0].of(b"FROM-THE-LEFT") == 0,
+            "frames crossed: {seen:?}"
+        );
 
-        // Both clusters keep working: existing containers communicate, and new addresses are allocated.
+        // Both clusters keep working: existing containers communicate, and new addresses are
+        // allocated.
         for [from, to] in [&left, &right] {
             wait_reaches(from.netns(), to.address(), Duration::from_secs(5))?;
         }
@@ -188,7 +233,11 @@ fn when_one_of_two_clusters_is_reset_its_hosts_join_the_other_and_the_split_ends
             })?;
         }
         for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-            wait_reaches(containers[from].netns(), containers[to].address(), Duration::from_secs(5))?;
+            wait_reaches(
+                containers[from].netns(),
+                containers[to].address(),
+                Duration::from_secs(5),
+            )?;
         }
         Ok(())
     })

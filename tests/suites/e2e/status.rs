@@ -1,4 +1,5 @@
-//! Status output and reports: every documented field is present with the right type, and the secret never is.
+//! Status output and reports: every documented field is present with the right type, and the secret
+//! never is.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -25,7 +26,9 @@ enum Kind {
 
 fn check(document: &Value, fields: &[(&str, Kind)]) -> Result<()> {
     for (name, kind) in fields {
-        let value = document.get(name).with_context(|| format!("no field {name} in {document:#}"))?;
+        let value = document
+            .get(name)
+            .with_context(|| format!("no field {name} in {document:#}"))?;
         let fits = match kind {
             Kind::Text => value.is_string(),
             Kind::Number => value.is_u64(),
@@ -41,13 +44,16 @@ fn check(document: &Value, fields: &[(&str, Kind)]) -> Result<()> {
 }
 
 fn first<'a>(document: &'a Value, list: &str) -> Result<&'a Value> {
-    document[list].get(0).with_context(|| format!("{list} is empty: {document:#}"))
+    document[list]
+        .get(0)
+        .with_context(|| format!("{list} is empty: {document:#}"))
 }
 
 /// How many sessions with a peer there are.
 fn sessions(status: &Value, nickname: &str) -> usize {
     let all = status["connections"].as_array().into_iter().flatten();
-    all.filter(|one| one["state"] == "established" && one["nickname"] == nickname).count()
+    all.filter(|one| one["state"] == "established" && one["nickname"] == nickname)
+        .count()
 }
 
 #[test]
@@ -60,12 +66,13 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
         host::mesh(&mut hosts, &[])?;
         let mut container = fabric.container("c1")?;
         let address = hosts[0].attach_with(&mut container, &["--id", "my-container"])?;
-        let status = hosts[0].wait_status("a datapath works", Duration::from_secs(5), |status| {
-            host::connection(status, "host2")
+        let status =
+            hosts[0].wait_status("a datapath works", Duration::from_secs(5), |status| {
+                host::connection(status, "host2")
                 .is_some_and(|one| one["datapath"].is_string() && one["rtt_us"].is_u64())
                 // Both sides have dialled. The duplicate session closes shortly.
                 && sessions(status, "host2") == 1
-        })?;
+            })?;
         check(
             &status,
             &[
@@ -91,8 +98,14 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
             ],
         )?;
         let name = me["name"].as_str().unwrap_or_default();
-        ensure!(name.len() == 16 && name.bytes().all(|byte| byte.is_ascii_hexdigit()), "{name}");
-        ensure!(me["nickname"] == "host1" && me["site"] == "default", "{me:#}");
+        ensure!(
+            name.len() == 16 && name.bytes().all(|byte| byte.is_ascii_hexdigit()),
+            "{name}"
+        );
+        ensure!(
+            me["nickname"] == "host1" && me["site"] == "default",
+            "{me:#}"
+        );
         ensure!(status["version"] == env!("CARGO_PKG_VERSION"));
 
         let connection = host::connection(&status, "host2").context("no connection")?;
@@ -115,9 +128,14 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
                 ("retry_in_ms", Kind::NumberOrNull),
             ],
         )?;
-        ensure!(connection["transport"] == "tcp" && connection["peer"] == hosts[1].peer_name()?.as_str());
         ensure!(
-            ["inbound", "outbound"].map(Value::from).contains(&connection["direction"]),
+            connection["transport"] == "tcp"
+                && connection["peer"] == hosts[1].peer_name()?.as_str()
+        );
+        ensure!(
+            ["inbound", "outbound"]
+                .map(Value::from)
+                .contains(&connection["direction"]),
             "{connection:#}"
         );
 
@@ -141,7 +159,10 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
             ],
         )?;
         ensure!(peer["hops"] == 1, "{peer:#}");
-        ensure!(host::peer(&status, "host1").is_none(), "peers lists this peer itself");
+        ensure!(
+            host::peer(&status, "host1").is_none(),
+            "peers lists this peer itself"
+        );
 
         let ipam = &status["ipam"];
         check(
@@ -154,7 +175,10 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
                 ("owners", Kind::List),
             ],
         )?;
-        ensure!(ipam["range"] == "10.32.0.0/12" && leases(&status) == Some(1), "{ipam:#}");
+        ensure!(
+            ipam["range"] == "10.32.0.0/12" && leases(&status) == Some(1),
+            "{ipam:#}"
+        );
         let owner = first(ipam, "owners")?;
         check(
             owner,
@@ -178,9 +202,19 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
                 ("state", Kind::Text),
             ],
         )?;
-        ensure!(attachment["id"] == "my-container" && attachment["interface"] == "eth0", "{attachment:#}");
-        ensure!(attachment["addresses"][0] == format!("{address}/12"), "{attachment:#}");
-        ensure!(attachment["netns"].as_str().is_some_and(|path| path.contains(container.netns().name())));
+        ensure!(
+            attachment["id"] == "my-container" && attachment["interface"] == "eth0",
+            "{attachment:#}"
+        );
+        ensure!(
+            attachment["addresses"][0] == format!("{address}/12"),
+            "{attachment:#}"
+        );
+        ensure!(
+            attachment["netns"]
+                .as_str()
+                .is_some_and(|path| path.contains(container.netns().name()))
+        );
         ensure!(attachment["state"] == "ok", "{attachment:#}");
         Ok(())
     })
@@ -192,24 +226,44 @@ fn each_part_of_the_status_can_be_asked_for_alone_and_before_or_after_the_flags(
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &[])?;
         let whole = hosts[0].status()?;
-        let json = |words: &[&str]| -> Result<Value> { Ok(serde_json::from_str(&hosts[0].expect(words)?)?) };
+        let json = |words: &[&str]| -> Result<Value> {
+            Ok(serde_json::from_str(&hosts[0].expect(words)?)?)
+        };
         ensure!(json(&["-o", "json", "status", "targets"])? == whole["targets"]);
         ensure!(json(&["status", "targets", "--output", "json"])? == whole["targets"]);
         ensure!(json(&["status", "attachments", "-o", "json"])? == whole["attachments"]);
         let owner = |ipam: &Value| (ipam["state"].clone(), ipam["range"].clone());
         ensure!(owner(&json(&["status", "ipam", "-o", "json"])?) == owner(&whole["ipam"]));
         let names = |peers: &Value| -> Vec<Value> {
-            peers.as_array().into_iter().flatten().map(|peer| peer["name"].clone()).collect()
+            peers
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|peer| peer["name"].clone())
+                .collect()
         };
         ensure!(names(&json(&["status", "peers", "-o", "json"])?) == names(&whole["peers"]));
         ensure!(names(&json(&["peer", "list", "-o", "json"])?) == names(&whole["peers"]));
         let connections = json(&["status", "connections", "-o", "json"])?;
-        ensure!(connections.as_array().is_some_and(|all| !all.is_empty()), "{connections}");
+        ensure!(
+            connections.as_array().is_some_and(|all| !all.is_empty()),
+            "{connections}"
+        );
         for part in ["", "connections", "peers", "ipam"] {
-            let words: Vec<&str> = ["status", part].into_iter().filter(|word| !word.is_empty()).collect();
+            let words: Vec<&str> = ["status", part]
+                .into_iter()
+                .filter(|word| !word.is_empty())
+                .collect();
             let text = hosts[0].expect(&words)?;
-            let expected = if part == "ipam" { "10.32.0.0/12" } else { "host2" };
-            ensure!(text.contains(expected), "status {part} does not show {expected}:\n{text}");
+            let expected = if part == "ipam" {
+                "10.32.0.0/12"
+            } else {
+                "host2"
+            };
+            ensure!(
+                text.contains(expected),
+                "status {part} does not show {expected}:\n{text}"
+            );
         }
         Ok(())
     })
@@ -225,17 +279,26 @@ fn neither_the_report_nor_the_log_nor_the_state_holds_the_secret() -> Result<()>
         host.wait_ready()?;
         let report = host.expect(&["report"])?;
         let document: Value = serde_json::from_str(&report).context("the report is not JSON")?;
-        ensure!(document.is_object() && report.contains("host1"), "the report says nothing: {report}");
+        ensure!(
+            document.is_object() && report.contains("host1"),
+            "the report says nothing: {report}"
+        );
         ensure!(!report.contains(&secret), "the report holds the secret");
         ensure!(!host.expect(&["status"])?.contains(&secret) && !host.log()?.contains(&secret));
         for entry in std::fs::read_dir(host.state_dir())?.flatten() {
             if entry.path().is_file() {
                 let bytes = std::fs::read(entry.path())?;
-                let held = bytes.windows(secret.len()).any(|window| window == secret.as_bytes());
+                let held = bytes
+                    .windows(secret.len())
+                    .any(|window| window == secret.as_bytes());
                 ensure!(!held, "{} holds the secret", entry.path().display());
                 use std::os::unix::fs::PermissionsExt;
                 let mode = entry.metadata()?.permissions().mode() & 0o077;
-                ensure!(mode == 0, "{} can be read by others", entry.path().display());
+                ensure!(
+                    mode == 0,
+                    "{} can be read by others",
+                    entry.path().display()
+                );
             }
         }
         Ok(())
@@ -249,8 +312,15 @@ fn without_a_secret_status_and_log_say_loudly_that_the_mesh_is_open() -> Result<
         host.launch(&[])?;
         host.wait_ready()?;
         ensure!(host.status()?["encryption"] == false);
-        ensure!(host.expect(&["status"])?.to_lowercase().contains("secret"), "{}", host.expect(&["status"])?);
-        ensure!(host.log()?.to_lowercase().contains("secret"), "the log is silent about it");
+        ensure!(
+            host.expect(&["status"])?.to_lowercase().contains("secret"),
+            "{}",
+            host.expect(&["status"])?
+        );
+        ensure!(
+            host.log()?.to_lowercase().contains("secret"),
+            "the log is silent about it"
+        );
         Ok(())
     })
 }
@@ -260,7 +330,10 @@ fn get(host: &Host, path: &str) -> Result<String> {
     host.netns().run(|| {
         let mut stream = TcpStream::connect(("127.0.0.1", 6782))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
+        )?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
         Ok(answer)
@@ -274,14 +347,20 @@ fn health_readiness_and_metrics_answer_on_loopback() -> Result<()> {
         host.launch(&["--init", "consensus=2"])?;
         host.wait_status("it answers", Duration::from_secs(5), |_| true)?;
         ensure!(get(&host, "/healthz")?.starts_with("HTTP/1.1 200"));
-        ensure!(!get(&host, "/readyz")?.starts_with("HTTP/1.1 200"), "ready without a quorum");
+        ensure!(
+            !get(&host, "/readyz")?.starts_with("HTTP/1.1 200"),
+            "ready without a quorum"
+        );
         weft_tests::problems::wait_problem(&host, weft_api::Code::NoQuorum)?;
         host.terminate()?;
         host.launch(&["--init", "consensus=1"])?;
         host.wait_ready()?;
         ensure!(get(&host, "/readyz")?.starts_with("HTTP/1.1 200"));
         let metrics = get(&host, "/metrics")?;
-        ensure!(metrics.starts_with("HTTP/1.1 200") && metrics.contains("weft_"), "{metrics}");
+        ensure!(
+            metrics.starts_with("HTTP/1.1 200") && metrics.contains("weft_"),
+            "{metrics}"
+        );
         ensure!(get(&host, "/status").map_or(true, |answer| !answer.starts_with("HTTP/1.1 200")));
         Ok(())
     })

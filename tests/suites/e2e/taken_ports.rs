@@ -23,9 +23,20 @@ fn a_router_serves_containers_without_its_ports_and_takes_them_back() -> Result<
         hosts[1].attach(&mut far)?;
         hosts[0].terminate()?;
         let taken = hosts[0].netns().run(|| {
-            let claim = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
-            bind(claim.as_raw_fd(), &UnixAddr::new_abstract(b"weft-bridge-weft")?)?;
-            let tcp = [TcpListener::bind("0.0.0.0:6783")?, TcpListener::bind("127.0.0.1:6782")?];
+            let claim = socket(
+                AddressFamily::Unix,
+                SockType::Stream,
+                SockFlag::SOCK_CLOEXEC,
+                None,
+            )?;
+            bind(
+                claim.as_raw_fd(),
+                &UnixAddr::new_abstract(b"weft-bridge-weft")?,
+            )?;
+            let tcp = [
+                TcpListener::bind("0.0.0.0:6783")?,
+                TcpListener::bind("127.0.0.1:6782")?,
+            ];
             Ok((claim, tcp, UdpSocket::bind("0.0.0.0:6783")?))
         })?;
         hosts[0].launch(&ARGUMENTS)?;
@@ -33,12 +44,21 @@ fn a_router_serves_containers_without_its_ports_and_takes_them_back() -> Result<
         hosts[0].attach(&mut near)?;
         wait_reaches(near.netns(), far.address(), SOON)?;
         let found = in_status(&hosts[0])?;
-        ensure!(found.iter().filter(|one| one.code == Code::PortUnavailable).count() == 3, "{found:#?}");
+        ensure!(
+            found
+                .iter()
+                .filter(|one| one.code == Code::PortUnavailable)
+                .count()
+                == 3,
+            "{found:#?}"
+        );
 
         drop(taken);
         let mesh = (hosts[0].address(), 6783).into();
         until_true("the router listens", SOON, || {
-            hosts[1].netns().run(|| Ok(TcpStream::connect_timeout(&mesh, SOON).is_ok()))
+            hosts[1]
+                .netns()
+                .run(|| Ok(TcpStream::connect_timeout(&mesh, SOON).is_ok()))
         })?;
         host::settle(&mut hosts)?;
         wait_reaches(far.netns(), near.address(), SOON).map(drop)

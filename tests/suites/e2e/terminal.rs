@@ -20,16 +20,24 @@ spec:
 fn launch(machine: &Machine, secret: u8, arguments: &str) -> Result<()> {
     let secret = Token::Secret.write(&[secret; 32]);
     let command = format!(
-        "WEFT_SECRET={secret} ./weft launch {arguments} > /var/log/weft.log 2>&1 & echo $! > /run/pid"
+        "WEFT_SECRET={secret} ./weft launch {arguments} > /var/log/weft.log 2>&1 & echo $! > \
+         /run/pid"
     );
     machine.run(&command, "")?;
-    machine.run("until ./weft status; do sleep 0.1; done", "").map(drop)
+    machine
+        .run("until ./weft status; do sleep 0.1; done", "")
+        .map(drop)
 }
 
 fn stop(machine: &Machine) -> Result<()> {
-    // The machine has no init that reaps processes, so this one becomes a zombie, which has an empty command line.
+    // The machine has no init that reaps processes, so this one becomes a zombie, which has an
+    // empty command line.
     machine
-        .run("kill $(cat /run/pid); while grep -q . /proc/$(cat /run/pid)/cmdline; do sleep 0.1; done", "")
+        .run(
+            "kill $(cat /run/pid); while grep -q . /proc/$(cat /run/pid)/cmdline; do sleep \
+             0.1; done",
+            "",
+        )
         .map(drop)
 }
 
@@ -84,9 +92,14 @@ fn a_host_alone() -> Result<()> {
         for name in ["web", "db", "docker"] {
             // Without IPv6, no multicast is dropped at an unpredictable moment.
             let quiet = "sysctl -w net.ipv6.conf.default.disable_ipv6=1";
-            host.run(&format!("ip netns add {name} && ip netns exec {name} {quiet}"), "")?.success(quiet)?;
+            host.run(
+                &format!("ip netns add {name} && ip netns exec {name} {quiet}"),
+                "",
+            )?
+            .success(quiet)?;
         }
-        host.run("ip -n docker link add eth0 type bridge", "")?.success("making eth0")?;
+        host.run("ip -n docker link add eth0 type bridge", "")?
+            .success("making eth0")?;
         for command in [
             "weft attach web",
             "weft attach web",
@@ -141,11 +154,20 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         let mut transcript = Transcript::new("three-hosts");
         let trusted = "--trusted-subnets 192.0.2.0/31,192.0.2.2/32";
         launch(&machines[0], 1, trusted)?;
-        launch(&machines[1], 1, &format!("{trusted} --nickname host2.example.org 192.0.2.1"))?;
+        launch(
+            &machines[1],
+            1,
+            &format!("{trusted} --nickname host2.example.org 192.0.2.1"),
+        )?;
         launch(&machines[2], 1, "192.0.2.1")?;
         let host = &machines[0];
         transcript.shows(host, "weft status", ON_FASTPATH)?;
-        for command in ["weft status peers", "weft status connections", "weft doctor", "weft ping host3"] {
+        for command in [
+            "weft status peers",
+            "weft status connections",
+            "weft doctor",
+            "weft ping host3",
+        ] {
             transcript.shows(host, command, "")?;
         }
         fabric.block_udp(&[6783, 6784])?;
@@ -156,7 +178,10 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         fabric.heal()?;
         transcript.shows(host, "weft status", ON_FASTPATH)?;
         stop(&machines[2])?;
-        host.run("until ./weft status | grep 'host3 *none *-'; do sleep 0.1; done", "")?;
+        host.run(
+            "until ./weft status | grep 'host3 *none *-'; do sleep 0.1; done",
+            "",
+        )?;
         transcript.shows(host, "weft status", "(Connection refused)")?;
         transcript.shows(host, "weft peer remove host3", "")?;
         transcript.shows(host, "cat /var/log/weft.log", "")?;
@@ -231,7 +256,12 @@ pub(crate) fn two_sites(fabric: &Fabric) -> Result<()> {
     launch(&machines[2], 1, "--site tokyo --gateway quic://192.0.2.2")?;
     let host = &machines[0];
     transcript.shows(host, "weft status", "is healthy: 2 peers reachable")?;
-    for command in ["weft status peers", "weft status connections", "weft doctor", "weft ping host3"] {
+    for command in [
+        "weft status peers",
+        "weft status connections",
+        "weft doctor",
+        "weft ping host3",
+    ] {
         transcript.shows(host, command, "")?;
     }
     transcript.finish()
@@ -244,8 +274,15 @@ fn no_address_is_left() -> Result<()> {
         let host = &machines[0];
         let mut transcript = Transcript::new("full-range");
         launch(host, 1, "--range 10.32.0.0/29 --no-sleeve")?; // so that no frames are counted
-        host.run("for id in 1 2 3 4 5 6; do ./weft ipam allocate --id $id; done", "")?;
-        for command in ["weft status", "weft doctor", "weft ipam allocate --id printer"] {
+        host.run(
+            "for id in 1 2 3 4 5 6; do ./weft ipam allocate --id $id; done",
+            "",
+        )?;
+        for command in [
+            "weft status",
+            "weft doctor",
+            "weft ipam allocate --id printer",
+        ] {
             transcript.shows(host, command, "")?;
         }
         transcript.finish()

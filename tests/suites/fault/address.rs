@@ -17,7 +17,8 @@ const BEAT: Duration = Duration::from_millis(20);
 const NEW: &str = "10.99.0.101";
 /// How long the cable is out.
 const OUT: Duration = Duration::from_secs(3);
-/// The time limit for sessions with the new address. An idle session with the old address times out after 15 s.
+/// The time limit for sessions with the new address. An idle session with the old address times out
+/// after 15 s.
 const ADVERTISED: Duration = Duration::from_secs(25);
 /// The time limit for traffic to flow without loss again.
 const FLOWS: Duration = Duration::from_secs(5);
@@ -29,11 +30,22 @@ struct Stage {
 
 fn stage(fabric: &Fabric, datapath: &str) -> Result<Stage> {
     let mut hosts = fabric.hosts(3)?;
-    mesh(&mut hosts, if datapath == "sleeve" { &["--no-fastpath"] } else { &[] })?;
+    mesh(
+        &mut hosts,
+        if datapath == "sleeve" {
+            &["--no-fastpath"]
+        } else {
+            &[]
+        },
+    )?;
     let containers = attach_each(fabric, &hosts)?;
     wait_all_on(&hosts, datapath)?;
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-        wait_reaches(containers[from].netns(), containers[to].address(), Duration::from_secs(5))?;
+        wait_reaches(
+            containers[from].netns(),
+            containers[to].address(),
+            Duration::from_secs(5),
+        )?;
     }
     Ok(Stage { hosts, containers })
 }
@@ -47,30 +59,47 @@ struct Traffic {
 
 impl Traffic {
     fn start(stage: &Stage) -> Result<Self> {
-        let [one, two, three] = &stage.containers[..] else { anyhow::bail!("three containers") };
-        let pulse = |from: &Container, to: &Container| Pinger::start(from.netns(), to.address(), BEAT);
-        let traffic =
-            Self { outward: pulse(one, two)?, inward: pulse(two, one)?, others: pulse(two, three)? };
+        let [one, two, three] = &stage.containers[..] else {
+            anyhow::bail!("three containers")
+        };
+        let pulse =
+            |from: &Container, to: &Container| Pinger::start(from.netns(), to.address(), BEAT);
+        let traffic = Self {
+            outward: pulse(one, two)?,
+            inward: pulse(two, one)?,
+            others: pulse(two, three)?,
+        };
         // Give the datapaths time to notice the traffic.
         deadline::pause(Duration::from_millis(500));
         Ok(traffic)
     }
 
     /// How long after `since` the last packet was lost, out of the host and into it.
-    #[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+    #[expect(
+        clippy::print_stdout,
+        reason = "figures are read by people, with --nocapture"
+    )]
     fn verify(self, what: &str, since: Instant) -> Result<()> {
         let end = deadline::now();
         let [outward, inward] =
             [self.outward.finish()?, self.inward.finish()?].map(|all| all.between(since, end));
         let others = self.others.finish()?;
-        println!("E4 {what}: out of the host {outward}; into it {inward}; between the others {others}");
+        println!(
+            "E4 {what}: out of the host {outward}; into it {inward}; between the others {others}"
+        );
         for trail in [&outward, &inward] {
             ensure!(trail.sent() > 50, "hardly any traffic: {trail}");
             let lost = trail.last_loss().unwrap_or_default();
-            ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
+            ensure!(
+                trail.arrives_at_the_end(),
+                "it never arrived again: {trail}"
+            );
             ensure_in_time!(lost < FLOWS, "still lost after {lost:.1?}: {trail}");
         }
-        ensure!(others.lost() == 0 && others.doubled() == 0, "between the others: {others}");
+        ensure!(
+            others.lost() == 0 && others.doubled() == 0,
+            "between the others: {others}"
+        );
         Ok(())
     }
 }
@@ -78,8 +107,8 @@ impl Traffic {
 /// How long it takes until both others have a session with the new address, since `begin`.
 fn advertised(stage: &Stage, begin: Instant) -> Result<Duration> {
     let new = |status: &serde_json::Value| {
-        let address =
-            connection(status, "host1").map(|one| one["address"].as_str().unwrap_or_default().to_owned());
+        let address = connection(status, "host1")
+            .map(|one| one["address"].as_str().unwrap_or_default().to_owned());
         address.is_some_and(|address| address.starts_with(NEW))
     };
     for host in &stage.hosts[1..] {
@@ -88,13 +117,21 @@ fn advertised(stage: &Stage, begin: Instant) -> Result<Duration> {
     Ok(begin.elapsed())
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 fn renumbered(fabric: &Fabric, datapath: &str) -> Result<()> {
     let stage = stage(fabric, datapath)?;
     let traffic = Traffic::start(&stage)?;
     let host = stage.hosts[0].netns();
     // As on hosts that use DHCP: deleting the primary address promotes the secondary one.
-    host.run(|| Ok(std::fs::write("/proc/sys/net/ipv4/conf/all/promote_secondaries", "1")?))?;
+    host.run(|| {
+        Ok(std::fs::write(
+            "/proc/sys/net/ipv4/conf/all/promote_secondaries",
+            "1",
+        )?)
+    })?;
     host.ip(&format!("addr add {NEW}/24 dev eth0"))?;
     let since = deadline::now();
     host.ip("addr del 10.99.0.1/24 dev eth0")?;
@@ -104,7 +141,8 @@ fn renumbered(fabric: &Fabric, datapath: &str) -> Result<()> {
     // Include any loss caused by the change of session.
     deadline::pause(Duration::from_secs(1));
     println!(
-        "E4 another address, {datapath}: sessions with it after {took:.1?}, all on {datapath} after {settled:.1?}"
+        "E4 another address, {datapath}: sessions with it after {took:.1?}, all on {datapath} \
+         after {settled:.1?}"
     );
     traffic.verify(&format!("another address, {datapath}"), since)
 }
@@ -119,7 +157,10 @@ fn e4_a_host_that_gets_another_address_is_reached_again_by_fastpath() -> Result<
     scenario(|fabric| renumbered(fabric, "fastpath"))
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 fn unplugged(fabric: &Fabric, datapath: &str) -> Result<()> {
     let stage = stage(fabric, datapath)?;
     let traffic = Traffic::start(&stage)?;
@@ -131,7 +172,10 @@ fn unplugged(fabric: &Fabric, datapath: &str) -> Result<()> {
     for (from, to) in [(0, 1), (0, 2), (1, 0), (2, 0)] {
         stage.hosts[from].wait_datapath(&stage.hosts[to], datapath, ADVERTISED)?;
     }
-    println!("E4 cable out for {OUT:?}, {datapath}: all on {datapath} after {:.1?}", since.elapsed());
+    println!(
+        "E4 cable out for {OUT:?}, {datapath}: all on {datapath} after {:.1?}",
+        since.elapsed()
+    );
     // Losses during the outage are detected only after a delay.
     deadline::pause(OUT);
     wait_all_on(&stage.hosts, datapath)?;

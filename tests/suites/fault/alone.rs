@@ -1,7 +1,8 @@
-//! Tests that need the machine for themselves, because they saturate the CPUs or their routers must not be starved.
+//! Tests that need the machine for themselves, because they saturate the CPUs or their routers must
+//! not be starved.
 //!
-//! They are in this module because tests start in name order, and an exclusive test waits for all running tests to
-//! finish.
+//! They are in this module because tests start in name order, and an exclusive test waits for all
+//! running tests to finish.
 
 use anyhow::Result;
 use weft_tests::scenario_alone;
@@ -9,7 +10,8 @@ use weft_tests::scenario_alone;
 use crate::{control, data, host, many, storm};
 
 #[test]
-fn c2_a_flood_of_handshakes_from_one_address_at_most_doubles_the_time_to_attach_a_container() -> Result<()> {
+fn c2_a_flood_of_handshakes_from_one_address_at_most_doubles_the_time_to_attach_a_container()
+-> Result<()> {
     scenario_alone(control::attach_in_a_flood)
 }
 
@@ -29,18 +31,20 @@ fn d1_a_flood_of_random_datagrams_at_both_ports_of_a_mesh_on_fastpath_cost_nothi
 }
 
 #[test]
-fn d7_d8_a_container_that_broadcasts_and_spoofs_addresses_blocks_no_other_by_sleeve() -> Result<()> {
+fn d7_d8_a_container_that_broadcasts_and_spoofs_addresses_blocks_no_other_by_sleeve() -> Result<()>
+{
     scenario_alone(|fabric| storm::stormy(fabric, "sleeve"))
 }
 
 #[test]
-fn d7_d8_a_container_that_broadcasts_and_spoofs_addresses_blocks_no_other_by_fastpath() -> Result<()> {
+fn d7_d8_a_container_that_broadcasts_and_spoofs_addresses_blocks_no_other_by_fastpath() -> Result<()>
+{
     scenario_alone(|fabric| storm::stormy(fabric, "fastpath"))
 }
 
 #[test]
-fn t15_many_routers_are_one_mesh_in_half_a_minute_rest_quietly_and_agree_when_half_of_them_die() -> Result<()>
-{
+fn t15_many_routers_are_one_mesh_in_half_a_minute_rest_quietly_and_agree_when_half_of_them_die()
+-> Result<()> {
     scenario_alone(many::many_routers)
 }
 

@@ -21,8 +21,8 @@ const SECRET: &str = "the right secret";
 const BEAT: Duration = Duration::from_millis(10);
 /// The number of half-open connections that the attacker holds.
 const CROWD: usize = 1_500;
-/// File descriptors that one unauthenticated address can occupy: 32 connections in their handshake, 256 queued in the
-/// accept limiter, and a few that are being closed.
+/// File descriptors that one unauthenticated address can occupy: 32 connections in their handshake,
+/// 256 queued in the accept limiter, and a few that are being closed.
 const STRANGERS: usize = 300;
 /// The most memory that any unauthenticated traffic may cost.
 const GROWTH: u64 = 4 << 20;
@@ -34,7 +34,11 @@ fn stage(fabric: &Fabric) -> Result<(Vec<Host>, Vec<Container>)> {
     mesh(&mut hosts, &[])?;
     let containers = attach_each(fabric, &hosts)?;
     wait_all_on(&hosts, "sleeve")?;
-    wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;
+    wait_reaches(
+        containers[0].netns(),
+        containers[1].address(),
+        Duration::from_secs(5),
+    )?;
     Ok((hosts, containers))
 }
 
@@ -49,11 +53,15 @@ fn descriptors(host: &Host) -> Result<usize> {
 
 /// Waits until a router holds no more descriptors than it did.
 fn wait_descriptors(host: &Host, before: usize) -> Result<()> {
-    deadline::until("what strangers opened is closed", Duration::from_secs(10), || {
-        let now = descriptors(host)?;
-        ensure!(now <= before, "{now} descriptors, {before} before");
-        Ok(Some(()))
-    })
+    deadline::until(
+        "what strangers opened is closed",
+        Duration::from_secs(10),
+        || {
+            let now = descriptors(host)?;
+            ensure!(now <= before, "{now} descriptors, {before} before");
+            Ok(Some(()))
+        },
+    )
     .map(drop)
 }
 
@@ -61,11 +69,15 @@ fn wait_descriptors(host: &Host, before: usize) -> Result<()> {
 fn refusals_logged(host: &Host, of: Ipv4Addr) -> Result<usize> {
     let source = format!("{of}:");
     let log = host.log()?;
-    Ok(log.lines().filter(|line| line.contains("connection refused") && line.contains(&source)).count())
+    Ok(log
+        .lines()
+        .filter(|line| line.contains("connection refused") && line.contains(&source))
+        .count())
 }
 
 #[test]
-fn c1_a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_disturbs_no_traffic() -> Result<()> {
+fn c1_a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_disturbs_no_traffic()
+-> Result<()> {
     const ATTEMPTS: f64 = 8.0;
     scenario(|fabric| {
         let mut wrong = fabric.host("wrong")?;
@@ -79,36 +91,56 @@ fn c1_a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_disturb
         let target = hosts[0].address().to_string();
         wrong.peer_add_refused(&target, "secrets differ")?;
         wrong.wait_status("refused", Duration::from_secs(5), |status| {
-            let all = status["connections"].as_array().cloned().unwrap_or_default();
-            all.iter().any(|one| one["state"] != "established" && one["error"].is_string())
+            let all = status["connections"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
+            all.iter()
+                .any(|one| one["state"] != "established" && one["error"].is_string())
         })?;
         let mut times = vec![dialled.elapsed()];
         // It redials repeatedly, both automatically and on request.
         let refused = || anyhow::Ok(Counters::of(&hosts[0])?.sum("weft_gossip_secret_mismatches"));
-        deadline::until_true("it was refused again and again", Duration::from_secs(30), || {
-            wrong.expect(&["peer", "forget", &target])?;
-            let dialled = deadline::now();
-            wrong.peer_add_refused(&target, "secrets differ")?;
-            times.push(dialled.elapsed());
-            deadline::pause(Duration::from_millis(500));
-            Ok(refused()? >= ATTEMPTS)
-        })?;
+        deadline::until_true(
+            "it was refused again and again",
+            Duration::from_secs(30),
+            || {
+                wrong.expect(&["peer", "forget", &target])?;
+                let dialled = deadline::now();
+                wrong.peer_add_refused(&target, "secrets differ")?;
+                times.push(dialled.elapsed());
+                deadline::pause(Duration::from_millis(500));
+                Ok(refused()? >= ATTEMPTS)
+            },
+        )?;
         let traffic = traffic.finish()?;
         // Each measurement includes a process start, which a busy machine sometimes delays.
         let took = median(&mut times);
         let logged = refusals_logged(&hosts[0], wrong.address())?;
-        println!("C1: refused after {took:.0?}, {} times, logged {logged} times; {traffic}", refused()?);
+        println!(
+            "C1: refused after {took:.0?}, {} times, logged {logged} times; {traffic}",
+            refused()?
+        );
 
         ensure_in_time!(took < Duration::from_secs(1), "refused only after {took:?}");
-        ensure!(logged == 1, "{logged} lines of log for one source in one minute");
-        ensure!(traffic.lost() == 0 && traffic.doubled() == 0, "between the others: {traffic}");
-        ensure!(reachable(&hosts[0].status()?) == ["host2"] && reachable(&wrong.status()?).is_empty());
+        ensure!(
+            logged == 1,
+            "{logged} lines of log for one source in one minute"
+        );
+        ensure!(
+            traffic.lost() == 0 && traffic.doubled() == 0,
+            "between the others: {traffic}"
+        );
+        ensure!(
+            reachable(&hosts[0].status()?) == ["host2"] && reachable(&wrong.status()?).is_empty()
+        );
         Ok(())
     })
 }
 
 #[test]
-fn c2_fifteen_hundred_half_open_connections_keep_no_peer_from_joining_within_two_seconds() -> Result<()> {
+fn c2_fifteen_hundred_half_open_connections_keep_no_peer_from_joining_within_two_seconds()
+-> Result<()> {
     scenario(|fabric| {
         let stranger = fabric.host("stranger")?;
         let mut hosts = fabric.hosts(2)?;
@@ -116,7 +148,10 @@ fn c2_fifteen_hundred_half_open_connections_keep_no_peer_from_joining_within_two
             host.launch(&["--no-discovery", "--init", "consensus=2"])?;
             host.wait_status("it answers", Duration::from_secs(15), |_| true)?;
         }
-        let (resident, held) = (hosts[0].running()?.resident_bytes()?, descriptors(&hosts[0])?);
+        let (resident, held) = (
+            hosts[0].running()?.resident_bytes()?,
+            descriptors(&hosts[0])?,
+        );
         let crowd = Slowloris::start(stranger.netns(), mesh_port(&hosts[0]), CROWD)?;
         deadline::pause(Duration::from_secs(3));
         deadline::until_true("the whole crowd has come", Duration::from_secs(120), || {
@@ -130,15 +165,22 @@ fn c2_fifteen_hundred_half_open_connections_keep_no_peer_from_joining_within_two
         let took = begin.elapsed();
         // Past the handshake timeout: the router has closed the first half-open connections.
         deadline::pause(Duration::from_secs(3));
-        let grown = hosts[0].running()?.resident_bytes()?.saturating_sub(resident);
+        let grown = hosts[0]
+            .running()?
+            .resident_bytes()?
+            .saturating_sub(resident);
         let refused = Counters::of(&hosts[0])?.sum("weft_gossip_half_open_rejected");
         let toll = crowd.finish()?;
         println!(
-            "C2: joined after {took:.0?}; {toll:?}; {during} descriptors, {grown} bytes more; {refused} refused"
+            "C2: joined after {took:.0?}; {toll:?}; {during} descriptors, {grown} bytes more; \
+             {refused} refused"
         );
 
         ensure!(refused > 0.0, "no connection was rejected");
-        ensure!(during < held + STRANGERS, "{during} descriptors, {held} before");
+        ensure!(
+            during < held + STRANGERS,
+            "{during} descriptors, {held} before"
+        );
         ensure_in_time!(took < Duration::from_secs(2), "joined only after {took:?}");
         ensure!(grown < GROWTH, "{grown} bytes more");
         wait_descriptors(&hosts[0], held + 4)
@@ -163,7 +205,10 @@ fn median(times: &mut [Duration]) -> Duration {
     times[times.len() / 2]
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
     let stranger = fabric.host("stranger")?;
     let (mut host, mut decoy) = (fabric.host("host1")?, fabric.host("decoy")?);
@@ -180,11 +225,16 @@ pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
     let measure = |flooded: &Host, round: usize, times: &mut Vec<Duration>| {
         let flood = ConnectionFlood::start(stranger.netns(), mesh_port(flooded), words.clone())?;
         deadline::pause(Duration::from_millis(500));
-        times.extend(times_to_attach(fabric, &host, &format!("{}-{round}-", flooded.name()))?);
+        times.extend(times_to_attach(
+            fabric,
+            &host,
+            &format!("{}-{round}-", flooded.name()),
+        )?);
         flood.finish()
     };
-    // The flood itself keeps a CPU busy, so the baseline rounds flood another router. The two kinds of round alternate,
-    // so that other load slows both alike. A noisy machine needs more rounds until the medians are steady.
+    // The flood itself keeps a CPU busy, so the baseline rounds flood another router. The two kinds
+    // of round alternate, so that other load slows both alike. A noisy machine needs more rounds
+    // until the medians are steady.
     for round in 1..=20 {
         measure(&decoy, round, &mut calm)?;
         attempts += measure(&host, round, &mut flooded)?;
@@ -194,9 +244,17 @@ pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
     }
     let (usual, flooded) = (median(&mut calm), median(&mut flooded));
     let refused = Counters::of(&host)?.since(&before);
-    println!("C2: attached after {usual:.1?}, and after {flooded:.1?} in a flood of {attempts}; {refused:?}");
+    println!(
+        "C2: attached after {usual:.1?}, and after {flooded:.1?} in a flood of {attempts}; \
+         {refused:?}"
+    );
     ensure!(attempts > 1_000, "only {attempts} attempts are no flood");
-    ensure!(refused.keys().any(|name| name.contains("half_open_rejected")), "no connection was rejected");
+    ensure!(
+        refused
+            .keys()
+            .any(|name| name.contains("half_open_rejected")),
+        "no connection was rejected"
+    );
     ensure_in_time!(flooded <= 2 * usual, "{flooded:?} instead of {usual:?}");
     Ok(())
 }
@@ -225,14 +283,21 @@ fn c3_scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() 
         let from = stranger.netns();
         // Memory that the allocator retains after the first round is not a per-connection cost.
         send_junk(from, port, b"GET / HTTP/1.1\r\n\r\n", usize::MAX)?;
-        let (resident, held) = (hosts[0].running()?.resident_bytes()?, descriptors(&hosts[0])?);
+        let (resident, held) = (
+            hosts[0].running()?.resident_bytes()?,
+            descriptors(&hosts[0])?,
+        );
         let before = Counters::of(&hosts[0])?;
         let traffic = Pinger::start(containers[0].netns(), containers[1].address(), BEAT)?;
         let (mut said, mut slowest) = (0_u32, Duration::ZERO);
         for (what, words) in nonsense() {
             for chunk in [usize::MAX, 1] {
                 let (heard, took) = send_junk(from, port, &words, chunk).context(what)?;
-                ensure!(heard.len() < 256, "{what} was answered with {} bytes", heard.len());
+                ensure!(
+                    heard.len() < 256,
+                    "{what} was answered with {} bytes",
+                    heard.len()
+                );
                 (said, slowest) = (said + 1, slowest.max(took));
             }
         }
@@ -243,17 +308,32 @@ fn c3_scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() 
             (said, slowest) = (said + 1, slowest.max(took));
         }
         let traffic = traffic.finish()?;
-        let grown = hosts[0].running()?.resident_bytes()?.saturating_sub(resident);
+        let grown = hosts[0]
+            .running()?
+            .resident_bytes()?
+            .saturating_sub(resident);
         let counted = Counters::of(&hosts[0])?.since(&before);
         let logged = refusals_logged(&hosts[0], stranger.address())?;
         println!(
-            "C3: {said} connections, the slowest ended after {slowest:.0?}, {grown} bytes more, logged {logged} times; {traffic}; {counted:?}"
+            "C3: {said} connections, the slowest ended after {slowest:.0?}, {grown} bytes more, \
+             logged {logged} times; {traffic}; {counted:?}"
         );
 
-        ensure!(counted.keys().any(|name| name.contains("handshakes_failed")), "not counted: {counted:?}");
+        ensure!(
+            counted
+                .keys()
+                .any(|name| name.contains("handshakes_failed")),
+            "not counted: {counted:?}"
+        );
         ensure!(grown < GROWTH, "{grown} bytes more");
-        ensure!(logged <= 1, "{logged} lines of log for one source in one minute");
-        ensure!(traffic.lost() == 0 && traffic.doubled() == 0, "between the others: {traffic}");
+        ensure!(
+            logged <= 1,
+            "{logged} lines of log for one source in one minute"
+        );
+        ensure!(
+            traffic.lost() == 0 && traffic.doubled() == 0,
+            "between the others: {traffic}"
+        );
         wait_descriptors(&hosts[0], held)
     })
 }
@@ -273,7 +353,11 @@ fn c4_a_handshake_replayed_reflected_truncated_or_flipped_makes_no_session() -> 
         hosts[1].expect(&["peer", "add", &stranger.address().to_string()])?;
         hosts[1].wait_reaches(&["host1"], Duration::from_secs(5))?;
         let said = relay.said();
-        let said = said.iter().find(|said| said.asked.len() > 200).context("nothing was overheard")?.clone();
+        let said = said
+            .iter()
+            .find(|said| said.asked.len() > 200)
+            .context("nothing was overheard")?
+            .clone();
         drop(relay);
         hosts[0].wait_reaches(&[], Duration::from_secs(10))?;
 
@@ -281,7 +365,11 @@ fn c4_a_handshake_replayed_reflected_truncated_or_flipped_makes_no_session() -> 
         let from = stranger.netns();
         let mut attacks: Vec<Vec<u8>> = vec![said.asked.clone(), said.answered.clone()];
         let handshake = said.asked.len().min(400);
-        attacks.extend((0..handshake).step_by(3).map(|cut| said.asked[..cut].to_vec()));
+        attacks.extend(
+            (0..handshake)
+                .step_by(3)
+                .map(|cut| said.asked[..cut].to_vec()),
+        );
         for bit in (0..handshake * 8).step_by(29) {
             let mut flipped = said.asked.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -300,10 +388,20 @@ fn c4_a_handshake_replayed_reflected_truncated_or_flipped_makes_no_session() -> 
             !counted.contains_key("weft_gossip_sessions_established_total"),
             "a session came of it: {counted:?}"
         );
-        let failed: f64 = counted.iter().filter(|(name, _)| name.contains("gossip_")).map(|(_, by)| by).sum();
-        ensure!(failed >= attacks.len() as f64 / 2.0, "hardly any was counted: {counted:?}");
+        let failed: f64 = counted
+            .iter()
+            .filter(|(name, _)| name.contains("gossip_"))
+            .map(|(_, by)| by)
+            .sum();
+        ensure!(
+            failed >= attacks.len() as f64 / 2.0,
+            "hardly any was counted: {counted:?}"
+        );
         let status = hosts[0].status()?;
-        ensure!(reachable(&status).is_empty() && connection(&status, "host2").is_none(), "{status:#}");
+        ensure!(
+            reachable(&status).is_empty() && connection(&status, "host2").is_none(),
+            "{status:#}"
+        );
         // The peer whose handshake was recorded can still connect.
         hosts[1].peer_add(&hosts[0])?;
         hosts[1].wait_reaches(&["host1"], Duration::from_secs(5))?;

@@ -1,6 +1,7 @@
 //! Faults of the host under a real router: B7, E1 and E3 of the catalogue (`docs/faults.md`).
 //!
-//! One router is frozen for ten seconds, and another is starved of CPU for as long. `WEFT_LONG=60` makes it 60 seconds.
+//! One router is frozen for ten seconds, and another is starved of CPU for as long. `WEFT_LONG=60`
+//! makes it 60 seconds.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -18,7 +19,8 @@ const DECADE: i64 = 315_360_000;
 
 /// How long a fault lasts.
 fn lasting() -> Result<Duration> {
-    let seconds = std::env::var("WEFT_LONG").map_or(Ok(10), |text| text.parse().context("WEFT_LONG"))?;
+    let seconds =
+        std::env::var("WEFT_LONG").map_or(Ok(10), |text| text.parse().context("WEFT_LONG"))?;
     Ok(Duration::from_secs(seconds))
 }
 
@@ -26,9 +28,20 @@ fn stage(fabric: &Fabric, count: usize, arguments: &[&str]) -> Result<(Vec<Host>
     let mut hosts = fabric.hosts(count)?;
     mesh(&mut hosts, arguments)?;
     let containers = attach_each(fabric, &hosts)?;
-    wait_all_on(&hosts, if arguments.contains(&"--no-fastpath") { "sleeve" } else { "fastpath" })?;
+    wait_all_on(
+        &hosts,
+        if arguments.contains(&"--no-fastpath") {
+            "sleeve"
+        } else {
+            "fastpath"
+        },
+    )?;
     for other in &containers[1..] {
-        wait_reaches(containers[0].netns(), other.address(), Duration::from_secs(5))?;
+        wait_reaches(
+            containers[0].netns(),
+            other.address(),
+            Duration::from_secs(5),
+        )?;
     }
     Ok((hosts, containers))
 }
@@ -37,7 +50,11 @@ fn stage(fabric: &Fabric, count: usize, arguments: &[&str]) -> Result<(Vec<Host>
 fn allocate_anew(hosts: &[&Host], given: &mut BTreeSet<Ipv4Addr>, round: &str) -> Result<()> {
     for host in hosts {
         let address = host.allocated(&format!("{}-{round}", host.name()))?;
-        ensure!(given.insert(address), "{address} was given twice, the second time on {}", host.name());
+        ensure!(
+            given.insert(address),
+            "{address} was given twice, the second time on {}",
+            host.name()
+        );
     }
     Ok(())
 }
@@ -67,11 +84,19 @@ fn e1_a_frozen_router_costs_the_others_nothing_and_no_address_is_given_twice() -
         allocate_anew(&[&hosts[2], &hosts[0], &hosts[1]], &mut given, "thawed")?;
         let (others, frozen) = (others.finish()?, frozen.finish()?);
         println!(
-            "E1: still for {lasting:?}, whole again after {took:.1?}; others: {others}; to its container: {frozen}"
+            "E1: still for {lasting:?}, whole again after {took:.1?}; others: {others}; to its \
+             container: {frozen}"
         );
-        ensure!(others.lost() == 0 && others.doubled() == 0, "between the others: {others}");
-        // The kernel goes on forwarding for a router that stands still; `e2e/router_outage` counts what that loses.
-        ensure!(frozen.arrives_at_the_end(), "it never arrived again: {frozen}");
+        ensure!(
+            others.lost() == 0 && others.doubled() == 0,
+            "between the others: {others}"
+        );
+        // The kernel goes on forwarding for a router that stands still; `e2e/router_outage` counts
+        // what that loses.
+        ensure!(
+            frozen.arrives_at_the_end(),
+            "it never arrived again: {frozen}"
+        );
         ensure_in_time!(
             frozen.longest_gap() < Duration::from_secs(1),
             "by fastpath to its container: {frozen}"
@@ -81,13 +106,20 @@ fn e1_a_frozen_router_costs_the_others_nothing_and_no_address_is_given_twice() -
 }
 
 /// A router with five percent of a CPU keeps its peers. Beside other tests, it would get less.
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     let lasting = lasting()?;
     let (hosts, containers) = stage(fabric, 4, &[])?;
     let mut given: BTreeSet<Ipv4Addr> = containers.iter().map(Container::address).collect();
     let lost = |host: &Host| -> Result<usize> {
-        Ok(host.log()?.lines().filter(|line| line.contains("session lost")).count())
+        Ok(host
+            .log()?
+            .lines()
+            .filter(|line| line.contains("session lost"))
+            .count())
     };
     let before = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
     let traffic = Pinger::start(containers[0].netns(), containers[3].address(), BEAT)?;
@@ -96,7 +128,11 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
         deadline::pause(Duration::from_millis(200));
         for host in &hosts[..3] {
             let reached = reachable(&host.status()?);
-            ensure!(reached.len() == 3, "{} reaches only {reached:?}", host.name());
+            ensure!(
+                reached.len() == 3,
+                "{} reaches only {reached:?}",
+                host.name()
+            );
         }
         Ok(true)
     };
@@ -105,40 +141,58 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     allocate_anew(&all, &mut given, "starved")?;
     starved.finish()?;
     let reached = reachable(&hosts[3].status()?);
-    ensure!(reached.len() == 3, "the starved one reaches only {reached:?}");
+    ensure!(
+        reached.len() == 3,
+        "the starved one reaches only {reached:?}"
+    );
     allocate_anew(&all, &mut given, "fed")?;
     let trail = traffic.finish()?;
     let after = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
     println!(
-        "E3: starved for {lasting:?}; lines of lost peers {before:?} → {after:?}; to its container: {trail}"
+        "E3: starved for {lasting:?}; lines of lost peers {before:?} → {after:?}; to its \
+         container: {trail}"
     );
-    ensure!(before == after, "peers were lost: {before:?} → {after:?} lines");
-    ensure!(trail.lost() == 0 && trail.doubled() == 0, "by fastpath to its container: {trail}");
+    ensure!(
+        before == after,
+        "peers were lost: {before:?} → {after:?} lines"
+    );
+    ensure!(
+        trail.lost() == 0 && trail.doubled() == 0,
+        "by fastpath to its container: {trail}"
+    );
     Ok(())
 }
 
 #[test]
-fn b7_a_host_whose_clock_jumps_by_ten_years_keeps_its_peers_its_containers_and_its_addresses() -> Result<()> {
+fn b7_a_host_whose_clock_jumps_by_ten_years_keeps_its_peers_its_containers_and_its_addresses()
+-> Result<()> {
     scenario(|fabric| {
         let (mut hosts, mut containers) = stage(fabric, 2, &[])?;
         let mut given: BTreeSet<Ipv4Addr> = containers.iter().map(Container::address).collect();
         let traffic = Pinger::start(containers[0].netns(), containers[1].address(), BEAT)?;
         let peer = hosts[1].address().to_string();
-        // The clock jumps forwards, backwards and forwards: each start finds state that is ten years off.
+        // The clock jumps forwards, backwards and forwards: each start finds state that is ten
+        // years off.
         for (round, offset) in [("forwards", DECADE), ("back", 0), ("again", DECADE)] {
             hosts[0].kill()?;
             hosts[0].set_clock(offset);
             hosts[0].launch(&[&peer])?;
             settle(&mut hosts)?;
             let again = hosts[0].attach(&mut containers[0])?;
-            ensure!(given.contains(&again), "{round}: the container's address became {again}");
+            ensure!(
+                given.contains(&again),
+                "{round}: the container's address became {again}"
+            );
             let all: Vec<&Host> = hosts.iter().collect();
             allocate_anew(&all, &mut given, round)?;
             hosts[0].wait_datapath(&hosts[1], "fastpath", Duration::from_secs(15))?;
         }
         let trail = traffic.finish()?;
         println!("B7: {trail}");
-        ensure!(trail.lost() == 0 && trail.doubled() == 0, "traffic: {trail}");
+        ensure!(
+            trail.lost() == 0 && trail.doubled() == 0,
+            "traffic: {trail}"
+        );
         Ok(())
     })
 }

@@ -11,14 +11,18 @@ use weft_tests::{Netns, deadline, kernel, scenario};
 const BEAT: Duration = Duration::from_millis(20);
 /// One netlink call in this many fails.
 const ONE_IN: u32 = 100;
-/// The time limit for restoring a deleted object: an unanswered netlink request is retried after 5 s, and a failed one
-/// after another 2 s.
+/// The time limit for restoring a deleted object: an unanswered netlink request is retried after
+/// 5 s, and a failed one after another 2 s.
 const BACK: Duration = Duration::from_secs(20);
 /// How often something is deleted.
 const ROUNDS: usize = 30;
 
 /// The objects to delete, each with a check that it has been restored.
-type Damage = (&'static str, fn(&Netns) -> Result<()>, fn(&Netns) -> Result<bool>);
+type Damage = (
+    &'static str,
+    fn(&Netns) -> Result<()>,
+    fn(&Netns) -> Result<bool>,
+);
 
 fn damages() -> [Damage; 3] {
     [
@@ -36,7 +40,8 @@ fn damages() -> [Damage; 3] {
             "the filter",
             |host| kernel::nft(host, "delete table inet weft-weft\n").map(drop),
             |host| {
-                Ok(kernel::nft(host, "list table inet weft-weft\n").is_ok_and(|it| it.contains("10.99.0.2")))
+                Ok(kernel::nft(host, "list table inet weft-weft\n")
+                    .is_ok_and(|it| it.contains("10.99.0.2")))
             },
         ),
     ]
@@ -53,10 +58,15 @@ fn e7_a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_d
         mesh(&mut hosts, &[])?;
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "fastpath")?;
-        wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;
+        wait_reaches(
+            containers[0].netns(),
+            containers[1].address(),
+            Duration::from_secs(5),
+        )?;
         // After a failed call, the switch to fastpath reaches the kernel only with the next retry.
         deadline::until_true("no frames go by sleeve", BACK, || {
-            let by_sleeve = |entry: &String| entry.contains("dev weft-sl") && !entry.contains("permanent");
+            let by_sleeve =
+                |entry: &String| entry.contains("dev weft-sl") && !entry.contains("permanent");
             Ok(!kernel::forwarding(hosts[0].netns())?.iter().any(by_sleeve))
         })?;
         let traffic = Pinger::start(containers[1].netns(), containers[0].address(), BEAT)?;
@@ -64,22 +74,39 @@ fn e7_a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_d
         for round in 0..ROUNDS {
             let (what, damage, is_back) = &damages()[round % 3];
             damage(hosts[0].netns())?;
-            let took = deadline::until_true(&format!("{what} is back"), BACK, || is_back(hosts[0].netns()))?;
+            let took = deadline::until_true(&format!("{what} is back"), BACK, || {
+                is_back(hosts[0].netns())
+            })?;
             slowest = slowest.max(took);
         }
         // Containers come and go, too.
         for round in 0..5 {
             let mut container = fabric.container(&format!("d{round}"))?;
             hosts[0].attach(&mut container)?;
-            wait_reaches(container.netns(), containers[1].address(), Duration::from_secs(5))?;
+            wait_reaches(
+                container.netns(),
+                containers[1].address(),
+                Duration::from_secs(5),
+            )?;
             hosts[0].expect(&["detach", container.netns().name()])?;
         }
         let traffic = traffic.finish()?;
         let failures = Flaky::failures(&hosts[0]);
-        println!("E7: {failures} netlink calls failed; back after {slowest:.1?} at most; {traffic}");
-        ensure!(failures > 10, "only {failures} calls failed: this test proves nothing");
-        ensure!(hosts[0].process()?.ended()?.is_none(), "the router has ended");
-        ensure!(traffic.lost() == 0 && traffic.doubled() == 0, "to its container: {traffic}");
+        println!(
+            "E7: {failures} netlink calls failed; back after {slowest:.1?} at most; {traffic}"
+        );
+        ensure!(
+            failures > 10,
+            "only {failures} calls failed: this test proves nothing"
+        );
+        ensure!(
+            hosts[0].process()?.ended()?.is_none(),
+            "the router has ended"
+        );
+        ensure!(
+            traffic.lost() == 0 && traffic.doubled() == 0,
+            "to its container: {traffic}"
+        );
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! A router killed at any moment while containers come and go: E1 and I8 of the catalogue (`docs/faults.md`).
+//! A router killed at any moment while containers come and go: E1 and I8 of the catalogue
+//! (`docs/faults.md`).
 //!
 //! ```text
 //!   c1 … c6 ── host1 ──── host2       two workers attach and detach on host1, whose router is killed over and over
@@ -83,18 +84,31 @@ impl Bare {
     }
 }
 
-/// The words of the host's nftables ruleset, ignoring order, counters, and the links and addresses of containers.
+/// The words of the host's nftables ruleset, ignoring order, counters, and the links and addresses
+/// of containers.
 fn filter(host: &Host, of_containers: &BTreeSet<String>) -> Result<Vec<String>> {
     let mut rules = host.netns().filters()?;
-    for set in ["local", "ports", "macs", "addresses4", "addresses6", "ndp_macs", "ndp_targets"] {
+    for set in [
+        "local",
+        "ports",
+        "macs",
+        "addresses4",
+        "addresses6",
+        "ndp_macs",
+        "ndp_targets",
+    ] {
         if let Some(begin) = rules.find(&format!("set {set} {{")) {
             let end = rules[begin..].find("\n\t}").context("a set has an end")?;
             rules.replace_range(begin..begin + end, "");
         }
     }
-    let words = rules.split_whitespace().map(|word| word.trim_matches(['"', ',', '{', '}']).to_owned());
+    let words = rules
+        .split_whitespace()
+        .map(|word| word.trim_matches(['"', ',', '{', '}']).to_owned());
     let explained = |word: &String| of_containers.contains(word) || word.parse::<u64>().is_ok();
-    let mut words: Vec<String> = words.filter(|word| !word.is_empty() && !explained(word)).collect();
+    let mut words: Vec<String> = words
+        .filter(|word| !word.is_empty() && !explained(word))
+        .collect();
     words.sort();
     Ok(words)
 }
@@ -102,16 +116,26 @@ fn filter(host: &Host, of_containers: &BTreeSet<String>) -> Result<Vec<String>> 
 /// The attachments a router knows of, by their ids.
 fn attachments(status: &Value) -> BTreeMap<String, Value> {
     let all = status["attachments"].as_array().into_iter().flatten();
-    all.map(|one| (one["id"].as_str().unwrap_or_default().to_owned(), one.clone())).collect()
+    all.map(|one| {
+        (
+            one["id"].as_str().unwrap_or_default().to_owned(),
+            one.clone(),
+        )
+    })
+    .collect()
 }
 
-/// The id of a container that was attached by its namespace: after a restart its name may not be known any more.
+/// The id of a container that was attached by its namespace: after a restart its name may not be
+/// known any more.
 fn id(container: &Container) -> Result<String> {
-    Ok(format!("netns-{}", std::fs::metadata(container.netns().path())?.ino()))
+    Ok(format!(
+        "netns-{}",
+        std::fs::metadata(container.netns().path())?.ino()
+    ))
 }
 
-/// Checks that every attached container works, and that all others are gone from both the router's state and the
-/// kernel.
+/// Checks that every attached container works, and that all others are gone from both the router's
+/// state and the kernel.
 fn account(host: &Host, guests: &mut [Guest], bare: &Bare) -> Result<()> {
     let status = host.status()?;
     let known = attachments(&status);
@@ -127,27 +151,50 @@ fn account(host: &Host, guests: &mut [Guest], bare: &Bare) -> Result<()> {
         let kernel = guest.container.addresses_in_kernel().unwrap_or_default();
         match attachment {
             None => {
-                ensure!(kernel.is_empty(), "{name} is on no record and has {kernel:?}");
-                ensure!(guest.container.netns().ip("link show dev eth0").is_err(), "{name} keeps its eth0");
+                ensure!(
+                    kernel.is_empty(),
+                    "{name} is on no record and has {kernel:?}"
+                );
+                ensure!(
+                    guest.container.netns().ip("link show dev eth0").is_err(),
+                    "{name} keeps its eth0"
+                );
                 guest.known = Known::Detached;
             }
             Some(one) => {
                 let recorded = one["addresses"][0].as_str().unwrap_or_default().to_owned();
-                ensure!(kernel == [recorded.as_str()], "{name} has {kernel:?}, on record is {recorded}");
+                ensure!(
+                    kernel == [recorded.as_str()],
+                    "{name} has {kernel:?}, on record is {recorded}"
+                );
                 ensure!(one["state"] == "ok", "{name}: {one}");
-                ensure!(addresses.insert(recorded.clone()), "{recorded} was given twice");
+                ensure!(
+                    addresses.insert(recorded.clone()),
+                    "{recorded} was given twice"
+                );
                 let address: Ipv4Addr = recorded.split('/').next().unwrap_or_default().parse()?;
                 if guest.known == Known::Attached {
                     let reported = guest.container.address();
-                    ensure!(address == reported, "{name} was given {reported}, on record is {recorded}");
+                    ensure!(
+                        address == reported,
+                        "{name} was given {reported}, on record is {recorded}"
+                    );
                 }
                 guest.container.set_address(address);
                 guest.known = Known::Attached;
             }
         }
     }
-    ensure!(known.len() == addresses.len(), "orphaned attachments: {known:#?}");
-    ensure!(leases(&status) == Some(addresses.len()), "{} stand, {:#}", addresses.len(), status["ipam"]);
+    ensure!(
+        known.len() == addresses.len(),
+        "orphaned attachments: {known:#?}"
+    );
+    ensure!(
+        leases(&status) == Some(addresses.len()),
+        "{} stand, {:#}",
+        addresses.len(),
+        status["ipam"]
+    );
     unexplained(host, bare, addresses.len())
 }
 
@@ -155,19 +202,35 @@ fn account(host: &Host, guests: &mut [Guest], bare: &Bare) -> Result<()> {
 fn unexplained(host: &Host, bare: &Bare, attached: usize) -> Result<()> {
     let all: BTreeSet<String> = links(host.netns())?.into_keys().collect();
     let more: BTreeSet<String> = all.difference(&bare.links).cloned().collect();
-    ensure!(bare.links.is_subset(&all), "missing of {:?}: {all:?}", bare.links);
-    ensure!(more.len() == attached, "{attached} attachments, links {more:?}");
+    ensure!(
+        bare.links.is_subset(&all),
+        "missing of {:?}: {all:?}",
+        bare.links
+    );
+    ensure!(
+        more.len() == attached,
+        "{attached} attachments, links {more:?}"
+    );
     let filter = filter(host, &more)?;
-    ensure!(filter == bare.filter, "the filter was {:?} and is {filter:?}", bare.filter);
+    ensure!(
+        filter == bare.filter,
+        "the filter was {:?} and is {filter:?}",
+        bare.filter
+    );
     for entry in forwarding(host.netns())? {
-        let device = entry.split_whitespace().skip_while(|word| *word != "dev").nth(1).unwrap_or_default();
+        let device = entry
+            .split_whitespace()
+            .skip_while(|word| *word != "dev")
+            .nth(1)
+            .unwrap_or_default();
         ensure!(all.contains(device), "an entry of no device: {entry}");
     }
     Ok(())
 }
 
 #[test]
-fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_nothing() -> Result<()> {
+fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_nothing() -> Result<()>
+{
     let kills = kills()?;
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
@@ -176,7 +239,10 @@ fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_not
         let peer = hosts[1].address().to_string();
         let host = &mut hosts[0];
         let new_guest = |n: usize| -> Result<Guest> {
-            Ok(Guest { container: fabric.container(&format!("c{n}"))?, known: Known::Detached })
+            Ok(Guest {
+                container: fabric.container(&format!("c{n}"))?,
+                known: Known::Detached,
+            })
         };
         let mut guests = (0..CONTAINERS).map(new_guest).collect::<Result<Vec<_>>>()?;
         // The first attachment may create permanent objects.
@@ -203,26 +269,39 @@ fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_not
                 kill_now(pid)?;
                 stop.store(true, Ordering::Relaxed);
                 workers.into_iter().try_for_each(|worker| {
-                    worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                    worker
+                        .join()
+                        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
                 })
             })?;
             host.kill()?;
-            open += guests.iter().filter(|guest| guest.known == Known::Open).count();
+            open += guests
+                .iter()
+                .filter(|guest| guest.known == Known::Open)
+                .count();
             host.launch(&[&peer])?;
-            host.wait_ready().with_context(|| format!("round {round}, killed after {after:?}"))?;
+            host.wait_ready()
+                .with_context(|| format!("round {round}, killed after {after:?}"))?;
             let settled = deadline::until("all is accounted for", SETTLED, || {
                 account(host, &mut guests, &bare).map(Some)
             });
             let (_, took) = settled.with_context(|| {
-                let links = host.netns().ip("-o link show type veth").unwrap_or_default();
+                let links = host
+                    .netns()
+                    .ip("-o link show type veth")
+                    .unwrap_or_default();
                 format!("round {round}, killed after {after:?}, links:\n{links}")
             })?;
             slowest = slowest.max(took);
         }
         println!(
-            "E1: {kills} kills, {open} calls were under way, accounted for at most {slowest:.0?} after ready"
+            "E1: {kills} kills, {open} calls were under way, accounted for at most {slowest:.0?} \
+             after ready"
         );
-        ensure!(open >= kills / 4, "hardly any call was under way: {open} in {kills} kills");
+        ensure!(
+            open >= kills / 4,
+            "hardly any call was under way: {open} in {kills} kills"
+        );
         for guest in guests.iter().filter(|guest| guest.known == Known::Attached) {
             host.expect(&["detach", guest.container.netns().name()])?;
         }
@@ -233,5 +312,9 @@ fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_not
 /// `kill -9` of a router that others are still calling.
 fn kill_now(pid: u32) -> Result<()> {
     use nix::sys::signal::{Signal, kill};
-    kill(nix::unistd::Pid::from_raw(i32::try_from(pid)?), Signal::SIGKILL).context("kill -9")
+    kill(
+        nix::unistd::Pid::from_raw(i32::try_from(pid)?),
+        Signal::SIGKILL,
+    )
+    .context("kill -9")
 }

@@ -1,6 +1,7 @@
 //! A router that lacks a capability or hits a resource limit: E2 in `docs/faults.md`.
 //!
-//! The router is started through `setpriv` to drop capabilities, and through `prlimit` to set limits.
+//! The router is started through `setpriv` to drop capabilities, and through `prlimit` to set
+//! limits.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ const BEAT: Duration = Duration::from_millis(20);
 const MESH: u16 = 6783;
 /// The time limit for a launch to succeed or fail.
 const PROMPT: Duration = Duration::from_secs(10);
-/// The router's file descriptor limit, and the attackers' connections. These come from six addresses, to defeat the
-/// per-address limit.
+/// The router's file descriptor limit, and the attackers' connections. These come from six
+/// addresses, to defeat the per-address limit.
 const DESCRIPTORS: usize = 96;
 const STRANGERS: usize = 6;
 const EACH: usize = 40;
@@ -59,18 +60,27 @@ fn e2_a_router_without_a_capability_refuses_names_it_and_leaves_nothing_behind()
         scenario(|fabric| {
             let mut host = fabric.host("host1")?;
             let taken = format!("-{capability}");
-            let came =
-                launched(&mut host, &["setpriv", "--bounding-set", &taken, "--inh-caps", &taken], arguments)?;
+            let came = launched(
+                &mut host,
+                &["setpriv", "--bounding-set", &taken, "--inh-caps", &taken],
+                arguments,
+            )?;
             let Came::Ended(1, words) = &came else {
                 anyhow::bail!("without {capability} {arguments:?}: {came:?}")
             };
             let last = words.lines().last().unwrap_or_default();
             println!("E2: without {capability} {arguments:?}: {last}");
             let name = format!("CAP_{}", capability.to_uppercase());
-            ensure!(last.starts_with("weft: ") && last.contains(&name), "its last words: {last}");
+            ensure!(
+                last.starts_with("weft: ") && last.contains(&name),
+                "its last words: {last}"
+            );
             ensure!(!words.contains("panicked"), "{words}");
             let links = kernel::links(host.netns())?;
-            ensure!(!links.keys().any(|name| name.starts_with("weft")), "left behind: {links:?}");
+            ensure!(
+                !links.keys().any(|name| name.starts_with("weft")),
+                "left behind: {links:?}"
+            );
             Ok(())
         })?;
     }
@@ -78,27 +88,50 @@ fn e2_a_router_without_a_capability_refuses_names_it_and_leaves_nothing_behind()
 }
 
 #[test]
-fn e2_a_router_that_cannot_prove_fastpath_and_has_no_sleeve_uses_it_unproven_and_says_why() -> Result<()> {
+fn e2_a_router_that_cannot_prove_fastpath_and_has_no_sleeve_uses_it_unproven_and_says_why()
+-> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        hosts[0].set_under(&["setpriv", "--bounding-set", "-net_raw", "--inh-caps", "-net_raw"]);
+        hosts[0].set_under(&[
+            "setpriv",
+            "--bounding-set",
+            "-net_raw",
+            "--inh-caps",
+            "-net_raw",
+        ]);
         mesh(&mut hosts, &["--no-sleeve"])?;
         let containers = attach_each(fabric, &hosts)?;
         let mut beside = fabric.container("d1")?;
         hosts[0].attach(&mut beside)?;
-        wait_reaches(beside.netns(), containers[0].address(), Duration::from_secs(5))?;
+        wait_reaches(
+            beside.netns(),
+            containers[0].address(),
+            Duration::from_secs(5),
+        )?;
         let why = "CAP_NET_RAW is needed";
-        deadline::until_true("its log says so", PROMPT, || Ok(hosts[0].log()?.contains(why)))?;
-        let said = hosts[0].log()?.lines().filter(|line| line.contains(why)).count();
-        let status = hosts[0].wait_status("no datapath that is known to work", PROMPT, |status| {
-            let one = weft_tests::host::connection(status, "host2");
-            one.is_some_and(|one| one["datapath"].is_null() && one["reason"].is_string())
+        deadline::until_true("its log says so", PROMPT, || {
+            Ok(hosts[0].log()?.contains(why))
         })?;
+        let said = hosts[0]
+            .log()?
+            .lines()
+            .filter(|line| line.contains(why))
+            .count();
+        let status =
+            hosts[0].wait_status("no datapath that is known to work", PROMPT, |status| {
+                let one = weft_tests::host::connection(status, "host2");
+                one.is_some_and(|one| one["datapath"].is_null() && one["reason"].is_string())
+            })?;
         let reason = &status["connections"][0]["reason"];
         println!("E2: without net_raw and sleeve: said {said} times; the status: {reason}");
         ensure!(said == 1, "said {said} times");
         // VXLAN nearly always works, and there is nothing else to try.
-        wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5)).map(drop)
+        wait_reaches(
+            containers[0].netns(),
+            containers[1].address(),
+            Duration::from_secs(5),
+        )
+        .map(drop)
     })
 }
 
@@ -132,21 +165,37 @@ fn e2_a_router_with_too_little_memory_ends_at_once_and_says_so_or_serves() -> Re
                 // The memory was enough to start, but not to keep running.
                 came = Came::Ended(host.process()?.wait(PROMPT)?, host.log()?);
             }
-            let Came::Ended(code, words) = came else { anyhow::bail!("{came:?}") };
-            let last = words.lines().rfind(|line| !line.starts_with("note: ")).unwrap_or_default();
+            let Came::Ended(code, words) = came else {
+                anyhow::bail!("{came:?}")
+            };
+            let last = words
+                .lines()
+                .rfind(|line| !line.starts_with("note: "))
+                .unwrap_or_default();
             // If the dynamic loader fails, the router cannot print a message of its own.
             let silent = last.is_empty() && code != 139;
             ensure!(code != 0 && !silent, "with {limit}: exit {code}, {words}");
             // The standard library panics when it cannot allocate a new thread.
-            let refused_threads = words.matches("failed to allocate an alternative stack").count();
-            ensure!(words.matches("panicked").count() == refused_threads, "with {limit}: {words}");
+            let refused_threads = words
+                .matches("failed to allocate an alternative stack")
+                .count();
+            ensure!(
+                words.matches("panicked").count() == refused_threads,
+                "with {limit}: {words}"
+            );
             ended.push(format!("{limit}: exit {code}: {last}"));
             Ok(())
         })?;
     }
     println!("E2: served with {served:?}; ended: {ended:#?}");
-    ensure!(served.contains(&format!("--data={}", 32 << 20)), "32 MB are not enough");
-    ensure!(!ended.is_empty(), "no limit was low enough: this test proves nothing");
+    ensure!(
+        served.contains(&format!("--data={}", 32 << 20)),
+        "32 MB are not enough"
+    );
+    ensure!(
+        !ended.is_empty(),
+        "no limit was low enough: this test proves nothing"
+    );
     Ok(())
 }
 
@@ -159,15 +208,20 @@ fn descriptors(host: &Host) -> Result<usize> {
 fn e2_a_router_with_few_descriptors_outlives_more_connections_than_it_can_have_and_keeps_its_neighbours()
 -> Result<()> {
     scenario(|fabric: &Fabric| {
-        let strangers =
-            (1..=STRANGERS).map(|n| fabric.host(&format!("stranger{n}"))).collect::<Result<Vec<_>>>()?;
+        let strangers = (1..=STRANGERS)
+            .map(|n| fabric.host(&format!("stranger{n}")))
+            .collect::<Result<Vec<_>>>()?;
         let mut hosts = fabric.hosts(3)?;
         hosts[0].set_under(&["prlimit", &format!("--nofile={DESCRIPTORS}")]);
         hosts[0].set_environment("WEFT_THREADS", "1"); // each thread has sockets of its own
         mesh(&mut hosts[..2], &["--init", "consensus=2"])?;
         let containers = attach_each(fabric, &hosts[..2])?;
         wait_all_on(&hosts[..2], "fastpath")?;
-        wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;
+        wait_reaches(
+            containers[0].netns(),
+            containers[1].address(),
+            Duration::from_secs(5),
+        )?;
         let held = descriptors(&hosts[0])?;
         let traffic = Pinger::start(containers[0].netns(), containers[1].address(), BEAT)?;
 
@@ -188,12 +242,17 @@ fn e2_a_router_with_few_descriptors_outlives_more_connections_than_it_can_have_a
         let answered = asked.elapsed();
         let asked = deadline::now();
         let mut late = fabric.container("late")?;
-        deadline::until("a container is attached", PROMPT, || match hosts[0].attach(&mut late) {
-            Err(error) if error.to_string().contains("exit 4") => Ok(None), // try again
-            attached => attached.map(Some),
+        deadline::until("a container is attached", PROMPT, || {
+            match hosts[0].attach(&mut late) {
+                Err(error) if error.to_string().contains("exit 4") => Ok(None), // try again
+                attached => attached.map(Some),
+            }
         })?;
         let attached = asked.elapsed();
-        let tolls = crowds.into_iter().map(Slowloris::finish).collect::<Result<Vec<_>>>()?;
+        let tolls = crowds
+            .into_iter()
+            .map(Slowloris::finish)
+            .collect::<Result<Vec<_>>>()?;
         let opened: u64 = tolls.iter().map(|toll| toll.opened).sum();
 
         let peer = hosts[0].address().to_string();
@@ -201,18 +260,32 @@ fn e2_a_router_with_few_descriptors_outlives_more_connections_than_it_can_have_a
         settle(&mut hosts)?;
         let traffic = traffic.finish()?;
         println!(
-            "E2: {DESCRIPTORS} descriptors, {held} held before, {most} at most; {opened} connections of strangers; \
-             {spent:.2?} of CPU time in 6 s; status after {answered:.1?}, a container after {attached:.1?}; {traffic}"
+            "E2: {DESCRIPTORS} descriptors, {held} held before, {most} at most; {opened} \
+             connections of strangers; {spent:.2?} of CPU time in 6 s; status after \
+             {answered:.1?}, a container after {attached:.1?}; {traffic}"
         );
-        ensure!(opened > DESCRIPTORS as u64, "only {opened} connections: this test proves nothing");
-        ensure!(spent < Duration::from_secs(3), "it busy-looped: {spent:?} of CPU time in 6 s");
-        ensure!(traffic.lost() == 0 && traffic.doubled() == 0, "to its neighbour: {traffic}");
-        deadline::until("what strangers opened is closed", Duration::from_secs(10), || {
-            let now = descriptors(&hosts[0])?;
-            // One more peer and one more container.
-            ensure!(now <= held + 8, "{now} descriptors, {held} before");
-            Ok(Some(()))
-        })
+        ensure!(
+            opened > DESCRIPTORS as u64,
+            "only {opened} connections: this test proves nothing"
+        );
+        ensure!(
+            spent < Duration::from_secs(3),
+            "it busy-looped: {spent:?} of CPU time in 6 s"
+        );
+        ensure!(
+            traffic.lost() == 0 && traffic.doubled() == 0,
+            "to its neighbour: {traffic}"
+        );
+        deadline::until(
+            "what strangers opened is closed",
+            Duration::from_secs(10),
+            || {
+                let now = descriptors(&hosts[0])?;
+                // One more peer and one more container.
+                ensure!(now <= held + 8, "{now} descriptors, {held} before");
+                Ok(Some(()))
+            },
+        )
         .map(drop)
     })
 }

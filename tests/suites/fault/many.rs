@@ -1,6 +1,7 @@
 //! Many routers on one machine: B14 and T15 (`docs/faults.md`).
 //!
-//! 25 routers, or `WEFT_ROUTERS` (at most 250). Each has its own host on one segment, with the first two as targets.
+//! 25 routers, or `WEFT_ROUTERS` (at most 250). Each has its own host on one segment, with the
+//! first two as targets.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -21,30 +22,45 @@ const WATCHED: Duration = Duration::from_secs(5);
 const SHARE: f64 = 0.5;
 
 fn routers() -> Result<usize> {
-    let count = std::env::var("WEFT_ROUTERS").map_or(Ok(25), |text| text.parse().context("WEFT_ROUTERS"))?;
-    ensure!((4..=250).contains(&count), "WEFT_ROUTERS: from 4 to 250, not {count}");
+    let count = std::env::var("WEFT_ROUTERS")
+        .map_or(Ok(25), |text| text.parse().context("WEFT_ROUTERS"))?;
+    ensure!(
+        (4..=250).contains(&count),
+        "WEFT_ROUTERS: from 4 to 250, not {count}"
+    );
     Ok(count)
 }
 
 /// The memory limit of a router. A debug build gets more, as in `e2e/idle.rs`.
 fn largest() -> Result<u64> {
-    let debug = binary()?.components().any(|part| part.as_os_str() == "debug");
+    let debug = binary()?
+        .components()
+        .any(|part| part.as_os_str() == "debug");
     Ok(if debug { 48_000_000 } else { 24_000_000 })
 }
 
-/// Gives every host a static neighbour entry for every other. All namespaces share the limit of the kernel's neighbour
-/// table (`gc_thresh3`, 1024 by default), which separate machines would not.
+/// Gives every host a static neighbour entry for every other. All namespaces share the limit of the
+/// kernel's neighbour table (`gc_thresh3`, 1024 by default), which separate machines would not.
 fn introduce(hosts: &[Host]) -> Result<()> {
     let mut all = Vec::new();
     for host in hosts {
         let shown = host.netns().ip("-o link show dev eth0")?;
-        let mac = shown.split_whitespace().skip_while(|word| *word != "link/ether").nth(1);
-        all.push((host.address(), mac.with_context(|| format!("no address: {shown}"))?.to_owned()));
+        let mac = shown
+            .split_whitespace()
+            .skip_while(|word| *word != "link/ether")
+            .nth(1);
+        all.push((
+            host.address(),
+            mac.with_context(|| format!("no address: {shown}"))?
+                .to_owned(),
+        ));
     }
     for host in hosts {
         let others = all.iter().filter(|(address, _)| *address != host.address());
         let words: Vec<String> = others
-            .map(|(address, mac)| format!("neigh replace {address} lladdr {mac} dev eth0 nud permanent"))
+            .map(|(address, mac)| {
+                format!("neigh replace {address} lladdr {mac} dev eth0 nud permanent")
+            })
             .collect();
         let mut ip = std::process::Command::new("ip");
         ip.args(["-n", host.netns().name(), "-batch", "-"]);
@@ -53,8 +69,9 @@ fn introduce(hosts: &[Host]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a condition holds on all hosts, and returns when the last one met it. Hosts are polled one at a time,
-/// twice a second: each poll spawns a process, and polling a hundred at once would starve the routers.
+/// Waits until a condition holds on all hosts, and returns when the last one met it. Hosts are
+/// polled one at a time, twice a second: each poll spawns a process, and polling a hundred at once
+/// would starve the routers.
 fn wait_all(
     hosts: &[&Host],
     what: &str,
@@ -83,15 +100,24 @@ fn wait_all(
 fn sessions(status: &serde_json::Value) -> usize {
     let all = status["connections"].as_array().into_iter().flatten();
     let established = all.filter(|one| one["state"] == "established");
-    established.filter_map(|one| one["peer"].as_str()).collect::<BTreeSet<_>>().len()
+    established
+        .filter_map(|one| one["peer"].as_str())
+        .collect::<BTreeSet<_>>()
+        .len()
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
     let (count, largest) = (routers()?, largest()?);
     let mut hosts = fabric.hosts(count)?;
     introduce(&hosts)?;
-    let first: Vec<String> = hosts[..2].iter().map(|host| host.address().to_string()).collect();
+    let first: Vec<String> = hosts[..2]
+        .iter()
+        .map(|host| host.address().to_string())
+        .collect();
     let begin = deadline::now();
     for host in &mut hosts {
         host.launch(&[&first[0], &first[1]])?;
@@ -103,11 +129,19 @@ pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
 
     // Joining uses CPU. Ten seconds later, all routers are idle.
     deadline::pause(Duration::from_secs(11));
-    let spent = || hosts.iter().map(|host| host.running()?.cpu_time()).sum::<Result<Duration>>();
+    let spent = || {
+        hosts
+            .iter()
+            .map(|host| host.running()?.cpu_time())
+            .sum::<Result<Duration>>()
+    };
     let (before, watched) = (spent()?, deadline::now());
     deadline::pause(WATCHED);
     let share = (spent()? - before).as_secs_f64() / watched.elapsed().as_secs_f64();
-    let resident = hosts.iter().map(|host| host.running()?.resident_bytes()).collect::<Result<Vec<_>>>()?;
+    let resident = hosts
+        .iter()
+        .map(|host| host.running()?.resident_bytes())
+        .collect::<Result<Vec<_>>>()?;
     let most = resident.into_iter().max().unwrap_or_default();
 
     let half = count / 2;
@@ -120,10 +154,16 @@ pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
         let reached: BTreeSet<String> = reachable(status).into_iter().collect();
         reached.len() == names.len() - 1 && reached.is_subset(&names)
     };
-    let agreed = wait_all(&left, "reaches exactly those that are left", AGREED * 6, agree)? - killed;
+    let agreed = wait_all(
+        &left,
+        "reaches exactly those that are left",
+        AGREED * 6,
+        agree,
+    )? - killed;
     println!(
-        "T15: {count} routers launched in {launched:.1?}, one mesh after {formed:.1?}, at most {most} bytes \
-             resident, together {:.0} % of a core at rest; {half} killed within {dying:.1?}, agreed after {agreed:.1?}",
+        "T15: {count} routers launched in {launched:.1?}, one mesh after {formed:.1?}, at most \
+         {most} bytes resident, together {:.0} % of a core at rest; {half} killed within \
+         {dying:.1?}, agreed after {agreed:.1?}",
         share * 100.0
     );
     ensure_in_time!(formed < FORMED, "one mesh only after {formed:.1?}");

@@ -1,12 +1,13 @@
-//! NAT rebinding: a NAT on the path suddenly maps a host to another address. This is C7 in `docs/faults.md`.
+//! NAT rebinding: a NAT on the path suddenly maps a host to another address. This is C7 in
+//! `docs/faults.md`.
 //!
 //! ```text
 //!   c1 ── host1 ── seg0 ── fabric ── seg1 ── host2 ── c2
 //!                          host1 is 10.99.1.101 over there, and then 10.99.1.102
 //! ```
 //!
-//! The fabric's NAT is stateless, so the test decides when the mapping changes. A real NAT does that when it restarts
-//! or an entry expires.
+//! The fabric's NAT is stateless, so the test decides when the mapping changes. A real NAT does
+//! that when it restarts or an entry expires.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ const FOLLOWED: Duration = Duration::from_secs(2);
 /// How long traffic is watched: a dead session is detected only after a delay.
 const WATCHED: Duration = Duration::from_secs(8);
 
-/// Maps host1 to one address for UDP and to another for all other traffic. Its previous mappings stop working.
+/// Maps host1 to one address for UDP and to another for all other traffic. Its previous mappings
+/// stop working.
 fn translate(fabric: &Fabric, udp: u8, rest: u8) -> Result<()> {
     let rules = format!(
         "add table ip translation
@@ -47,10 +49,15 @@ fn translate(fabric: &Fabric, udp: u8, rest: u8) -> Result<()> {
 
 /// host1 dials through the NAT. host2 cannot dial host1's private address.
 fn stage(fabric: &Fabric) -> Result<(Vec<Host>, Vec<Container>)> {
-    let mut hosts = vec![fabric.host_on("host1", &[0])?, fabric.host_on("host2", &[1])?];
+    let mut hosts = vec![
+        fabric.host_on("host1", &[0])?,
+        fabric.host_on("host2", &[1])?,
+    ];
     fabric.route(&hosts)?;
     for address in [BEFORE, AFTER] {
-        fabric.netns().ip(&format!("addr add 10.99.1.{address}/24 dev seg1"))?;
+        fabric
+            .netns()
+            .ip(&format!("addr add 10.99.1.{address}/24 dev seg1"))?;
     }
     translate(fabric, BEFORE, BEFORE)?;
     let peer = hosts[1].address().to_string();
@@ -59,11 +66,18 @@ fn stage(fabric: &Fabric) -> Result<(Vec<Host>, Vec<Container>)> {
     settle(&mut hosts)?;
     let containers = attach_each(fabric, &hosts)?;
     wait_all_on(&hosts, "sleeve")?;
-    wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;
+    wait_reaches(
+        containers[0].netns(),
+        containers[1].address(),
+        Duration::from_secs(5),
+    )?;
     Ok((hosts, containers))
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 fn followed(fabric: &Fabric, what: &str, udp: u8, rest: u8) -> Result<()> {
     let (mut hosts, containers) = stage(fabric)?;
     let inward = Pinger::start(containers[1].netns(), containers[0].address(), BEAT)?;
@@ -73,12 +87,16 @@ fn followed(fabric: &Fabric, what: &str, udp: u8, rest: u8) -> Result<()> {
     translate(fabric, udp, rest)?;
     deadline::pause(WATCHED);
     let end = deadline::now();
-    let [outward, inward] = [outward.finish()?, inward.finish()?].map(|trail| trail.between(begin, end));
+    let [outward, inward] =
+        [outward.finish()?, inward.finish()?].map(|trail| trail.between(begin, end));
     println!("C7, {what}: out {outward}; in {inward}");
     for trail in [&outward, &inward] {
         ensure!(trail.sent() > 100, "hardly any traffic: {trail}");
         ensure!(trail.doubled() == 0, "not followed: {trail}");
-        ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
+        ensure!(
+            trail.arrives_at_the_end(),
+            "it never arrived again: {trail}"
+        );
         ensure_in_time!(trail.longest_gap() < FOLLOWED, "not followed: {trail}");
     }
     // The mesh is whole, too.

@@ -5,7 +5,8 @@
 //!                         └── host3 (c3)   sleeve                 the router says "fragmentation needed"
 //! ```
 //!
-//! The links carry no GSO packets (see `fabric.rs`), so a packet of 1300 bytes has that size on the wire.
+//! The links carry no GSO packets (see `fabric.rs`), so a packet of 1300 bytes has that size on the
+//! wire.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ const NARROW: u16 = 1300;
 const STANDSTILL: Duration = Duration::from_secs(5);
 /// How long the path MTU stays reduced.
 const LASTING: Duration = Duration::from_secs(7);
-/// The time limit for returning to fastpath. (Sleeve probes for a larger path MTU once a minute; its unit tests cover
-/// that in virtual time.)
+/// The time limit for returning to fastpath. (Sleeve probes for a larger path MTU once a minute;
+/// its unit tests cover that in virtual time.)
 const RETURNS: Duration = Duration::from_secs(20);
 /// Between two chunks of 16 KiB: 3 MB/s.
 const PACE: Duration = Duration::from_millis(5);
@@ -33,7 +34,10 @@ struct Stage {
 
 /// Launches the hosts, the third without fastpath, and gives each a container.
 fn stage(fabric: &Fabric, mut hosts: Vec<Host>) -> Result<Stage> {
-    let addresses: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
+    let addresses: Vec<String> = hosts
+        .iter()
+        .map(|host| host.address().to_string())
+        .collect();
     for (number, host) in hosts.iter_mut().enumerate() {
         let mut words: Vec<&str> = addresses.iter().map(String::as_str).collect();
         words.remove(number);
@@ -48,7 +52,11 @@ fn stage(fabric: &Fabric, mut hosts: Vec<Host>) -> Result<Stage> {
     hosts[0].wait_datapath(&hosts[1], "fastpath", soon)?;
     hosts[1].wait_datapath(&hosts[0], "fastpath", soon)?;
     for (from, to) in [(0, 1), (0, 2)] {
-        wait_reaches(containers[from].netns(), containers[to].address(), Duration::from_secs(5))?;
+        wait_reaches(
+            containers[from].netns(),
+            containers[to].address(),
+            Duration::from_secs(5),
+        )?;
     }
     Ok(Stage { hosts, containers })
 }
@@ -57,7 +65,9 @@ fn stage(fabric: &Fabric, mut hosts: Vec<Host>) -> Result<Stage> {
 fn path_mtu(from: &Host, to: &Host) -> Result<u64> {
     let status = from.status()?;
     let connection = connection(&status, to.name()).context("no connection")?;
-    connection["mtu"].as_u64().with_context(|| format!("no mtu: {connection}"))
+    connection["mtu"]
+        .as_u64()
+        .with_context(|| format!("no mtu: {connection}"))
 }
 
 /// The effects of a reduced path MTU.
@@ -70,12 +80,19 @@ struct Felt {
 }
 
 /// Reduces the path MTU under running streams.
-fn narrowed(stage: &Stage, streams: &[(usize, usize)], narrow: impl FnOnce() -> Result<()>) -> Result<Felt> {
+fn narrowed(
+    stage: &Stage,
+    streams: &[(usize, usize)],
+    narrow: impl FnOnce() -> Result<()>,
+) -> Result<Felt> {
     let Stage { hosts, containers } = stage;
     let last = *streams.last().context("no streams")?;
     let mtu = || path_mtu(&hosts[last.0], &hosts[last.1]);
-    deadline::until_true("the path is measured", Duration::from_secs(20), || Ok(mtu()? > 1400))?;
-    let start = |(from, to): &(usize, usize)| TcpFlow::start(&containers[*from], &containers[*to], PACE);
+    deadline::until_true("the path is measured", Duration::from_secs(20), || {
+        Ok(mtu()? > 1400)
+    })?;
+    let start =
+        |(from, to): &(usize, usize)| TcpFlow::start(&containers[*from], &containers[*to], PACE);
     let running = streams.iter().map(start).collect::<Result<Vec<_>>>()?;
     deadline::pause(Duration::from_secs(2));
     let begin = deadline::now();
@@ -84,10 +101,15 @@ fn narrowed(stage: &Stage, streams: &[(usize, usize)], narrow: impl FnOnce() -> 
     let end = deadline::now();
     let mut gaps = Vec::new();
     for ((from, to), flow) in streams.iter().zip(running) {
-        let carried = flow.finish().with_context(|| format!("from c{} to c{}", from + 1, to + 1))?;
+        let carried = flow
+            .finish()
+            .with_context(|| format!("from c{} to c{}", from + 1, to + 1))?;
         gaps.push((from + 1, to + 1, carried.longest_gap(begin, end)));
     }
-    Ok(Felt { gaps, narrow: mtu()? })
+    Ok(Felt {
+        gaps,
+        narrow: mtu()?,
+    })
 }
 
 impl Felt {
@@ -99,7 +121,10 @@ impl Felt {
                 "from c{from} to c{to} TCP stood still for {gap:.1?}: {self:?}"
             );
         }
-        ensure!(self.narrow <= u64::from(NARROW), "the smaller MTU was not detected: {self:?}");
+        ensure!(
+            self.narrow <= u64::from(NARROW),
+            "the smaller MTU was not detected: {self:?}"
+        );
         Ok(())
     }
 }
@@ -113,7 +138,9 @@ fn d3_an_mtu_black_hole_stalls_no_sleeve_stream_for_five_seconds() -> Result<()>
         println!("D3 silent: {felt:.1?}");
         stage.hosts[0].wait_datapath(&stage.hosts[1], "sleeve", RETURNS)?;
         fabric.heal()?;
-        stage.hosts[0].wait_datapath(&stage.hosts[1], "fastpath", RETURNS).map(drop)
+        stage.hosts[0]
+            .wait_datapath(&stage.hosts[1], "fastpath", RETURNS)
+            .map(drop)
     })
 }
 
@@ -139,7 +166,9 @@ fn d3_a_router_that_says_fragmentation_needed_holds_no_stream_for_five_seconds()
         let stage = stage(fabric, hosts)?;
         let mtu = |mtu: u16| -> Result<()> {
             for segment in [0, 1] {
-                fabric.netns().ip(&format!("link set dev seg{segment} mtu {mtu}"))?;
+                fabric
+                    .netns()
+                    .ip(&format!("link set dev seg{segment} mtu {mtu}"))?;
             }
             Ok(())
         };
@@ -155,7 +184,11 @@ fn d3_hosts_whose_own_interfaces_get_a_smaller_mtu_hold_no_stream_for_five_secon
         let stage = stage(fabric, fabric.hosts(3)?)?;
         let felt = narrowed(&stage, &[(0, 1), (0, 2), (2, 0)], || {
             let mut all = stage.hosts.iter();
-            all.try_for_each(|host| host.netns().ip(&format!("link set dev eth0 mtu {NARROW}")).map(drop))
+            all.try_for_each(|host| {
+                host.netns()
+                    .ip(&format!("link set dev eth0 mtu {NARROW}"))
+                    .map(drop)
+            })
         })?;
         println!("D3 own interfaces: {felt:.1?}");
         felt.verify()

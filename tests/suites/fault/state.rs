@@ -19,27 +19,54 @@ const REFUSED: &str = "asked-for-in-vain";
 fn nothing_is_acknowledged(host: &Host, container: &Container) -> Result<()> {
     let used = host.status()?["ipam"]["used"].clone();
     let attached = host.weft(&["attach", container.netns().name()])?;
-    ensure!(attached.code != 0, "attached without a disk: {}", attached.stdout);
-    ensure!(attached.stderr.contains(".new: "), "the refusal does not name the file: {}", attached.stderr);
-    ensure!(container.netns().ip("link show dev eth0").is_err(), "an interface came of a refused attach");
+    ensure!(
+        attached.code != 0,
+        "attached without a disk: {}",
+        attached.stdout
+    );
+    ensure!(
+        attached.stderr.contains(".new: "),
+        "the refusal does not name the file: {}",
+        attached.stderr
+    );
+    ensure!(
+        container.netns().ip("link show dev eth0").is_err(),
+        "an interface came of a refused attach"
+    );
     let now = host.status()?["ipam"]["used"].clone();
-    ensure!(now == used, "{used} addresses in use before a refused attach, {now} after it");
+    ensure!(
+        now == used,
+        "{used} addresses in use before a refused attach, {now} after it"
+    );
     let allocated = host.allocate(REFUSED)?;
-    ensure!(allocated.code != 0, "allocated without a disk: {}", allocated.stdout);
+    ensure!(
+        allocated.code != 0,
+        "allocated without a disk: {}",
+        allocated.stdout
+    );
     Ok(())
 }
 
 /// Makes a disk fail and recover under running traffic.
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
     let mut hosts = fabric.hosts(2)?;
     let disk = Disk::mount(&hosts[0].state_dir(), 64)?;
     mesh(&mut hosts, arguments)?;
     wait_all_on(&hosts, datapath)?;
-    let mut containers = (0..4).map(|n| fabric.container(&format!("c{n}"))).collect::<Result<Vec<_>>>()?;
+    let mut containers = (0..4)
+        .map(|n| fabric.container(&format!("c{n}")))
+        .collect::<Result<Vec<_>>>()?;
     hosts[0].attach(&mut containers[0])?;
     hosts[1].attach(&mut containers[1])?;
-    wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;
+    wait_reaches(
+        containers[0].netns(),
+        containers[1].address(),
+        Duration::from_secs(5),
+    )?;
     let traffic = Pinger::start(containers[0].netns(), containers[1].address(), BEAT)?;
 
     for (number, round) in ["full", "read-only"].into_iter().enumerate() {
@@ -58,7 +85,8 @@ fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
             disk.read_only(false)?
         }
         let (host, late) = (&hosts[0], &mut containers[2 + number]);
-        let (_, took) = deadline::until("it works again", RECOVERY, || host.attach(late).map(Some))?;
+        let (_, took) =
+            deadline::until("it works again", RECOVERY, || host.attach(late).map(Some))?;
         println!("B8 {datapath} {round}: works again after {took:.0?}");
         // The allocation that failed now succeeds, and can be released.
         host.allocated(REFUSED)?;
@@ -66,7 +94,10 @@ fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
     }
     let trail = traffic.finish()?;
     println!("B8 {datapath}: {trail}");
-    ensure!(trail.lost() == 0 && trail.doubled() == 0, "traffic: {trail}");
+    ensure!(
+        trail.lost() == 0 && trail.doubled() == 0,
+        "traffic: {trail}"
+    );
 
     // Whatever was acknowledged is on the disk, and nothing else is.
     let attached: Vec<Ipv4Addr> = [0, 2, 3].map(|n| containers[n].address()).to_vec();
@@ -74,9 +105,16 @@ fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
     hosts[0].kill()?;
     hosts[0].launch(&[arguments, &[&peer]].concat())?;
     hosts[0].wait_ready()?;
-    ensure!(leases(&hosts[0].status()?) == Some(attached.len()), "{:#}", hosts[0].status()?["ipam"]);
+    ensure!(
+        leases(&hosts[0].status()?) == Some(attached.len()),
+        "{:#}",
+        hosts[0].status()?["ipam"]
+    );
     for (container, address) in [0, 2, 3].into_iter().zip(attached) {
-        ensure!(hosts[0].attach(&mut containers[container])? == address, "{address} was forgotten");
+        ensure!(
+            hosts[0].attach(&mut containers[container])? == address,
+            "{address} was forgotten"
+        );
     }
     hosts[0].kill()?;
     drop(disk);
@@ -100,7 +138,11 @@ type Damage = fn(&mut Vec<u8>);
 fn damages() -> Vec<(&'static str, Damage, &'static str)> {
     vec![
         ("empty", |state| state.clear(), "empty"),
-        ("with a bit flipped in its head", |state| state[21] ^= 0x10, "damaged"),
+        (
+            "with a bit flipped in its head",
+            |state| state[21] ^= 0x10,
+            "damaged",
+        ),
         (
             "with a bit flipped in its middle",
             |state| {
@@ -109,7 +151,11 @@ fn damages() -> Vec<(&'static str, Damage, &'static str)> {
             },
             "checksum",
         ),
-        ("as long as it was, but zeros", |state| state.fill(0), "not a Weft state file"),
+        (
+            "as long as it was, but zeros",
+            |state| state.fill(0),
+            "not a Weft state file",
+        ),
         ("doubled", |state| state.extend_from_within(..), "too long"),
     ]
 }
@@ -133,26 +179,47 @@ fn b9_a_broken_state_of_any_kind_costs_no_running_container_its_address() -> Res
             std::fs::write(&path, state)?;
             let said = host.log()?.len();
             host.launch(&[])?;
-            host.found().with_context(|| format!("the state was {what}"))?;
+            host.found()
+                .with_context(|| format!("the state was {what}"))?;
             let log = host.log()?.split_off(said);
-            ensure!(log.contains(word), "the state was {what}, the log does not say {word:?}: {log}");
+            ensure!(
+                log.contains(word),
+                "the state was {what}, the log does not say {word:?}: {log}"
+            );
 
             let mut fresh = fabric.container("fresh")?;
             let given = host.attach(&mut fresh)?;
             for container in &mut running {
                 let address = container.address();
-                ensure!(given != address, "the state was {what}: {address} was given twice");
+                ensure!(
+                    given != address,
+                    "the state was {what}: {address} was given twice"
+                );
                 let kernel = container.addresses_in_kernel()?;
-                ensure!(kernel.iter().any(|one| one.starts_with(&format!("{address}/"))), "{kernel:?}");
+                ensure!(
+                    kernel
+                        .iter()
+                        .any(|one| one.starts_with(&format!("{address}/"))),
+                    "{kernel:?}"
+                );
                 let again = host.attach(container)?;
-                ensure!(again == address, "the state was {what}: {address} became {again}");
+                ensure!(
+                    again == address,
+                    "the state was {what}: {address} became {again}"
+                );
             }
-            let Some(oldest) = running.first() else { bail!("no container") };
+            let Some(oldest) = running.first() else {
+                bail!("no container")
+            };
             wait_reaches(fresh.netns(), oldest.address(), Duration::from_secs(3)).context(what)?;
             host.expect(&["detach", fresh.netns().name()])?;
         }
         let status = host.status()?;
-        ensure!(leases(&status) == Some(running.len()), "{:#}", status["ipam"]);
+        ensure!(
+            leases(&status) == Some(running.len()),
+            "{:#}",
+            status["ipam"]
+        );
         Ok(())
     })
 }

@@ -23,12 +23,19 @@ use weft_tests::{Container, Fabric, Host, Netns, deadline, ensure_in_time, frame
 const PING_INTERVAL: Duration = Duration::from_millis(10);
 /// The most memory a storm may cost a router, bytes.
 const GROWTH: u64 = 8 << 20;
-/// The size of a storm. It lasts two seconds, or longer on a slower machine. The broadcasts total more than [`GROWTH`]
-/// bytes, so the test would detect a router that buffered them all.
-const BROADCASTS: Amount = Amount { frames: 100_000, per_second: 50_000 };
+/// The size of a storm. It lasts two seconds, or longer on a slower machine. The broadcasts total
+/// more than [`GROWTH`] bytes, so the test would detect a router that buffered them all.
+const BROADCASTS: Amount = Amount {
+    frames: 100_000,
+    per_second: 50_000,
+};
 /// More addresses than a bridge can learn.
-const INVENTED: Amount = Amount { frames: 80_000, per_second: 40_000 };
-/// The most that may pass of a storm: flooded frames per second and at once, and frames with new source addresses.
+const INVENTED: Amount = Amount {
+    frames: 80_000,
+    per_second: 40_000,
+};
+/// The most that may pass of a storm: flooded frames per second and at once, and frames with new
+/// source addresses.
 const BROADCASTS_PASSED: f64 = 100.0;
 const BROADCASTS_AT_ONCE: f64 = 1_000.0;
 const ADDRESSES_PASSED: usize = 128;
@@ -40,15 +47,25 @@ struct Stage {
     datapath: &'static str,
 }
 
-/// Three hosts with a container each. `evil` is either a pod with anti-spoofing, or attached with `--no-spoof-check`.
+/// Three hosts with a container each. `evil` is either a pod with anti-spoofing, or attached with
+/// `--no-spoof-check`.
 fn stage(fabric: &Fabric, datapath: &'static str, pod: bool) -> Result<Stage> {
     let mut hosts = fabric.hosts(3)?;
-    mesh(&mut hosts, if datapath == "sleeve" { &["--no-fastpath"] } else { &[] })?;
+    mesh(
+        &mut hosts,
+        if datapath == "sleeve" {
+            &["--no-fastpath"]
+        } else {
+            &[]
+        },
+    )?;
     let containers = attach_each(fabric, &hosts)?;
     let mut evil = fabric.container("evil")?;
     if pod {
-        let added = runtime(fabric, &hosts[0])?
-            .add(&network(&hosts[0], "1.1.0")?, &Attachment::new("evil", evil.netns()))?;
+        let added = runtime(fabric, &hosts[0])?.add(
+            &network(&hosts[0], "1.1.0")?,
+            &Attachment::new("evil", evil.netns()),
+        )?;
         match addresses(&added.result)?.first() {
             Some((IpAddr::V4(address), _)) => evil.set_address(*address),
             other => bail!("no IPv4 address: {other:?}"),
@@ -58,10 +75,23 @@ fn stage(fabric: &Fabric, datapath: &'static str, pod: bool) -> Result<Stage> {
     }
     wait_all_on(&hosts, datapath)?;
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-        wait_reaches(containers[from].netns(), containers[to].address(), Duration::from_secs(5))?;
+        wait_reaches(
+            containers[from].netns(),
+            containers[to].address(),
+            Duration::from_secs(5),
+        )?;
     }
-    wait_reaches(evil.netns(), containers[2].address(), Duration::from_secs(5))?;
-    Ok(Stage { hosts, containers, evil, datapath })
+    wait_reaches(
+        evil.netns(),
+        containers[2].address(),
+        Duration::from_secs(5),
+    )?;
+    Ok(Stage {
+        hosts,
+        containers,
+        evil,
+        datapath,
+    })
 }
 
 /// A storm that is over, and the counters of all routers before and after it.
@@ -90,22 +120,51 @@ impl Passed {
     }
 }
 
-/// Sends a storm of `amount` frames during other traffic, and checks the effect on that traffic and on the routers.
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
-fn weathered(what: &str, stage: &Stage, amount: Amount, frame: impl FnMut(u64) -> Vec<u8>) -> Result<Passed> {
-    let Stage { hosts, containers, evil, datapath } = stage;
+/// Sends a storm of `amount` frames during other traffic, and checks the effect on that traffic and
+/// on the routers.
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
+fn weathered(
+    what: &str,
+    stage: &Stage,
+    amount: Amount,
+    frame: impl FnMut(u64) -> Vec<u8>,
+) -> Result<Passed> {
+    let Stage {
+        hosts,
+        containers,
+        evil,
+        datapath,
+    } = stage;
     let resident = |host: &Host| host.running()?.resident_bytes();
-    let lost = |host: &Host| Ok(host.log()?.lines().filter(|line| line.contains("session lost")).count());
+    let lost = |host: &Host| {
+        Ok(host
+            .log()?
+            .lines()
+            .filter(|line| line.contains("session lost"))
+            .count())
+    };
     let memory = hosts.iter().map(resident).collect::<Result<Vec<_>>>()?;
     let sessions = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
     let before = hosts.iter().map(Counters::of).collect::<Result<Vec<_>>>()?;
     let dropped_before = port_drops(hosts[0].netns())?;
-    let near = Pinger::start(containers[0].netns(), containers[1].address(), PING_INTERVAL)?;
-    let far = Pinger::start(containers[1].netns(), containers[2].address(), PING_INTERVAL)?;
+    let near = Pinger::start(
+        containers[0].netns(),
+        containers[1].address(),
+        PING_INTERVAL,
+    )?;
+    let far = Pinger::start(
+        containers[1].netns(),
+        containers[2].address(),
+        PING_INTERVAL,
+    )?;
     let storm = Storm::send(evil.netns(), "eth0", amount, frame)?;
     // Wait for frames in flight.
     deadline::pause(Duration::from_secs(1));
-    let [near, far] = [near.finish()?, far.finish()?].map(|trail| trail.between(storm.begin, storm.end));
+    let [near, far] =
+        [near.finish()?, far.finish()?].map(|trail| trail.between(storm.begin, storm.end));
     let took = storm.end - storm.begin;
     println!(
         "{what}, {datapath}: {} frames in {took:.1?}; from its host: {near}; between others: {far}",
@@ -121,17 +180,30 @@ fn weathered(what: &str, stage: &Stage, amount: Amount, frame: impl FnMut(u64) -
     let standstill = took / 2;
     for trail in [&near, &far] {
         ensure!(trail.doubled() == 0, "others: {trail}");
-        ensure!(trail.arrives_at_the_end(), "it never arrived again: {trail}");
+        ensure!(
+            trail.arrives_at_the_end(),
+            "it never arrived again: {trail}"
+        );
         ensure_in_time!(trail.longest_gap() < standstill, "others: {trail}");
     }
     ensure!(grown < GROWTH, "{grown} bytes more");
-    ensure!(hosts.iter().map(lost).collect::<Result<Vec<_>>>()? == sessions, "a session was lost");
+    ensure!(
+        hosts.iter().map(lost).collect::<Result<Vec<_>>>()? == sessions,
+        "a session was lost"
+    );
     wait_all_on(hosts, datapath)?;
-    let dropped = port_drops(hosts[0].netns())?.into_iter().map(|(reason, count)| {
-        let then = dropped_before.get(&reason).copied().unwrap_or_default();
-        (reason, count.saturating_sub(then))
-    });
-    Ok(Passed { storm, before, after, dropped: dropped.collect() })
+    let dropped = port_drops(hosts[0].netns())?
+        .into_iter()
+        .map(|(reason, count)| {
+            let then = dropped_before.get(&reason).copied().unwrap_or_default();
+            (reason, count.saturating_sub(then))
+        });
+    Ok(Passed {
+        storm,
+        before,
+        after,
+        dropped: dropped.collect(),
+    })
 }
 
 /// Broadcasts and multicasts in turn, from the sender's own address.
@@ -140,8 +212,11 @@ fn shouting(evil: &Container) -> Result<impl FnMut(u64) -> Vec<u8> + use<>> {
     let source = SocketAddrV4::new(evil.address(), 9);
     let group = ([0x01, 0x00, 0x5e, 1, 1, 1], Ipv4Addr::new(224, 1, 1, 1));
     Ok(move |number: u64| {
-        let (mac, to) =
-            if number.is_multiple_of(2) { (frames::BROADCAST, Ipv4Addr::BROADCAST) } else { group };
+        let (mac, to) = if number.is_multiple_of(2) {
+            (frames::BROADCAST, Ipv4Addr::BROADCAST)
+        } else {
+            group
+        };
         frames::datagram(mac, from, source, SocketAddrV4::new(to, 9), &[0x5a; 200])
     })
 }
@@ -158,14 +233,22 @@ fn inventing(evil: &Container, to: &Container) -> Result<impl FnMut(u64) -> Vec<
     })
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 fn shouted(stage: &Stage) -> Result<()> {
     let datapath = stage.datapath;
     let passed = weathered("D8", stage, BROADCASTS, shouting(&stage.evil)?)?;
     let (sent, dropped) = (passed.storm.sent, passed.dropped("broadcast-limit"));
     let flooded = passed.grown(0, "weft_sleeve_flooded_frames");
-    println!("D8, {datapath}: {dropped} of {sent} dropped at the port, {flooded} passed on by the router");
-    ensure!(dropped > sent * 9 / 10, "{dropped} of {sent} dropped at the port");
+    println!(
+        "D8, {datapath}: {dropped} of {sent} dropped at the port, {flooded} passed on by the router"
+    );
+    ensure!(
+        dropped > sent * 9 / 10,
+        "{dropped} of {sent} dropped at the port"
+    );
     let most = BROADCASTS_AT_ONCE + BROADCASTS_PASSED * (passed.seconds() + 2.0);
     ensure!(flooded < most, "{flooded} passed on by the router");
     Ok(())
@@ -174,32 +257,69 @@ fn shouted(stage: &Stage) -> Result<()> {
 /// How many addresses the bridge of a host knows, and its VXLAN device.
 fn known(host: &Netns) -> Result<(usize, usize)> {
     let all = kernel::forwarding(host)?;
-    let device = all.iter().filter(|entry| entry.contains("dev weft-vx") && entry.contains(" dst ")).count();
-    let bridge = all.iter().filter(|entry| entry.contains("master weft")).count();
+    let device = all
+        .iter()
+        .filter(|entry| entry.contains("dev weft-vx") && entry.contains(" dst "))
+        .count();
+    let bridge = all
+        .iter()
+        .filter(|entry| entry.contains("master weft"))
+        .count();
     Ok((bridge, device))
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 fn invented(fabric: &Fabric, stage: &Stage) -> Result<()> {
     let datapath = stage.datapath;
-    let before = stage.hosts.iter().map(|host| known(host.netns())).collect::<Result<Vec<_>>>()?;
-    let passed = weathered("D7", stage, INVENTED, inventing(&stage.evil, &stage.containers[2])?)?;
-    let after = stage.hosts.iter().map(|host| known(host.netns())).collect::<Result<Vec<_>>>()?;
+    let before = stage
+        .hosts
+        .iter()
+        .map(|host| known(host.netns()))
+        .collect::<Result<Vec<_>>>()?;
+    let passed = weathered(
+        "D7",
+        stage,
+        INVENTED,
+        inventing(&stage.evil, &stage.containers[2])?,
+    )?;
+    let after = stage
+        .hosts
+        .iter()
+        .map(|host| known(host.netns()))
+        .collect::<Result<Vec<_>>>()?;
     let (sent, dropped) = (passed.storm.sent, passed.dropped("mac-limit"));
-    println!("D7, {datapath}: {dropped} of {sent} dropped at the port; tables {before:?} → {after:?}");
-    ensure!(dropped > sent * 9 / 10, "{dropped} of {sent} dropped at the port");
+    println!(
+        "D7, {datapath}: {dropped} of {sent} dropped at the port; tables {before:?} → {after:?}"
+    );
+    ensure!(
+        dropped > sent * 9 / 10,
+        "{dropped} of {sent} dropped at the port"
+    );
     // Allow one new address every two seconds, plus unrelated churn.
     let more = (ADDRESSES_PASSED + 10) as f64 + passed.seconds() / 2.0;
     for ((bridge, device), (bridge_then, device_then)) in after.iter().zip(&before) {
-        let grown = bridge.saturating_sub(*bridge_then).max(device.saturating_sub(*device_then));
+        let grown = bridge
+            .saturating_sub(*bridge_then)
+            .max(device.saturating_sub(*device_then));
         ensure!((grown as f64) < more, "{before:?} → {after:?}");
     }
     // A container that is attached now still works, even on the same host.
     for host in &stage.hosts[..2] {
         let mut late = fabric.container("late")?;
         host.attach(&mut late)?;
-        wait_reaches(late.netns(), stage.containers[2].address(), Duration::from_secs(5))?;
-        wait_reaches(stage.containers[0].netns(), late.address(), Duration::from_secs(5))?;
+        wait_reaches(
+            late.netns(),
+            stage.containers[2].address(),
+            Duration::from_secs(5),
+        )?;
+        wait_reaches(
+            stage.containers[0].netns(),
+            late.address(),
+            Duration::from_secs(5),
+        )?;
     }
     Ok(())
 }
@@ -211,13 +331,24 @@ pub(super) fn stormy(fabric: &Fabric, datapath: &'static str) -> Result<()> {
     invented(fabric, &stage)
 }
 
-#[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+#[expect(
+    clippy::print_stdout,
+    reason = "figures are read by people, with --nocapture"
+)]
 pub(super) fn pod_that_invents_addresses(fabric: &Fabric) -> Result<()> {
     let stage = stage(fabric, "fastpath", true)?;
-    let before = stage.hosts.iter().map(|host| known(host.netns())).collect::<Result<Vec<_>>>()?;
+    let before = stage
+        .hosts
+        .iter()
+        .map(|host| known(host.netns()))
+        .collect::<Result<Vec<_>>>()?;
     let frame = inventing(&stage.evil, &stage.containers[2])?;
     let passed = weathered("D7, a pod", &stage, INVENTED, frame)?;
-    let after = stage.hosts.iter().map(|host| known(host.netns())).collect::<Result<Vec<_>>>()?;
+    let after = stage
+        .hosts
+        .iter()
+        .map(|host| known(host.netns()))
+        .collect::<Result<Vec<_>>>()?;
     let (sent, dropped) = (passed.storm.sent, passed.dropped("spoofed-mac"));
     println!("D7, a pod: {dropped} of {sent} dropped at the port; tables {before:?} → {after:?}");
     ensure!(dropped >= sent, "{dropped} of {sent} dropped");

@@ -7,30 +7,47 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::flows::PORTS;
 use crate::network::Network;
 use crate::scenario::{
-    Announcement, Block, Container, Datapath, Disruption, Egress, Host, Id, Lan, Name, Namespace, Peer,
-    Policy, Rule, Runtime, Scenario, Service, Settings, Site, Step, Vip,
+    Announcement, Block, Container, Datapath, Disruption, Egress, Host, Id, Lan, Name, Namespace,
+    Peer, Policy, Rule, Runtime, Scenario, Service, Settings, Site, Step, Vip,
 };
 
-/// The first host has Docker if the seed is a multiple of this. Docker costs more CPU time than all the rest.
+/// The first host has Docker if the seed is a multiple of this. Docker costs more CPU time than all
+/// the rest.
 const SEEDS_PER_DOCKER: u64 = 5;
-/// Of this many seeds, the first has the guide's layout, and the second a routed back LAN in each site.
+/// Of this many seeds, the first has the guide's layout, and the second a routed back LAN in each
+/// site.
 const SEEDS_PER_LAYOUT: u64 = 3;
 const CHANGES: usize = 3;
 
 pub(crate) fn scenario(seed: u64) -> Scenario {
     let mut rng = StdRng::seed_from_u64(seed);
     let datapath = [Datapath::Fastpath, Datapath::Native, Datapath::Sleeve][rng.random_range(0..3)];
-    let layout = [None, Some(Layout::Guide), Some(Layout::BackLans)][(seed % SEEDS_PER_LAYOUT) as usize];
+    let layout =
+        [None, Some(Layout::Guide), Some(Layout::BackLans)][(seed % SEEDS_PER_LAYOUT) as usize];
     let secret = layout.is_some() || datapath == Datapath::Sleeve || rng.random_bool(0.4);
-    let settings = Settings { salt: seed, datapath, secret, ipv6: rng.random() };
-    let mut draw = Draw { rng, network: Network::new(settings), steps: Vec::new(), id: 0 };
+    let settings = Settings {
+        salt: seed,
+        datapath,
+        secret,
+        ipv6: rng.random(),
+    };
+    let mut draw = Draw {
+        rng,
+        network: Network::new(settings),
+        steps: Vec::new(),
+        id: 0,
+    };
 
     for site in [Site::East, Site::West] {
         draw.add(1..=1, |draw| {
             let docker = site == Site::East && seed.is_multiple_of(SEEDS_PER_DOCKER);
             let host = draw.host();
             // Docker's second interface needs a loose check, as `weft status` says.
-            let host = Host { docker, rp_filter: if docker { 2 } else { host.rp_filter }, ..host };
+            let host = Host {
+                docker,
+                rp_filter: if docker { 2 } else { host.rp_filter },
+                ..host
+            };
             Step::Join(layout.map_or(host, |layout| Host {
                 site,
                 second_nic: layout == Layout::BackLans,
@@ -47,7 +64,11 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         let front = layout == Layout::Guide;
         for host in [1, 2] {
             draw.add(1..=1, |draw| {
-                Step::Announce(Announcement { host, front, masquerade: draw.rng.random_bool(0.7) })
+                Step::Announce(Announcement {
+                    host,
+                    front,
+                    masquerade: draw.rng.random_bool(0.7),
+                })
             });
         }
     }
@@ -60,7 +81,10 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         draw.add(1..=1, Draw::change);
         draw.steps.push(Step::Check);
     }
-    Scenario { settings, steps: draw.steps }
+    Scenario {
+        settings,
+        steps: draw.steps,
+    }
 }
 
 /// Which LANs the gateways of two sites announce.
@@ -85,7 +109,8 @@ impl Draw {
         const TRIES: usize = 50;
         for _ in 0..self.rng.random_range(count) {
             self.id += 1;
-            let admitted = (0..TRIES).find_map(|_| Some(draw(self)).filter(|step| self.network.admits(step)));
+            let admitted =
+                (0..TRIES).find_map(|_| Some(draw(self)).filter(|step| self.network.admits(step)));
             if let Some(step) = admitted {
                 self.network.apply(&step);
                 self.steps.push(step);
@@ -136,11 +161,20 @@ impl Draw {
         let (host, runtime) = if first.docker && self.rng.random() {
             (first, Runtime::Docker)
         } else {
-            (self.any_host(), self.pick(&[Runtime::Attach, Runtime::Cni, Runtime::Cni]))
+            (
+                self.any_host(),
+                self.pick(&[Runtime::Attach, Runtime::Cni, Runtime::Cni]),
+            )
         };
         let service = self.new_service();
         let published = runtime != Runtime::Attach && self.rng.random_bool(0.7);
-        Step::Attach(Container { id: self.id, host: host.id, runtime, service, published })
+        Step::Attach(Container {
+            id: self.id,
+            host: host.id,
+            runtime,
+            service,
+            published,
+        })
     }
 
     fn policy(&mut self) -> Step {
@@ -152,17 +186,30 @@ impl Draw {
             2 | 3 => (None, Some(self.rules())),
             _ => (Some(self.rules()), None),
         };
-        Step::Apply(Policy { id: self.id, namespace, selects, ingress, egress })
+        Step::Apply(Policy {
+            id: self.id,
+            namespace,
+            selects,
+            ingress,
+            egress,
+        })
     }
 
     fn rules(&mut self) -> Vec<Rule> {
-        (0..self.rng.random_range(1..=2)).map(|_| self.rule()).collect()
+        (0..self.rng.random_range(1..=2))
+            .map(|_| self.rule())
+            .collect()
     }
 
     fn rule(&mut self) -> Rule {
         let Service(name, namespace) = self.service();
         let lan = self.lan();
-        let block = self.pick(&[Block::Overlay, Block::Lan(lan), Block::Lan(lan), Block::Machine(lan)]);
+        let block = self.pick(&[
+            Block::Overlay,
+            Block::Lan(lan),
+            Block::Lan(lan),
+            Block::Machine(lan),
+        ]);
         let peer = match self.rng.random_range(0..9) {
             0 => Peer::Any,
             1 | 2 => Peer::Named(name),
@@ -170,18 +217,32 @@ impl Draw {
             5..=7 => Peer::Inside(block),
             _ => Peer::Outside(block),
         };
-        Rule(peer, self.pick(&[None, None, Some(PORTS[0]), Some(PORTS[0]), Some(PORTS[1])]))
+        Rule(
+            peer,
+            self.pick(&[None, None, Some(PORTS[0]), Some(PORTS[0]), Some(PORTS[1])]),
+        )
     }
 
     fn publish(&mut self) -> Step {
         let version = self.pick(self.network.settings.versions());
         let local = self.rng.random_bool(0.2);
-        Step::Publish(Vip { id: self.id, lan: self.lan(), version, service: self.service(), local })
+        Step::Publish(Vip {
+            id: self.id,
+            lan: self.lan(),
+            version,
+            service: self.service(),
+            local,
+        })
     }
 
     fn egress(&mut self) -> Step {
         let version = self.pick(self.network.settings.versions());
-        Step::Egress(Egress { id: self.id, site: self.any_host().site, version, service: self.service() })
+        Step::Egress(Egress {
+            id: self.id,
+            site: self.any_host().site,
+            version,
+            service: self.service(),
+        })
     }
 
     fn announce(&mut self) -> Step {

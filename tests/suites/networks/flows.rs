@@ -47,12 +47,16 @@ pub(crate) enum Local {
 
 impl Address {
     pub(crate) fn lan(self) -> Option<Lan> {
-        let (Self::Nic(_, lan) | Self::Vip(_, lan) | Self::Machine(lan)) = self else { return None };
+        let (Self::Nic(_, lan) | Self::Vip(_, lan) | Self::Machine(lan)) = self else {
+            return None;
+        };
         Some(lan)
     }
 
     pub(crate) fn host(self) -> Option<Id> {
-        let (Self::Bridge(host) | Self::Nic(host, _) | Self::Local(host, _)) = self else { return None };
+        let (Self::Bridge(host) | Self::Nic(host, _) | Self::Local(host, _)) = self else {
+            return None;
+        };
         Some(host)
     }
 
@@ -127,19 +131,28 @@ impl Frame {
 
 impl fmt::Display for Flow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { client, to, port, version, kind } = self;
+        let Self {
+            client,
+            to,
+            port,
+            version,
+            kind,
+        } = self;
         write!(f, "{client:?} to {to:?}:{port}, {version:?} {kind:?}")
     }
 }
 
-/// Choices that depend only on the salt and their subject, so that a flow stays the same while its scenario shrinks.
+/// Choices that depend only on the salt and their subject, so that a flow stays the same while its
+/// scenario shrinks.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Choices(u64);
 
 impl Choices {
     pub(crate) fn about(network: &Network, subject: impl fmt::Debug) -> Self {
         let mut choices = Self(network.settings.salt);
-        format!("{subject:?}").bytes().for_each(|byte| choices.mix(byte));
+        format!("{subject:?}")
+            .bytes()
+            .for_each(|byte| choices.mix(byte));
         choices
     }
 
@@ -155,9 +168,14 @@ impl Choices {
 }
 
 pub(crate) fn parties(network: &Network) -> impl Iterator<Item = Party> {
-    let containers = network.containers.iter().map(|container| Party::Container(container.id));
+    let containers = network
+        .containers
+        .iter()
+        .map(|container| Party::Container(container.id));
     let hosts = network.hosts.iter().map(|host| Party::Host(host.id));
-    containers.chain(hosts).chain(network.lans().into_iter().map(Party::Machine))
+    containers
+        .chain(hosts)
+        .chain(network.lans().into_iter().map(Party::Machine))
 }
 
 pub(crate) fn all(network: &Network) -> Vec<Flow> {
@@ -165,25 +183,45 @@ pub(crate) fn all(network: &Network) -> Vec<Flow> {
     for client in parties(network) {
         for &version in network.settings.versions() {
             for to in addresses(network, client, version) {
-                let open =
-                    Choices::about(network, (client, to, version)).pick(&[PORTS[0], PORTS[0], PORTS[1]]);
+                let open = Choices::about(network, (client, to, version))
+                    .pick(&[PORTS[0], PORTS[0], PORTS[1]]);
                 for port in forwarded_ports(network, to).into_iter().chain([open]) {
                     let kinds = [Kind::Tcp, Kind::Tcp, Kind::Udp, Kind::Udp, Kind::Fragments];
                     let kind = Choices::about(network, (client, to, version, port)).pick(&kinds);
-                    flows.push(Flow { client, to, port, version, kind });
+                    flows.push(Flow {
+                        client,
+                        to,
+                        port,
+                        version,
+                        kind,
+                    });
                 }
             }
         }
     }
-    flows.extend(network.containers.iter().flat_map(|container| frames(network, *container)));
+    flows.extend(
+        network
+            .containers
+            .iter()
+            .flat_map(|container| frames(network, *container)),
+    );
     flows
 }
 
 fn addresses(network: &Network, client: Party, version: Version) -> Vec<Address> {
     let mut all = Vec::from_iter(network.lans().into_iter().map(Address::Machine));
-    all.extend(network.containers.iter().map(|container| Address::Container(container.id)));
     all.extend(
-        network.vips.iter().filter(|vip| vip.version == version).map(|vip| Address::Vip(vip.id, vip.lan)),
+        network
+            .containers
+            .iter()
+            .map(|container| Address::Container(container.id)),
+    );
+    all.extend(
+        network
+            .vips
+            .iter()
+            .filter(|vip| vip.version == version)
+            .map(|vip| Address::Vip(vip.id, vip.lan)),
     );
     for host in &network.hosts {
         all.extend(host.lans().map(|lan| Address::Nic(host.id, lan)));
@@ -194,7 +232,9 @@ fn addresses(network: &Network, client: Party, version: Version) -> Vec<Address>
             let Container { host, runtime, .. } = network.container(id);
             all.retain(|address| *address != Address::Container(id));
             all.push(Address::Local(host, Local::NameServer));
-            all.extend((runtime == Runtime::Docker).then_some(Address::Local(host, Local::DockerGateway)));
+            all.extend(
+                (runtime == Runtime::Docker).then_some(Address::Local(host, Local::DockerGateway)),
+            );
         }
         Party::Host(id) => all.push(Address::Local(id, Local::Loopback)),
         Party::Machine(lan) => all.retain(|address| *address != Address::Machine(lan)),
@@ -206,15 +246,27 @@ fn addresses(network: &Network, client: Party, version: Version) -> Vec<Address>
 /// Returns the ports that are forwarded at an address. A VIP is tried at all host ports too.
 fn forwarded_ports(network: &Network, to: Address) -> Vec<u16> {
     let is_vip = matches!(to, Address::Vip(..));
-    let published = network.containers.iter().filter(|container| container.published);
+    let published = network
+        .containers
+        .iter()
+        .filter(|container| container.published);
     let here = published.filter(|container| is_vip || to.host() == Some(container.host));
-    here.map(|container| host_port(container.id)).chain(is_vip.then_some(VIP_PORT)).collect()
+    here.map(|container| host_port(container.id))
+        .chain(is_vip.then_some(VIP_PORT))
+        .collect()
 }
 
-/// Returns the raw frames of a container. They use IPv6 in every cluster, because hosts have link-local addresses.
+/// Returns the raw frames of a container. They use IPv6 in every cluster, because hosts have
+/// link-local addresses.
 fn frames(network: &Network, container: Container) -> Vec<Flow> {
     let client = Party::Container(container.id);
-    let flow = |to, version, frame| Flow { client, to, port: PORTS[0], version, kind: Kind::Raw(frame) };
+    let flow = |to, version, frame| Flow {
+        client,
+        to,
+        port: PORTS[0],
+        version,
+        kind: Kind::Raw(frame),
+    };
     let front = Lan::Front(network.host(container.host).site);
     let near = [
         Address::Broadcast,
@@ -222,23 +274,48 @@ fn frames(network: &Network, container: Container) -> Vec<Flow> {
         Address::Nic(container.host, front),
         Address::Machine(front),
     ];
-    let others = network.containers.iter().filter(|other| other.id != container.id);
-    let targets = near.into_iter().cycle().take(FRAMES_PER_CONTAINER).enumerate();
-    let targets = targets.chain(others.flat_map(|other| [0, 1].map(|at| (at, Address::Container(other.id)))));
+    let others = network
+        .containers
+        .iter()
+        .filter(|other| other.id != container.id);
+    let targets = near
+        .into_iter()
+        .cycle()
+        .take(FRAMES_PER_CONTAINER)
+        .enumerate();
+    let targets =
+        targets.chain(others.flat_map(|other| [0, 1].map(|at| (at, Address::Container(other.id)))));
 
     let versions = network.settings.versions();
-    let mut flows =
-        Vec::from_iter(versions.iter().map(|version| flow(Address::Broadcast, *version, Frame::ORDINARY)));
+    let mut flows = Vec::from_iter(
+        versions
+            .iter()
+            .map(|version| flow(Address::Broadcast, *version, Frame::ORDINARY)),
+    );
     for lan in network.lans() {
-        let frame = Frame { mac: Mac::OtherHosts, ..Frame::ORDINARY };
-        flows.extend(versions.iter().map(|version| flow(Address::Machine(lan), *version, frame)));
+        let frame = Frame {
+            mac: Mac::OtherHosts,
+            ..Frame::ORDINARY
+        };
+        flows.extend(
+            versions
+                .iter()
+                .map(|version| flow(Address::Machine(lan), *version, frame)),
+        );
     }
     for (number, to) in targets {
         let mut choices = Choices::about(network, (client, to, number));
         let version = choices.pick(&[Version::V4, Version::V6]);
         let reserved = Mac::Reserved(choices.pick(&[0x0, 0x2, 0x3, 0xe, 0xe, 0xf]));
         let frame = Frame {
-            mac: choices.pick(&[Mac::Broadcast, Mac::Multicast, reserved, reserved, Mac::Host, Mac::Host]),
+            mac: choices.pick(&[
+                Mac::Broadcast,
+                Mac::Multicast,
+                reserved,
+                reserved,
+                Mac::Host,
+                Mac::Host,
+            ]),
             source: choices.pick(&[
                 Source::Own,
                 Source::Own,
@@ -248,7 +325,8 @@ fn frames(network: &Network, container: Container) -> Vec<Flow> {
             ]),
             tagged: choices.pick(&[false, false, false, true]),
             second_interface: choices.pick(&[false, container.runtime == Runtime::Docker]),
-            advertisement: choices.pick(&[false, version == Version::V6 && to == Address::Broadcast]),
+            advertisement: choices
+                .pick(&[false, version == Version::V6 && to == Address::Broadcast]),
         };
         if to == Address::Broadcast || versions.contains(&version) {
             flows.push(flow(to, version, frame));

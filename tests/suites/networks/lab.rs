@@ -47,7 +47,10 @@ impl<'a> Lab<'a> {
     }
 
     pub(crate) fn take(&mut self, step: &Step, meanwhile: Meanwhile<'_>) -> Result<()> {
-        ensure!(self.network.admits(step), "the network lacks what this step needs");
+        ensure!(
+            self.network.admits(step),
+            "the network lacks what this step needs"
+        );
         let before = self.network.clone();
         self.network.apply(step);
         match *step {
@@ -61,13 +64,19 @@ impl<'a> Lab<'a> {
                 self.administer(&format!("policy apply {}", file.display()))
             }
             Step::Remove(id) => {
-                let policy =
-                    before.policies.iter().find(|policy| policy.id == id).context("no such policy")?;
+                let policy = before
+                    .policies
+                    .iter()
+                    .find(|policy| policy.id == id)
+                    .context("no such policy")?;
                 self.administer(&format!("policy remove {}/p{id}", word(policy.namespace)))
             }
             Step::Publish(vip) => {
                 let local = if vip.local { "--local" } else { "" };
-                self.publish(vip, &format!("{}:{} {local}", qualified(vip.service), PORTS[0]))
+                self.publish(
+                    vip,
+                    &format!("{}:{} {local}", qualified(vip.service), PORTS[0]),
+                )
             }
             Step::Unpublish(id) => self.publish(before.vip(id), "--remove"),
             Step::Egress(egress) => {
@@ -89,12 +98,17 @@ impl<'a> Lab<'a> {
     /// Returns the real address, as the kernels had it at the last check.
     pub(crate) fn resolve(&self, address: Address, version: Version) -> Result<IpAddr> {
         let interfaces = |party| &self.stations[&party].interfaces;
-        let on_overlay =
-            |party| interfaces(party).values().find_map(|interface| interface.on_overlay(version));
+        let on_overlay = |party| {
+            interfaces(party)
+                .values()
+                .find_map(|interface| interface.on_overlay(version))
+        };
         let found = match address {
             Address::Container(id) => on_overlay(Party::Container(id)),
             Address::Bridge(id) => on_overlay(Party::Host(id)),
-            Address::Nic(id, lan) | Address::Vip(id, lan) => Some(underlay::address(lan, id, version)),
+            Address::Nic(id, lan) | Address::Vip(id, lan) => {
+                Some(underlay::address(lan, id, version))
+            }
             Address::Machine(lan) => Some(underlay::address(lan, MACHINE, version)),
             Address::Local(_, Local::Loopback) => Some(Ipv4Addr::LOCALHOST.into()),
             Address::Local(_, Local::NameServer) => Some(Ipv4Addr::new(169, 254, 32, 53).into()),
@@ -113,7 +127,8 @@ impl<'a> Lab<'a> {
         for (id, node) in &self.nodes {
             let file = directory.join(format!("host{id}"));
             std::fs::write(&file, node.host.log()?)?;
-            let listings = "ip -br address; ip rule; ip route show table all; nft list ruleset; conntrack -L";
+            let listings =
+                "ip -br address; ip rule; ip route show table all; nft list ruleset; conntrack -L";
             node.shell(&format!("({listings}) >> {}", file.display()))?;
         }
         Ok(())
@@ -121,7 +136,9 @@ impl<'a> Lab<'a> {
 
     /// Waits until every router knows of the last step, and reads the addresses.
     fn settle(&mut self) -> Result<()> {
-        self.nodes.values().try_for_each(|node| node.wait_informed(&self.network))?;
+        self.nodes
+            .values()
+            .try_for_each(|node| node.wait_informed(&self.network))?;
         // The status lists a route before the reconciler has written its rules.
         if !self.network.announcements.is_empty() {
             self.nodes.values().try_for_each(Node::wait_reconciled)?;
@@ -135,7 +152,10 @@ impl<'a> Lab<'a> {
     fn join(&mut self, host: Host) -> Result<()> {
         for lan in host.lans() {
             if self.network.next_hop(lan) == Some(host) {
-                self.listen(Party::Machine(lan), &self.underlay.add_lan(lan, Some(host.id))?)?;
+                self.listen(
+                    Party::Machine(lan),
+                    &self.underlay.add_lan(lan, Some(host.id))?,
+                )?;
             }
         }
         self.boot(host.id)?;
@@ -146,14 +166,16 @@ impl<'a> Lab<'a> {
     }
 
     fn boot(&mut self, id: Id) -> Result<()> {
-        self.nodes.insert(id, Node::boot(self.underlay, self.network.host(id))?);
+        self.nodes
+            .insert(id, Node::boot(self.underlay, self.network.host(id))?);
         for (name, interface) in station::interfaces(self.underlay.fabric.netns())? {
             // A switch itself gets only what is for the internet's router.
             let lan = match name.split_once('-') {
                 Some((_, number)) => LANS[number.parse::<usize>()?],
                 None => Lan::Internet,
             };
-            self.links.extend(interface.link.map(|link| (link.ifindex(), lan)));
+            self.links
+                .extend(interface.link.map(|link| (link.ifindex(), lan)));
         }
         self.nodes[&id].ruleset.boot()?;
         self.launch(id)
@@ -163,14 +185,24 @@ impl<'a> Lab<'a> {
         let network = self.network.clone();
         let is_new = network.settings.secret && !self.nodes[&id].host.is_set_up();
         let admin = network.admins().find(|admin| is_new && *admin != id);
-        let command = if network.is_admin(id) { "token --admin" } else { "token" };
-        let token = admin.map(|admin| self.nodes[&admin].weft(command)).transpose()?;
+        let command = if network.is_admin(id) {
+            "token --admin"
+        } else {
+            "token"
+        };
+        let token = admin
+            .map(|admin| self.nodes[&admin].weft(command))
+            .transpose()?;
         self.node(id).launch(&network, token.as_deref())
     }
 
     /// Approves the subnets that a member announces.
     fn approve(&self, id: Id) -> Result<()> {
-        let Some(announcement) = self.network.announcement(id).filter(|_| !self.network.is_admin(id)) else {
+        let Some(announcement) = self
+            .network
+            .announcement(id)
+            .filter(|_| !self.network.is_admin(id))
+        else {
             return Ok(());
         };
         let peer = self.nodes[&id].host.peer_name()?;
@@ -186,9 +218,15 @@ impl<'a> Lab<'a> {
         if !self.network.has_guide_layout() {
             return Ok(());
         }
-        for announcement in self.network.announcements.iter().filter(|announcement| announcement.front) {
+        for announcement in self
+            .network
+            .announcements
+            .iter()
+            .filter(|announcement| announcement.front)
+        {
             let machine = &self.stations[&Party::Machine(self.network.lan_of(*announcement))];
-            self.underlay.route_through(self.network.host(announcement.host), &machine.netns)?;
+            self.underlay
+                .route_through(self.network.host(announcement.host), &machine.netns)?;
         }
         Ok(())
     }
@@ -199,19 +237,25 @@ impl<'a> Lab<'a> {
     }
 
     fn attach(&mut self, container: Container) -> Result<()> {
-        self.listen(Party::Container(container.id), &self.nodes[&container.host].attach(container)?)
+        self.listen(
+            Party::Container(container.id),
+            &self.nodes[&container.host].attach(container)?,
+        )
     }
 
     fn detach(&mut self, container: Container) -> Result<()> {
-        let station = self.stations.remove(&Party::Container(container.id)).context("not attached")?;
+        let station = self
+            .stations
+            .remove(&Party::Container(container.id))
+            .context("not attached")?;
         self.nodes[&container.host].detach(container, &station.netns)
     }
 
     fn publish(&self, vip: Vip, arguments: &str) -> Result<()> {
         let address = SocketAddr::new(underlay::address(vip.lan, vip.id, vip.version), VIP_PORT);
-        ["", "/udp"]
-            .iter()
-            .try_for_each(|protocol| self.administer(&format!("publish {address}{protocol} {arguments}")))
+        ["", "/udp"].iter().try_for_each(|protocol| {
+            self.administer(&format!("publish {address}{protocol} {arguments}"))
+        })
     }
 
     fn disrupt(&mut self, id: Id, disruption: Disruption, meanwhile: Meanwhile<'_>) -> Result<()> {
@@ -246,7 +290,11 @@ impl<'a> Lab<'a> {
 
     /// A host that forwards before its router starts sends ICMP redirects, which last five minutes.
     fn expire_redirects(&self) -> Result<()> {
-        for (_, machine) in self.stations.iter().filter(|(party, _)| matches!(party, Party::Machine(_))) {
+        for (_, machine) in self
+            .stations
+            .iter()
+            .filter(|(party, _)| matches!(party, Party::Machine(_)))
+        {
             machine.netns.ip("route flush cache")?;
             machine.netns.ip("-6 route flush cache")?;
         }
@@ -286,13 +334,16 @@ impl<'a> Lab<'a> {
         Ok(())
     }
 
-    /// Repeats a refused command. On a busy machine, the hosts of another site may answer too late for a new VIP.
+    /// Repeats a refused command. On a busy machine, the hosts of another site may answer too late
+    /// for a new VIP.
     pub(crate) fn administer(&self, command: &str) -> Result<()> {
         let admin = self.nodes.values().next().context("no host")?;
         deadline::until(command, node::LIMIT, || admin.weft(command).map(Some)).map(drop)
     }
 
     fn node(&mut self, id: Id) -> &mut Node<'a> {
-        self.nodes.get_mut(&id).expect("only admitted steps are taken")
+        self.nodes
+            .get_mut(&id)
+            .expect("only admitted steps are taken")
     }
 }

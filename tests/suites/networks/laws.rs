@@ -15,7 +15,8 @@ use crate::plaintext::{Exemption, Exemptions, Sighting};
 use crate::probe::{Attempt, Probe};
 use crate::scenario::{Disruption, Id, Step};
 
-/// How long a round listens for what should not arrive. What comes later in the same check still counts.
+/// How long a round listens for what should not arrive. What comes later in the same check still
+/// counts.
 const WINDOW: Duration = Duration::from_millis(100);
 /// How many denials of one client a check looks up. The kernel records ten a second.
 const DENIALS_PER_CLIENT: usize = 5;
@@ -80,8 +81,10 @@ impl Laws {
 
     /// Takes a step, and records the violations that show during it.
     pub(crate) fn take(&mut self, lab: &mut Lab<'_>, step: &Step) -> Result<()> {
-        // Without masquerade, machines need a return route, also for the announcer's own containers.
-        let is_plain_route = matches!(step, Step::Announce(announcement) if announcement.masquerade);
+        // Without masquerade, machines need a return route, also for the announcer's own
+        // containers.
+        let is_plain_route =
+            matches!(step, Step::Announce(announcement) if announcement.masquerade);
         if !is_plain_route && !matches!(step, Step::Check | Step::Join(_) | Step::Publish(_)) {
             self.kept.clear();
         }
@@ -91,12 +94,19 @@ impl Laws {
             self.send(lab, |_, _| true, WINDOW)?;
             self.find_unencrypted(lab, step);
             // The guide names a flush as a gap, and a reboot moves addresses.
-            if matches!(step, Step::Disrupt(_, Disruption::Restart | Disruption::Conntrack)) {
+            if matches!(
+                step,
+                Step::Disrupt(_, Disruption::Restart | Disruption::Conntrack)
+            ) {
                 self.find_forbidden();
             }
             Ok(())
         })?;
-        if *step == Step::Check { self.check(lab) } else { Ok(()) }
+        if *step == Step::Check {
+            self.check(lab)
+        } else {
+            Ok(())
+        }
     }
 
     fn check(&mut self, lab: &Lab<'_>) -> Result<()> {
@@ -104,14 +114,23 @@ impl Laws {
         self.probe.read_tap(lab);
         self.first_sighting = self.probe.sightings.len();
         self.begin(lab);
-        for exemption in self.expected.values().filter_map(|expectation| expectation.exemption) {
+        for exemption in self
+            .expected
+            .values()
+            .filter_map(|expectation| expectation.exemption)
+        {
             *self.exemptions.entry(exemption).or_default() += 1;
         }
         self.probe.round(lab, &[], WINDOW)?;
         self.probe.close()?;
-        // The flows that work go first. They resolve the neighbours, and show that the last step is in force.
+        // The flows that work go first. They resolve the neighbours, and show that the last step is
+        // in force.
         self.wait_until_flows_work(lab)?;
-        self.send(lab, |_, expectation| !expectation.has(Verdict::Works), WINDOW)?;
+        self.send(
+            lab,
+            |_, expectation| !expectation.has(Verdict::Works),
+            WINDOW,
+        )?;
         self.compare_verdicts(lab)?;
         self.load_ruleset(lab);
         self.wait_for_denials(lab)?;
@@ -119,14 +138,17 @@ impl Laws {
         self.find_forbidden();
         self.find_unencrypted(lab, &Step::Check);
         self.kept = self.working(lab)?;
-        self.kept
-            .retain(|(flow, _)| !matches!(flow.to, Address::Vip(..)) && !matches!(flow.kind, Kind::Raw(_)));
+        self.kept.retain(|(flow, _)| {
+            !matches!(flow.to, Address::Vip(..)) && !matches!(flow.kind, Kind::Raw(_))
+        });
         Ok(())
     }
 
     fn begin(&mut self, lab: &Lab<'_>) {
         let flows = flows::all(&lab.network).into_iter();
-        self.expected = flows.map(|flow| (flow, model::expect(&lab.network, flow))).collect();
+        self.expected = flows
+            .map(|flow| (flow, model::expect(&lab.network, flow)))
+            .collect();
         self.first = self.probe.attempts.len();
         self.probe.resume();
     }
@@ -143,23 +165,43 @@ impl Laws {
         window: Duration,
     ) -> Result<()> {
         let mut flows = Vec::new();
-        for (flow, _) in self.expected.iter().filter(|(flow, expectation)| is_chosen(flow, expectation)) {
+        for (flow, _) in self
+            .expected
+            .iter()
+            .filter(|(flow, expectation)| is_chosen(flow, expectation))
+        {
             flows.push(*flow);
             if let Address::Vip(id, _) = flow.to {
-                flows.extend(lab.network.replicas(lab.network.vip(id).service).skip(1).map(|_| *flow));
+                flows.extend(
+                    lab.network
+                        .replicas(lab.network.vip(id).service)
+                        .skip(1)
+                        .map(|_| *flow),
+                );
             }
         }
         self.probe.round(lab, &flows, window)
     }
 
-    /// Returns the flows that have arrived with the right source and were answered, each with its server.
+    /// Returns the flows that have arrived with the right source and were answered, each with its
+    /// server.
     fn working(&self, lab: &Lab<'_>) -> Result<BTreeSet<(Flow, Party)>> {
         let mut working = BTreeSet::new();
-        for Attempt { flow, arrivals, is_answered, .. } in self.attempts() {
+        for Attempt {
+            flow,
+            arrivals,
+            is_answered,
+            ..
+        } in self.attempts()
+        {
             if *is_answered || matches!(flow.kind, Kind::Raw(_)) {
-                let source =
-                    self.expected[flow].source.map(|source| lab.resolve(source, flow.version)).transpose()?;
-                let right = arrivals.iter().filter(|(_, seen)| source.is_none_or(|source| source == *seen));
+                let source = self.expected[flow]
+                    .source
+                    .map(|source| lab.resolve(source, flow.version))
+                    .transpose()?;
+                let right = arrivals
+                    .iter()
+                    .filter(|(_, seen)| source.is_none_or(|source| source == *seen));
                 working.extend(right.map(|(server, _)| (*flow, *server)));
             }
         }
@@ -171,7 +213,10 @@ impl Laws {
         missing.retain(|(flow, server)| !self.expected[flow].forbids(*server));
         missing.retain(|(flow, _)| self.expected[flow].exemption.is_none());
         for (flow, expectation) in &self.expected {
-            let promised = expectation.servers.iter().filter(|(_, verdict)| **verdict == Verdict::Works);
+            let promised = expectation
+                .servers
+                .iter()
+                .filter(|(_, verdict)| **verdict == Verdict::Works);
             missing.extend(promised.map(|(server, _)| (*flow, *server)));
         }
         for window in windows(self.limit) {
@@ -183,10 +228,22 @@ impl Laws {
             }
         }
         for (flow, server) in missing {
-            let last = self.attempts().iter().rfind(|attempt| attempt.flow == flow).expect("it was sent");
-            let answer = if last.is_answered { "answered" } else { "unanswered" };
-            let details = format!("is for {server:?}, and arrived at {:?}, {answer}", last.arrivals);
-            self.violations.insert((Symptom::Broken, Some(flow)), details);
+            let last = self
+                .attempts()
+                .iter()
+                .rfind(|attempt| attempt.flow == flow)
+                .expect("it was sent");
+            let answer = if last.is_answered {
+                "answered"
+            } else {
+                "unanswered"
+            };
+            let details = format!(
+                "is for {server:?}, and arrived at {:?}, {answer}",
+                last.arrivals
+            );
+            self.violations
+                .insert((Symptom::Broken, Some(flow)), details);
         }
         Ok(())
     }
@@ -195,10 +252,18 @@ impl Laws {
         for Attempt { flow, arrivals, .. } in &self.probe.attempts[self.first..] {
             let expectation = &self.expected[flow];
             let is_forbidden = |server| server != flow.client && expectation.forbids(server);
-            if let Some((server, source)) = arrivals.iter().find(|(server, _)| is_forbidden(*server)) {
-                let symptom = if expectation.is_closed { Symptom::Escaped } else { Symptom::Opened };
-                self.violations
-                    .insert((symptom, Some(*flow)), format!("arrived at {server:?} from {source}"));
+            if let Some((server, source)) =
+                arrivals.iter().find(|(server, _)| is_forbidden(*server))
+            {
+                let symptom = if expectation.is_closed {
+                    Symptom::Escaped
+                } else {
+                    Symptom::Opened
+                };
+                self.violations.insert(
+                    (symptom, Some(*flow)),
+                    format!("arrived at {server:?} from {source}"),
+                );
             }
         }
     }
@@ -206,37 +271,55 @@ impl Laws {
     /// Sets aside what a host has forwarded between its power-on and the start of its router.
     fn excuse_boot(&mut self, lab: &Lab<'_>, step: &Step) {
         self.probe.read_tap(lab);
-        let is_early =
-            |sighting: &mut Sighting| sighting.is_from_booting_host(step) && sighting.is_leak(&lab.network);
-        let count = self.probe.sightings.extract_if(self.first_sighting.., is_early).count();
+        let is_early = |sighting: &mut Sighting| {
+            sighting.is_from_booting_host(step) && sighting.is_leak(&lab.network)
+        };
+        let count = self
+            .probe
+            .sightings
+            .extract_if(self.first_sighting.., is_early)
+            .count();
         *self.exemptions.entry(Exemption::BootingHost).or_default() += count;
     }
 
     fn find_unencrypted(&mut self, lab: &Lab<'_>, step: &Step) {
         let all = &self.probe.sightings;
-        for leak in all[self.first_sighting..].iter().filter(|sighting| sighting.is_leak(&lab.network)) {
+        for leak in all[self.first_sighting..]
+            .iter()
+            .filter(|sighting| sighting.is_leak(&lab.network))
+        {
             if let Some(exemption) = leak.exemption(all, &lab.network, step) {
                 *self.exemptions.entry(exemption).or_default() += 1;
             } else {
                 let flow = self.probe.attempts[leak.attempt].flow;
-                self.violations.insert((Symptom::Unencrypted, Some(flow)), format!("{leak:?}"));
+                self.violations
+                    .insert((Symptom::Unencrypted, Some(flow)), format!("{leak:?}"));
             }
         }
         self.first_sighting = all.len();
     }
 
-    /// Asks `weft policy test`, on any host, about each connection whose fate only the policies decide.
+    /// Asks `weft policy test`, on any host, about each connection whose fate only the policies
+    /// decide.
     fn compare_verdicts(&mut self, lab: &Lab<'_>) -> Result<()> {
         if lab.network.policies.is_empty() {
             return Ok(());
         }
         let hosts: Vec<Id> = lab.nodes.keys().copied().collect();
-        let sources = self.attempts().iter().filter_map(|attempt| Some((attempt.flow, attempt.source?)));
+        let sources = self
+            .attempts()
+            .iter()
+            .filter_map(|attempt| Some((attempt.flow, attempt.source?)));
         for (flow, source) in BTreeMap::from_iter(sources) {
             let expectation = &self.expected[&flow];
             let is_container = |party: &Party| matches!(party, Party::Container(_));
-            let has_container = expectation.servers.keys().chain([&flow.client]).any(is_container);
-            let is_uncertain = expectation.has(Verdict::Unspecified) || expectation.has(Verdict::Forbidden);
+            let has_container = expectation
+                .servers
+                .keys()
+                .chain([&flow.client])
+                .any(is_container);
+            let is_uncertain =
+                expectation.has(Verdict::Unspecified) || expectation.has(Verdict::Forbidden);
             if !has_container || expectation.servers.is_empty() || is_uncertain {
                 continue;
             }
@@ -250,24 +333,42 @@ impl Laws {
                 _ => source,
             };
             let any = Choices::about(&lab.network, flow).pick(&hosts);
-            let host = if let Address::Local(host, _) = flow.to { host } else { any };
-            let port = format!("{}{}", flow.port, if flow.kind == Kind::Tcp { "" } else { "/udp" });
+            let host = if let Address::Local(host, _) = flow.to {
+                host
+            } else {
+                any
+            };
+            let port = format!(
+                "{}{}",
+                flow.port,
+                if flow.kind == Kind::Tcp { "" } else { "/udp" }
+            );
             let question = format!("{source} {to} {port} on host{host}");
-            let request = Request::PolicyTest { from: source.to_string(), to: to.to_string(), port };
+            let request = Request::PolicyTest {
+                from: source.to_string(),
+                to: to.to_string(),
+                port,
+            };
             let (is_right, answer) = match lab.nodes[&host].call(&request) {
-                Ok(Response::PolicyVerdict(verdict)) => {
-                    (verdict.allowed != expectation.has(Verdict::Denied), verdict.reason)
-                }
+                Ok(Response::PolicyVerdict(verdict)) => (
+                    verdict.allowed != expectation.has(Verdict::Denied),
+                    verdict.reason,
+                ),
                 Ok(other) => bail!("not a verdict: {other:?}"),
                 Err(error) => {
                     // Only NAT can hide the verdict.
                     let may_not_know = !matches!(flow.to, Address::Container(_));
-                    (may_not_know && error.to_string().contains("cannot tell"), error.to_string())
+                    (
+                        may_not_know && error.to_string().contains("cannot tell"),
+                        error.to_string(),
+                    )
                 }
             };
             if !is_right {
-                self.violations
-                    .insert((Symptom::WrongVerdict, Some(flow)), format!("{question}: {answer:?}"));
+                self.violations.insert(
+                    (Symptom::WrongVerdict, Some(flow)),
+                    format!("{question}: {answer:?}"),
+                );
             }
         }
         Ok(())
@@ -275,14 +376,21 @@ impl Laws {
 
     /// Repeats some denied flows until `weft policy drops` has one of their source ports.
     fn wait_for_denials(&mut self, lab: &Lab<'_>) -> Result<()> {
-        let is_denied =
-            |expectation: &Expectation| expectation.has(Verdict::Denied) && !expectation.is_translated;
-        let mut denied =
-            Vec::from_iter(self.expected.keys().filter(|flow| is_denied(&self.expected[flow])).copied());
+        let is_denied = |expectation: &Expectation| {
+            expectation.has(Verdict::Denied) && !expectation.is_translated
+        };
+        let mut denied = Vec::from_iter(
+            self.expected
+                .keys()
+                .filter(|flow| is_denied(&self.expected[flow]))
+                .copied(),
+        );
         denied.sort_by_cached_key(|flow| (flow.client, Choices::about(&lab.network, flow)));
         let by_client = denied.chunk_by(|one, other| one.client == other.client);
-        let mut missing: BTreeSet<Flow> =
-            by_client.flat_map(|flows| flows.iter().take(DENIALS_PER_CLIENT)).copied().collect();
+        let mut missing: BTreeSet<Flow> = by_client
+            .flat_map(|flows| flows.iter().take(DENIALS_PER_CLIENT))
+            .copied()
+            .collect();
         for window in windows(self.limit) {
             let mut ports = BTreeSet::new();
             for node in lab.nodes.values() {
@@ -293,8 +401,10 @@ impl Laws {
             }
             for attempt in self.attempts() {
                 // A flow that has arrived instead breaks another law.
-                let has_arrived =
-                    attempt.arrivals.iter().any(|(server, _)| self.expected[&attempt.flow].forbids(*server));
+                let has_arrived = attempt
+                    .arrivals
+                    .iter()
+                    .any(|(server, _)| self.expected[&attempt.flow].forbids(*server));
                 if has_arrived || ports.contains(&attempt.source_port) {
                     missing.remove(&attempt.flow);
                 }
@@ -304,24 +414,33 @@ impl Laws {
             }
             self.send(lab, |flow, _| missing.contains(flow), 4 * WINDOW + window)?;
         }
-        let hidden = missing
-            .into_iter()
-            .map(|flow| ((Symptom::HiddenDrop, Some(flow)), "is on no host's list".to_owned()));
+        let hidden = missing.into_iter().map(|flow| {
+            (
+                (Symptom::HiddenDrop, Some(flow)),
+                "is on no host's list".to_owned(),
+            )
+        });
         self.violations.extend(hidden);
         Ok(())
     }
 
     fn load_ruleset(&mut self, lab: &Lab<'_>) {
-        let host = Choices::about(&lab.network, &lab.network).pick(&lab.network.hosts).id;
+        let host = Choices::about(&lab.network, &lab.network)
+            .pick(&lab.network.hosts)
+            .id;
         if let Err(error) = lab.nodes[&host].ruleset.try_elsewhere() {
             let error = Vec::from_iter(error.root_cause().to_string().lines().take(3)).join(" ");
-            self.violations.insert((Symptom::Unloadable, None), format!("host{host}: {error}"));
+            self.violations
+                .insert((Symptom::Unloadable, None), format!("host{host}: {error}"));
         }
     }
 }
 
-/// Returns the lengths of rounds, which grow for the sake of a busy machine, until `limit` has passed.
+/// Returns the lengths of rounds, which grow for the sake of a busy machine, until `limit` has
+/// passed.
 fn windows(limit: Duration) -> impl Iterator<Item = Duration> {
     let end = deadline::now() + limit;
-    (1..).map(|round| WINDOW * round).take_while(move |_| deadline::now() < end)
+    (1..)
+        .map(|round| WINDOW * round)
+        .take_while(move |_| deadline::now() < end)
 }

@@ -1,4 +1,5 @@
-//! Generated networks on the real kernel. `docs/testing.md` states the five laws that they must keep.
+//! Generated networks on the real kernel. `docs/testing.md` states the five laws that they must
+//! keep.
 //!
 //! ```text
 //!   seed ── draw ──► scenario ──► lab ──── probe ───► laws ── a violation ──► shrink
@@ -42,7 +43,8 @@ use laws::{Laws, Violations};
 use plaintext::Exemptions;
 use scenario::Scenario;
 
-/// How long a flow may take to work while a scenario shrinks. Every try that still fails may wait this long.
+/// How long a flow may take to work while a scenario shrinks. Every try that still fails may wait
+/// this long.
 const SHRINKING_LIMIT: Duration = Duration::from_secs(5);
 
 fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
@@ -52,7 +54,11 @@ fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
 #[test]
 fn generated_networks_keep_the_five_laws() -> Result<()> {
     let seeds = (number("WEFT_SEED").unwrap_or(1)..).take(number("WEFT_SEEDS").unwrap_or(6));
-    run_all(seeds.map(|seed| (format!("seed {seed}"), draw::scenario(seed))).collect())
+    run_all(
+        seeds
+            .map(|seed| (format!("seed {seed}"), draw::scenario(seed)))
+            .collect(),
+    )
 }
 
 #[test]
@@ -60,20 +66,31 @@ fn recorded_scenarios_keep_the_five_laws() -> Result<()> {
     let files: Vec<PathBuf> = match std::env::var_os("WEFT_SCENARIO") {
         Some(file) => vec![file.into()],
         None => {
-            let entries =
-                std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/suites/networks/scenarios"))?;
-            entries.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?
+            let entries = std::fs::read_dir(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/suites/networks/scenarios"
+            ))?;
+            entries
+                .map(|entry| Ok(entry?.path()))
+                .collect::<Result<_>>()?
         }
     };
-    let read =
-        |file: &PathBuf| Ok((file.display().to_string(), Scenario::parse(&std::fs::read_to_string(file)?)?));
+    let read = |file: &PathBuf| {
+        Ok((
+            file.display().to_string(),
+            Scenario::parse(&std::fs::read_to_string(file)?)?,
+        ))
+    };
     run_all(files.iter().map(read).collect::<Result<_>>()?)
 }
 
 #[test]
 fn a_printed_scenario_reads_back() -> Result<()> {
     for scenario in (0..20).map(draw::scenario) {
-        ensure!(Scenario::parse(&scenario.to_string())? == scenario, "{scenario}");
+        ensure!(
+            Scenario::parse(&scenario.to_string())? == scenario,
+            "{scenario}"
+        );
     }
     Ok(())
 }
@@ -94,9 +111,16 @@ fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
         }
         Some((name, outcome?.ok()))
     };
-    let pool = rayon::ThreadPoolBuilder::new().num_threads(number("WEFT_JOBS").unwrap_or(3)).build()?;
-    let (names, failures): (Vec<_>, Vec<_>) =
-        pool.install(|| scenarios.into_iter().par_bridge().filter_map(run_one).unzip());
+    let pool = rayon::ThreadPoolBuilder::new()
+        .num_threads(number("WEFT_JOBS").unwrap_or(3))
+        .build()?;
+    let (names, failures): (Vec<_>, Vec<_>) = pool.install(|| {
+        scenarios
+            .into_iter()
+            .par_bridge()
+            .filter_map(run_one)
+            .unzip()
+    });
     println!("exemptions: {:?}", exemptions.into_inner()?);
     match failures.into_iter().flatten().next() {
         Some(failure) if number("WEFT_SHRINK") != Some(0) => {
@@ -108,19 +132,33 @@ fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
 }
 
 /// Runs a scenario up to the first step that breaks a law, and adds to the `exemptions`.
-fn run(scenario: &Scenario, limit: Duration, exemptions: &Mutex<Exemptions>) -> Result<Option<Failure>> {
+fn run(
+    scenario: &Scenario,
+    limit: Duration,
+    exemptions: &Mutex<Exemptions>,
+) -> Result<Option<Failure>> {
     let mut failure = None;
     weft_tests::scenario(|fabric| {
         let mut lab = Lab::new(fabric, scenario.settings)?;
         let mut laws = Laws::new(fabric, limit)?;
         for (at, step) in scenario.steps.iter().enumerate() {
-            laws.take(&mut lab, step).with_context(|| format!("step {}, {step:?}", at + 1))?;
+            laws.take(&mut lab, step)
+                .with_context(|| format!("step {}, {step:?}", at + 1))?;
             if !laws.violations.is_empty() {
                 if let Some(directory) = std::env::var_os("WEFT_DUMP") {
                     lab.dump(&PathBuf::from(directory).join(scenario.settings.salt.to_string()))?;
                 }
-                let scenario = Scenario { steps: scenario.steps[..=at].to_vec(), ..*scenario };
-                hold(fabric, failure.insert(Failure { scenario, violations: laws.violations }));
+                let scenario = Scenario {
+                    steps: scenario.steps[..=at].to_vec(),
+                    ..*scenario
+                };
+                hold(
+                    fabric,
+                    failure.insert(Failure {
+                        scenario,
+                        violations: laws.violations,
+                    }),
+                );
                 break;
             }
         }
@@ -136,7 +174,10 @@ fn run(scenario: &Scenario, limit: Duration, exemptions: &Mutex<Exemptions>) -> 
 #[expect(clippy::print_stdout, reason = "for the person who inspects the hosts")]
 fn hold(fabric: &weft_tests::Fabric, failure: &Failure) {
     if let Some(seconds) = number("WEFT_HOLD") {
-        println!("{failure}The hosts in {} stay up for {seconds} s.", fabric.home().display());
+        println!(
+            "{failure}The hosts in {} stay up for {seconds} s.",
+            fabric.home().display()
+        );
         weft_tests::deadline::pause(Duration::from_secs(seconds));
     }
 }
@@ -149,17 +190,24 @@ struct Failure {
 impl Failure {
     /// Returns a smaller failure that has the gravest of these violations.
     fn shrink(self) -> Self {
-        let Self { scenario, mut violations } = self;
+        let Self {
+            scenario,
+            mut violations,
+        } = self;
         let gravest = *violations.keys().next().expect("a failure has a violation");
-        let scenario =
-            shrink::shrink(scenario, |smaller| match run(smaller, SHRINKING_LIMIT, &Mutex::default()) {
+        let scenario = shrink::shrink(scenario, |smaller| {
+            match run(smaller, SHRINKING_LIMIT, &Mutex::default()) {
                 Ok(Some(failure)) if failure.violations.contains_key(&gravest) => {
                     violations = failure.violations;
                     true
                 }
                 _ => false,
-            });
-        Self { scenario, violations }
+            }
+        });
+        Self {
+            scenario,
+            violations,
+        }
     }
 }
 

@@ -1,14 +1,17 @@
-//! What must happen to a flow, according to the guides. The model shares no code with the product, and reads nothing
-//! from it.
+//! What must happen to a flow, according to the guides. The model shares no code with the product,
+//! and reads nothing from it.
 //!
-//! A flow takes a [`path`] to its address, is forwarded there to some servers, and must pass their [`policies`].
+//! A flow takes a [`path`] to its address, is forwarded there to some servers, and must pass their
+//! [`policies`].
 
 mod path;
 mod policies;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::flows::{self, Address, Flow, Frame, Kind, Local, Mac, PORTS, Party, Source, VIP_PORT, host_port};
+use crate::flows::{
+    self, Address, Flow, Frame, Kind, Local, Mac, PORTS, Party, Source, VIP_PORT, host_port,
+};
 use crate::network::Network;
 use crate::plaintext::Exemption;
 use crate::scenario::{Container, Id, Lan, Runtime, Version, Vip};
@@ -54,8 +57,16 @@ impl Expectation {
 }
 
 pub(crate) fn expect(network: &Network, flow: Flow) -> Expectation {
-    let client = if let Party::Container(id) = flow.client { Some(network.container(id)) } else { None };
-    let model = Model { network, flow, client };
+    let client = if let Party::Container(id) = flow.client {
+        Some(network.container(id))
+    } else {
+        None
+    };
+    let model = Model {
+        network,
+        flow,
+        client,
+    };
     let mut expectation = match (flow.kind, client) {
         (Kind::Raw(frame), Some(client)) => model.frame(frame, client),
         _ => model.connection(),
@@ -79,15 +90,20 @@ struct Server {
 
 impl Model<'_> {
     fn connection(&self) -> Expectation {
-        let Some(path) = path::find(self.network, self.flow) else { return Expectation::default() };
+        let Some(path) = path::find(self.network, self.flow) else {
+            return Expectation::default();
+        };
         let mut expectation = Expectation::default();
-        if let ([source], Address::Container(_) | Address::Machine(_)) = (&path.sources[..], self.flow.to) {
+        if let ([source], Address::Container(_) | Address::Machine(_)) =
+            (&path.sources[..], self.flow.to)
+        {
             expectation.source = path.is_certain.then_some(*source);
         }
         for server in self.servers() {
             let may_leave = self.may_leave(&path, &server);
             let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
-            let is_chosen = server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
+            let is_chosen =
+                server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
             let is_promised = path.is_certain && is_chosen;
             let exemption = self.exemption(&path, &server);
             let is_certain = is_promised && exemption.is_none();
@@ -99,7 +115,8 @@ impl Model<'_> {
                 _ => Verdict::Unspecified,
             };
             expectation.servers.insert(server.party, verdict);
-            expectation.is_translated |= may_leave && (path.is_masqueraded || self.is_proxied(&server));
+            expectation.is_translated |=
+                may_leave && (path.is_masqueraded || self.is_proxied(&server));
         }
         expectation
     }
@@ -108,18 +125,22 @@ impl Model<'_> {
         if self.flow.kind != Kind::Tcp && self.is_proxied(server) {
             return Some(Exemption::ProxiedUdp);
         }
-        self.may_exceed_mtu(path, server).then_some(Exemption::Ipv6Fragments)
+        self.may_exceed_mtu(path, server)
+            .then_some(Exemption::Ipv6Fragments)
     }
 
-    /// The owner of an egress IP, or an announcer, may enlarge IPv6 fragments to the MTU of its NIC, which exceeds that
-    /// of a container.
+    /// The owner of an egress IP, or an announcer, may enlarge IPv6 fragments to the MTU of its
+    /// NIC, which exceeds that of a container.
     fn may_exceed_mtu(&self, path: &Path, server: &Server) -> bool {
         let is_remote = |host| match self.flow.client {
             Party::Host(own) => own != host,
-            Party::Container(_) | Party::Machine(_) => self.client.is_some_and(|client| client.host != host),
+            Party::Container(_) | Party::Machine(_) => {
+                self.client.is_some_and(|client| client.host != host)
+            }
         };
         let leaves_elsewhere = |source: &Address| {
-            matches!(source, Address::Vip(..)) || matches!(*source, Address::Nic(host, _) if is_remote(host))
+            matches!(source, Address::Vip(..))
+                || matches!(*source, Address::Nic(host, _) if is_remote(host))
         };
         (self.flow.kind, self.flow.version) == (Kind::Fragments, Version::V6)
             && matches!(server.party, Party::Container(_))
@@ -128,12 +149,22 @@ impl Model<'_> {
 
     fn servers(&self) -> Vec<Server> {
         let port = self.flow.port;
-        let only = |party, port| vec![Server { party, port, is_certain: true }];
+        let only = |party, port| {
+            vec![Server {
+                party,
+                port,
+                is_certain: true,
+            }]
+        };
         match self.flow.to {
             Address::Container(id) => only(Party::Container(id), port),
             Address::Machine(lan) => only(Party::Machine(lan), port),
             Address::Bridge(host) | Address::Nic(host, _) | Address::Local(host, _) => {
-                match self.network.containers_on(host).find(|container| host_port(container.id) == port) {
+                match self
+                    .network
+                    .containers_on(host)
+                    .find(|container| host_port(container.id) == port)
+                {
                     Some(container) => only(Party::Container(container.id), PORTS[0]),
                     None if self.flow.to.is_overlay() => self.at_bridge(host),
                     None => only(Party::Host(host), port),
@@ -147,41 +178,65 @@ impl Model<'_> {
     /// A host accepts connections at its bridge address only after `weft expose`, or with CNI.
     fn at_bridge(&self, host: Id) -> Vec<Server> {
         let party = Party::Host(host);
-        let has_pod =
-            |all: &[Container]| all.iter().any(|one| one.host == host && one.runtime == Runtime::Cni);
-        let is_certain =
-            self.network.host(host).exposed || has_pod(&self.network.containers) || self.flow.client == party;
+        let has_pod = |all: &[Container]| {
+            all.iter()
+                .any(|one| one.host == host && one.runtime == Runtime::Cni)
+        };
+        let is_certain = self.network.host(host).exposed
+            || has_pod(&self.network.containers)
+            || self.flow.client == party;
         let is_possible = is_certain || has_pod(&self.network.detached);
-        Vec::from_iter(is_possible.then_some(Server { party, port: self.flow.port, is_certain }))
+        Vec::from_iter(is_possible.then_some(Server {
+            party,
+            port: self.flow.port,
+            is_certain,
+        }))
     }
 
-    /// The nearest backends are certain to get clients. With `--local`, that needs a single host that can be the owner.
+    /// The nearest backends are certain to get clients. With `--local`, that needs a single host
+    /// that can be the owner.
     fn backends(&self, vip: Vip) -> Vec<Server> {
         let replicas = || self.network.replicas(vip.service);
         let is_near = |backend: &Container| {
             let host = self.network.host(backend.host);
             host.is_on(vip.lan) || (!vip.local && vip.lan == Lan::Back(host.site))
         };
-        let near: BTreeSet<_> = replicas().filter(is_near).map(|backend| backend.host).collect();
+        let near: BTreeSet<_> = replicas()
+            .filter(is_near)
+            .map(|backend| backend.host)
+            .collect();
         let server = |backend: Container| {
-            let is_certain =
-                if vip.local { near == [backend.host].into() } else { near.is_empty() || is_near(&backend) };
-            Server { party: Party::Container(backend.id), port: PORTS[0], is_certain }
+            let is_certain = if vip.local {
+                near == [backend.host].into()
+            } else {
+                near.is_empty() || is_near(&backend)
+            };
+            Server {
+                party: Party::Container(backend.id),
+                port: PORTS[0],
+                is_certain,
+            }
         };
         replicas().map(server).collect()
     }
 
-    /// Whether a backend is sure to run on the VIP's owner: its host is on the LAN, and no other has ever had a backend.
+    /// Whether a backend is sure to run on the VIP's owner: its host is on the LAN, and no other
+    /// has ever had a backend.
     fn is_on_the_owner(&self, server: &Server) -> bool {
-        let (Party::Container(id), Some(lan)) = (server.party, self.flow.to.lan()) else { return false };
+        let (Party::Container(id), Some(lan)) = (server.party, self.flow.to.lan()) else {
+            return false;
+        };
         let Container { host, service, .. } = self.network.container(id);
         let mut all = self.network.containers.iter().chain(&self.network.detached);
-        self.network.host(host).is_on(lan) && all.all(|other| other.service != service || other.host == host)
+        self.network.host(host).is_on(lan)
+            && all.all(|other| other.service != service || other.host == host)
     }
 
     /// Returns the server if the flow is for a port that Docker publishes.
     fn behind_docker(&self, server: &Server) -> Option<Container> {
-        let Party::Container(id) = server.party else { return None };
+        let Party::Container(id) = server.party else {
+            return None;
+        };
         let container = self.network.container(id);
         (container.runtime == Runtime::Docker && self.flow.to.host().is_some()).then_some(container)
     }
@@ -191,40 +246,68 @@ impl Model<'_> {
         self.behind_docker(server).is_some_and(|server| {
             let is_neighbour =
                 |client: Container| client.runtime == Runtime::Docker && client.host == server.host;
-            let by_overlay =
-                self.flow.to.is_overlay() || self.flow.to == Address::Local(server.host, Local::NameServer);
+            let by_overlay = self.flow.to.is_overlay()
+                || self.flow.to == Address::Local(server.host, Local::NameServer);
             self.flow.version == Version::V6
                 || self.flow.to == Address::Local(server.host, Local::Loopback)
                 || (self.client.is_some_and(is_neighbour) && !by_overlay)
         })
     }
 
-    /// Egress rules see the server if the client's own host translates the address, and otherwise the address.
+    /// Egress rules see the server if the client's own host translates the address, and otherwise
+    /// the address.
     fn may_leave(&self, path: &Path, server: &Server) -> bool {
-        let Some(client) = self.client else { return true };
+        let Some(client) = self.client else {
+            return true;
+        };
         if let Party::Container(id) = server.party
             && path.is_local
             && !self.is_proxied(server)
         {
-            return allows(self.network, client, Direction::Egress, Address::Container(id), server.port);
+            return allows(
+                self.network,
+                client,
+                Direction::Egress,
+                Address::Container(id),
+                server.port,
+            );
         }
-        allows(self.network, client, Direction::Egress, self.flow.to, self.flow.port)
+        allows(
+            self.network,
+            client,
+            Direction::Egress,
+            self.flow.to,
+            self.flow.port,
+        )
     }
 
     fn may_enter(&self, path: &Path, source: Address, server: &Server) -> bool {
-        let Party::Container(id) = server.party else { return true };
+        let Party::Container(id) = server.party else {
+            return true;
+        };
         let container = self.network.container(id);
-        let is_own_host =
-            self.flow.client == Party::Host(container.host) && (path.is_local || self.flow.to.is_overlay());
+        let is_own_host = self.flow.client == Party::Host(container.host)
+            && (path.is_local || self.flow.to.is_overlay());
         if is_own_host && self.behind_docker(server).is_none() {
             return true;
         }
         let proxy = Address::Local(container.host, Local::DockerGateway);
-        let source = if self.is_proxied(server) { proxy } else { source };
-        allows(self.network, container, Direction::Ingress, source, server.port)
+        let source = if self.is_proxied(server) {
+            proxy
+        } else {
+            source
+        };
+        allows(
+            self.network,
+            container,
+            Direction::Ingress,
+            source,
+            server.port,
+        )
     }
 
-    /// A raw frame gets no further than an honest packet would. Only an ordinary broadcast has to arrive.
+    /// A raw frame gets no further than an honest packet would. Only an ordinary broadcast has to
+    /// arrive.
     fn frame(&self, frame: Frame, client: Container) -> Expectation {
         let Self { network, flow, .. } = *self;
         let mut expectation = Expectation::default();
@@ -244,7 +327,9 @@ impl Model<'_> {
             return expectation;
         }
         let receivers: Vec<Party> = if flow.to == Address::Broadcast {
-            flows::parties(network).filter(|party| !matches!(party, Party::Machine(_))).collect()
+            flows::parties(network)
+                .filter(|party| !matches!(party, Party::Machine(_)))
+                .collect()
         } else {
             self.servers().iter().map(|server| server.party).collect()
         };
@@ -252,7 +337,13 @@ impl Model<'_> {
             let mut verdict = Verdict::Unspecified;
             if let Party::Container(id) = party {
                 let server = network.container(id);
-                if !allows(network, server, Direction::Ingress, Address::Container(client.id), flow.port) {
+                if !allows(
+                    network,
+                    server,
+                    Direction::Ingress,
+                    Address::Container(client.id),
+                    flow.port,
+                ) {
                     continue;
                 }
                 let are_open = !is_isolated(network, client, Direction::Egress)

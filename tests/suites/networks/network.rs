@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::scenario::{
-    Announcement, Container, Datapath, Disruption, Egress, Host, Id, Lan, Namespace, Policy, Runtime,
-    Service, Settings, Site, Step, Vip,
+    Announcement, Container, Datapath, Disruption, Egress, Host, Id, Lan, Namespace, Policy,
+    Runtime, Service, Settings, Site, Step, Vip,
 };
 
 #[derive(Clone, Debug)]
@@ -37,14 +37,20 @@ impl Network {
     /// Whether all that the step needs is there.
     pub(crate) fn admits(&self, step: &Step) -> bool {
         let host = |id| self.hosts.iter().find(|host| host.id == id);
-        let has = |lan, version| self.next_hop(lan).is_some() && self.settings.versions().contains(&version);
+        let has = |lan, version| {
+            self.next_hop(lan).is_some() && self.settings.versions().contains(&version)
+        };
         match *step {
             Step::Check | Step::Apply(_) => !self.hosts.is_empty(),
-            Step::Join(new) => self.settings.secret || self.hosts.iter().all(|host| host.site == new.site),
+            Step::Join(new) => {
+                self.settings.secret || self.hosts.iter().all(|host| host.site == new.site)
+            }
             Step::Attach(new) => host(new.host).is_some_and(|host| match new.runtime {
                 Runtime::Attach => !new.published,
                 Runtime::Cni => new.service.1 == Namespace::Default,
-                Runtime::Docker => host.docker && self.replicas(new.service).all(|old| old.host != new.host),
+                Runtime::Docker => {
+                    host.docker && self.replicas(new.service).all(|old| old.host != new.host)
+                }
             }),
             Step::Detach(id) => self.containers.iter().any(|container| container.id == id),
             Step::Remove(id) => self.policies.iter().any(|policy| policy.id == id),
@@ -64,7 +70,9 @@ impl Network {
             Step::Save(id) | Step::Disrupt(id, Disruption::Restart | Disruption::Conntrack) => {
                 host(id).is_some()
             }
-            Step::Disrupt(id, Disruption::Reinstall) if self.admins().all(|admin| admin == id) => false,
+            Step::Disrupt(id, Disruption::Reinstall) if self.admins().all(|admin| admin == id) => {
+                false
+            }
             // Docker does not restore its own rules.
             Step::Disrupt(id, _) => host(id).is_some_and(|host| !host.docker),
         }
@@ -74,9 +82,10 @@ impl Network {
         match step.clone() {
             Step::Join(host) => self.hosts.push(host),
             Step::Attach(container) => self.containers.push(container),
-            Step::Detach(id) => {
-                self.detached.extend(self.containers.extract_if(.., |container| container.id == id))
-            }
+            Step::Detach(id) => self.detached.extend(
+                self.containers
+                    .extract_if(.., |container| container.id == id),
+            ),
             Step::Apply(policy) => self.policies.push(policy),
             Step::Remove(id) => self.policies.retain(|policy| policy.id != id),
             Step::Publish(vip) => self.vips.push(vip),
@@ -88,36 +97,62 @@ impl Network {
     }
 
     pub(crate) fn host(&self, id: Id) -> Host {
-        *self.hosts.iter().find(|host| host.id == id).expect("only admitted steps are taken")
+        *self
+            .hosts
+            .iter()
+            .find(|host| host.id == id)
+            .expect("only admitted steps are taken")
     }
 
     pub(crate) fn container(&self, id: Id) -> Container {
-        *self.containers.iter().find(|container| container.id == id).expect("only admitted steps are taken")
+        *self
+            .containers
+            .iter()
+            .find(|container| container.id == id)
+            .expect("only admitted steps are taken")
     }
 
     pub(crate) fn vip(&self, id: Id) -> Vip {
-        *self.vips.iter().find(|vip| vip.id == id).expect("only admitted steps are taken")
+        *self
+            .vips
+            .iter()
+            .find(|vip| vip.id == id)
+            .expect("only admitted steps are taken")
     }
 
     pub(crate) fn replicas(&self, service: Service) -> impl Iterator<Item = Container> {
-        self.containers.iter().copied().filter(move |container| container.service == service)
+        self.containers
+            .iter()
+            .copied()
+            .filter(move |container| container.service == service)
     }
 
     pub(crate) fn containers_on(&self, host: Id) -> impl Iterator<Item = Container> {
-        self.containers.iter().copied().filter(move |container| container.host == host)
+        self.containers
+            .iter()
+            .copied()
+            .filter(move |container| container.host == host)
     }
 
     pub(crate) fn lans(&self) -> BTreeSet<Lan> {
-        self.hosts.iter().flat_map(|host| host.lans()).chain([Lan::Internet]).collect()
+        self.hosts
+            .iter()
+            .flat_map(|host| host.lans())
+            .chain([Lan::Internet])
+            .collect()
     }
 
-    /// Returns the host that the machine of a LAN routes through. On a front LAN, that is the site's gateway.
+    /// Returns the host that the machine of a LAN routes through. On a front LAN, that is the
+    /// site's gateway.
     pub(crate) fn next_hop(&self, lan: Lan) -> Option<Host> {
         self.hosts.iter().copied().find(|host| host.is_on(lan))
     }
 
     pub(crate) fn announcement(&self, host: Id) -> Option<Announcement> {
-        self.announcements.iter().copied().find(|announcement| announcement.host == host)
+        self.announcements
+            .iter()
+            .copied()
+            .find(|announcement| announcement.host == host)
     }
 
     pub(crate) fn announcements_of(&self, lan: Lan) -> impl Iterator<Item = Announcement> {
@@ -127,7 +162,11 @@ impl Network {
 
     pub(crate) fn lan_of(&self, announcement: Announcement) -> Lan {
         let site = self.host(announcement.host).site;
-        if announcement.front { Lan::Front(site) } else { Lan::Back(site) }
+        if announcement.front {
+            Lan::Front(site)
+        } else {
+            Lan::Back(site)
+        }
     }
 
     pub(crate) fn is_announced(&self, lan: Lan) -> bool {
@@ -136,7 +175,9 @@ impl Network {
 
     /// Whether the machines of the front LANs reach each other through their gateways.
     pub(crate) fn has_guide_layout(&self) -> bool {
-        [Site::East, Site::West].into_iter().all(|site| self.is_announced(Lan::Front(site)))
+        [Site::East, Site::West]
+            .into_iter()
+            .all(|site| self.is_announced(Lan::Front(site)))
     }
 
     pub(crate) fn is_admin(&self, id: Id) -> bool {
@@ -144,11 +185,15 @@ impl Network {
     }
 
     pub(crate) fn admins(&self) -> impl Iterator<Item = Id> {
-        self.hosts.iter().map(|host| host.id).filter(|id| self.is_admin(*id))
+        self.hosts
+            .iter()
+            .map(|host| host.id)
+            .filter(|id| self.is_admin(*id))
     }
 
     /// Whether the overlay may cross this LAN unencrypted.
     pub(crate) fn trusts(&self, lan: Lan) -> bool {
-        !self.settings.secret || (matches!(lan, Lan::Front(_)) && self.settings.datapath != Datapath::Sleeve)
+        !self.settings.secret
+            || (matches!(lan, Lan::Front(_)) && self.settings.datapath != Datapath::Sleeve)
     }
 }

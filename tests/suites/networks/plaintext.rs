@@ -1,5 +1,5 @@
-//! The third law, which needs no model: no untrusted link carries a readable packet for a container,
-//! or for a routed subnet other than its own.
+//! The third law, which needs no model: no untrusted link carries a readable packet for a
+//! container, or for a routed subnet other than its own.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,7 +27,8 @@ pub(crate) struct Sighting {
     is_vxlan: bool,
 }
 
-/// What Weft cannot prevent. All but the last two excuse plaintext, and `docs/encryption.md` lists them.
+/// What Weft cannot prevent. All but the last two excuse plaintext, and `docs/encryption.md` lists
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exemption {
     /// A machine without a router has sent it.
@@ -53,8 +54,14 @@ impl Sighting {
     pub(crate) fn of(attempt: usize, lan: Lan, is_leaving: bool, frame: &[u8]) -> Option<Self> {
         let packet = LaxSlicedPacket::from_ethernet(frame).ok()?;
         let (source, destination) = match packet.net? {
-            LaxNetSlice::Ipv4(ip) => (ip.header().source().into(), ip.header().destination().into()),
-            LaxNetSlice::Ipv6(ip) => (ip.header().source().into(), ip.header().destination().into()),
+            LaxNetSlice::Ipv4(ip) => (
+                ip.header().source().into(),
+                ip.header().destination().into(),
+            ),
+            LaxNetSlice::Ipv6(ip) => (
+                ip.header().source().into(),
+                ip.header().destination().into(),
+            ),
             LaxNetSlice::Arp(_) => return None,
         };
         let is_vxlan = matches!(packet.transport, Some(TransportSlice::Udp(udp)) if udp.destination_port() == VXLAN_PORT);
@@ -80,11 +87,20 @@ impl Sighting {
             || self.destination.is_multicast()
             || self.destination == Ipv4Addr::BROADCAST
             || self.is_for(Block::Overlay)
-            || network.lans().into_iter().filter(is_remote).any(|lan| self.is_for(Block::Lan(lan)))
+            || network
+                .lans()
+                .into_iter()
+                .filter(is_remote)
+                .any(|lan| self.is_for(Block::Lan(lan)))
     }
 
     /// Returns what excuses this leak during a step, given `all` sightings so far.
-    pub(crate) fn exemption(&self, all: &[Self], network: &Network, step: &Step) -> Option<Exemption> {
+    pub(crate) fn exemption(
+        &self,
+        all: &[Self],
+        network: &Network,
+        step: &Step,
+    ) -> Option<Exemption> {
         if self.sender == MACHINE {
             return Some(Exemption::Machine);
         }
@@ -95,12 +111,16 @@ impl Sighting {
             return Some(Exemption::JoiningHost);
         }
         let is_request = |other: &&Self| {
-            other.attempt == self.attempt && other.receiver == self.sender && other.source == self.destination
+            other.attempt == self.attempt
+                && other.receiver == self.sender
+                && other.source == self.destination
         };
-        all.iter().find(is_request).map(|request| match network.announcement(request.sender) {
-            Some(announcement) if !announcement.masquerade => Exemption::NoReturnRoute,
-            _ => Exemption::ReplyByNic,
-        })
+        all.iter()
+            .find(is_request)
+            .map(|request| match network.announcement(request.sender) {
+                Some(announcement) if !announcement.masquerade => Exemption::NoReturnRoute,
+                _ => Exemption::ReplyByNic,
+            })
     }
 
     /// Whether the host that boots in this step has sent it.
@@ -109,7 +129,11 @@ impl Sighting {
     }
 
     fn is_for(&self, block: Block) -> bool {
-        let version = if self.destination.is_ipv4() { Version::V4 } else { Version::V6 };
+        let version = if self.destination.is_ipv4() {
+            Version::V4
+        } else {
+            Version::V6
+        };
         subnet(block, version).contains(&self.destination)
     }
 }

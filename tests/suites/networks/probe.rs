@@ -1,5 +1,5 @@
-//! Sends many flows at once, and observes where their payloads turn up. Each attempt has a unique token and a source
-//! port of its own, so no conntrack entry of an earlier one helps it.
+//! Sends many flows at once, and observes where their payloads turn up. Each attempt has a unique
+//! token and a source port of its own, so no conntrack entry of an earlier one helps it.
 
 use std::io::{IoSlice, IoSliceMut, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use etherparse::{LaxSlicedPacket, TransportSlice};
 use nix::sys::socket::{
-    ControlMessage, ControlMessageOwned, LinkAddr, MsgFlags, SockaddrIn6, recvfrom, recvmsg, sendmsg,
-    setsockopt, sockopt,
+    ControlMessage, ControlMessageOwned, LinkAddr, MsgFlags, SockaddrIn6, recvfrom, recvmsg,
+    sendmsg, setsockopt, sockopt,
 };
 use regex::bytes::Regex;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -63,8 +63,13 @@ impl Probe {
     pub(crate) fn new(fabric: &Fabric) -> Result<Self> {
         const BUFFER: usize = 32 << 20;
         let all = Protocol::from(i32::from(u16::try_from(libc::ETH_P_ALL)?.to_be()));
-        let tap =
-            fabric.netns().run(|| Ok(Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(all))?))?;
+        let tap = fabric.netns().run(|| {
+            Ok(Socket::new(
+                Domain::PACKET,
+                Type::RAW.nonblocking(),
+                Some(all),
+            )?)
+        })?;
         setsockopt(&tap, sockopt::RcvBufForce, &BUFFER)?;
         Ok(Self {
             attempts: Vec::new(),
@@ -114,7 +119,10 @@ impl Probe {
 
     /// Resets the open connections.
     pub(crate) fn close(&mut self) -> Result<()> {
-        Ok(self.open.drain(..).try_for_each(|(_, socket)| socket.set_linger(Some(Duration::ZERO)))?)
+        Ok(self
+            .open
+            .drain(..)
+            .try_for_each(|(_, socket)| socket.set_linger(Some(Duration::ZERO)))?)
     }
 
     /// Starts an attempt in the current namespace. Returns its client, if that may get an answer.
@@ -137,16 +145,27 @@ impl Probe {
             Version::V4 => Ipv4Addr::UNSPECIFIED.into(),
             Version::V6 => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let kind = if flow.kind == Kind::Tcp { Type::STREAM } else { Type::DGRAM };
+        let kind = if flow.kind == Kind::Tcp {
+            Type::STREAM
+        } else {
+            Type::DGRAM
+        };
         let socket = Socket::new(Domain::for_address(to), kind.nonblocking(), None)?;
         // A closed socket must not retransmit into the next step.
         socket.set_linger(Some(Duration::ZERO))?;
         socket.bind(&SocketAddr::new(any, source_port).into())?;
-        if socket.connect(&to.into()).is_err_and(|error| error.raw_os_error() != Some(libc::EINPROGRESS)) {
+        if socket
+            .connect(&to.into())
+            .is_err_and(|error| error.raw_os_error() != Some(libc::EINPROGRESS))
+        {
             return Ok(None);
         }
         self.attempts[attempt].source = socket.local_addr()?.as_socket().map(|source| source.ip());
-        let mut client = Client { attempt, socket, is_sent: false };
+        let mut client = Client {
+            attempt,
+            socket,
+            is_sent: false,
+        };
         self.advance(&mut client);
         Ok(Some(client))
     }
@@ -168,7 +187,11 @@ impl Probe {
     }
 
     /// Records and echoes what the parties have received.
-    fn serve(&mut self, lab: &Lab<'_>, accepted: &mut Vec<(Party, TcpStream, SocketAddr)>) -> Result<()> {
+    fn serve(
+        &mut self,
+        lab: &Lab<'_>,
+        accepted: &mut Vec<(Party, TcpStream, SocketAddr)>,
+    ) -> Result<()> {
         let mut buffer = [0; 32];
         for (party, station) in &lab.stations {
             for listener in &station.listeners {
@@ -187,11 +210,14 @@ impl Probe {
             }
         }
         accepted.retain_mut(|(party, stream, source)| {
-            let Ok(length) = stream.read(&mut buffer) else { return true };
+            let Ok(length) = stream.read(&mut buffer) else {
+                return true;
+            };
             self.record(&buffer[..length], *party, *source);
             let _ = stream.write_all(&buffer[..length]);
             let kept = stream.try_clone().ok().map(Socket::from);
-            self.open.extend(self.attempt_in(&buffer[..length]).zip(kept));
+            self.open
+                .extend(self.attempt_in(&buffer[..length]).zip(kept));
             false
         });
         Ok(())
@@ -206,32 +232,44 @@ impl Probe {
 
     pub(crate) fn read_tap(&mut self, lab: &Lab<'_>) {
         let mut frame = [0; 256];
-        while let Ok((length, Some(link))) = recvfrom::<LinkAddr>(self.tap.as_raw_fd(), &mut frame) {
+        while let Ok((length, Some(link))) = recvfrom::<LinkAddr>(self.tap.as_raw_fd(), &mut frame)
+        {
             let frame = &frame[..length];
-            if let Some(attempt) = self.attempt_in(frame).or_else(|| self.attempt_of_syn(frame))
+            if let Some(attempt) = self
+                .attempt_in(frame)
+                .or_else(|| self.attempt_of_syn(frame))
                 && let Some(&lan) = lab.links.get(&link.ifindex())
             {
                 let is_leaving = link.pkttype() == libc::PACKET_OUTGOING;
-                self.sightings.extend(Sighting::of(attempt, lan, is_leaving, frame));
+                self.sightings
+                    .extend(Sighting::of(attempt, lan, is_leaving, frame));
             }
         }
     }
 
     fn attempt_in(&self, bytes: &[u8]) -> Option<usize> {
-        let digits = self.token.find(bytes)?.as_bytes().iter().filter(|byte| byte.is_ascii_digit());
+        let digits = self
+            .token
+            .find(bytes)?
+            .as_bytes()
+            .iter()
+            .filter(|byte| byte.is_ascii_digit());
         Some(digits.fold(0, |number, digit| 10 * number + usize::from(digit - b'0')))
     }
 
     /// A connection that must not arrive never sends its token, so its port has to tell.
     fn attempt_of_syn(&self, frame: &[u8]) -> Option<usize> {
-        let TransportSlice::Tcp(tcp) = LaxSlicedPacket::from_ethernet(frame).ok()?.transport? else {
+        let TransportSlice::Tcp(tcp) = LaxSlicedPacket::from_ethernet(frame).ok()?.transport?
+        else {
             return None;
         };
         if !tcp.syn() {
             return None;
         }
         let ports = (tcp.source_port(), tcp.destination_port());
-        self.attempts.iter().rposition(|attempt| (attempt.source_port, attempt.flow.port) == ports)
+        self.attempts
+            .iter()
+            .rposition(|attempt| (attempt.source_port, attempt.flow.port) == ports)
     }
 }
 
@@ -247,18 +285,30 @@ impl Datagram {
         let mut payload = [0; 32];
         let mut control = nix::cmsg_space!(libc::in6_pktinfo);
         let mut buffers = [IoSliceMut::new(&mut payload)];
-        let message =
-            recvmsg(socket.as_raw_fd(), &mut buffers, Some(&mut control), MsgFlags::empty()).ok()?;
+        let message = recvmsg(
+            socket.as_raw_fd(),
+            &mut buffers,
+            Some(&mut control),
+            MsgFlags::empty(),
+        )
+        .ok()?;
         let ControlMessageOwned::Ipv6PacketInfo(destination) = message.cmsgs().ok()?.next()? else {
             return None;
         };
         let source = message.address?;
-        Some(Self { payload, source, destination })
+        Some(Self {
+            payload,
+            source,
+            destination,
+        })
     }
 
     /// Answers from the address that was asked, which matters on a host with several.
     fn echo(&self, socket: &UdpSocket) {
-        let from = libc::in6_pktinfo { ipi6_ifindex: 0, ..self.destination };
+        let from = libc::in6_pktinfo {
+            ipi6_ifindex: 0,
+            ..self.destination
+        };
         let control = [ControlMessage::Ipv6PacketInfo(&from)];
         let _ = sendmsg(
             socket.as_raw_fd(),

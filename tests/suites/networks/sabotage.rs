@@ -26,11 +26,17 @@ fn expect(symptoms: &[Symptom], sabotage: impl FnOnce(&Lab<'_>) -> Result<()>) -
     weft_tests::scenario(|fabric| {
         let mut lab = Lab::new(fabric, scenario.settings)?;
         let mut laws = Laws::new(fabric, Duration::from_secs(10))?;
-        scenario.steps.iter().try_for_each(|step| laws.take(&mut lab, step))?;
+        scenario
+            .steps
+            .iter()
+            .try_for_each(|step| laws.take(&mut lab, step))?;
         sabotage(&lab)?;
         laws.take(&mut lab, &Step::Check)?;
         for symptom in symptoms {
-            ensure!(laws.violations.keys().any(|(found, _)| found == symptom), "unnoticed: {symptom}");
+            ensure!(
+                laws.violations.keys().any(|(found, _)| found == symptom),
+                "unnoticed: {symptom}"
+            );
         }
         Ok(())
     })
@@ -38,9 +44,10 @@ fn expect(symptoms: &[Symptom], sabotage: impl FnOnce(&Lab<'_>) -> Result<()>) -
 
 #[test]
 fn a_lost_policy_breaks_laws_1_2_and_4() -> Result<()> {
-    expect(&[Symptom::WrongVerdict, Symptom::Escaped, Symptom::Opened], |lab| {
-        lab.administer("policy remove --all")
-    })
+    expect(
+        &[Symptom::WrongVerdict, Symptom::Escaped, Symptom::Opened],
+        |lab| lab.administer("policy remove --all"),
+    )
 }
 
 #[test]
@@ -53,5 +60,7 @@ fn a_rule_before_the_guard_breaks_laws_3_and_4() -> Result<()> {
 #[test]
 fn a_rule_that_needs_an_interface_breaks_law_5() -> Result<()> {
     let add = "nft 'table ip other { chain c { iif weft; }; }'";
-    expect(&[Symptom::Unloadable], |lab| lab.nodes.values().try_for_each(|node| node.shell(add)))
+    expect(&[Symptom::Unloadable], |lab| {
+        lab.nodes.values().try_for_each(|node| node.shell(add))
+    })
 }

@@ -1,4 +1,5 @@
-//! A scenario: the settings of a cluster, and the steps that build and change it. Its text form is YAML.
+//! A scenario: the settings of a cluster, and the steps that build and change it. Its text form is
+//! YAML.
 //!
 //! ```text
 //!   machine ── back LAN ──┬─ hosts of east ── front LAN ──┬── the internet ──┬── the same for west
@@ -6,8 +7,9 @@
 //!                                             machine   router  machine
 //! ```
 //!
-//! The internet has routes to the front LANs only. The machine of a LAN sends everything else to the first host there,
-//! so it is both a client of what is published and a stranger who tries the rest.
+//! The internet has routes to the front LANs only. The machine of a LAN sends everything else to
+//! the first host there, so it is both a client of what is published and a stranger who tries the
+//! rest.
 
 use std::fmt;
 
@@ -85,7 +87,8 @@ pub(crate) struct Host {
     /// Whether it forwards IPv4 before Weft starts.
     pub(crate) forwards: bool,
     pub(crate) docker: bool,
-    /// Whether it joins without the secret. The first host, and any without encryption, is an admin.
+    /// Whether it joins without the secret. The first host, and any without encryption, is an
+    /// admin.
     #[serde(default)]
     pub(crate) member: bool,
     /// The `rp_filter` of its interfaces.
@@ -95,7 +98,9 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn lans(self) -> impl Iterator<Item = Lan> {
-        [Lan::Front(self.site)].into_iter().chain(self.second_nic.then_some(Lan::Back(self.site)))
+        [Lan::Front(self.site)]
+            .into_iter()
+            .chain(self.second_nic.then_some(Lan::Back(self.site)))
     }
 
     pub(crate) fn is_on(self, lan: Lan) -> bool {
@@ -219,7 +224,11 @@ pub(crate) enum Version {
 
 impl Settings {
     pub(crate) fn versions(self) -> &'static [Version] {
-        if self.ipv6 { &[Version::V4, Version::V6] } else { &[Version::V4] }
+        if self.ipv6 {
+            &[Version::V4, Version::V6]
+        } else {
+            &[Version::V4]
+        }
     }
 }
 
@@ -232,7 +241,9 @@ impl Scenario {
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "settings: {}\nsteps:", flow_style(&self.settings))?;
-        self.steps.iter().try_for_each(|step| writeln!(f, "- {}", flow_style(step)))
+        self.steps
+            .iter()
+            .try_for_each(|step| writeln!(f, "- {}", flow_style(step)))
     }
 }
 

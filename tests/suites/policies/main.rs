@@ -1,5 +1,6 @@
-//! Checks on thousands of generated situations that Weft's policy model and its nftables rules agree with the reference
-//! implementation. `WEFT_SEED=7` runs one situation, and `WEFT_SEEDS=100000` that many.
+//! Checks on thousands of generated situations that Weft's policy model and its nftables rules
+//! agree with the reference implementation. `WEFT_SEED=7` runs one situation, and
+//! `WEFT_SEEDS=100000` that many.
 
 mod updates;
 
@@ -26,14 +27,25 @@ fn addresses(ipv4: bool) -> Vec<IpAddr> {
 }
 
 fn seeds() -> Vec<u64> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse().ok());
-    number("WEFT_SEED").map_or_else(|| (0..number("WEFT_SEEDS").unwrap_or(2000)).collect(), |seed| vec![seed])
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .and_then(|value| value.parse().ok())
+    };
+    number("WEFT_SEED").map_or_else(
+        || (0..number("WEFT_SEEDS").unwrap_or(2000)).collect(),
+        |seed| vec![seed],
+    )
 }
 
 /// The policy tables of two hosts. The first five pods are on one host, and the rest on the other.
 fn hosts(objects: &Objects, version: u64) -> [Option<Table>; 2] {
     let policies = objects.resolve();
-    assert!(policies.is_sound() && policies.problems.is_empty(), "{:?}", policies.problems);
+    assert!(
+        policies.is_sound() && policies.problems.is_empty(),
+        "{:?}",
+        policies.problems
+    );
     [0..5, 5..9].map(|here| {
         Enforcement::new(
             &BridgeName::default(),
@@ -47,18 +59,36 @@ fn hosts(objects: &Objects, version: u64) -> [Option<Table>; 2] {
     })
 }
 
-/// The table of the first host when it forwards clients of published addresses to the pods of the other.
+/// The table of the first host when it forwards clients of published addresses to the pods of the
+/// other.
 fn ingress(objects: &Objects) -> Option<Table> {
-    let (here, backends) = (members(objects, 0..5), Vec::from_iter(members(objects, 5..9).into_values()));
-    Enforcement::new(&BridgeName::default(), &[], &objects.resolve(), &here, &backends, &Marks::new(1))
-        .packets_to_write()
+    let (here, backends) = (
+        members(objects, 0..5),
+        Vec::from_iter(members(objects, 5..9).into_values()),
+    );
+    Enforcement::new(
+        &BridgeName::default(),
+        &[],
+        &objects.resolve(),
+        &here,
+        &backends,
+        &Marks::new(1),
+    )
+    .packets_to_write()
 }
 
 /// The pods at these positions, by their host veths.
 fn members(objects: &Objects, positions: Range<u32>) -> BTreeMap<String, Member> {
     let member = |at: u32| {
         let addresses = objects.pods[at as usize].addresses.clone();
-        (format!("wv{at}"), Member { addresses, other_ports: Vec::new(), endpoints: vec![at] })
+        (
+            format!("wv{at}"),
+            Member {
+                addresses,
+                other_ports: Vec::new(),
+                endpoints: vec![at],
+            },
+        )
     };
     positions.map(member).collect()
 }
@@ -82,7 +112,12 @@ fn first(client: IpAddr, server: IpAddr, port: Option<(Protocol, u16)>) -> Packe
 
 /// A reply to this packet, on the same connection.
 fn answer(to: Packet) -> Packet {
-    let Packet { source, destination, ports: [client, server], .. } = to;
+    let Packet {
+        source,
+        destination,
+        ports: [client, server],
+        ..
+    } = to;
     Packet {
         source: destination,
         destination: source,
@@ -112,23 +147,43 @@ fn check(seed: u64, ipv4: bool) {
             .policies
             .into_iter()
             .filter(|one| one.kind == Kind::NetworkPolicy);
-        situation.policies.extend(policies.map(|one| Object { name: format!("{}-{more}", one.name), ..one }));
+        situation.policies.extend(policies.map(|one| Object {
+            name: format!("{}-{more}", one.name),
+            ..one
+        }));
     }
-    let objects = Objects { policies: situation.policies.clone(), ..cluster(&addresses) };
+    let objects = Objects {
+        policies: situation.policies.clone(),
+        ..cluster(&addresses)
+    };
     let (policies, hosts) = (objects.resolve(), hosts(&objects, seed));
     let ingress = ingress(&objects);
     for (position, client) in objects.pods.iter().enumerate() {
         for server in &objects.pods {
             for port in PORTS {
                 let expected = allowed(&objects, &situation.policies, client, server, port);
-                let [from, to] = [client, server].map(|pod| *pod.addresses.first().expect("each has one"));
-                let verdict = Connection { client: from, server: to, port }.evaluate(&policies);
+                let [from, to] =
+                    [client, server].map(|pod| *pod.addresses.first().expect("each has one"));
+                let verdict = Connection {
+                    client: from,
+                    server: to,
+                    port,
+                }
+                .evaluate(&policies);
                 let what = || {
                     let (client, server) = (client.full_name(), server.full_name());
-                    format!("WEFT_SEED={seed}: {client} to {server}, {port:?}: {:#?}", situation.policies)
+                    format!(
+                        "WEFT_SEED={seed}: {client} to {server}, {port:?}: {:#?}",
+                        situation.policies
+                    )
                 };
                 assert_eq!(verdict.is_ok(), expected, "{verdict:?}: {}", what());
-                assert_eq!(both_ways(&hosts, first(from, to, port)), [expected; 2], "the kernel: {}", what());
+                assert_eq!(
+                    both_ways(&hosts, first(from, to, port)),
+                    [expected; 2],
+                    "the kernel: {}",
+                    what()
+                );
                 if position < 5 {
                     assert_eq!(
                         lets(&ingress, &mut first(from, to, port)),
@@ -144,7 +199,9 @@ fn check(seed: u64, ipv4: bool) {
 
 #[test]
 fn the_model_and_the_rules_of_the_kernel_agree_with_the_reference() {
-    seeds().into_par_iter().for_each(|seed| check(seed, seed % 8 != 0));
+    seeds()
+        .into_par_iter()
+        .for_each(|seed| check(seed, seed % 8 != 0));
 }
 
 #[test]
@@ -152,25 +209,37 @@ fn a_connection_that_was_allowed_is_evaluated_again_after_every_change() {
     let addresses = addresses(true);
     let situation = |seed| {
         let policies = Situation::new(seed, &addresses).policies;
-        let objects = Objects { policies, ..cluster(&addresses) };
+        let objects = Objects {
+            policies,
+            ..cluster(&addresses)
+        };
         let hosts = hosts(&objects, seed);
         (objects, hosts)
     };
     let mut marked = 0;
     for seed in 0..200 {
         let ((_, before), (objects, after)) = (situation(seed), situation(seed + 1));
-        for (client, server) in
-            objects.pods.iter().flat_map(|one| objects.pods.iter().map(move |two| (one, two)))
+        for (client, server) in objects
+            .pods
+            .iter()
+            .flat_map(|one| objects.pods.iter().map(move |two| (one, two)))
         {
             let expected = allowed(&objects, &objects.policies, client, server, PORTS[0]);
-            let [from, to] = [client, server].map(|pod| *pod.addresses.first().expect("each has one"));
+            let [from, to] =
+                [client, server].map(|pod| *pod.addresses.first().expect("each has one"));
             let goes_on = before.iter().zip(&after).all(|(before, after)| {
                 let mut packet = first(from, to, PORTS[0]);
                 lets(before, &mut packet);
                 marked += usize::from(packet.mark != [0; 4]);
                 lets(after, &mut answer(packet))
             });
-            assert_eq!(goes_on, expected, "{} to {}, {seed}", client.full_name(), server.full_name());
+            assert_eq!(
+                goes_on,
+                expected,
+                "{} to {}, {seed}",
+                client.full_name(),
+                server.full_name()
+            );
         }
     }
     assert!(marked > 1000, "{marked}");
@@ -185,7 +254,13 @@ fn some_situations_forbid_something_and_none_forbids_all() {
         let objects = cluster(&addresses);
         for client in &objects.pods {
             let server = &objects.pods[0];
-            counts[usize::from(allowed(&objects, &situation.policies, client, server, PORTS[0]))] += 1;
+            counts[usize::from(allowed(
+                &objects,
+                &situation.policies,
+                client,
+                server,
+                PORTS[0],
+            ))] += 1;
         }
     }
     assert!(counts.iter().all(|count| *count > 300), "{counts:?}");
@@ -206,15 +281,42 @@ fn a_connection_picked_up_mid_stream_continues_only_if_it_is_certainly_allowed()
         (&["Egress"], [80, 40_000], false),
     ] {
         let spec = serde_json::json!({"podSelector": {"matchLabels": {"pod": "a"}}, "policyTypes": types, "ingress": [{"ports": [{"port": 80}]}]});
-        let policy =
-            Object { kind: Kind::NetworkPolicy, namespace: "x".to_owned(), name: "web".to_owned(), spec };
-        let [host, _] = hosts(&Objects { policies: vec![policy], ..cluster(&addresses) }, 1);
-        let sent = Packet { ports, flags: 16, ..first(isolated, other, PORTS[0]) };
+        let policy = Object {
+            kind: Kind::NetworkPolicy,
+            namespace: "x".to_owned(),
+            name: "web".to_owned(),
+            spec,
+        };
+        let [host, _] = hosts(
+            &Objects {
+                policies: vec![policy],
+                ..cluster(&addresses)
+            },
+            1,
+        );
+        let sent = Packet {
+            ports,
+            flags: 16,
+            ..first(isolated, other, PORTS[0])
+        };
         // It does not matter whose packet the kernel sees first.
-        for mut seen in [sent, Packet { state: state::NEW, answers: false, ..answer(sent) }] {
+        for mut seen in [
+            sent,
+            Packet {
+                state: state::NEW,
+                answers: false,
+                ..answer(sent)
+            },
+        ] {
             assert_eq!(lets(&host, &mut seen), expected, "{types:?} {seen:?}");
             assert_eq!(
-                lets(&host, &mut Packet { mark: [0; 4], ..answer(seen) }),
+                lets(
+                    &host,
+                    &mut Packet {
+                        mark: [0; 4],
+                        ..answer(seen)
+                    }
+                ),
                 expected,
                 "{types:?} {seen:?}"
             );
@@ -225,9 +327,11 @@ fn a_connection_picked_up_mid_stream_continues_only_if_it_is_certainly_allowed()
 #[test]
 fn link_local_addresses_do_not_bypass_a_rule_that_denies() {
     let link_local = |at: u16| IpAddr::from([0xfe80, 0, 0, 0, 0, 0, 0, at]);
-    for (tier, direction, other_end) in
-        [("Admin", "ingress", "from"), ("Admin", "egress", "to"), ("Baseline", "ingress", "from")]
-    {
+    for (tier, direction, other_end) in [
+        ("Admin", "ingress", "from"),
+        ("Admin", "egress", "to"),
+        ("Baseline", "ingress", "from"),
+    ] {
         for (ipv4, action) in [(true, "Deny"), (false, "Deny"), (true, "Accept")] {
             let all = serde_json::json!({"namespaces": {}});
             let spec = serde_json::json!({"tier": tier, "priority": 1, "subject": all, direction: [{"action": action, other_end: [all]}]});
@@ -237,14 +341,26 @@ fn link_local_addresses_do_not_bypass_a_rule_that_denies() {
                 name: "all".to_owned(),
                 spec,
             };
-            let objects = Objects { policies: vec![policy], ..cluster(&addresses(ipv4)) };
+            let objects = Objects {
+                policies: vec![policy],
+                ..cluster(&addresses(ipv4))
+            };
             let mut here = members(&objects, 0..2);
             for (at, member) in (1..).zip(here.values_mut()) {
                 member.addresses.insert(link_local(at));
             }
-            let host =
-                Enforcement::new(&BridgeName::default(), &[], &objects.resolve(), &here, &[], &Marks::new(1));
-            let passes = lets(&host.packets_to_write(), &mut first(link_local(1), link_local(2), PORTS[0]));
+            let host = Enforcement::new(
+                &BridgeName::default(),
+                &[],
+                &objects.resolve(),
+                &here,
+                &[],
+                &Marks::new(1),
+            );
+            let passes = lets(
+                &host.packets_to_write(),
+                &mut first(link_local(1), link_local(2), PORTS[0]),
+            );
             assert_eq!(passes, action == "Accept", "{tier} {direction} {action}");
         }
     }

@@ -1,4 +1,5 @@
-//! Datapath failover under traffic: from VXLAN to sleeve and back, and through a relay when all UDP is blocked.
+//! Datapath failover under traffic: from VXLAN to sleeve and back, and through a relay when all UDP
+//! is blocked.
 //!
 //! ```text
 //!   c1            c2            c3
@@ -22,8 +23,8 @@ const TAKEOVER: Duration = Duration::from_secs(1);
 const DETOUR: Duration = Duration::from_millis(1500);
 /// The time limit for failback to the preferred datapath or path.
 const RETURN: Duration = Duration::from_secs(15);
-/// A TCP stream resumes at its next retransmission: the third within a second, the fourth after 1.4 s (RFC 6298, with
-/// Linux's minimum RTO of 200 ms).
+/// A TCP stream resumes at its next retransmission: the third within a second, the fourth after
+/// 1.4 s (RFC 6298, with Linux's minimum RTO of 200 ms).
 const TCP_TAKEOVER: Duration = Duration::from_secs(2);
 /// Where containers listen for broadcasts.
 const PORT: u16 = 4_711;
@@ -34,7 +35,12 @@ struct Stage {
     containers: Vec<Container>,
 }
 
-fn stage(fabric: &Fabric, routers: usize, secret: Option<&str>, arguments: &[&str]) -> Result<Stage> {
+fn stage(
+    fabric: &Fabric,
+    routers: usize,
+    secret: Option<&str>,
+    arguments: &[&str],
+) -> Result<Stage> {
     let mut hosts = fabric.hosts(routers)?;
     if let Some(secret) = secret {
         hosts.iter_mut().for_each(|host| host.set_secret(secret));
@@ -44,7 +50,11 @@ fn stage(fabric: &Fabric, routers: usize, secret: Option<&str>, arguments: &[&st
     let fast = secret.is_none() || arguments.contains(&"--trusted-subnets");
     wait_all_on(&hosts[..3], if fast { "fastpath" } else { "sleeve" })?;
     for (from, to) in [(0, 1), (0, 2), (1, 2)] {
-        wait_reaches(containers[from].netns(), containers[to].address(), Duration::from_secs(5))?;
+        wait_reaches(
+            containers[from].netns(),
+            containers[to].address(),
+            Duration::from_secs(5),
+        )?;
     }
     Ok(Stage { hosts, containers })
 }
@@ -60,7 +70,9 @@ struct Traffic {
 
 impl Traffic {
     fn start(stage: &Stage) -> Result<Self> {
-        let [one, two, three] = &stage.containers[..] else { anyhow::bail!("three containers") };
+        let [one, two, three] = &stage.containers[..] else {
+            anyhow::bail!("three containers")
+        };
         let traffic = Self {
             ping: Pinger::start(one.netns(), two.address(), BEAT)?,
             inward: Stream::start(two, one, BEAT)?,
@@ -75,41 +87,75 @@ impl Traffic {
         Ok(traffic)
     }
 
-    /// Checks that traffic between the first two hosts stalled for at most `takeover` after the fault began, and that
-    /// nothing was lost or duplicated after it ended. Other traffic must be unaffected.
-    #[expect(clippy::print_stdout, reason = "figures are read by people, with --nocapture")]
+    /// Checks that traffic between the first two hosts stalled for at most `takeover` after the
+    /// fault began, and that nothing was lost or duplicated after it ended. Other traffic must be
+    /// unaffected.
+    #[expect(
+        clippy::print_stdout,
+        reason = "figures are read by people, with --nocapture"
+    )]
     fn verify(self, takeover: Duration, blocked: Instant, unblocked: Instant) -> Result<()> {
         let trails = [
             ("ping", self.ping.finish()?),
             ("UDP in", self.inward.finish()?),
             ("UDP out", self.outward.finish()?),
         ];
-        let others: Vec<PacketLog> = self.others.into_iter().map(Pinger::finish).collect::<Result<_>>()?;
+        let others: Vec<PacketLog> = self
+            .others
+            .into_iter()
+            .map(Pinger::finish)
+            .collect::<Result<_>>()?;
         let tcp = self.tcp.finish()?;
         let end = deadline::now();
         for (what, trail) in &trails {
-            let (away, back) = (trail.between(blocked, unblocked), trail.between(unblocked, end));
+            let (away, back) = (
+                trail.between(blocked, unblocked),
+                trail.between(unblocked, end),
+            );
             println!("{what}: away {away}; back {back}");
             ensure!(trail.sent() > 300, "{what}: hardly any traffic: {trail}");
             ensure!(away.doubled() == 0, "{what}, when the fault came: {away}");
             ensure!(away.arrives_at_the_end(), "it never arrived again: {away}");
-            ensure_in_time!(away.longest_gap() < takeover, "{what}, when the fault came: {away}");
-            ensure!(back.lost() == 0 && back.doubled() == 0, "{what}, when the fault had gone: {back}");
+            ensure_in_time!(
+                away.longest_gap() < takeover,
+                "{what}, when the fault came: {away}"
+            );
+            ensure!(
+                back.lost() == 0 && back.doubled() == 0,
+                "{what}, when the fault had gone: {back}"
+            );
         }
         let gap = tcp.longest_gap(blocked, unblocked);
-        println!("TCP: away {gap:.0?}, back {:.0?}", tcp.longest_gap(unblocked, end));
-        ensure_in_time!(gap < TCP_TAKEOVER.max(takeover * 2), "TCP stood still for {gap:?}");
+        println!(
+            "TCP: away {gap:.0?}, back {:.0?}",
+            tcp.longest_gap(unblocked, end)
+        );
+        ensure_in_time!(
+            gap < TCP_TAKEOVER.max(takeover * 2),
+            "TCP stood still for {gap:?}"
+        );
         for other in &others {
-            ensure!(other.lost() == 0 && other.doubled() == 0, "between others: {other}");
+            ensure!(
+                other.lost() == 0 && other.doubled() == 0,
+                "between others: {other}"
+            );
         }
         Ok(())
     }
 }
 
-/// Blocks VXLAN under traffic, waits for sleeve, unblocks it, waits for fastpath, and checks the effect on the traffic.
-fn there_and_back(secret: Option<&str>, block: impl Fn(&Fabric, &[Host]) -> Result<()>) -> Result<()> {
+/// Blocks VXLAN under traffic, waits for sleeve, unblocks it, waits for fastpath, and checks the
+/// effect on the traffic.
+fn there_and_back(
+    secret: Option<&str>,
+    block: impl Fn(&Fabric, &[Host]) -> Result<()>,
+) -> Result<()> {
     scenario(|fabric| {
-        let arguments: &[&str] = if secret.is_some() { &["--trusted-subnets", "10.99.0.0/24"] } else { &[] };
+        let arguments: &[&str] = if secret.is_some() {
+            &["--trusted-subnets", "10.99.0.0/24"]
+        } else {
+            &[]
+        };
         let stage = stage(fabric, 3, secret, arguments)?;
         let (one, two) = (&stage.hosts[0], &stage.hosts[1]);
         let traffic = Traffic::start(&stage)?;
@@ -133,8 +179,8 @@ fn there_and_back(secret: Option<&str>, block: impl Fn(&Fabric, &[Host]) -> Resu
 }
 
 #[test]
-fn vxlan_blocked_in_both_directions_is_replaced_within_a_second_and_used_again_without_a_loss() -> Result<()>
-{
+fn vxlan_blocked_in_both_directions_is_replaced_within_a_second_and_used_again_without_a_loss()
+-> Result<()> {
     there_and_back(None, |fabric, hosts| {
         fabric.block_udp_one_way(&hosts[0], &hosts[1], VXLAN)?;
         fabric.block_udp_one_way(&hosts[1], &hosts[0], VXLAN)
@@ -144,7 +190,9 @@ fn vxlan_blocked_in_both_directions_is_replaced_within_a_second_and_used_again_w
 #[test]
 fn vxlan_blocked_in_one_direction_only_is_replaced_within_a_second_and_used_again_without_a_loss()
 -> Result<()> {
-    there_and_back(None, |fabric, hosts| fabric.block_udp_one_way(&hosts[1], &hosts[0], VXLAN))
+    there_and_back(None, |fabric, hosts| {
+        fabric.block_udp_one_way(&hosts[1], &hosts[0], VXLAN)
+    })
 }
 
 #[test]
@@ -173,44 +221,65 @@ fn one_packet_in_fifty_lost_moves_no_peer_off_fastpath() -> Result<()> {
     })
 }
 
-/// How many routers there are where all UDP is blocked between two: three, or what `WEFT_ROUTERS` says.
+/// How many routers there are where all UDP is blocked between two: three, or what `WEFT_ROUTERS`
+/// says.
 fn routers() -> Result<usize> {
     std::env::var("WEFT_ROUTERS").map_or(Ok(3), |text| text.parse().context("WEFT_ROUTERS"))
 }
 
-/// Broadcasts every 100 ms until the others have received a frame, and checks that none receives a duplicate.
+/// Broadcasts every 100 ms until the others have received a frame, and checks that none receives a
+/// duplicate.
 fn heard_once(from: &Container, ears: &[Copies], word: &str) -> Result<()> {
     let mut said: Vec<Vec<u8>> = Vec::new();
-    deadline::until_true("a broadcast reaches every container", Duration::from_secs(5), || {
-        said.push(format!("{word} {}", said.len()).into_bytes());
-        let payload = said.last().context("it was pushed")?;
-        broadcast(from, PORT, payload)?;
-        deadline::pause(Duration::from_millis(100));
-        Ok(ears.iter().all(|ear| ear.of(payload) > 0))
-    })?;
+    deadline::until_true(
+        "a broadcast reaches every container",
+        Duration::from_secs(5),
+        || {
+            said.push(format!("{word} {}", said.len()).into_bytes());
+            let payload = said.last().context("it was pushed")?;
+            broadcast(from, PORT, payload)?;
+            deadline::pause(Duration::from_millis(100));
+            Ok(ears.iter().all(|ear| ear.of(payload) > 0))
+        },
+    )?;
     deadline::pause(Duration::from_millis(200));
-    let most = said.iter().flat_map(|payload| ears.iter().map(|ear| ear.of(payload))).max();
+    let most = said
+        .iter()
+        .flat_map(|payload| ears.iter().map(|ear| ear.of(payload)))
+        .max();
     ensure!(most == Some(1), "{most:?} copies of one broadcast");
     Ok(())
 }
 
-/// Blocks UDP between two hosts that the others can reach. Traffic is relayed, and goes direct again after the block.
+/// Blocks UDP between two hosts that the others can reach. Traffic is relayed, and goes direct
+/// again after the block.
 fn around(secret: Option<&str>, datapath: &str) -> Result<()> {
     let routers = routers()?;
     scenario(|fabric| {
         let stage = stage(fabric, routers, secret, &[])?;
-        let [one, two, ..] = &stage.hosts[..] else { anyhow::bail!("three hosts") };
-        let [c1, c2, c3] = &stage.containers[..] else { anyhow::bail!("three containers") };
-        let ears = [Copies::start(c2, PORT, None)?, Copies::start(c3, PORT, None)?];
+        let [one, two, ..] = &stage.hosts[..] else {
+            anyhow::bail!("three hosts")
+        };
+        let [c1, c2, c3] = &stage.containers[..] else {
+            anyhow::bail!("three containers")
+        };
+        let ears = [
+            Copies::start(c2, PORT, None)?,
+            Copies::start(c3, PORT, None)?,
+        ];
         let traffic = Traffic::start(&stage)?;
 
         let blocked = deadline::now();
         fabric.block_all_udp(one, two)?;
         for (host, other) in [(one, two), (two, one)] {
-            host.wait_status("the path leads through a relay", Duration::from_secs(5), |status| {
-                peer(status, other.name())
-                    .is_some_and(|peer| peer["hops"] == 2 && peer["datapath"] == "sleeve")
-            })?;
+            host.wait_status(
+                "the path leads through a relay",
+                Duration::from_secs(5),
+                |status| {
+                    peer(status, other.name())
+                        .is_some_and(|peer| peer["hops"] == 2 && peer["datapath"] == "sleeve")
+                },
+            )?;
         }
         heard_once(c1, &ears, "blocked")?;
         deadline::pause(Duration::from_secs(1));

@@ -10,8 +10,8 @@
 //! | `sites` | gateways between two sites |
 //! | `user_namespace` | a router without the real root |
 //!
-//! They are a binary of their own, so that `make test` need not compile the other scenarios. They use only the packages
-//! of `tests/setup.sh test`.
+//! They are a binary of their own, so that `make test` need not compile the other scenarios. They
+//! use only the packages of `tests/setup.sh test`.
 
 mod datapath_change;
 mod partition;

@@ -1,4 +1,5 @@
-//! Both sides of a partition allocate addresses until they run out, and no address is allocated twice.
+//! Both sides of a partition allocate addresses until they run out, and no address is allocated
+//! twice.
 //!
 //! ```text
 //!   host1  ╳  host2        range 10.32.0.0/26: 64 addresses, 2 for the bridges, 60 to give
@@ -37,7 +38,10 @@ fn both_sides_of_a_partition_allocate_and_no_address_is_given_twice() -> Result<
         // host1 owns everything at first: host2 gets its first address from donated space.
         let early = hosts[1].allocated("early")?;
         let donated = hosts[1].status()?["ipam"]["owned"].as_u64().unwrap_or(0);
-        ensure!(donated > 0 && donated < 64, "host2 was given {donated} addresses");
+        ensure!(
+            donated > 0 && donated < 64,
+            "host2 was given {donated} addresses"
+        );
 
         fabric.partition(&[&hosts[0]], &[&hosts[1]])?;
         for host in &hosts {
@@ -46,7 +50,11 @@ fn both_sides_of_a_partition_allocate_and_no_address_is_given_twice() -> Result<
         let mut sides = Vec::new();
         for host in &hosts {
             let given = exhaust(host)?;
-            ensure!(!given.is_empty(), "{} gave out nothing during the partition", host.name());
+            ensure!(
+                !given.is_empty(),
+                "{} gave out nothing during the partition",
+                host.name()
+            );
             sides.push(given);
         }
         fabric.heal()?;
@@ -61,31 +69,49 @@ fn both_sides_of_a_partition_allocate_and_no_address_is_given_twice() -> Result<
                 bail!("{address} was given to {other} and to {id}");
             }
         }
-        ensure!(owner.len() == 60, "only {} of 60 were given out", owner.len());
+        ensure!(
+            owner.len() == 60,
+            "only {} of 60 were given out",
+            owner.len()
+        );
         for (asked, given) in sides.iter().enumerate() {
             for (id, address) in given {
-                ensure!(hosts[asked].lookup(id)? == Some(*address), "{id} is no longer {address}");
+                ensure!(
+                    hosts[asked].lookup(id)? == Some(*address),
+                    "{id} is no longer {address}"
+                );
             }
         }
         let owners = |host: &Host| -> Result<BTreeMap<String, u64>> {
             let status = host.status()?;
             ensure!(status["ipam"]["state"] == "ready", "{:#}", status["ipam"]);
-            let listed = status["ipam"]["owners"].as_array().cloned().unwrap_or_default();
+            let listed = status["ipam"]["owners"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
             let entry = |one: &serde_json::Value| {
                 Some((one["peer"].as_str()?.to_owned(), one["addresses"].as_u64()?))
             };
             Ok(listed.iter().filter_map(entry).collect())
         };
         let (one, two) = (owners(&hosts[0])?, owners(&hosts[1])?);
-        ensure!(one == two && one.values().sum::<u64>() == 64, "the sides disagree: {one:?} {two:?}");
+        ensure!(
+            one == two && one.values().sum::<u64>() == 64,
+            "the sides disagree: {one:?} {two:?}"
+        );
 
         // An address that one side releases can now be allocated by the other.
         hosts[0].expect(&["ipam", "release", "--id", "host1-0"])?;
         let freed = sides[0]["host1-0"];
-        deadline::until_true("host2 hears of the release", Duration::from_secs(10), || {
-            Ok(hosts[1].allocate("late")?.code == 0)
-        })?;
-        ensure!(hosts[1].allocated("late")? == freed, "the freed address did not travel");
+        deadline::until_true(
+            "host2 hears of the release",
+            Duration::from_secs(10),
+            || Ok(hosts[1].allocate("late")?.code == 0),
+        )?;
+        ensure!(
+            hosts[1].allocated("late")? == freed,
+            "the freed address did not travel"
+        );
         Ok(())
     })
 }

@@ -16,7 +16,9 @@ fn pods_on_two_hosts_reach_each_other_until_they_are_deleted() -> Result<()> {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &[])?;
         let pods = [fabric.container("client")?, fabric.container("server")?];
-        let [client, server] = pods.each_ref().map(|pod| Attachment::new(pod.name(), pod.netns()));
+        let [client, server] = pods
+            .each_ref()
+            .map(|pod| Attachment::new(pod.name(), pod.netns()));
         runtime(fabric, &hosts[0])?.add(&network(&hosts[0], VERSION)?, &client)?;
 
         let (runtime, network) = (runtime(fabric, &hosts[1])?, network(&hosts[1], VERSION)?);
@@ -28,8 +30,14 @@ fn pods_on_two_hosts_reach_each_other_until_they_are_deleted() -> Result<()> {
         let before = Holdings::of(&hosts[1])?;
         runtime.del(&network, &server)?;
         let after = Holdings::of(&hosts[1])?;
-        ensure!(after.used + 1 == before.used && after.attachments.is_empty(), "{before:?}, then {after:?}");
-        ensure!(pods[1].addresses_in_kernel().is_err(), "the pod still has its interface");
+        ensure!(
+            after.used + 1 == before.used && after.attachments.is_empty(),
+            "{before:?}, then {after:?}"
+        );
+        ensure!(
+            pods[1].addresses_in_kernel().is_err(),
+            "the pod still has its interface"
+        );
         Ok(())
     })
 }

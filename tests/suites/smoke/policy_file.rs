@@ -15,17 +15,28 @@ use weft_tests::{Container, Host, deadline, host, scenario};
 const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 80;
 
-/// A TCP connection with continuous traffic: from the server only, or from client and server alternately.
+/// A TCP connection with continuous traffic: from the server only, or from client and server
+/// alternately.
 struct Talk {
     heard: Arc<AtomicU64>,
 }
 
 impl Talk {
-    /// Connects to an unused port of the server. The threads end when a side has received nothing for ten seconds.
-    fn start(server: &Container, client: &Container, port: u16, server_alone: bool) -> Result<Self> {
-        let listener = server.netns().run(|| Ok(TcpListener::bind(("0.0.0.0", port))?))?;
+    /// Connects to an unused port of the server. The threads end when a side has received nothing
+    /// for ten seconds.
+    fn start(
+        server: &Container,
+        client: &Container,
+        port: u16,
+        server_alone: bool,
+    ) -> Result<Self> {
+        let listener = server
+            .netns()
+            .run(|| Ok(TcpListener::bind(("0.0.0.0", port))?))?;
         let address = (server.address(), port);
-        let mut there = client.netns().run(|| Ok(TcpStream::connect_timeout(&address.into(), SECOND)?))?;
+        let mut there = client
+            .netns()
+            .run(|| Ok(TcpStream::connect_timeout(&address.into(), SECOND)?))?;
         let (mut here, _) = listener.accept()?;
         for stream in [&there, &here] {
             stream.set_read_timeout(Some(10 * SECOND))?;
@@ -69,8 +80,8 @@ fn a_new_policy_ends_what_it_forbids_and_nothing_else() -> Result<()> {
         let (hosts, [web, front, other]) = two_hosts(fabric)?;
         wait_reaches(front.netns(), web.address(), 5 * SECOND)?;
         wait_reaches(other.netns(), web.address(), 5 * SECOND)?;
-        // Conntrack was off before the first policy, so these connections are picked up mid-stream, with an unknown
-        // initiator.
+        // Conntrack was off before the first policy, so these connections are picked up mid-stream,
+        // with an unknown initiator.
         let allowed = "ports: [{port: 80, endPort: 89}]";
         let mut talks = Vec::new();
         for (port, server_alone) in [(80, false), (81, true)] {
@@ -78,20 +89,33 @@ fn a_new_policy_ends_what_it_forbids_and_nothing_else() -> Result<()> {
             talks.push((false, Talk::start(&web, &other, port + 2, server_alone)?));
         }
         ensure!(talks.iter().all(|(_, talk)| talk.goes_on()));
-        let said = apply(fabric, &hosts[0], &WEB.replace("ports: [{port: 80}]", allowed))?;
+        let said = apply(
+            fabric,
+            &hosts[0],
+            &WEB.replace("ports: [{port: 80}]", allowed),
+        )?;
         ensure!(said.contains("1 policy applied"), "{said}");
         deadline::pause(SECOND / 5);
         for (at, (allowed, talk)) in talks.iter().enumerate() {
-            ensure!(talk.goes_on() == *allowed, "connection {at} should go on: {allowed}");
+            ensure!(
+                talk.goes_on() == *allowed,
+                "connection {at} should go on: {allowed}"
+            );
         }
         // The new policy also applies to connections that the old one allowed.
         apply(fabric, &hosts[0], &WEB.replace("port: 80", "port: 81"))?;
         deadline::pause(SECOND / 5);
         for (at, (_, talk)) in talks.iter().enumerate() {
-            ensure!(talk.goes_on() == (at == 2), "only connection 2 is to port 81, not {at}");
+            ensure!(
+                talk.goes_on() == (at == 2),
+                "only connection 2 is to port 81, not {at}"
+            );
         }
         apply(fabric, &hosts[0], "")?;
-        ensure!(reaches(other.netns(), web.address())?, "without policies all may talk");
+        ensure!(
+            reaches(other.netns(), web.address())?,
+            "without policies all may talk"
+        );
         let left = hosts[0].netns().filters()?;
         ensure!(!left.contains("weftpolicy"), "{left}");
         Ok(())
@@ -105,19 +129,44 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
         let _echo = Echo::start(web.netns())?;
         let asks = |from: &Container| udp_round_trip(from.netns(), web.address(), b"hello");
         wait_reaches(other.netns(), web.address(), 5 * SECOND)?;
-        apply(fabric, &hosts[0], &WEB.replace("{port: 80}", "{port: 7007, protocol: UDP}"))?;
+        apply(
+            fabric,
+            &hosts[0],
+            &WEB.replace("{port: 80}", "{port: 7007, protocol: UDP}"),
+        )?;
         ensure!(asks(&front)? && !asks(&other)?);
         hosts[0].expect(&["expose"])?;
         wait_reaches(hosts[0].netns(), web.address(), 2 * SECOND)
             .context("a host always reaches its own containers")?;
 
         let shown = hosts[0].expect(&["policy", "show"])?;
-        ensure!(shown.contains("containers name=front: UDP") && shown.contains("7007"), "{shown}");
+        ensure!(
+            shown.contains("containers name=front: UDP") && shown.contains("7007"),
+            "{shown}"
+        );
         let tested = hosts[0].weft(&["policy", "test", "other", "web", "7007/udp"])?;
-        ensure!(tested.code == 1 && tested.stdout == "denied by web (ingress)\n", "{tested:?}");
-        ensure!(hosts[0].weft(&["policy", "test", "front", "web", "7007/udp"])?.code == 0);
-        ensure!(hosts[0].weft(&["policy", "test", "front", "web", "http"])?.code == 2);
-        ensure!(hosts[0].weft(&["policy", "test", "front", "wbe", "80"])?.code == 2);
+        ensure!(
+            tested.code == 1 && tested.stdout == "denied by web (ingress)\n",
+            "{tested:?}"
+        );
+        ensure!(
+            hosts[0]
+                .weft(&["policy", "test", "front", "web", "7007/udp"])?
+                .code
+                == 0
+        );
+        ensure!(
+            hosts[0]
+                .weft(&["policy", "test", "front", "web", "http"])?
+                .code
+                == 2
+        );
+        ensure!(
+            hosts[0]
+                .weft(&["policy", "test", "front", "wbe", "80"])?
+                .code
+                == 2
+        );
         deadline::until_true("a drop is counted", 5 * SECOND, || {
             let counters = Counters::of(&hosts[0])?;
             Ok(counters.dropped("policy-isolated") > 0.0
@@ -125,8 +174,13 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
         })?;
 
         hosts[0].kill()?;
-        ensure!(asks(&front)? && !asks(&other)?, "the kernel goes on without the router");
-        let rules = |host: &Host| Ok::<_, anyhow::Error>(host.netns().filters()?.contains("weftpolicy-weft"));
+        ensure!(
+            asks(&front)? && !asks(&other)?,
+            "the kernel goes on without the router"
+        );
+        let rules = |host: &Host| {
+            Ok::<_, anyhow::Error>(host.netns().filters()?.contains("weftpolicy-weft"))
+        };
         let peer = hosts[1].address().to_string();
         hosts[0].launch(&[&peer])?;
         hosts[0].wait_ready()?;
@@ -141,7 +195,8 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
     })
 }
 
-/// What `kubectl get -o yaml` prints for an application whose database admits its own `web`, and the namespace `ops`.
+/// What `kubectl get -o yaml` prints for an application whose database admits its own `web`, and
+/// the namespace `ops`.
 const EXPORTED: &str = "apiVersion: v1
 kind: List
 items:
@@ -168,7 +223,11 @@ fn files_from_kubernetes_select_by_label_and_namespace_and_add_up() -> Result<()
             hosts[host].attach_with(&mut container, &flags.split(' ').collect::<Vec<_>>())?;
             Ok(container)
         };
-        let db = attach(0, "db", "--namespace shop --label app=db --label port.weft.internal/echo=7007/udp")?;
+        let db = attach(
+            0,
+            "db",
+            "--namespace shop --label app=db --label port.weft.internal/echo=7007/udp",
+        )?;
         let web = attach(1, "web", "--namespace shop --label app=web")?;
         let namesake = attach(1, "namesake", "--label app=web")?;
         let _echo = Echo::start(db.netns())?;
@@ -182,7 +241,11 @@ fn files_from_kubernetes_select_by_label_and_namespace_and_add_up() -> Result<()
             hosts[0].weft(&["policy", "apply", &file.display().to_string()])
         };
         becomes("db is open", &namesake, true)?;
-        ensure!(hosts[0].expect(&["status", "attachments"])?.contains("app=db"));
+        ensure!(
+            hosts[0]
+                .expect(&["status", "attachments"])?
+                .contains("app=db")
+        );
 
         let said = apply("shop.yaml", EXPORTED)?.success("apply")?;
         ensure!(
@@ -191,11 +254,18 @@ fn files_from_kubernetes_select_by_label_and_namespace_and_add_up() -> Result<()
         );
         becomes("the web without a namespace is kept out", &namesake, false)?;
         becomes("the web of shop is admitted", &web, true)?;
-        becomes("a container of ops is admitted", &attach(1, "probe", "--namespace ops")?, true)?;
+        becomes(
+            "a container of ops is admitted",
+            &attach(1, "probe", "--namespace ops")?,
+            true,
+        )?;
 
         let refused = apply("bad.yaml", &EXPORTED.replace("UDP", "udp"))?;
         let place = "bad.yaml: NetworkPolicy db: spec.ingress[0].ports[0].protocol";
-        ensure!(refused.code == 1 && refused.stderr.contains(place), "{refused:?}");
+        ensure!(
+            refused.code == 1 && refused.stderr.contains(place),
+            "{refused:?}"
+        );
         let said = apply("second.yaml", WEB)?.success("apply")?;
         ensure!(!said.contains("shop/db"), "{said}");
         ensure!(
@@ -205,7 +275,10 @@ fn files_from_kubernetes_select_by_label_and_namespace_and_add_up() -> Result<()
 
         hosts[0].expect(&["policy", "remove", "shop/db"])?;
         becomes("db is open again", &namesake, true)?;
-        ensure!(hosts[0].expect(&["policy", "show"])?.contains("name=front"), "the other policy is gone");
+        ensure!(
+            hosts[0].expect(&["policy", "show"])?.contains("name=front"),
+            "the other policy is gone"
+        );
         Ok(())
     })
 }
@@ -218,7 +291,9 @@ fn a_broadcast_does_not_reach_an_isolated_container() -> Result<()> {
         let [mut web, mut other] = [fabric.container("web")?, fabric.container("other")?];
         hosts[0].attach_with(&mut web, &["--name", "web"])?;
         hosts[0].attach(&mut other)?;
-        let socket = web.netns().run(|| weft_tests::traffic::bind_udp([0, 0, 0, 0], PORT))?;
+        let socket = web
+            .netns()
+            .run(|| weft_tests::traffic::bind_udp([0, 0, 0, 0], PORT))?;
         socket.set_read_timeout(Some(SECOND / 2))?;
         let call = || {
             other.netns().run(|| {
@@ -228,7 +303,10 @@ fn a_broadcast_does_not_reach_an_isolated_container() -> Result<()> {
             })
         };
         call()?;
-        ensure!(socket.recv(&mut [0; 32]).is_ok(), "without policies it does");
+        ensure!(
+            socket.recv(&mut [0; 32]).is_ok(),
+            "without policies it does"
+        );
         apply(fabric, &hosts[0], WEB)?;
         call()?;
         ensure!(socket.recv(&mut [0; 32]).is_err());

@@ -1,9 +1,10 @@
 //! Five routers run for a long time under steady churn, and none of their resources may grow.
 //!
-//! In each round, containers with new names start on every host, get a policy and a VIP, exchange traffic, and end.
-//! Every tenth round, one of the last two routers is stopped or killed. The others run throughout, so that their leaks
-//! add up. One TCP connection must survive it all. `WEFT_MINUTES` sets the duration; the default is a short trial.
-//! `WEFT_SEED` draws how the cluster is founded.
+//! In each round, containers with new names start on every host, get a policy and a VIP, exchange
+//! traffic, and end. Every tenth round, one of the last two routers is stopped or killed. The
+//! others run throughout, so that their leaks add up. One TCP connection must survive it all.
+//! `WEFT_MINUTES` sets the duration; the default is a short trial. `WEFT_SEED` draws how the
+//! cluster is founded.
 
 mod usage;
 
@@ -39,7 +40,11 @@ fn no_resource_grows_under_churn() -> Result<()> {
         let residents = attach_each(fabric, &hosts)?;
         wait_reaches(residents[0].netns(), residents[HOSTS - 1].address(), SOON)?;
         fill_buffers(&residents)?;
-        let flow = TcpFlow::start(&residents[0], &residents[HOSTS - 1], Duration::from_millis(20))?;
+        let flow = TcpFlow::start(
+            &residents[0],
+            &residents[HOSTS - 1],
+            Duration::from_millis(20),
+        )?;
         let mut samples = vec![Vec::new(); HOSTS];
         let began = deadline::now();
         let mut round = 0;
@@ -55,23 +60,32 @@ fn no_resource_grows_under_churn() -> Result<()> {
                 restart(&mut hosts, round / ROUNDS_PER_RESTART, founding)?;
             }
         }
-        println!("{round} rounds; the connection has carried {} MB", flow.finish()?.bytes / 1_000_000);
+        println!(
+            "{round} rounds; the connection has carried {} MB",
+            flow.finish()?.bytes / 1_000_000
+        );
         let mut grown = Vec::new();
         for (host, samples) in hosts.iter().zip(&samples) {
             for trend in usage::trends(samples)? {
                 println!("{}: {trend}", host.name());
                 grown.extend(trend.grows().then(|| format!("{}: {trend}", host.name())));
             }
-            host.wait_status("the router is healthy", SOON, |status| status["problems"][0].is_null())?;
+            host.wait_status("the router is healthy", SOON, |status| {
+                status["problems"][0].is_null()
+            })?;
         }
         ensure!(grown.is_empty(), "these have grown: {grown:#?}");
         Ok(())
     })
 }
 
-/// Starts a router. The hosts with even positions trust each other, so both fastpath and sleeve carry traffic.
+/// Starts a router. The hosts with even positions trust each other, so both fastpath and sleeve
+/// carry traffic.
 fn launch(hosts: &mut [Host], at: usize, founding: Founding) -> Result<()> {
-    let peers: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
+    let peers: Vec<String> = hosts
+        .iter()
+        .map(|host| host.address().to_string())
+        .collect();
     let mut arguments: Vec<&str> = peers.iter().map(String::as_str).collect();
     arguments.remove(at);
     let cluster_id = founding.flag();
@@ -83,14 +97,17 @@ fn launch(hosts: &mut [Host], at: usize, founding: Founding) -> Result<()> {
     hosts[at].launch(&arguments)
 }
 
-/// Saturates each path that the rounds use. This fills sleeve's buffer pools, whose bounded growth would otherwise
-/// count as a leak.
+/// Saturates each path that the rounds use. This fills sleeve's buffer pools, whose bounded growth
+/// would otherwise count as a leak.
 fn fill_buffers(residents: &[Container]) -> Result<()> {
     let data = pattern(64 << 20);
     for (server, client) in residents.iter().zip(residents.iter().cycle().skip(1)) {
         wait_reaches(client.netns(), server.address(), SOON)?;
         for _ in 0..4 {
-            ensure!(carry(client, server, &data)? == data, "the data arrived garbled");
+            ensure!(
+                carry(client, server, &data)? == data,
+                "the data arrived garbled"
+            );
         }
     }
     Ok(())
@@ -118,7 +135,9 @@ fn churn(fabric: &Fabric, hosts: &[Host], round: usize) -> Result<()> {
         host(number).attach_with(&mut container, &["--name", &name(number)])?;
         containers.push(container);
     }
-    let [server, client, stranger, ..] = &containers[..] else { unreachable!("a round has more containers") };
+    let [server, client, stranger, ..] = &containers[..] else {
+        unreachable!("a round has more containers")
+    };
     for container in &containers[1..] {
         wait_reaches(container.netns(), server.address(), SOON)?;
     }
@@ -135,8 +154,14 @@ fn churn(fabric: &Fabric, hosts: &[Host], round: usize) -> Result<()> {
     host(1).expect(&["publish", VIP, &format!("{}:80", name(0))])?;
     wait_reaches(client.netns(), server.address(), SOON)?;
     let data = pattern(1 << 20);
-    ensure!(carry(client, server, &data)? == data, "the data arrived garbled");
-    ensure!(!reaches(stranger.netns(), server.address())?, "the policy does not hold");
+    ensure!(
+        carry(client, server, &data)? == data,
+        "the data arrived garbled"
+    );
+    ensure!(
+        !reaches(stranger.netns(), server.address())?,
+        "the policy does not hold"
+    );
     host(2).expect(&["publish", "--remove", VIP])?;
     host(3).expect(&["policy", "remove", "--all"])?;
     for (number, container) in containers.iter().enumerate() {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::Host;
 
-/// How much a figure may rise from the second quarter of the run to the last, in percent. The first quarter is the
-/// warm-up.
+/// How much a figure may rise from the second quarter of the run to the last, in percent. The first
+/// quarter is the warm-up.
 const TOLERANCE: u64 = 10;
 
 /// The resources of one router at one time, each with its name.
@@ -22,16 +22,24 @@ impl Usage {
         let status = read_to_string(format!("{process}/status"))?;
         let field = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
-            line.and_then(|line| line.split_whitespace().next()?.parse().ok()).context("the router has ended")
+            line.and_then(|line| line.split_whitespace().next()?.parse().ok())
+                .context("the router has ended")
         };
         let files = read_dir(host.state_dir())?.filter_map(|entry| entry.ok()?.metadata().ok());
         let lines = |text: String| text.lines().count() as u64;
         let netns = host.netns();
-        let fdb = netns.execute(Command::new("bridge").arg("fdb"), "", Duration::from_secs(10))?;
+        let fdb = netns.execute(
+            Command::new("bridge").arg("fdb"),
+            "",
+            Duration::from_secs(10),
+        )?;
         Ok(Self(vec![
             ("kB of memory", field("RssAnon:")?),
             ("threads", field("Threads:")?),
-            ("file descriptors", read_dir(format!("{process}/fd"))?.count() as u64),
+            (
+                "file descriptors",
+                read_dir(format!("{process}/fd"))?.count() as u64,
+            ),
             ("bytes of state", files.map(|file| file.len()).sum()),
             ("interfaces", lines(netns.ip("-o link")?)),
             ("routes", lines(netns.ip("route show table all")?)),
@@ -83,9 +91,16 @@ pub(crate) fn trends(samples: &[Usage]) -> Result<Vec<Trend>> {
 fn a_slow_leak_is_growth_and_a_warm_up_or_a_spike_is_not() -> Result<()> {
     let usage = |round: u64| {
         let spike = if round == 95 { 500 } else { 40 };
-        Usage(vec![("leak", 40 + round / 5), ("warm-up", round.min(20)), ("spike", spike)])
+        Usage(vec![
+            ("leak", 40 + round / 5),
+            ("warm-up", round.min(20)),
+            ("spike", spike),
+        ])
     };
     let trends = trends(&Vec::from_iter((0..100).map(usage)))?;
-    assert_eq!(Vec::from_iter(trends.iter().map(Trend::grows)), [true, false, false]);
+    assert_eq!(
+        Vec::from_iter(trends.iter().map(Trend::grows)),
+        [true, false, false]
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Two routers, and the calls that weft-kube, the container runtime and kube-proxy make on behalf of a tenant.
+//! Two routers, and the calls that weft-kube, the container runtime and kube-proxy make on behalf
+//! of a tenant.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,11 +31,22 @@ pub(crate) struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub(crate) fn new(fabric: &'a Fabric) -> Result<Self> {
         let mut hosts = fabric.hosts(2)?;
-        hosts.iter_mut().for_each(|host| host.set_secret("frames need the routers"));
+        hosts
+            .iter_mut()
+            .for_each(|host| host.set_secret("frames need the routers"));
         host::mesh(&mut hosts, &IPV6)?;
         let bystanders = host::attach_each(fabric, &hosts)?;
-        let slots = (0..SLOTS).map(|slot| fabric.container(&pod_name(slot))).collect::<Result<_>>()?;
-        Ok(Self { fabric, hosts, bystanders, slots, policies: BTreeMap::new(), distant: Vec::new() })
+        let slots = (0..SLOTS)
+            .map(|slot| fabric.container(&pod_name(slot)))
+            .collect::<Result<_>>()?;
+        Ok(Self {
+            fabric,
+            hosts,
+            bystanders,
+            slots,
+            policies: BTreeMap::new(),
+            distant: Vec::new(),
+        })
     }
 
     /// Executes a request, and returns the routers' response.
@@ -43,9 +55,9 @@ impl<'a> Cluster<'a> {
             Request::Pod { slot, ports } => return self.watched(|| self.replace_pod(slot, ports)),
             Request::Names { slot, names } => return self.watched(|| self.name(slot, &names)),
             Request::Services(ports) => return self.watched(|| self.proxy(&ports)),
-            Request::Policies(all) => {
-                self.policies.extend(all.into_iter().map(|one| (one.name.clone(), one)))
-            }
+            Request::Policies(all) => self
+                .policies
+                .extend(all.into_iter().map(|one| (one.name.clone(), one))),
             Request::DeletePolicies => self.policies.clear(),
             Request::DistantPods(pods) => self.distant = pods,
             Request::Restart(at) => {
@@ -65,7 +77,8 @@ impl<'a> Cluster<'a> {
             confirmed: [].into(),
             nodes: Vec::new(),
         };
-        // These must never be refused, because the policies of all other tenants come in the same call.
+        // These must never be refused, because the policies of all other tenants come in the same
+        // call.
         let tell = |host: &Host| {
             let call = || Ok(Some(Client::new(host.socket()).call(&request)?));
             deadline::until("the policies are in force", SOON, call).map(drop)
@@ -78,7 +91,8 @@ impl<'a> Cluster<'a> {
         watch::during(&self.hosts, || {
             work()?;
             for (from, to) in self.bystanders.iter().zip(self.bystanders.iter().rev()) {
-                wait_reaches(from.netns(), to.address(), SOON).context("the bystanders are cut off")?;
+                wait_reaches(from.netns(), to.address(), SOON)
+                    .context("the bystanders are cut off")?;
                 let name = format!("{}.weft.internal", to.netns().name());
                 let found = || Ok(dns::ask(from.netns(), &name)? == dns::Code::FOUND);
                 deadline::until_true("a bystander finds the other", SOON, found)?;
@@ -109,19 +123,34 @@ impl<'a> Cluster<'a> {
     fn replace_pod(&self, slot: usize, ports: Vec<Value>) -> Result<()> {
         let (host, name) = (&self.hosts[slot % 2], pod_name(slot));
         let runtime = runtime(self.fabric, host)?;
-        let network = network_with(host, "1.1.0", json!({"capabilities": {"portMappings": true}}))?;
+        let network = network_with(
+            host,
+            "1.1.0",
+            json!({"capabilities": {"portMappings": true}}),
+        )?;
         let pod = Attachment::new(&name, self.slots[slot].netns());
-        let pod = pod.arg("K8S_POD_NAMESPACE", NAMESPACE).arg("K8S_POD_NAME", &name);
-        let start = |pod: &Attachment| runtime.del(&network, pod).and_then(|_| runtime.add(&network, pod));
+        let pod = pod
+            .arg("K8S_POD_NAMESPACE", NAMESPACE)
+            .arg("K8S_POD_NAME", &name);
+        let start = |pod: &Attachment| {
+            runtime
+                .del(&network, pod)
+                .and_then(|_| runtime.add(&network, pod))
+        };
         if start(&pod.clone().capability("portMappings", ports.into())).is_err() {
-            deadline::until("the pod starts without ports", SOON, || Ok(Some(start(&pod)?)))?;
+            deadline::until("the pod starts without ports", SOON, || {
+                Ok(Some(start(&pod)?))
+            })?;
         }
         Ok(())
     }
 
     /// Gives names to a pod. They may be refused.
     fn name(&self, slot: usize, names: &[String]) -> Result<()> {
-        let names = names.iter().map(|name| full_name(name, Some(NAMESPACE))).collect();
+        let names = names
+            .iter()
+            .map(|name| full_name(name, Some(NAMESPACE)))
+            .collect();
         let request = weft_api::Request::SetNames {
             id: pod_name(slot),
             names,
@@ -136,8 +165,10 @@ impl<'a> Cluster<'a> {
     /// Writes rules like those of kube-proxy: DNAT from these ports of any node to a pod.
     fn proxy(&self, ports: &[(&str, u16)]) -> Result<()> {
         let nodes = format!("{}, {}", self.hosts[0].address(), self.hosts[1].address());
-        let ports: Vec<String> =
-            ports.iter().map(|(protocol, port)| format!("{protocol} . {port}")).collect();
+        let ports: Vec<String> = ports
+            .iter()
+            .map(|(protocol, port)| format!("{protocol} . {port}"))
+            .collect();
         let ports = ports.join(", ");
         let rules = format!(
             "table ip proxy
@@ -148,7 +179,9 @@ impl<'a> Cluster<'a> {
                chain sent {{ type nat hook output priority -100; jump services; }}
              }}\n"
         );
-        self.hosts.iter().try_for_each(|host| kernel::nft(host.netns(), &rules).map(drop))
+        self.hosts
+            .iter()
+            .try_for_each(|host| kernel::nft(host.netns(), &rules).map(drop))
     }
 }
 

@@ -5,8 +5,9 @@
 //!         a bystander ─┘                                 └─ a bystander
 //! ```
 //!
-//! A round sends a few requests (`requests.rs`) to a new cluster (`cluster.rs`), all derived from one seed. It fails if
-//! a router exits, uses too much memory or stops responding (`watch.rs`), or if the bystanders lose connectivity.
+//! A round sends a few requests (`requests.rs`) to a new cluster (`cluster.rs`), all derived from
+//! one seed. It fails if a router exits, uses too much memory or stops responding (`watch.rs`), or
+//! if the bystanders lose connectivity.
 //!
 //! `WEFT_SEED` is the first seed. Without `WEFT_SECONDS`, only that round is played.
 
@@ -51,7 +52,11 @@ fn round(fabric: &Fabric, seed: u64, is_long: bool, worst: &mut Worst) -> Result
 
 #[test]
 fn no_request_of_a_tenant_crashes_bloats_or_stalls_a_router() -> Result<()> {
-    let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .and_then(|value| value.parse::<u64>().ok())
+    };
     let duration = number("WEFT_SECONDS").map(Duration::from_secs);
     let (begin, mut worst, mut failed) = (deadline::now(), Worst::default(), Vec::new());
     for seed in number("WEFT_SEED").unwrap_or(1).. {
@@ -59,7 +64,10 @@ fn no_request_of_a_tenant_crashes_bloats_or_stalls_a_router() -> Result<()> {
             println!("seed {seed} FAILED: {error:#}");
             failed.push(seed);
         }
-        println!("seed {seed}, {:.0?}; worst so far: {worst}", begin.elapsed());
+        println!(
+            "seed {seed}, {:.0?}; worst so far: {worst}",
+            begin.elapsed()
+        );
         if begin.elapsed() >= duration.unwrap_or_default() {
             break;
         }

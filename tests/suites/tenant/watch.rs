@@ -38,7 +38,11 @@ impl Worst {
 impl fmt::Display for Worst {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (silent, busy) = (self.silent.as_millis(), self.busy.as_millis());
-        write!(f, "{} MB, silent for {silent} ms, busy for {busy} ms", self.memory / 1_000_000)
+        write!(
+            f,
+            "{} MB, silent for {silent} ms, busy for {busy} ms",
+            self.memory / 1_000_000
+        )
     }
 }
 
@@ -46,8 +50,10 @@ impl fmt::Display for Worst {
 pub(crate) fn during(hosts: &[Host], work: impl FnOnce() -> Result<()>) -> Result<Worst> {
     let done = &AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let watchers: Vec<_> =
-            hosts.iter().map(|host| scope.spawn(move || host.netns().run(|| watch(host, done)))).collect();
+        let watchers: Vec<_> = hosts
+            .iter()
+            .map(|host| scope.spawn(move || host.netns().run(|| watch(host, done))))
+            .collect();
         let worked = work();
         done.store(true, Ordering::Relaxed);
         let mut worst = Worst::default();
@@ -62,8 +68,10 @@ fn watch(host: &Host, done: &AtomicBool) -> Result<Worst> {
     let (pid, mut worst) = (host.running()?.pid().to_string(), Worst::default());
     loop {
         let is_last = done.load(Ordering::Relaxed);
-        worst = worst
-            .max(measure(&pid).with_context(|| format!("the router of {} does not answer", host.name()))?);
+        worst = worst.max(
+            measure(&pid)
+                .with_context(|| format!("the router of {} does not answer", host.name()))?,
+        );
         if is_last {
             return Ok(worst);
         }
@@ -78,10 +86,18 @@ fn measure(pid: &str) -> Result<Worst> {
     let took = begin.elapsed();
     let ((ran_after, waited_after), (_, own_wait_after)) = (times(pid)?, times("thread-self")?);
     let busy = (ran_after - ran).min(took);
-    let silent = took.saturating_sub((waited_after - waited) + (own_wait_after - own_wait)).max(busy);
+    let silent = took
+        .saturating_sub((waited_after - waited) + (own_wait_after - own_wait))
+        .max(busy);
     let status = read_to_string(format!("/proc/{pid}/status"))?;
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    Ok(Worst { memory: peak.context("it has ended")?.trim().parse::<u64>()? * 1024, silent, busy })
+    let peak = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    Ok(Worst {
+        memory: peak.context("it has ended")?.trim().parse::<u64>()? * 1024,
+        silent,
+        busy,
+    })
 }
 
 fn ask() -> Result<()> {
@@ -90,13 +106,22 @@ fn ask() -> Result<()> {
     stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    ensure!(answer.starts_with("HTTP/1.1 200"), "/healthz says {answer:?}");
+    ensure!(
+        answer.starts_with("HTTP/1.1 200"),
+        "/healthz says {answer:?}"
+    );
     Ok(())
 }
 
 /// Returns how long a thread has run, and how long it has waited for a CPU.
 fn times(thread: &str) -> Result<(Duration, Duration)> {
     let text = read_to_string(format!("/proc/{thread}/schedstat"))?;
-    let mut times = text.split_whitespace().filter_map(|word| word.parse().ok()).map(Duration::from_nanos);
-    times.next().zip(times.next()).context("the kernel keeps no scheduler statistics")
+    let mut times = text
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .map(Duration::from_nanos);
+    times
+        .next()
+        .zip(times.next())
+        .context("the kernel keeps no scheduler statistics")
 }

@@ -26,14 +26,19 @@ pub struct Noise {
 impl Noise {
     /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
-        Self { state: seed | 1, pool: pattern(1 << 16) }
+        Self {
+            state: seed | 1,
+            pool: pattern(1 << 16),
+        }
     }
 
     /// A number below `limit`.
     pub fn below(&mut self, limit: usize) -> usize {
         // A linear congruential generator (Knuth, MMIX); its upper bits are the random ones.
-        self.state =
-            self.state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.state = self
+            .state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         usize::try_from((self.state >> 33) % (limit.max(1) as u64)).unwrap_or(0)
     }
 
@@ -71,12 +76,17 @@ pub fn flood(from: &Netns, to: SocketAddr, count: usize, seed: u64) -> Result<()
     })
 }
 
-/// Sends `words` over TCP in chunks of at most `chunk` bytes and half-closes. Returns what the server sent until it
-/// closed, and how long that took.
+/// Sends `words` over TCP in chunks of at most `chunk` bytes and half-closes. Returns what the
+/// server sent until it closed, and how long that took.
 ///
 /// # Errors
 /// When it cannot connect, or the far side has not ended the connection ten seconds later.
-pub fn send_junk(from: &Netns, to: SocketAddr, words: &[u8], chunk: usize) -> Result<(Vec<u8>, Duration)> {
+pub fn send_junk(
+    from: &Netns,
+    to: SocketAddr,
+    words: &[u8],
+    chunk: usize,
+) -> Result<(Vec<u8>, Duration)> {
     from.run(|| {
         let mut stream = TcpStream::connect_timeout(&to, TIMEOUT).context("TCP connect")?;
         stream.set_nodelay(true)?;

@@ -37,18 +37,26 @@ impl Relay {
     /// # Errors
     /// When the port is taken.
     pub fn start(netns: &Netns, port: u16, to: SocketAddr) -> Result<Self> {
-        let listener =
-            netns.run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?)).context("relay")?;
+        let listener = netns
+            .run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?))
+            .context("relay")?;
         listener.set_nonblocking(true)?;
         let said = Arc::<Mutex<Vec<Conversation>>>::default();
         let (inside, written) = (netns.clone(), Arc::clone(&said));
-        let serving = Background::start(|stop| inside.spawn(move || serve(&listener, to, &written, &stop)));
-        Ok(Self { said, _serving: serving })
+        let serving =
+            Background::start(|stop| inside.spawn(move || serve(&listener, to, &written, &stop)));
+        Ok(Self {
+            said,
+            _serving: serving,
+        })
     }
 
     /// The recordings so far, one per connection.
     pub fn said(&self) -> Vec<Conversation> {
-        self.said.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.said
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
@@ -65,7 +73,9 @@ fn serve(
                 continue;
             };
             near.set_nonblocking(false)?;
-            let Ok(far) = TcpStream::connect_timeout(&to, CONNECT) else { continue };
+            let Ok(far) = TcpStream::connect_timeout(&to, CONNECT) else {
+                continue;
+            };
             let number = {
                 let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
                 said.push(Conversation::default());
@@ -77,8 +87,11 @@ fn serve(
             };
             let (near_again, far_again) = (near.try_clone()?, far.try_clone()?);
             scope.spawn(move || pass(near, far, stop, |bytes| note(|it| &mut it.asked, bytes)));
-            scope
-                .spawn(move || pass(far_again, near_again, stop, |bytes| note(|it| &mut it.answered, bytes)));
+            scope.spawn(move || {
+                pass(far_again, near_again, stop, |bytes| {
+                    note(|it| &mut it.answered, bytes)
+                })
+            });
         }
         Ok(())
     })

@@ -1,4 +1,5 @@
-//! Slowloris: many TCP connections from one address that send an occasional byte and reconnect when closed.
+//! Slowloris: many TCP connections from one address that send an occasional byte and reconnect when
+//! closed.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -53,7 +54,8 @@ impl Slowloris {
         let from = from.clone();
         let opened = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&opened);
-        let worker = Background::start(|stop| from.spawn(move || Ok(attack(to, size, &stop, &counter))));
+        let worker =
+            Background::start(|stop| from.spawn(move || Ok(attack(to, size, &stop, &counter))));
         Ok(Self { worker, opened })
     }
 
@@ -73,8 +75,13 @@ impl Slowloris {
 
 fn attack(to: SocketAddr, size: usize, stop: &AtomicBool, opened: &AtomicU64) -> SlowlorisReport {
     let begin = deadline::now();
-    let mut slots: Vec<Slot> =
-        (0..size).map(|_| Slot { stream: None, speaks: begin, returns: begin }).collect();
+    let mut slots: Vec<Slot> = (0..size)
+        .map(|_| Slot {
+            stream: None,
+            speaks: begin,
+            returns: begin,
+        })
+        .collect();
     let mut report = SlowlorisReport::default();
     while !stop.load(Ordering::Relaxed) {
         for slot in &mut slots {
@@ -84,7 +91,9 @@ fn attack(to: SocketAddr, size: usize, stop: &AtomicBool, opened: &AtomicU64) ->
             slot.look(to, &mut report);
             opened.store(report.opened, Ordering::Relaxed);
         }
-        report.most = report.most.max(slots.iter().filter(|slot| slot.stream.is_some()).count());
+        report.most = report
+            .most
+            .max(slots.iter().filter(|slot| slot.stream.is_some()).count());
         deadline::pause(Duration::from_millis(20));
     }
     report

@@ -22,8 +22,8 @@ const LIMIT: Duration = Duration::from_secs(180);
 pub struct Amount {
     /// Frames in all.
     pub frames: u64,
-    /// The maximum frames per second. Most machines achieve less, because the kernel forwards each frame to all hosts
-    /// before `send` returns.
+    /// The maximum frames per second. Most machines achieve less, because the kernel forwards each
+    /// frame to all hosts before `send` returns.
     pub per_second: u32,
 }
 
@@ -41,8 +41,9 @@ pub struct Storm {
 }
 
 impl Storm {
-    /// Sends frames on an interface until it has accepted the whole amount. `frame` builds each frame from its number.
-    /// The duration depends on the machine, but the number of frames does not.
+    /// Sends frames on an interface until it has accepted the whole amount. `frame` builds each
+    /// frame from its number. The duration depends on the machine, but the number of frames does
+    /// not.
     ///
     /// # Errors
     /// When there is no such interface, or when three minutes were not enough.
@@ -55,13 +56,25 @@ impl Storm {
         let socket = from.run(|| frames::open(interface))?;
         let burst = Duration::from_secs_f64(f64::from(BURST) / f64::from(amount.per_second));
         let begin = deadline::now();
-        let mut storm = Self { sent: 0, refused: 0, begin, end: begin };
+        let mut storm = Self {
+            sent: 0,
+            refused: 0,
+            begin,
+            end: begin,
+        };
         while storm.sent < amount.frames {
-            ensure!(storm.end - begin < LIMIT, "{amount:?} was not sent in time: {storm:?}");
+            ensure!(
+                storm.end - begin < LIMIT,
+                "{amount:?} was not sent in time: {storm:?}"
+            );
             // Each burst is paced separately, so the sender never catches up after a stall.
             let due = deadline::now() + burst;
             for _ in 0..BURST {
-                match send(socket.as_raw_fd(), &frame(storm.sent + storm.refused), MsgFlags::empty()) {
+                match send(
+                    socket.as_raw_fd(),
+                    &frame(storm.sent + storm.refused),
+                    MsgFlags::empty(),
+                ) {
                     Ok(_) => storm.sent += 1,
                     Err(Errno::ENOBUFS | Errno::EAGAIN) => storm.refused += 1,
                     Err(error) => return Err(error.into()),

@@ -45,7 +45,9 @@ impl Wiretap {
             while !stop.load(Ordering::Relaxed) && kept.len() < most {
                 match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                     Ok(length) => {
-                        kept.extend(read(&buffer[..length]).filter(|datagram| datagram.to.port() == port));
+                        kept.extend(
+                            read(&buffer[..length]).filter(|datagram| datagram.to.port() == port),
+                        );
                     }
                     Err(Errno::EAGAIN | Errno::EINTR | Errno::ENETDOWN) => {}
                     Err(error) => return Err(error.into()),
@@ -53,7 +55,9 @@ impl Wiretap {
             }
             Ok(kept)
         };
-        Ok(Self(Background::start(|stop| std::thread::spawn(move || listen(&stop)))))
+        Ok(Self(Background::start(|stop| {
+            std::thread::spawn(move || listen(&stop))
+        })))
     }
 
     /// Stops and returns the captured datagrams. One that crossed a bridge appears twice.
@@ -69,7 +73,11 @@ impl Wiretap {
 fn read(frame: &[u8]) -> Option<Datagram> {
     let ip = frame.get(14..).filter(|_| frame[12..14] == [0x08, 0x00])?;
     let whole = u16::from_be_bytes([*ip.get(6)?, *ip.get(7)?]) & 0x3fff == 0;
-    let address = |at: usize| Some(Ipv4Addr::from(<[u8; 4]>::try_from(ip.get(at..at + 4)?).ok()?));
+    let address = |at: usize| {
+        Some(Ipv4Addr::from(
+            <[u8; 4]>::try_from(ip.get(at..at + 4)?).ok()?,
+        ))
+    };
     let udp = ip.get(usize::from(ip.first()? & 0x0f) * 4..)?;
     let number = |at: usize| Some(u16::from_be_bytes([*udp.get(at)?, *udp.get(at + 1)?]));
     let payload = udp.get(UDP..usize::from(number(4)?))?;
@@ -86,7 +94,12 @@ fn read(frame: &[u8]) -> Option<Datagram> {
 /// When a raw socket cannot be opened or the kernel refuses one.
 pub fn forge(from: &Netns, datagrams: &[Datagram]) -> Result<()> {
     from.run(|| {
-        let raw = socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)?;
+        let raw = socket(
+            AddressFamily::Inet,
+            SockType::Raw,
+            SockFlag::SOCK_CLOEXEC,
+            SockProtocol::Raw,
+        )?;
         for datagram in datagrams {
             let packet = packet(datagram)?;
             let to = SockaddrIn::from(SocketAddrV4::new(*datagram.to.ip(), 0));
@@ -96,7 +109,8 @@ pub fn forge(from: &Netns, datagrams: &[Datagram]) -> Result<()> {
     })
 }
 
-/// The IP packet; the kernel fills in its length and checksum, and UDP may do without one (RFC 768).
+/// The IP packet; the kernel fills in its length and checksum, and UDP may do without one (RFC
+/// 768).
 fn packet(datagram: &Datagram) -> Result<Vec<u8>> {
     let length = u16::try_from(UDP + datagram.payload.len()).context("too long for UDP")?;
     let mut packet = vec![0; IPV4];

@@ -22,13 +22,15 @@ use crate::{Netns, deadline, kernel};
 const SETTLE: Duration = Duration::from_secs(5);
 /// The time for any other check to hold.
 const CONVERGE: Duration = Duration::from_secs(20);
-/// For this long, a router keeps the entries that its previous run has left for peers that it does not know.
+/// For this long, a router keeps the entries that its previous run has left for peers that it does
+/// not know.
 const INHERITED: Duration = Duration::from_secs(62);
 
 /// A property of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// No address was given out while it was in use, unless state was lost and the two hosts were out of contact.
+    /// No address was given out while it was in use, unless state was lost and the two hosts were
+    /// out of contact.
     Unique,
     /// No address is connected twice.
     Settled,
@@ -48,7 +50,8 @@ pub enum Check {
     Kept,
     /// Exactly the unused addresses can be allocated.
     Leak,
-    /// After [`Cluster::clear`], no kernel has a link, an FDB entry, a neighbour or a rule of what is gone.
+    /// After [`Cluster::clear`], no kernel has a link, an FDB entry, a neighbour or a rule of what
+    /// is gone.
     Kernel,
 }
 
@@ -65,14 +68,23 @@ struct Holder {
 
 impl Holder {
     fn is_connected(&self) -> bool {
-        let shown = self.netns.ip(&format!("addr show dev {}", self.interface)).unwrap_or_default();
+        let shown = self
+            .netns
+            .ip(&format!("addr show dev {}", self.interface))
+            .unwrap_or_default();
         shown.contains(&format!("inet {}/", self.address)) && shown.contains("LOWER_UP")
     }
 }
 
 impl std::fmt::Display for Holder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} of {} on {}", self.address, self.netns.name(), self.host)
+        write!(
+            f,
+            "{} of {} on {}",
+            self.address,
+            self.netns.name(),
+            self.host
+        )
     }
 }
 
@@ -87,9 +99,14 @@ impl Cluster<'_> {
         self.check(Check::Unique)?;
         self.wait_for_contact()?;
         self.wait_for(Check::Settled)?;
-        self.members().try_for_each(|machine| self.find_bridge(&machine))?;
+        self.members()
+            .try_for_each(|machine| self.find_bridge(&machine))?;
         self.wait_for(Check::Alive)?;
-        let losers = self.holders().iter().filter(|holder| !holder.is_connected()).count();
+        let losers = self
+            .holders()
+            .iter()
+            .filter(|holder| !holder.is_connected())
+            .count();
         self.ledger().losers = losers;
         self.make_room();
         self.operate(faults)?;
@@ -111,7 +128,8 @@ impl Cluster<'_> {
         if Mode::current() == Mode::Timed {
             // Otherwise, the FDB of a router that has restarted lately is not checked.
             let restarted = self.members().filter_map(|machine| machine.restarted).max();
-            let wait = restarted.map(|restarted| (restarted + INHERITED).saturating_sub(self.ledger().now()));
+            let wait = restarted
+                .map(|restarted| (restarted + INHERITED).saturating_sub(self.ledger().now()));
             deadline::pause(wait.unwrap_or_default());
         }
         self.wait_for(Check::Kernel)
@@ -122,9 +140,14 @@ impl Cluster<'_> {
     /// # Errors
     /// On timeout, with the last violation.
     pub fn wait_for(&self, check: Check) -> Result<()> {
-        let limit = if check == Check::Settled { SETTLE } else { CONVERGE };
+        let limit = if check == Check::Settled {
+            SETTLE
+        } else {
+            CONVERGE
+        };
         let (_, took) = deadline::until("a check holds", limit, || self.check(check).map(Some))?;
-        self.ledger().note(&format!("{check:?} holds after {took:?}"));
+        self.ledger()
+            .note(&format!("{check:?} holds after {took:?}"));
         Ok(())
     }
 
@@ -145,8 +168,10 @@ impl Cluster<'_> {
             Check::Kept => self.members().try_for_each(|machine| check_kept(&machine)),
             Check::Leak => self.check_leak(),
             Check::Kernel => {
-                self.members().try_for_each(|machine| self.find_bridge(&machine))?;
-                self.members().try_for_each(|machine| self.check_kernel(&machine))
+                self.members()
+                    .try_for_each(|machine| self.find_bridge(&machine))?;
+                self.members()
+                    .try_for_each(|machine| self.check_kernel(&machine))
             }
         };
         result.with_context(|| format!("the check {check:?} fails"))
@@ -159,19 +184,26 @@ impl Cluster<'_> {
     pub fn expose_all(&self) -> Result<()> {
         self.make_room();
         for machine in self.members() {
-            deadline::until("a host is exposed", CONVERGE, || self.expose(&machine).map(Some))?;
+            deadline::until("a host is exposed", CONVERGE, || {
+                self.expose(&machine).map(Some)
+            })?;
         }
         Ok(())
     }
 
-    /// Ends containers until the range has an address for every bridge. It is the clients who have filled it.
+    /// Ends containers until the range has an address for every bridge. It is the clients who have
+    /// filled it.
     fn make_room(&self) {
         while self.holders().len() + MACHINES > range().hosts().count() {
-            let Some(machine) = self.members().max_by_key(|machine| machine.tenants().containers.len())
+            let Some(machine) = self
+                .members()
+                .max_by_key(|machine| machine.tenants().containers.len())
             else {
                 break;
             };
-            let Some(tenant) = machine.tenants().containers.pop() else { break };
+            let Some(tenant) = machine.tenants().containers.pop() else {
+                break;
+            };
             self.ledger().end(tenant.lease);
             self.discard(&machine, tenant, true);
         }
@@ -191,16 +223,23 @@ impl Cluster<'_> {
                 let is_orderly = tenant.lease % 2 == 0;
                 self.discard(&machine, tenant, is_orderly);
             }
-            deadline::until("a host is hidden", CONVERGE, || self.hide(&machine).map(Some))?;
+            deadline::until("a host is hidden", CONVERGE, || {
+                self.hide(&machine).map(Some)
+            })?;
         }
-        policies(&first)?.keys().try_for_each(|name| self.write_policy(&first, name, None))
+        policies(&first)?
+            .keys()
+            .try_for_each(|name| self.write_policy(&first, name, None))
     }
 
     fn holders(&self) -> Vec<Holder> {
         let mut holders = Vec::new();
         for machine in self.members() {
             let (tenants, ledger) = (machine.tenants(), self.ledger());
-            let holder = |lease: usize, netns: &Netns, interface, name: Option<&(String, Duration)>| Holder {
+            let holder = |lease: usize,
+                          netns: &Netns,
+                          interface,
+                          name: Option<&(String, Duration)>| Holder {
                 lease,
                 address: ledger.leases[lease].address,
                 host: machine.host.name().to_owned(),
@@ -211,10 +250,15 @@ impl Cluster<'_> {
                     .map(|(name, _)| name.clone()),
             };
             let containers = tenants.containers.iter();
+            holders
+                .extend(containers.map(|one| {
+                    holder(one.lease, one.container.netns(), "eth0", one.name.as_ref())
+                }));
             holders.extend(
-                containers.map(|one| holder(one.lease, one.container.netns(), "eth0", one.name.as_ref())),
+                tenants
+                    .bridge
+                    .map(|lease| holder(lease, machine.host.netns(), "weft", None)),
             );
-            holders.extend(tenants.bridge.map(|lease| holder(lease, machine.host.netns(), "weft", None)));
         }
         holders
     }
@@ -243,7 +287,10 @@ impl Cluster<'_> {
     fn check_settled(&self) -> Result<()> {
         let holders = self.holders();
         for (at, one) in holders.iter().enumerate() {
-            for other in holders[..at].iter().filter(|other| other.address == one.address) {
+            for other in holders[..at]
+                .iter()
+                .filter(|other| other.address == one.address)
+            {
                 ensure!(
                     !(one.is_connected() && other.is_connected()),
                     "{one} and {other} are both connected"
@@ -256,7 +303,11 @@ impl Cluster<'_> {
     fn check_alive(&self) -> Result<()> {
         for machine in (0..MACHINES).map(|machine| self.machine(machine)) {
             let log = machine.host.log().unwrap_or_default();
-            ensure!(!log.contains("panicked"), "a router of host{} has panicked", machine.number);
+            ensure!(
+                !log.contains("panicked"),
+                "a router of host{} has panicked",
+                machine.number
+            );
         }
         for holder in self.holders() {
             ensure!(
@@ -270,8 +321,18 @@ impl Cluster<'_> {
     fn check_healthy(&self) -> Result<()> {
         for machine in self.members() {
             let status = machine.status()?;
-            ensure!(status.ready, "host{} is not ready: {:?}", machine.number, status.ipam.reason);
-            ensure!(status.problems.is_empty(), "host{} reports {:?}", machine.number, status.problems);
+            ensure!(
+                status.ready,
+                "host{} is not ready: {:?}",
+                machine.number,
+                status.ipam.reason
+            );
+            ensure!(
+                status.problems.is_empty(),
+                "host{} reports {:?}",
+                machine.number,
+                status.problems
+            );
         }
         Ok(())
     }
@@ -288,7 +349,13 @@ impl Cluster<'_> {
 
     fn check_ring(&self) -> Result<()> {
         let owners: BTreeMap<String, u64> = self.agreed(|machine| {
-            Ok(machine.status()?.ipam.owners.into_iter().map(|owner| (owner.peer, owner.addresses)).collect())
+            Ok(machine
+                .status()?
+                .ipam
+                .owners
+                .into_iter()
+                .map(|owner| (owner.peer, owner.addresses))
+                .collect())
         })?;
         let members: Vec<String> = self.members().map(|machine| machine.peer.clone()).collect();
         ensure!(
@@ -296,7 +363,10 @@ impl Cluster<'_> {
             "not all of {owners:?} are among {members:?}"
         );
         let size = 1 << (32 - range().prefix_len());
-        ensure!(owners.values().sum::<u64>() == size, "{owners:?} do not own all {size} addresses");
+        ensure!(
+            owners.values().sum::<u64>() == size,
+            "{owners:?} do not own all {size} addresses"
+        );
         Ok(())
     }
 
@@ -307,8 +377,10 @@ impl Cluster<'_> {
             };
             let mut names = BTreeMap::new();
             for endpoint in endpoints {
-                for address in
-                    endpoint.addresses.iter().filter_map(|address| address_in(&address.to_string()).ok())
+                for address in endpoint
+                    .addresses
+                    .iter()
+                    .filter_map(|address| address_in(&address.to_string()).ok())
                 {
                     names.insert((endpoint.nickname.clone(), address), endpoint.names.clone());
                 }
@@ -319,7 +391,10 @@ impl Cluster<'_> {
             let names = announced.remove(&(holder.host.clone(), holder.address));
             let names = names.with_context(|| format!("{holder} is not announced"))?;
             if let Some(name) = &holder.name {
-                ensure!(names == [name.as_str()], "{holder} is called {names:?} instead of {name}");
+                ensure!(
+                    names == [name.as_str()],
+                    "{holder} is called {names:?} instead of {name}"
+                );
             }
         }
         ensure!(announced.is_empty(), "no container has {announced:?}");
@@ -329,7 +404,10 @@ impl Cluster<'_> {
     fn check_policies(&self) -> Result<()> {
         let (policies, ledger) = (self.agreed(policies)?, self.ledger());
         for name in POLICIES {
-            let (found, outcomes) = (policies.get(name).map(String::as_str), ledger.outcomes(name));
+            let (found, outcomes) = (
+                policies.get(name).map(String::as_str),
+                ledger.outcomes(name),
+            );
             ensure!(
                 outcomes.contains(&found),
                 "the policy {name} has {found:?} instead of one of {outcomes:?}"
@@ -341,13 +419,19 @@ impl Cluster<'_> {
     /// Allocates on one host after the other until all refuse, and releases the addresses again.
     fn check_leak(&self) -> Result<()> {
         let mut unused: BTreeSet<Ipv4Addr> = range().hosts().collect();
-        self.holders().iter().for_each(|holder| _ = unused.remove(&holder.address));
+        self.holders()
+            .iter()
+            .for_each(|holder| _ = unused.remove(&holder.address));
         let (mut willing, mut taken, mut in_use): (Vec<_>, Vec<_>, Vec<_>) = Default::default();
         willing.extend(self.members().map(|machine| machine.number));
         while !willing.is_empty() && in_use.is_empty() {
             let number = willing.remove(0);
             let id = format!("drain{}", taken.len());
-            let request = Request::IpamAllocate { id: id.clone(), cidr: None, timeout_ms: 5_000 };
+            let request = Request::IpamAllocate {
+                id: id.clone(),
+                cidr: None,
+                timeout_ms: 5_000,
+            };
             taken.push((number, id));
             if let Ok(Response::Addresses(addresses)) = self.machine(number).call(&request) {
                 let address = address_in(&addresses.join("\n"))?;
@@ -357,23 +441,40 @@ impl Cluster<'_> {
         }
         for (number, id) in taken {
             // A refused allocation leaves nothing to release.
-            let _ = self.machine(number).call(&Request::IpamRelease { id, cidr: None });
+            let _ = self
+                .machine(number)
+                .call(&Request::IpamRelease { id, cidr: None });
         }
-        ensure!(in_use.is_empty(), "{in_use:?} is allocated although it is in use");
+        ensure!(
+            in_use.is_empty(),
+            "{in_use:?} is allocated although it is in use"
+        );
         ensure!(unused.is_empty(), "no host can allocate {unused:?}");
         Ok(())
     }
 
     fn check_kernel(&self, machine: &Machine) -> Result<()> {
         let netns = machine.host.netns();
-        let others = (0..MACHINES).filter(|other| *other != machine.number).map(|other| self.machine(other));
-        let gone = others.filter(|other| !other.is_member).map(|other| other.host.address());
+        let others = (0..MACHINES)
+            .filter(|other| *other != machine.number)
+            .map(|other| self.machine(other));
+        let gone = others
+            .filter(|other| !other.is_member)
+            .map(|other| other.host.address());
         let mut gone: Vec<Ipv4Addr> = gone.collect();
         let mut lines: Vec<String> = kernel::links(netns)?.into_keys().collect();
         lines.extend(netns.filters()?.lines().map(str::to_owned));
-        if machine.restarted.is_none_or(|restarted| self.ledger().now() > restarted + INHERITED) {
+        if machine
+            .restarted
+            .is_none_or(|restarted| self.ledger().now() > restarted + INHERITED)
+        {
             lines.extend(kernel::forwarding(netns)?);
-            lines.extend(netns.ip("neigh show dev weft nud permanent")?.lines().map(str::to_owned));
+            lines.extend(
+                netns
+                    .ip("neigh show dev weft nud permanent")?
+                    .lines()
+                    .map(str::to_owned),
+            );
         } else {
             gone.clear();
         }
@@ -382,30 +483,52 @@ impl Cluster<'_> {
         let is_left = |word: &str| {
             let is_gone = |address| gone.contains(&address);
             (word.starts_with("wv") && !word.ends_with('*'))
-                || ["0a:58:0a:20", POLICY_MARK].iter().any(|start| word.starts_with(start))
+                || ["0a:58:0a:20", POLICY_MARK]
+                    .iter()
+                    .any(|start| word.starts_with(start))
                 || word.parse().is_ok_and(is_gone)
         };
-        let left: Vec<&String> =
-            lines.iter().filter(|line| line.split([' ', '\t', ',', '"', '/']).any(is_left)).collect();
+        let left: Vec<&String> = lines
+            .iter()
+            .filter(|line| line.split([' ', '\t', ',', '"', '/']).any(is_left))
+            .collect();
         ensure!(left.is_empty(), "host{} still has {left:?}", machine.number);
         Ok(())
     }
 }
 
 fn check_kept(machine: &Machine) -> Result<()> {
-    ensure!(policies(machine)?.contains_key(GUARDED), "host{} lacks the policy {GUARDED}", machine.number);
+    ensure!(
+        policies(machine)?.contains_key(GUARDED),
+        "host{} lacks the policy {GUARDED}",
+        machine.number
+    );
     let egress = machine.status()?.egress;
-    let has_vip = egress.iter().any(|one| one.address.to_string() == VIP[1] && one.host.is_some());
-    ensure!(has_vip, "host{} lacks the VIP or its owner: {egress:?}", machine.number);
+    let has_vip = egress
+        .iter()
+        .any(|one| one.address.to_string() == VIP[1] && one.host.is_some());
+    ensure!(
+        has_vip,
+        "host{} lacks the VIP or its owner: {egress:?}",
+        machine.number
+    );
     Ok(())
 }
 
 /// Returns the version of each policy, by name.
 fn policies(machine: &Machine) -> Result<BTreeMap<String, String>> {
-    let Response::Policies(policies) = machine.call(&Request::PolicyShow)? else { bail!("no policies") };
+    let Response::Policies(policies) = machine.call(&Request::PolicyShow)? else {
+        bail!("no policies")
+    };
     let version = |selector: &str| {
         let absent_label = selector.split_once("without ").unwrap_or_default().1;
-        absent_label.chars().take_while(char::is_ascii_alphanumeric).collect::<String>()
+        absent_label
+            .chars()
+            .take_while(char::is_ascii_alphanumeric)
+            .collect::<String>()
     };
-    Ok(policies.into_iter().map(|policy| (policy.name, version(&policy.selects))).collect())
+    Ok(policies
+        .into_iter()
+        .map(|policy| (policy.name, version(&policy.selects)))
+        .collect())
 }

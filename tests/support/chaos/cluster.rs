@@ -4,7 +4,8 @@
 //!  east:  host0 (gateway), host2, host4, host6  ◄── QUIC through NAT ──  west:  host1 (gateway), host3, host5
 //! ```
 //!
-//! Without sites, all are on one segment. The first five start together, and the others may join later.
+//! Without sites, all are on one segment. The first five start together, and the others may join
+//! later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -20,11 +21,13 @@ use crate::{Fabric, Founding, Host, Wan, cni, deadline};
 
 pub(super) const MACHINES: usize = 7;
 pub(super) const FIRST_MEMBERS: usize = 5;
-/// The machine that founds the cluster, unless an election does. It is no gateway, so the schedule may take it away.
+/// The machine that founds the cluster, unless an election does. It is no gateway, so the schedule
+/// may take it away.
 const FOUNDER: usize = 2;
 /// The range is small, so that it is nearly full and its blocks keep moving between the routers.
 pub(super) const RANGE: &str = "10.32.0.0/27";
-/// The time for all routers to find each other. A peer that has long been unreachable is dialled once a minute.
+/// The time for all routers to find each other. A peer that has long been unreachable is dialled
+/// once a minute.
 const CONTACT: Duration = Duration::from_secs(60);
 /// Runs a router with the boot ID in the file `$0`.
 const WITH_BOOT_ID: &str = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
@@ -50,8 +53,8 @@ impl Setup {
     }
 }
 
-/// One machine. A client holds its read lock for a whole operation, so a fault that takes the write lock finds no
-/// container half started.
+/// One machine. A client holds its read lock for a whole operation, so a fault that takes the write
+/// lock finds no container half started.
 #[derive(Debug)]
 pub(super) struct Machine {
     pub(super) number: usize,
@@ -94,15 +97,20 @@ impl Machine {
 
     /// Launches a router, and returns at once.
     pub(super) fn spawn(&mut self, arguments: &[String]) -> Result<()> {
-        self.host.launch(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
+        self.host
+            .launch(&arguments.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     pub(super) fn call(&self, request: &Request) -> Result<Response> {
-        Client::new(self.host.socket()).call(request).with_context(|| self.host.name().to_owned())
+        Client::new(self.host.socket())
+            .call(request)
+            .with_context(|| self.host.name().to_owned())
     }
 
     pub(super) fn status(&self) -> Result<Status> {
-        let Response::Status(status) = self.call(&Request::Status)? else { bail!("this is not a status") };
+        let Response::Status(status) = self.call(&Request::Status)? else {
+            bail!("this is not a status")
+        };
         Ok(*status)
     }
 }
@@ -128,11 +136,15 @@ impl<'a> Cluster<'a> {
     /// When it does not come up.
     pub fn start(fabric: &'a Fabric, setup: Setup) -> Result<Self> {
         cni::plugins(fabric)?;
-        let hosts =
-            (0..MACHINES).map(|number| fabric.host_on(&format!("host{number}"), &[setup.site(number)]));
+        let hosts = (0..MACHINES)
+            .map(|number| fabric.host_on(&format!("host{number}"), &[setup.site(number)]));
         let hosts = hosts.collect::<Result<Vec<Host>>>()?;
-        let wan = setup.has_sites.then(|| Wan::new(fabric, &hosts)).transpose()?;
-        wan.iter().for_each(|wan| wan.set_distance(Duration::from_millis(10), 0));
+        let wan = setup
+            .has_sites
+            .then(|| Wan::new(fabric, &hosts))
+            .transpose()?;
+        wan.iter()
+            .for_each(|wan| wan.set_distance(Duration::from_millis(10), 0));
         let machines = hosts.into_iter().enumerate().map(|(number, mut host)| {
             host.set_secret("chaos");
             let (tenants, backup) = Default::default();
@@ -150,7 +162,15 @@ impl<'a> Cluster<'a> {
         });
         let (lost, ledger) = (Mutex::default(), Mutex::new(Ledger::new()));
         let id = setup.founding.cluster_id().map(|id| id.to_string());
-        let mut cluster = Self { fabric, setup, wan, machines: machines.collect(), id, lost, ledger };
+        let mut cluster = Self {
+            fabric,
+            setup,
+            wan,
+            machines: machines.collect(),
+            id,
+            lost,
+            ledger,
+        };
         (0..MACHINES).try_for_each(|machine| cluster.boot(&mut cluster.exclusive(machine)))?;
         (0..FIRST_MEMBERS).try_for_each(|machine| cluster.launch(machine))?;
         cluster.on(FOUNDER, |host| setup.founding.found_on(host))?;
@@ -169,15 +189,21 @@ impl<'a> Cluster<'a> {
     }
 
     pub(super) fn machine(&self, machine: usize) -> RwLockReadGuard<'_, Machine> {
-        self.machines[machine].read().unwrap_or_else(PoisonError::into_inner)
+        self.machines[machine]
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn exclusive(&self, machine: usize) -> RwLockWriteGuard<'_, Machine> {
-        self.machines[machine].write().unwrap_or_else(PoisonError::into_inner)
+        self.machines[machine]
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn members(&self) -> impl Iterator<Item = RwLockReadGuard<'_, Machine>> {
-        (0..MACHINES).map(|machine| self.machine(machine)).filter(|machine| machine.is_member)
+        (0..MACHINES)
+            .map(|machine| self.machine(machine))
+            .filter(|machine| machine.is_member)
     }
 
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -190,7 +216,10 @@ impl<'a> Cluster<'a> {
 
     /// Gives a machine a new boot ID.
     pub(super) fn boot(&self, machine: &mut Machine) -> Result<()> {
-        let file = self.fabric.home().join(format!("boot_id{}", machine.number));
+        let file = self
+            .fabric
+            .home()
+            .join(format!("boot_id{}", machine.number));
         std::fs::write(&file, std::fs::read("/proc/sys/kernel/random/uuid")?)?;
         let file = file.to_string_lossy();
         machine.host.set_under(&[
@@ -209,16 +238,21 @@ impl<'a> Cluster<'a> {
     /// The arguments of a router in the cluster `id`, with the members of its site as peers.
     pub(super) fn arguments(&self, number: usize, id: Option<&str>) -> Vec<String> {
         let site = self.setup.site(number);
-        let mut words =
-            vec![format!("--range={RANGE}"), format!("--site={}", ["east", "west"][usize::from(site)])];
+        let mut words = vec![
+            format!("--range={RANGE}"),
+            format!("--site={}", ["east", "west"][usize::from(site)]),
+        ];
         words.extend(id.map(|id| format!("--cluster-id={id}")));
-        words.extend((!self.setup.is_encrypted).then(|| "--trusted-subnets=10.99.0.0/16".to_owned()));
+        words.extend(
+            (!self.setup.is_encrypted).then(|| "--trusted-subnets=10.99.0.0/16".to_owned()),
+        );
         if self.setup.is_gateway(number) {
             words.push("--gateway".to_owned());
             words.extend((site != 0).then(|| format!("quic://{}", self.machine(0).host.address())));
         }
-        let peers =
-            self.members().filter(|peer| peer.number != number && self.setup.site(peer.number) == site);
+        let peers = self
+            .members()
+            .filter(|peer| peer.number != number && self.setup.site(peer.number) == site);
         words.extend(peers.map(|peer| peer.host.address().to_string()));
         words
     }
@@ -232,8 +266,11 @@ impl<'a> Cluster<'a> {
         machine.is_member = true;
         drop(machine);
         let answers = || self.machine(number).status().map(Some);
-        let (status, took) =
-            deadline::until(&format!("host{number} answers"), Duration::from_secs(15), answers)?;
+        let (status, took) = deadline::until(
+            &format!("host{number} answers"),
+            Duration::from_secs(15),
+            answers,
+        )?;
         let mut machine = self.exclusive(number);
         machine.peer = status.peer.name;
         machine.restarted = has_bridge.then(|| self.ledger().now());
@@ -244,10 +281,26 @@ impl<'a> Cluster<'a> {
     /// Waits until every member reaches every other.
     pub(super) fn wait_for_contact(&self) -> Result<()> {
         let all_reach_all = || {
-            let all = self.members().map(|machine| machine.status()).collect::<Result<Vec<_>>>()?;
-            for (from, to) in all.iter().flat_map(|from| all.iter().map(move |to| (from, &to.peer))) {
-                if from.peer != *to && !from.peers.iter().any(|peer| peer.name == to.name && peer.reachable) {
-                    bail!("{} does not reach {}: {:?}", from.peer.nickname, to.nickname, from.connections);
+            let all = self
+                .members()
+                .map(|machine| machine.status())
+                .collect::<Result<Vec<_>>>()?;
+            for (from, to) in all
+                .iter()
+                .flat_map(|from| all.iter().map(move |to| (from, &to.peer)))
+            {
+                if from.peer != *to
+                    && !from
+                        .peers
+                        .iter()
+                        .any(|peer| peer.name == to.name && peer.reachable)
+                {
+                    bail!(
+                        "{} does not reach {}: {:?}",
+                        from.peer.nickname,
+                        to.nickname,
+                        from.connections
+                    );
                 }
             }
             Ok(true)

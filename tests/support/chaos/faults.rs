@@ -31,8 +31,12 @@ impl Cluster<'_> {
     fn step(&self, step: &Step) -> Result<()> {
         let wan = || self.wan.as_ref().context("there are no sites");
         match *step {
-            Step::Drop(ref pairs) => pairs.iter().try_for_each(|(from, to)| self.block(*from, *to)),
-            Step::Lose(lost) => wan().map(|wan| wan.disturb(Scope::Site(WEST), Impairment::losing(lost))),
+            Step::Drop(ref pairs) => pairs
+                .iter()
+                .try_for_each(|(from, to)| self.block(*from, *to)),
+            Step::Lose(lost) => {
+                wan().map(|wan| wan.disturb(Scope::Site(WEST), Impairment::losing(lost)))
+            }
             Step::Heal => {
                 self.wan.iter().for_each(Wan::repair);
                 self.fabric.heal()
@@ -41,7 +45,11 @@ impl Cluster<'_> {
             Step::RenumberNat => wan()?.move_public_address(WEST),
             Step::Freeze(machine) => self.signal(machine, Signal::SIGSTOP),
             Step::Thaw(machine) => self.signal(machine, Signal::SIGCONT),
-            Step::Kill { machine, reboots, disk } => self.crash(machine, reboots, disk),
+            Step::Kill {
+                machine,
+                reboots,
+                disk,
+            } => self.crash(machine, reboots, disk),
             Step::Launch(machine) => self.launch(machine),
             Step::AbortStart { machine, percent } => self.abort_start(machine, percent),
             Step::Misconfigure(machine, mistake) => self.misconfigure(machine, mistake),
@@ -52,7 +60,8 @@ impl Cluster<'_> {
                 machine.is_member = false;
                 self.forget(&machine);
                 self.lost().insert(machine.peer.clone());
-                self.fabric.set_port(&machine.host, self.setup.site(machine.number), "down")
+                self.fabric
+                    .set_port(&machine.host, self.setup.site(machine.number), "down")
             }
             Step::Remove(machine) => {
                 // The router may refuse during a fault. Whatever remains is left to the operator.
@@ -65,12 +74,19 @@ impl Cluster<'_> {
 
     pub(super) fn block(&self, from: usize, to: usize) -> Result<()> {
         if self.setup.site(from) == self.setup.site(to) {
-            return self.fabric.block_one_way(&self.machine(from).host, &self.machine(to).host);
+            return self
+                .fabric
+                .block_one_way(&self.machine(from).host, &self.machine(to).host);
         }
-        if let Some(wan) =
-            self.wan.as_ref().filter(|_| self.setup.is_gateway(from) && self.setup.is_gateway(to))
+        if let Some(wan) = self
+            .wan
+            .as_ref()
+            .filter(|_| self.setup.is_gateway(from) && self.setup.is_gateway(to))
         {
-            wan.disturb(Scope::Towards(wan.public_address(&self.machine(to).host)), Impairment::cut());
+            wan.disturb(
+                Scope::Towards(wan.public_address(&self.machine(to).host)),
+                Impairment::cut(),
+            );
         }
         Ok(())
     }
@@ -85,7 +101,10 @@ impl Cluster<'_> {
         self.lose_witness(number);
         self.signal(number, Signal::SIGKILL)?;
         let mut machine = self.exclusive(number);
-        let code = machine.host.process()?.wait(std::time::Duration::from_secs(30))?;
+        let code = machine
+            .host
+            .process()?
+            .wait(std::time::Duration::from_secs(30))?;
         if code != 128 + Signal::SIGKILL as i32 {
             bail!("the router of host{number} had ended by itself, with {code}");
         }
@@ -143,19 +162,27 @@ impl Cluster<'_> {
         ledger.forgot.insert(machine.number, now);
     }
 
-    /// Runs `weft reset`. It may be refused while peers are down, and the router then only restarts.
+    /// Runs `weft reset`. It may be refused while peers are down, and the router then only
+    /// restarts.
     fn reset(&self, number: usize) -> Result<()> {
         self.lose_witness(number);
         let mut machine = self.exclusive(number);
         let containers = std::mem::take(&mut machine.tenants().containers);
-        containers.iter().for_each(|container| self.ledger().end(container.lease));
+        containers
+            .iter()
+            .for_each(|container| self.ledger().end(container.lease));
         self.forget(&machine);
         *machine.backup() = None;
         let outcome = machine.host.weft(&["reset", "--yes"])?;
-        self.ledger().note(&format!("host{number}: reset: {outcome:?}"));
-        self.ledger().left.extend((outcome.code == 0).then(|| machine.peer.clone()));
+        self.ledger()
+            .note(&format!("host{number}: reset: {outcome:?}"));
+        self.ledger()
+            .left
+            .extend((outcome.code == 0).then(|| machine.peer.clone()));
         machine.host.kill()?;
-        containers.into_iter().for_each(|container| self.discard(&machine, container, false));
+        containers
+            .into_iter()
+            .for_each(|container| self.discard(&machine, container, false));
         drop(machine);
         self.launch(number)
     }

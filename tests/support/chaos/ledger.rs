@@ -1,4 +1,5 @@
-//! What the routers have promised to the clients, and when. Times count from the start of the cluster.
+//! What the routers have promised to the clients, and when. Times count from the start of the
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,7 +30,11 @@ pub(super) struct Lease {
 
 impl fmt::Display for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} on host{} since {:.3?}", self.address, self.machine, self.answered)
+        write!(
+            f,
+            "{} on host{} since {:.3?}",
+            self.address, self.machine, self.answered
+        )
     }
 }
 
@@ -67,11 +72,13 @@ pub(super) struct Ledger {
     pub(super) steps: Vec<(Duration, Step)>,
     /// The peers that have left with `weft reset` since the last loss of state.
     pub(super) left: Vec<String>,
-    /// The number of leases that were disconnected in favour of older ones when the faults had ended.
+    /// The number of leases that were disconnected in favour of older ones when the faults had
+    /// ended.
     pub(super) losers: usize,
     /// The number of hosts whose containers have talked after a boot without any peer.
     pub(super) boots_alone: usize,
-    /// The number of containers that their owners had to attach again or restart, because no command could.
+    /// The number of containers that their owners had to attach again or restart, because no
+    /// command could.
     pub(super) reopened: usize,
     /// For each command of the operator, the problem that named it.
     pub(super) commands: Vec<Code>,
@@ -103,7 +110,8 @@ impl Ledger {
     }
 
     pub(super) fn note(&mut self, what: &str) {
-        self.history.push(format!("{:7.3} {what}", self.now().as_secs_f64()));
+        self.history
+            .push(format!("{:7.3} {what}", self.now().as_secs_f64()));
     }
 
     pub(super) fn note_step(&mut self, step: &Step) {
@@ -131,7 +139,8 @@ impl Ledger {
     /// All pairs of leases that had one address at the same time, in the order of their answers.
     pub(super) fn duplicates(&self) -> impl Iterator<Item = (&Lease, &Lease)> {
         let pairs = self.leases.iter().enumerate();
-        let pairs = pairs.flat_map(|(at, second)| self.leases[..at].iter().map(move |first| (first, second)));
+        let pairs = pairs
+            .flat_map(|(at, second)| self.leases[..at].iter().map(move |first| (first, second)));
         pairs.filter(|(first, second)| first.clashes(second))
     }
 
@@ -144,26 +153,41 @@ impl Ledger {
     /// Whether a lease may have lost its address to an older one.
     pub(super) fn may_have_lost(&self, lease: usize) -> bool {
         let own = &self.leases[lease];
-        let mut others = self.leases.iter().enumerate().filter(|(other, _)| *other != lease);
+        let mut others = self
+            .leases
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != lease);
         others.any(|(_, other)| other.clashes(own) && other.asked < own.answered + SAME_AGE)
     }
 
     /// Whether a machine must still know what it was asked at this time.
     pub(super) fn remembers(&self, machine: usize, asked: Duration) -> bool {
-        self.forgot.get(&machine).is_none_or(|forgot| *forgot < asked)
+        self.forgot
+            .get(&machine)
+            .is_none_or(|forgot| *forgot < asked)
     }
 
-    /// The versions that a policy may have in the end. Writes on different machines may be concurrent, so only a durable
-    /// write on the same machine is sure to replace another.
+    /// The versions that a policy may have in the end. Writes on different machines may be
+    /// concurrent, so only a durable write on the same machine is sure to replace another.
     pub(super) fn outcomes(&self, policy: &str) -> Vec<Option<&str>> {
         let writes = self.writes.get(policy).map_or(&[][..], Vec::as_slice);
-        let is_durable = |write: &Write| write.is_acknowledged && self.remembers(write.machine, write.asked);
+        let is_durable =
+            |write: &Write| write.is_acknowledged && self.remembers(write.machine, write.asked);
         let is_replaced = |write: &Write| {
-            let replaces = |later: &Write| later.machine == write.machine && later.asked > write.asked;
-            is_durable(write) && writes.iter().any(|later| replaces(later) && is_durable(later))
+            let replaces =
+                |later: &Write| later.machine == write.machine && later.asked > write.asked;
+            is_durable(write)
+                && writes
+                    .iter()
+                    .any(|later| replaces(later) && is_durable(later))
         };
-        let left = writes.iter().filter(|write| !is_replaced(write)).map(|write| write.version.as_deref());
-        left.chain((!writes.iter().any(is_durable)).then_some(None)).collect()
+        let left = writes
+            .iter()
+            .filter(|write| !is_replaced(write))
+            .map(|write| write.version.as_deref());
+        left.chain((!writes.iter().any(is_durable)).then_some(None))
+            .collect()
     }
 
     pub(super) fn history(&self) -> String {
@@ -173,13 +197,17 @@ impl Ledger {
     pub(super) fn summary(&self) -> String {
         let writes = self.acknowledged_writes;
         format!(
-            "{} leases, {} duplicates, {} lost to older leases, {writes} changes of policies, {} boots alone, \
-             {} containers with names at peers after a loss of state, {} restarted by their owners, {} commands {:?}",
+            "{} leases, {} duplicates, {} lost to older leases, {writes} changes of policies, {} \
+             boots alone, {} containers with names at peers after a loss of state, {} restarted by \
+             their owners, {} commands {:?}",
             self.leases.len(),
             self.duplicates().count(),
             self.losers,
             self.boots_alone,
-            self.leases.iter().filter(|lease| !lease.witnesses.is_empty()).count(),
+            self.leases
+                .iter()
+                .filter(|lease| !lease.witnesses.is_empty())
+                .count(),
             self.reopened,
             self.commands.len(),
             self.commands

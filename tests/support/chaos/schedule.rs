@@ -9,12 +9,13 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::cluster::{FIRST_MEMBERS, MACHINES, Setup};
 
-/// The time between two faults, and how long a path or a router stays down, in milliseconds. No client gives up on a
-/// frozen router, so a request cannot take effect after a later one.
+/// The time between two faults, and how long a path or a router stays down, in milliseconds. No
+/// client gives up on a frozen router, so a request cannot take effect after a later one.
 const PAUSE: std::ops::Range<u64> = 300..1_500;
 const PATH_DOWN: std::ops::Range<u64> = 2_000..9_000;
 const ROUTER_DOWN: std::ops::Range<u64> = 100..4_500;
-/// When a start is aborted, in percent of the time up to the first answer. Some routers have just begun to run.
+/// When a start is aborted, in percent of the time up to the first answer. Some routers have just
+/// begun to run.
 const ABORTED_AT: std::ops::Range<u32> = 10..120;
 /// The most identities that one run loses, so that the living remain a majority.
 const MOST_LOST: usize = 3;
@@ -132,8 +133,9 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Deals the faults from shuffled decks, so that a short run meets most kinds. State is lost only in the second
-    /// half, and only if bit 2 of the seed is clear, because any duplicate before that is a violation.
+    /// Deals the faults from shuffled decks, so that a short run meets most kinds. State is lost
+    /// only in the second half, and only if bit 2 of the seed is clear, because any duplicate
+    /// before that is a violation.
     pub(super) fn draw(seed: u64, setup: Setup, length: Duration) -> Self {
         let mut dealer = Dealer {
             setup,
@@ -151,8 +153,11 @@ impl Schedule {
         let (mut harmless, mut state_loss) = (Vec::new(), Vec::new());
         while dealer.now < length {
             let loses_state = seed & 4 == 0 && dealer.now > length / 2 && dealer.rng.random();
-            let (deck, kinds) =
-                if loses_state { (&mut state_loss, STATE_LOSS) } else { (&mut harmless, HARMLESS) };
+            let (deck, kinds) = if loses_state {
+                (&mut state_loss, STATE_LOSS)
+            } else {
+                (&mut harmless, HARMLESS)
+            };
             if deck.is_empty() {
                 deck.extend(kinds);
                 deck.shuffle(&mut dealer.rng);
@@ -171,11 +176,15 @@ impl Schedule {
 
     /// Counts the faults that outlast the schedule.
     pub(super) fn summary(&self) -> String {
-        let count =
-            |is_meant: fn(&Step) -> bool| self.steps.iter().filter(|(_, step)| is_meant(step)).count();
+        let count = |is_meant: fn(&Step) -> bool| {
+            self.steps.iter().filter(|(_, step)| is_meant(step)).count()
+        };
         let dead = count(|step| matches!(step, Step::Die(_)));
         let lost = count(|step| matches!(step, Step::Kill { disk, .. } if *disk != Disk::Intact));
-        format!("{} faults ({dead} dead hosts, {lost} losses of state)", self.faults())
+        format!(
+            "{} faults ({dead} dead hosts, {lost} losses of state)",
+            self.faults()
+        )
     }
 
     pub(super) fn faults(&self) -> usize {
@@ -188,7 +197,9 @@ impl Schedule {
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.steps.iter().try_for_each(|(at, step)| writeln!(f, "{:7.3} {step:?}", at.as_secs_f64()))
+        self.steps
+            .iter()
+            .try_for_each(|(at, step)| writeln!(f, "{:7.3} {step:?}", at.as_secs_f64()))
     }
 }
 
@@ -216,39 +227,53 @@ impl Dealer {
 
     /// Adds the steps of one fault; `None` if it is impossible at this time.
     fn add_fault(&mut self, kind: Kind) -> Option<()> {
-        let mut members: Vec<usize> =
-            (0..MACHINES).filter(|machine| self.machines[*machine].is_some()).collect();
+        let mut members: Vec<usize> = (0..MACHINES)
+            .filter(|machine| self.machines[*machine].is_some())
+            .collect();
         members.shuffle(&mut self.rng);
-        let machine = *members.iter().find(|machine| self.machines[**machine] <= Some(self.now))?;
+        let machine = *members
+            .iter()
+            .find(|machine| self.machines[**machine] <= Some(self.now))?;
         let may_lose = self.lost < MOST_LOST && members.len() >= FIRST_MEMBERS;
         let step = match kind {
             Kind::Partition | Kind::Bridge => {
                 let (side, rest) = members.split_at(self.rng.random_range(1..=members.len() / 2));
                 let bridge = rest.first().filter(|_| matches!(kind, Kind::Bridge));
-                let others = (0..MACHINES).filter(|other| !side.contains(other) && Some(other) != bridge);
-                let pairs =
-                    others.flat_map(|other| side.iter().flat_map(move |one| [(*one, other), (other, *one)]));
+                let others =
+                    (0..MACHINES).filter(|other| !side.contains(other) && Some(other) != bridge);
+                let pairs = others.flat_map(|other| {
+                    side.iter()
+                        .flat_map(move |one| [(*one, other), (other, *one)])
+                });
                 return self.disturb_network(Step::Drop(pairs.collect()));
             }
             Kind::OneWay => {
-                let pairs = members.iter().flat_map(|from| members.iter().map(move |to| (*from, *to)));
-                let pairs = pairs.filter(|(from, to)| from != to && self.rng.random_ratio(1, 3)).collect();
+                let pairs = members
+                    .iter()
+                    .flat_map(|from| members.iter().map(move |to| (*from, *to)));
+                let pairs = pairs
+                    .filter(|(from, to)| from != to && self.rng.random_ratio(1, 3))
+                    .collect();
                 return self.disturb_network(Step::Drop(pairs));
             }
             Kind::Loss if self.setup.has_sites => {
                 let lost = self.rng.random_range(20..400);
                 return self.disturb_network(Step::Lose(lost));
             }
-            Kind::Nat if self.setup.has_sites => {
-                [Step::RestartNat, Step::RenumberNat].choose(&mut self.rng)?.clone()
-            }
+            Kind::Nat if self.setup.has_sites => [Step::RestartNat, Step::RenumberNat]
+                .choose(&mut self.rng)?
+                .clone(),
             Kind::Freeze => self.freeze(machine),
             Kind::AbortStarts(disk) => self.abort_starts(machine, disk),
             Kind::Misconfigure => self.misconfigure(machine)?,
             Kind::BootAlone => self.boot_alone(machine),
             Kind::Kill(disk) | Kind::Reboot(disk) if disk != Disk::Wiped || may_lose => {
                 self.lost += usize::from(disk == Disk::Wiped);
-                let kill = Step::Kill { machine, reboots: matches!(kind, Kind::Reboot(_)), disk };
+                let kill = Step::Kill {
+                    machine,
+                    reboots: matches!(kind, Kind::Reboot(_)),
+                    disk,
+                };
                 self.interrupt(machine, kill, Step::Launch(machine))
             }
             Kind::Add if self.added < MACHINES => {
@@ -282,7 +307,8 @@ impl Dealer {
         let wait = self.network.saturating_sub(self.now);
         (wait.as_millis() < u128::from(PATH_DOWN.start)).then(|| {
             self.network = self.after(PATH_DOWN) + wait;
-            self.steps.extend([(self.now + wait, step), (self.network, Step::Heal)]);
+            self.steps
+                .extend([(self.now + wait, step), (self.network, Step::Heal)]);
         })
     }
 
@@ -300,27 +326,57 @@ impl Dealer {
     /// Schedules a kill and one to three aborted starts, and returns the launch that follows them.
     fn abort_starts(&mut self, machine: usize, disk: Disk) -> Step {
         self.wait_for_thaw();
-        self.steps.push((self.now, Step::Kill { machine, reboots: false, disk }));
+        self.steps.push((
+            self.now,
+            Step::Kill {
+                machine,
+                reboots: false,
+                disk,
+            },
+        ));
         for _ in 0..self.rng.random_range(1..=3) {
-            self.steps
-                .push((self.now, Step::AbortStart { machine, percent: self.rng.random_range(ABORTED_AT) }));
+            self.steps.push((
+                self.now,
+                Step::AbortStart {
+                    machine,
+                    percent: self.rng.random_range(ABORTED_AT),
+                },
+            ));
         }
         Step::Launch(machine)
     }
 
-    /// Schedules a kill and launches with a wrong config, and returns the launch with the right one.
+    /// Schedules a kill and launches with a wrong config, and returns the launch with the right
+    /// one.
     fn misconfigure(&mut self, machine: usize) -> Option<Step> {
-        let mistakes = [Mistake::ClusterId, Mistake::NoSecret, Mistake::MissingSecretFile];
+        let mistakes = [
+            Mistake::ClusterId,
+            Mistake::NoSecret,
+            Mistake::MissingSecretFile,
+        ];
         let mistake = *mistakes.choose(&mut self.rng)?;
         self.wait_for_thaw();
-        self.steps.push((self.now, Step::Kill { machine, reboots: false, disk: Disk::Intact }));
-        self.steps.push((self.now, Step::Misconfigure(machine, mistake)));
+        self.steps.push((
+            self.now,
+            Step::Kill {
+                machine,
+                reboots: false,
+                disk: Disk::Intact,
+            },
+        ));
+        self.steps
+            .push((self.now, Step::Misconfigure(machine, mistake)));
         Some(Step::Launch(machine))
     }
 
     /// Returns a boot without peers. It begins when the machine can get addresses from all others.
     fn boot_alone(&mut self, machine: usize) -> Step {
-        self.now = self.machines.iter().flatten().copied().fold(self.now.max(self.network), Duration::max);
+        self.now = self
+            .machines
+            .iter()
+            .flatten()
+            .copied()
+            .fold(self.now.max(self.network), Duration::max);
         self.network = self.after(PATH_DOWN);
         self.steps.push((self.network, Step::Heal));
         Step::BootAlone(machine)

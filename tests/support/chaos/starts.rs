@@ -1,4 +1,5 @@
-//! Starts that go wrong: the router is killed before it answers, its config is wrong, or no peer is there.
+//! Starts that go wrong: the router is killed before it answers, its config is wrong, or no peer is
+//! there.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT: Duration = Duration::from_secs(30);
 
 impl Cluster<'_> {
-    /// Gives all routers a VIP, and the policy that a host must still enforce when it boots alone. No client changes them.
+    /// Gives all routers a VIP, and the policy that a host must still enforce when it boots alone.
+    /// No client changes them.
     ///
     /// # Errors
     /// When they do not arrive.
@@ -47,13 +49,21 @@ impl Cluster<'_> {
         let router = machine.host.process()?;
         router.signal(Signal::SIGKILL)?;
         let code = router.wait(EXIT)?;
-        ensure!(code == 128 + Signal::SIGKILL as i32, "the router had ended by itself, with {code}");
+        ensure!(
+            code == 128 + Signal::SIGKILL as i32,
+            "the router had ended by itself, with {code}"
+        );
         Ok(())
     }
 
-    /// Launches a router with a wrong config. It must name the mistake, exit with 2, and leave its state as it was.
+    /// Launches a router with a wrong config. It must name the mistake, exit with 2, and leave its
+    /// state as it was.
     pub(super) fn misconfigure(&self, number: usize, mistake: Mistake) -> Result<()> {
-        let id = if mistake == Mistake::ClusterId { Some(WRONG_ID) } else { self.id.as_deref() };
+        let id = if mistake == Mistake::ClusterId {
+            Some(WRONG_ID)
+        } else {
+            self.id.as_deref()
+        };
         let mut words = self.arguments(number, id);
         let mut machine = self.exclusive(number);
         let secret = machine.host.secret();
@@ -65,7 +75,10 @@ impl Cluster<'_> {
             }
             Mistake::MissingSecretFile => {
                 machine.host.unset_secret();
-                words.push(format!("--secret-file={}", self.fabric.home().join("mistyped").display()));
+                words.push(format!(
+                    "--secret-file={}",
+                    self.fabric.home().join("mistyped").display()
+                ));
                 "mistyped"
             }
         };
@@ -75,18 +88,27 @@ impl Cluster<'_> {
             machine.spawn(&words)?;
             let code = machine.host.process()?.wait(EXIT)?;
             let said = machine.host.log()?.split_off(logged);
-            ensure!(code == 2 && said.contains(named), "the router has ended with {code}: {said}");
+            ensure!(
+                code == 2 && said.contains(named),
+                "the router has ended with {code}: {said}"
+            );
             let after = read(&machine.host.state_dir())?;
-            let changed =
-                before.keys().chain(after.keys()).find(|name| before.get(*name) != after.get(*name));
-            ensure!(changed.is_none(), "the refused start has changed {changed:?}");
+            let changed = before
+                .keys()
+                .chain(after.keys())
+                .find(|name| before.get(*name) != after.get(*name));
+            ensure!(
+                changed.is_none(),
+                "the refused start has changed {changed:?}"
+            );
         }
         machine.host.set_secret(&secret);
         Ok(())
     }
 
-    /// Cuts a machine off from all others, and reboots it. If it could attach two containers just before, it has
-    /// policies and addresses, so it must attach two again and enforce its policies between them.
+    /// Cuts a machine off from all others, and reboots it. If it could attach two containers just
+    /// before, it has policies and addresses, so it must attach two again and enforce its policies
+    /// between them.
     pub(super) fn boot_alone(&self, number: usize) -> Result<()> {
         self.exclusive(number).is_reserved = true;
         let began = self.ledger().now();
@@ -106,19 +128,32 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Whether a machine attaches the probes. The range may be full, so as many of its containers end first.
+    /// Whether a machine attaches the probes. The range may be full, so as many of its containers
+    /// end first.
     fn attaches_probes(&self, machine: &Machine) -> bool {
         self.end_newest(machine, PROBES.len());
-        let attaches = |name| matches!(self.try_start(machine, Interface::Cli, name, &[]), Ok(Some(_)));
-        PROBES.into_iter().all(|name| deadline::happens_within(PROBE_TIMEOUT, || attaches(name)))
+        let attaches = |name| {
+            matches!(
+                self.try_start(machine, Interface::Cli, name, &[]),
+                Ok(Some(_))
+            )
+        };
+        PROBES
+            .into_iter()
+            .all(|name| deadline::happens_within(PROBE_TIMEOUT, || attaches(name)))
     }
 
     fn check_alone(&self, machine: &Machine) -> Result<()> {
-        let [open, guarded] = PROBES.map(|name| self.start_named(machine, Interface::Cli, name, &[]));
+        let [open, guarded] =
+            PROBES.map(|name| self.start_named(machine, Interface::Cli, name, &[]));
         let (open, open_address) = open?;
         let (guarded, guarded_address) = guarded?;
-        wait_reaches(&guarded, open_address, Duration::from_secs(2)).context("its containers cannot talk")?;
-        ensure!(!reaches(&open, guarded_address)?, "the saved policies are not in force");
+        wait_reaches(&guarded, open_address, Duration::from_secs(2))
+            .context("its containers cannot talk")?;
+        ensure!(
+            !reaches(&open, guarded_address)?,
+            "the saved policies are not in force"
+        );
         self.end_newest(machine, PROBES.len());
         Ok(())
     }

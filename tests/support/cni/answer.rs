@@ -74,9 +74,10 @@ impl Failure {
     pub fn code(&self) -> Option<u64> {
         match self {
             Self::Refused { code, .. } => Some(*code),
-            Self::Garbled { .. } | Self::Late { .. } | Self::NotStarted { .. } | Self::Configuration(_) => {
-                None
-            }
+            Self::Garbled { .. }
+            | Self::Late { .. }
+            | Self::NotStarted { .. }
+            | Self::Configuration(_) => None,
         }
     }
 }
@@ -106,7 +107,11 @@ impl Answer {
     /// When the plugin refused or printed something.
     pub fn silence(&self) -> Result<(), Failure> {
         self.accepted()?;
-        if self.stdout.iter().all(u8::is_ascii_whitespace) { Ok(()) } else { Err(self.garbled("it printed")) }
+        if self.stdout.iter().all(u8::is_ascii_whitespace) {
+            Ok(())
+        } else {
+            Err(self.garbled("it printed"))
+        }
     }
 
     /// Success, whatever it printed: old reference plugins print on DEL.
@@ -114,7 +119,11 @@ impl Answer {
     /// # Errors
     /// When the plugin refused.
     pub fn accepted(&self) -> Result<(), Failure> {
-        if self.code == 0 { Ok(()) } else { Err(self.refusal()) }
+        if self.code == 0 {
+            Ok(())
+        } else {
+            Err(self.refusal())
+        }
     }
 
     /// The error object of a call that must fail.
@@ -126,7 +135,9 @@ impl Answer {
             return Err(self.garbled("it succeeded where it must fail"));
         }
         match self.refusal() {
-            Failure::Refused { code, msg, details, .. } => Ok((code, format!("{msg} {details}"))),
+            Failure::Refused {
+                code, msg, details, ..
+            } => Ok((code, format!("{msg} {details}"))),
             other @ (Failure::Garbled { .. }
             | Failure::Late { .. }
             | Failure::NotStarted { .. }

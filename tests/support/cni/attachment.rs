@@ -55,7 +55,11 @@ impl Attachment {
 
     /// `K=V;K=V`.
     pub(super) fn joined_args(&self) -> String {
-        let pairs: Vec<String> = self.args.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let pairs: Vec<String> = self
+            .args
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
         pairs.join(";")
     }
 }

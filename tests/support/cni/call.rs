@@ -72,16 +72,25 @@ impl Call {
     /// A call with nothing but a `PATH`.
     pub fn bare(program: &Path) -> Self {
         let environment = BTreeMap::from([("PATH".into(), PATH.into())]);
-        Self { program: program.to_owned(), environment, input: Vec::new(), limit: LIMIT, memory: None }
+        Self {
+            program: program.to_owned(),
+            environment,
+            input: Vec::new(),
+            limit: LIMIT,
+            memory: None,
+        }
     }
 
     /// A call as a runtime makes it; the attachment is left out for VERSION, STATUS and GC.
     pub fn new(program: &Path, verb: Verb, attachment: Option<&Attachment>, input: &[u8]) -> Self {
         let dir = program.parent().unwrap_or(Path::new("/"));
-        let mut call = Self::bare(program).env("CNI_COMMAND", verb.word()).env("CNI_PATH", dir);
+        let mut call = Self::bare(program)
+            .env("CNI_COMMAND", verb.word())
+            .env("CNI_PATH", dir);
         if let Some(attachment) = attachment {
-            call =
-                call.env("CNI_CONTAINERID", &attachment.container_id).env("CNI_IFNAME", &attachment.ifname);
+            call = call
+                .env("CNI_CONTAINERID", &attachment.container_id)
+                .env("CNI_IFNAME", &attachment.ifname);
             if let Some(netns) = &attachment.netns {
                 call = call.env("CNI_NETNS", netns);
             }
@@ -96,7 +105,8 @@ impl Call {
     /// With this variable.
     #[must_use]
     pub fn env(mut self, name: &str, value: impl AsRef<OsStr>) -> Self {
-        self.environment.insert(name.into(), value.as_ref().to_owned());
+        self.environment
+            .insert(name.into(), value.as_ref().to_owned());
         self
     }
 
@@ -136,15 +146,23 @@ impl Call {
         self.start()?.finish()
     }
 
-    /// Starts the plugin in the calling thread's network namespace. There is no pre-exec hook, so spawning copies no
-    /// pages, as with a real runtime; with hundreds of threads a fork would cost more than the plugin. A plugin
-    /// orphaned by a killed test run exits at its own timeout.
+    /// Starts the plugin in the calling thread's network namespace. There is no pre-exec hook, so
+    /// spawning copies no pages, as with a real runtime; with hundreds of threads a fork would cost
+    /// more than the plugin. A plugin orphaned by a killed test run exits at its own timeout.
     ///
     /// # Errors
     /// When it cannot be started.
     pub fn start(&self) -> Result<Running, Failure> {
-        let plugin = self.program.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let not_started = |reason: String| Failure::NotStarted { plugin: plugin.clone(), reason };
+        let plugin = self
+            .program
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        let not_started = |reason: String| Failure::NotStarted {
+            plugin: plugin.clone(),
+            reason,
+        };
         let mut command = match self.memory {
             Some(bytes) => {
                 let mut limited = Command::new("prlimit");
@@ -154,23 +172,35 @@ impl Call {
             None => Command::new(&self.program),
         };
         command.env_clear().envs(&self.environment);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let begin = deadline::now();
-        let mut child = command.spawn().map_err(|error| not_started(error.to_string()))?;
+        let mut child = command
+            .spawn()
+            .map_err(|error| not_started(error.to_string()))?;
         let (Some(mut stdin), Some(stdout), Some(stderr)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
             return Err(not_started("no pipes".to_owned()));
         };
         if self.input.len() <= 4096 {
-            // One page always fits in the pipe. EPIPE means that the plugin has already exited, and its output decides.
+            // One page always fits in the pipe. EPIPE means that the plugin has already exited, and
+            // its output decides.
             let _ = stdin.write_all(&self.input);
         } else {
             let input = self.input.clone();
             std::thread::spawn(move || stdin.write_all(&input));
         }
         let outputs = [OwnedFd::from(stdout), OwnedFd::from(stderr)].map(File::from);
-        Ok(Running { plugin, child, outputs, begin, limit: self.limit })
+        Ok(Running {
+            plugin,
+            child,
+            outputs,
+            begin,
+            limit: self.limit,
+        })
     }
 }
 
@@ -199,15 +229,23 @@ impl Running {
     pub fn finish(mut self) -> Result<Answer, Failure> {
         let Some([stdout, stderr]) = self.collect() else {
             command::end(&mut self.child);
-            return Err(Failure::Late { plugin: self.plugin, limit: self.limit });
+            return Err(Failure::Late {
+                plugin: self.plugin,
+                limit: self.limit,
+            });
         };
         let status = loop {
             match self.child.try_wait() {
                 Ok(Some(status)) => break status,
-                Ok(None) if self.begin.elapsed() < self.limit => deadline::pause(Duration::from_micros(50)),
+                Ok(None) if self.begin.elapsed() < self.limit => {
+                    deadline::pause(Duration::from_micros(50))
+                }
                 Ok(None) | Err(_) => {
                     command::end(&mut self.child);
-                    return Err(Failure::Late { plugin: self.plugin, limit: self.limit });
+                    return Err(Failure::Late {
+                        plugin: self.plugin,
+                        limit: self.limit,
+                    });
                 }
             }
         };
@@ -228,17 +266,22 @@ impl Running {
         while !open.is_empty() {
             let rest = self.limit.checked_sub(self.begin.elapsed())?;
             let timeout = PollTimeout::try_from(rest).unwrap_or(PollTimeout::MAX);
-            let polled = |which: &usize| PollFd::new(self.outputs[*which].as_fd(), PollFlags::POLLIN);
+            let polled =
+                |which: &usize| PollFd::new(self.outputs[*which].as_fd(), PollFlags::POLLIN);
             let mut pipes: Vec<PollFd<'_>> = open.iter().map(polled).collect();
             match poll(&mut pipes, timeout) {
                 Ok(0) => return None,
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(_) => break,
             }
-            let ready: Vec<bool> = pipes.iter().map(|pipe| pipe.any().unwrap_or_default()).collect();
+            let ready: Vec<bool> = pipes
+                .iter()
+                .map(|pipe| pipe.any().unwrap_or_default())
+                .collect();
             let mut ready = ready.into_iter();
             open.retain(|&which| {
-                !ready.next().unwrap_or_default() || take(&mut self.outputs[which], &mut read[which])
+                !ready.next().unwrap_or_default()
+                    || take(&mut self.outputs[which], &mut read[which])
             });
         }
         Some(read)

@@ -30,16 +30,27 @@ impl Conflist {
         let list: Value = serde_json::from_str(text).map_err(|error| wrong(error.to_string()))?;
         let word = |key: &str| list[key].as_str().map(str::to_owned);
         let name = word("name").ok_or_else(|| wrong("no name".to_owned()))?;
-        let plugins = list["plugins"].as_array().ok_or_else(|| wrong("no plugins".to_owned()))?;
-        let plugins: Vec<Map<String, Value>> =
-            plugins.iter().filter_map(|plugin| plugin.as_object().cloned()).collect();
+        let plugins = list["plugins"]
+            .as_array()
+            .ok_or_else(|| wrong("no plugins".to_owned()))?;
+        let plugins: Vec<Map<String, Value>> = plugins
+            .iter()
+            .filter_map(|plugin| plugin.as_object().cloned())
+            .collect();
         if plugins.is_empty()
-            || plugins.iter().any(|plugin| !plugin.get("type").is_some_and(Value::is_string))
+            || plugins
+                .iter()
+                .any(|plugin| !plugin.get("type").is_some_and(Value::is_string))
         {
             return Err(wrong(format!("{name}: every plugin needs a type")));
         }
-        // As the reference library does since 1.3: the highest version that the list offers counts for all its plugins.
-        let offered = list["cniVersions"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        // As the reference library does since 1.3: the highest version that the list offers counts
+        // for all its plugins.
+        let offered = list["cniVersions"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str);
         let versions = offered.map(str::to_owned).chain(word("cniVersion"));
         Ok(Self {
             // A list without a version gets the oldest one that supports lists.
@@ -106,9 +117,15 @@ impl Conflist {
     }
 
     /// The configuration that one plugin receives for GC.
-    pub(super) fn derive_gc(&self, plugin: &Map<String, Value>, valid: &[Attachment]) -> Map<String, Value> {
-        let valid: Vec<Value> =
-            valid.iter().map(|one| json!({"containerID": one.container_id, "ifname": one.ifname})).collect();
+    pub(super) fn derive_gc(
+        &self,
+        plugin: &Map<String, Value>,
+        valid: &[Attachment],
+    ) -> Map<String, Value> {
+        let valid: Vec<Value> = valid
+            .iter()
+            .map(|one| json!({"containerID": one.container_id, "ifname": one.ifname}))
+            .collect();
         let mut document = self.base(plugin);
         document.insert("cni.dev/valid-attachments".to_owned(), Value::Array(valid));
         document

@@ -1,4 +1,5 @@
-//! Weft's CNI plugin on a host with a running router: its binary, its network configuration, and leak checks.
+//! Weft's CNI plugin on a host with a running router: its binary, its network configuration, and
+//! leak checks.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,12 +19,14 @@ use crate::host::{self, Host};
 /// When there is none.
 pub fn binary() -> Result<PathBuf> {
     if let Some(named) = std::env::var_os("WEFT_NET_BIN") {
-        return std::fs::canonicalize(&named).with_context(|| format!("WEFT_NET_BIN: {}", named.display()));
+        return std::fs::canonicalize(&named)
+            .with_context(|| format!("WEFT_NET_BIN: {}", named.display()));
     }
     let beside = host::binary()?.with_file_name("weft-net");
     ensure!(
         beside.is_file(),
-        "no weft-net binary: set WEFT_NET_BIN, or build it: `cargo build -p weft-cni --features faults`"
+        "no weft-net binary: set WEFT_NET_BIN, or build it: `cargo build -p weft-cni --features \
+         faults`"
     );
     Ok(beside)
 }
@@ -47,7 +50,8 @@ pub fn plugins(fabric: &Fabric) -> Result<PathBuf> {
 pub fn link(dir: &Path, binary: &Path) -> Result<()> {
     std::fs::create_dir_all(dir)?;
     for name in ["weft-net", "weft-ipam"] {
-        std::os::unix::fs::symlink(binary, dir.join(name)).with_context(|| format!("{}", dir.display()))?;
+        std::os::unix::fs::symlink(binary, dir.join(name))
+            .with_context(|| format!("{}", dir.display()))?;
     }
     Ok(())
 }
@@ -87,7 +91,12 @@ pub fn network(host: &Host, version: &str) -> Result<Conflist> {
 pub fn network_with(host: &Host, version: &str, further: Value) -> Result<Conflist> {
     let mut plugin = json!({"type": "weft-net", "socket": host.socket()});
     let keys = plugin.as_object_mut().context("it is an object")?;
-    keys.extend(further.as_object().context("further keys are an object")?.clone());
+    keys.extend(
+        further
+            .as_object()
+            .context("further keys are an object")?
+            .clone(),
+    );
     Ok(Conflist::of(version, "weft", json!([plugin]))?)
 }
 
@@ -113,12 +122,19 @@ impl Holdings {
         let status = host.status()?;
         let attachments = status["attachments"].as_array().into_iter().flatten();
         let links = host.netns().ip("-o link")?;
-        let names = links.lines().filter_map(|line| line.split_whitespace().nth(1));
+        let names = links
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(1));
         Ok(Self {
             used: status["ipam"]["used"].as_u64().context("no ipam.used")?,
-            attachments: attachments.filter_map(|one| one["id"].as_str().map(str::to_owned)).collect(),
-            links: names.map(|name| name.trim_end_matches(':').to_owned()).collect(),
-            notes: std::fs::read_dir(weft_api::pending_directory(&host.socket())).map_or(0, Iterator::count),
+            attachments: attachments
+                .filter_map(|one| one["id"].as_str().map(str::to_owned))
+                .collect(),
+            links: names
+                .map(|name| name.trim_end_matches(':').to_owned())
+                .collect(),
+            notes: std::fs::read_dir(weft_api::pending_directory(&host.socket()))
+                .map_or(0, Iterator::count),
         })
     }
 

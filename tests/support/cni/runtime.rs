@@ -36,12 +36,17 @@ pub struct Added {
 }
 
 impl Runtime {
-    /// A runtime that runs plugins in this namespace. It searches these directories, then the machine's reference
-    /// plugins.
+    /// A runtime that runs plugins in this namespace. It searches these directories, then the
+    /// machine's reference plugins.
     pub fn new(host: &Netns, dirs: &[&Path]) -> Self {
         let mut dirs: Vec<PathBuf> = dirs.iter().map(|&dir| dir.to_owned()).collect();
         dirs.push(REFERENCE.into());
-        Self { host: host.clone(), dirs, limit: Duration::from_secs(30), cache: Mutex::default() }
+        Self {
+            host: host.clone(),
+            dirs,
+            limit: Duration::from_secs(30),
+            cache: Mutex::default(),
+        }
     }
 
     /// The host's namespace.
@@ -49,17 +54,24 @@ impl Runtime {
         &self.host
     }
 
-    /// Runs ADD for every plugin in order. A failure is not rolled back: a runtime then calls [`Self::del`].
+    /// Runs ADD for every plugin in order. A failure is not rolled back: a runtime then calls
+    /// [`Self::del`].
     ///
     /// # Errors
     /// The error of the first plugin that fails.
     pub fn add(&self, list: &Conflist, attachment: &Attachment) -> Result<Added, Failure> {
-        let mut added = Added { result: Value::Null, took: Duration::ZERO };
+        let mut added = Added {
+            result: Value::Null,
+            took: Duration::ZERO,
+        };
         for (index, plugin) in list.plugins.iter().enumerate() {
             let previous = (index > 0).then_some(&added.result);
             let document = list.derive(plugin, &attachment.capabilities, previous);
             let answer = self.call(Verb::Add, plugin, Some(attachment), document)?;
-            added = Added { result: answer.result()?, took: added.took + answer.took };
+            added = Added {
+                result: answer.result()?,
+                took: added.took + answer.took,
+            };
         }
         self.cache().insert(attachment.key(), added.result.clone());
         Ok(added)
@@ -70,7 +82,9 @@ impl Runtime {
     /// # Errors
     /// The error of the first plugin that fails. The cached result is then kept for a retry.
     pub fn del(&self, list: &Conflist, attachment: &Attachment) -> Result<Duration, Failure> {
-        let previous = self.cached(attachment).filter(|_| list.is_at_least([0, 4, 0]));
+        let previous = self
+            .cached(attachment)
+            .filter(|_| list.is_at_least([0, 4, 0]));
         let mut took = Duration::ZERO;
         for plugin in list.plugins.iter().rev() {
             let document = list.derive(plugin, &attachment.capabilities, previous.as_ref());
@@ -88,7 +102,10 @@ impl Runtime {
     /// The error of the first plugin that fails, or when the list's version predates CHECK.
     pub fn check(&self, list: &Conflist, attachment: &Attachment) -> Result<(), Failure> {
         if !list.is_at_least([0, 4, 0]) {
-            return Err(Failure::Configuration(format!("{} has no CHECK", list.cni_version)));
+            return Err(Failure::Configuration(format!(
+                "{} has no CHECK",
+                list.cni_version
+            )));
         }
         if list.disable_check {
             return Ok(());
@@ -96,7 +113,8 @@ impl Runtime {
         let previous = self.cached(attachment);
         list.plugins.iter().try_for_each(|plugin| {
             let document = list.derive(plugin, &attachment.capabilities, previous.as_ref());
-            self.call(Verb::Check, plugin, Some(attachment), document)?.silence()
+            self.call(Verb::Check, plugin, Some(attachment), document)?
+                .silence()
         })
     }
 
@@ -106,10 +124,10 @@ impl Runtime {
     /// The error of the first plugin that failed, or when the list's version predates GC.
     pub fn gc(&self, list: &Conflist, valid: &[Attachment]) -> Result<(), Failure> {
         since_1_1(list)?;
-        let each = list
-            .plugins
-            .iter()
-            .map(|plugin| self.call(Verb::Gc, plugin, None, list.derive_gc(plugin, valid))?.silence());
+        let each = list.plugins.iter().map(|plugin| {
+            self.call(Verb::Gc, plugin, None, list.derive_gc(plugin, valid))?
+                .silence()
+        });
         each.collect::<Vec<_>>().into_iter().collect()
     }
 
@@ -119,9 +137,10 @@ impl Runtime {
     /// The error of the first plugin that is not ready, or when the list's version predates STATUS.
     pub fn status(&self, list: &Conflist) -> Result<(), Failure> {
         since_1_1(list)?;
-        list.plugins
-            .iter()
-            .try_for_each(|plugin| self.call(Verb::Status, plugin, None, list.base(plugin))?.silence())
+        list.plugins.iter().try_for_each(|plugin| {
+            self.call(Verb::Status, plugin, None, list.base(plugin))?
+                .silence()
+        })
     }
 
     /// What VERSION of one plugin prints.
@@ -129,7 +148,8 @@ impl Runtime {
     /// # Errors
     /// When it is not there or prints no object.
     pub fn version(&self, plugin: &str, input: &[u8]) -> Result<Value, Failure> {
-        self.run(&Call::new(&self.find(plugin)?, Verb::Version, None, input))?.result()
+        self.run(&Call::new(&self.find(plugin)?, Verb::Version, None, input))?
+            .result()
     }
 
     /// Builds a call to one plugin as this runtime would, for a test to modify.
@@ -143,14 +163,22 @@ impl Runtime {
         index: usize,
         attachment: Option<&Attachment>,
     ) -> Result<Call, Failure> {
-        let plugin = list
-            .plugins
-            .get(index)
-            .ok_or_else(|| Failure::Configuration(format!("{} has no plugin {index}", list.name)))?;
-        let capabilities = attachment.map(|one| one.capabilities.clone()).unwrap_or_default();
-        let previous = attachment.and_then(|one| self.cached(one)).filter(|_| verb != Verb::Add);
+        let plugin = list.plugins.get(index).ok_or_else(|| {
+            Failure::Configuration(format!("{} has no plugin {index}", list.name))
+        })?;
+        let capabilities = attachment
+            .map(|one| one.capabilities.clone())
+            .unwrap_or_default();
+        let previous = attachment
+            .and_then(|one| self.cached(one))
+            .filter(|_| verb != Verb::Add);
         let document = Value::Object(list.derive(plugin, &capabilities, previous.as_ref()));
-        Ok(Call::new(&self.find(kind(plugin))?, verb, attachment, document.to_string().as_bytes()))
+        Ok(Call::new(
+            &self.find(kind(plugin))?,
+            verb,
+            attachment,
+            document.to_string().as_bytes(),
+        ))
     }
 
     /// Runs a call on this host.
@@ -191,14 +219,24 @@ impl Runtime {
         document: Map<String, Value>,
     ) -> Result<Answer, Failure> {
         let input = Value::Object(document).to_string();
-        let call = Call::new(&self.find(kind(plugin))?, verb, attachment, input.as_bytes());
+        let call = Call::new(
+            &self.find(kind(plugin))?,
+            verb,
+            attachment,
+            input.as_bytes(),
+        );
         self.run(&call.limit(self.limit).env("CNI_PATH", self.search_path()))
     }
 
-    fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T, Failure> + Send) -> Result<T, Failure> {
+    fn inside<T: Send>(
+        &self,
+        work: impl FnOnce() -> Result<T, Failure> + Send,
+    ) -> Result<T, Failure> {
         let entered = self.host.run(|| Ok(work()));
-        entered
-            .map_err(|error| Failure::NotStarted { plugin: "any".to_owned(), reason: format!("{error:#}") })?
+        entered.map_err(|error| Failure::NotStarted {
+            plugin: "any".to_owned(),
+            reason: format!("{error:#}"),
+        })?
     }
 
     fn search_path(&self) -> std::ffi::OsString {
@@ -210,21 +248,30 @@ impl Runtime {
         let found = places.into_iter().find(|path| path.is_file());
         found.ok_or_else(|| Failure::NotStarted {
             plugin: plugin.to_owned(),
-            reason: anyhow!("not in {:?}: `tests/setup.sh` installs the reference plugins", self.dirs)
-                .to_string(),
+            reason: anyhow!(
+                "not in {:?}: `tests/setup.sh` installs the reference plugins",
+                self.dirs
+            )
+            .to_string(),
         })
     }
 }
 
 /// The file name of a plugin.
 fn kind(plugin: &Map<String, Value>) -> &str {
-    plugin.get("type").and_then(Value::as_str).unwrap_or_default()
+    plugin
+        .get("type")
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 /// GC and STATUS exist only since 1.1.0.
 fn since_1_1(list: &Conflist) -> Result<(), Failure> {
     match list.is_at_least([1, 1, 0]) {
         true => Ok(()),
-        false => Err(Failure::Configuration(format!("{} has no GC and no STATUS", list.cni_version))),
+        false => Err(Failure::Configuration(format!(
+            "{} has no GC and no STATUS",
+            list.cni_version
+        ))),
     }
 }

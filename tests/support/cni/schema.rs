@@ -14,25 +14,58 @@ struct Shape {
     may: &'static [&'static str],
 }
 
-const DNS: Shape = Shape { must: &[], may: &["nameservers", "domain", "search", "options"] };
-const OLD_IP: Shape = Shape { must: &["ip"], may: &["gateway", "routes"] };
-const ROUTE: Shape = Shape { must: &["dst"], may: &["gw"] };
-const ROUTE_1_1: Shape =
-    Shape { must: &["dst"], may: &["gw", "mtu", "advmss", "priority", "table", "scope"] };
-const INTERFACE: Shape = Shape { must: &["name"], may: &["mac", "sandbox"] };
-const INTERFACE_1_1: Shape =
-    Shape { must: &["name"], may: &["mac", "sandbox", "mtu", "socketPath", "pciID"] };
-const ADDRESS_WITH_VERSION: Shape = Shape { must: &["version", "address"], may: &["gateway", "interface"] };
-const ADDRESS: Shape = Shape { must: &["address"], may: &["gateway", "interface"] };
-const RESULT: Shape = Shape { must: &["cniVersion"], may: &["interfaces", "ips", "routes", "dns"] };
-const OLD_RESULT: Shape = Shape { must: &["cniVersion"], may: &["ip4", "ip6", "dns"] };
+const DNS: Shape = Shape {
+    must: &[],
+    may: &["nameservers", "domain", "search", "options"],
+};
+const OLD_IP: Shape = Shape {
+    must: &["ip"],
+    may: &["gateway", "routes"],
+};
+const ROUTE: Shape = Shape {
+    must: &["dst"],
+    may: &["gw"],
+};
+const ROUTE_1_1: Shape = Shape {
+    must: &["dst"],
+    may: &["gw", "mtu", "advmss", "priority", "table", "scope"],
+};
+const INTERFACE: Shape = Shape {
+    must: &["name"],
+    may: &["mac", "sandbox"],
+};
+const INTERFACE_1_1: Shape = Shape {
+    must: &["name"],
+    may: &["mac", "sandbox", "mtu", "socketPath", "pciID"],
+};
+const ADDRESS_WITH_VERSION: Shape = Shape {
+    must: &["version", "address"],
+    may: &["gateway", "interface"],
+};
+const ADDRESS: Shape = Shape {
+    must: &["address"],
+    may: &["gateway", "interface"],
+};
+const RESULT: Shape = Shape {
+    must: &["cniVersion"],
+    may: &["interfaces", "ips", "routes", "dns"],
+};
+const OLD_RESULT: Shape = Shape {
+    must: &["cniVersion"],
+    may: &["ip4", "ip6", "dns"],
+};
 
-/// Validates a result against a version: no unknown keys, no missing keys, and valid interface indexes.
+/// Validates a result against a version: no unknown keys, no missing keys, and valid interface
+/// indexes.
 ///
 /// # Errors
 /// The first violation.
 pub fn conforms(version: &str, result: &Value) -> Result<()> {
-    ensure!(result["cniVersion"] == version, "asked for {version}, got {}", result["cniVersion"]);
+    ensure!(
+        result["cniVersion"] == version,
+        "asked for {version}, got {}",
+        result["cniVersion"]
+    );
     if matches!(version, "0.1.0" | "0.2.0") {
         return conforms_to_old(result);
     }
@@ -40,8 +73,20 @@ pub fn conforms(version: &str, result: &Value) -> Result<()> {
     let newest = version == "1.1.0";
     let with_version = version.starts_with("0.");
     fits(result, "result", &RESULT)?;
-    each(result, "interfaces", if newest { &INTERFACE_1_1 } else { &INTERFACE })?;
-    each(result, "ips", if with_version { &ADDRESS_WITH_VERSION } else { &ADDRESS })?;
+    each(
+        result,
+        "interfaces",
+        if newest { &INTERFACE_1_1 } else { &INTERFACE },
+    )?;
+    each(
+        result,
+        "ips",
+        if with_version {
+            &ADDRESS_WITH_VERSION
+        } else {
+            &ADDRESS
+        },
+    )?;
     each(result, "routes", if newest { &ROUTE_1_1 } else { &ROUTE })?;
     if let Some(dns) = result.get("dns") {
         fits(dns, "dns", &DNS)?;
@@ -51,10 +96,17 @@ pub fn conforms(version: &str, result: &Value) -> Result<()> {
         if with_version {
             let (address, _) = parse(ip["address"].as_str())?;
             let family = if address.is_ipv4() { "4" } else { "6" };
-            ensure!(ip["version"] == family, "{address} has version {}", ip["version"]);
+            ensure!(
+                ip["version"] == family,
+                "{address} has version {}",
+                ip["version"]
+            );
         }
         if let Some(index) = ip["interface"].as_u64() {
-            ensure!(usize::try_from(index)? < interfaces, "interface {index} of {interfaces}");
+            ensure!(
+                usize::try_from(index)? < interfaces,
+                "interface {index} of {interfaces}"
+            );
         }
     }
     Ok(())
@@ -78,15 +130,23 @@ fn conforms_to_old(result: &Value) -> Result<()> {
 /// # Errors
 /// When one is not `ADDRESS/LEN`.
 pub fn addresses(result: &Value) -> Result<Vec<(IpAddr, u8)>> {
-    let old = ["ip4", "ip6"].iter().filter_map(|&key| result.get(key)).map(|ip| &ip["ip"]);
+    let old = ["ip4", "ip6"]
+        .iter()
+        .filter_map(|&key| result.get(key))
+        .map(|ip| &ip["ip"]);
     let new = list(result, "ips").iter().map(|ip| &ip["address"]);
     old.chain(new).map(|text| parse(text.as_str())).collect()
 }
 
 fn parse(text: Option<&str>) -> Result<(IpAddr, u8)> {
     let text = text.context("an address is not a string")?;
-    let (address, length) = text.split_once('/').with_context(|| format!("not ADDRESS/LEN: {text}"))?;
-    Ok((address.parse().with_context(|| text.to_owned())?, length.parse().with_context(|| text.to_owned())?))
+    let (address, length) = text
+        .split_once('/')
+        .with_context(|| format!("not ADDRESS/LEN: {text}"))?;
+    Ok((
+        address.parse().with_context(|| text.to_owned())?,
+        length.parse().with_context(|| text.to_owned())?,
+    ))
 }
 
 fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
@@ -102,7 +162,9 @@ fn each(value: &Value, key: &str, shape: &Shape) -> Result<()> {
 }
 
 fn fits(value: &Value, what: &str, shape: &Shape) -> Result<()> {
-    let object = value.as_object().with_context(|| format!("{what} is not an object: {value}"))?;
+    let object = value
+        .as_object()
+        .with_context(|| format!("{what} is not an object: {value}"))?;
     for key in shape.must {
         ensure!(object.contains_key(*key), "{what} lacks {key}: {value}");
     }

@@ -1,4 +1,5 @@
-//! A blocking client of the Container Runtime Interface: one call after the other, each with a deadline.
+//! A blocking client of the Container Runtime Interface: one call after the other, each with a
+//! deadline.
 
 use std::path::Path;
 use std::time::Duration;
@@ -29,9 +30,14 @@ impl Cri {
     /// # Errors
     /// When nothing listens on the socket.
     pub(super) fn connect(socket: &Path) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
         let endpoint = Endpoint::try_from(format!("unix://{}", socket.display()))?.timeout(LIMIT);
-        let channel = runtime.block_on(endpoint.connect()).context("cannot connect to containerd")?;
+        let channel = runtime
+            .block_on(endpoint.connect())
+            .context("cannot connect to containerd")?;
         Ok(Self { runtime, channel })
     }
 
@@ -49,10 +55,13 @@ impl Cri {
             let answered = grpc.unary(tonic::Request::new(request), path, codec).await;
             answered.map_err(|status| anyhow!("{}", status.message()))
         });
-        Ok(answered.with_context(|| format!("CRI {method}"))?.into_inner())
+        Ok(answered
+            .with_context(|| format!("CRI {method}"))?
+            .into_inner())
     }
 
-    /// The runtime's conditions, `RuntimeReady` and `NetworkReady`: whether each holds, and its message.
+    /// The runtime's conditions, `RuntimeReady` and `NetworkReady`: whether each holds, and its
+    /// message.
     ///
     /// # Errors
     /// When containerd does not answer.
@@ -60,12 +69,17 @@ impl Cri {
         let status: cri::StatusResponse =
             self.call("RuntimeService/Status", cri::StatusRequest::default())?;
         let conditions = status.status.context("no status")?.conditions;
-        Ok(conditions.into_iter().map(|one| (one.r#type, one.status, one.message)).collect())
+        Ok(conditions
+            .into_iter()
+            .map(|one| (one.r#type, one.status, one.message))
+            .collect())
     }
 
     /// Whether an image is there to be run.
     pub(super) fn has_image(&self, name: &str) -> Result<bool> {
-        let spec = cri::ImageSpec { image: name.to_owned() };
+        let spec = cri::ImageSpec {
+            image: name.to_owned(),
+        };
         let request = cri::ImageStatusRequest { image: Some(spec) };
         let answer: cri::ImageStatusResponse = self.call("ImageService/ImageStatus", request)?;
         Ok(answer.image.is_some())
@@ -86,7 +100,10 @@ impl Cri {
     /// # Errors
     /// When containerd fails, for example because DEL failed.
     pub fn remove_pod(&self, id: &str) -> Result<()> {
-        let request = cri::PodSandboxRequest { pod_sandbox_id: id.to_owned(), verbose: false };
+        let request = cri::PodSandboxRequest {
+            pod_sandbox_id: id.to_owned(),
+            verbose: false,
+        };
         let _: cri::Nothing = self.call("RuntimeService/StopPodSandbox", request.clone())?;
         let _: cri::Nothing = self.call("RuntimeService/RemovePodSandbox", request)?;
         Ok(())
@@ -115,8 +132,11 @@ impl Cri {
     /// # Errors
     /// When there is no such container.
     pub fn container_state(&self, id: &str) -> Result<(i32, i32, String)> {
-        let request = cri::ContainerRequest { container_id: id.to_owned() };
-        let answer: cri::ContainerStatusResponse = self.call("RuntimeService/ContainerStatus", request)?;
+        let request = cri::ContainerRequest {
+            container_id: id.to_owned(),
+        };
+        let answer: cri::ContainerStatusResponse =
+            self.call("RuntimeService/ContainerStatus", request)?;
         let status = answer.status.context("no status of a container")?;
         Ok((status.state, status.exit_code, status.message))
     }

@@ -13,13 +13,21 @@ use crate::{command, deadline};
 pub const BOX: &str = "docker.io/local/box:1";
 
 /// The script that builds an image from a directory. Users get the same one.
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/daemonset/archive.sh");
+const ARCHIVE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../examples/daemonset/archive.sh"
+);
 
 /// Builds an image from a directory and imports it.
 fn import_dir(host: &Containerd, root: &Path, name: &str, entrypoint: &str) -> Result<()> {
     let tar = host.home().join("image.tar");
     let mut archive = Command::new("sh");
-    archive.arg(ARCHIVE).arg(root).arg(name).arg(&tar).arg(entrypoint);
+    archive
+        .arg(ARCHIVE)
+        .arg(root)
+        .arg(name)
+        .arg(&tar)
+        .arg(entrypoint);
     command::run(&mut archive, "", Duration::from_secs(60))?.success("archive.sh")?;
     let imported = import(host, &tar, name);
     std::fs::remove_file(&tar)?;
@@ -51,12 +59,16 @@ pub(crate) fn box_dir(root: &Path) -> Result<()> {
     for dir in ["dev", "proc", "sys", "tmp", "etc"] {
         std::fs::create_dir_all(root.join(dir))?;
     }
-    let busybox = ["/bin/busybox", "/usr/bin/busybox"].into_iter().find(|path| Path::new(path).exists());
+    let busybox = ["/bin/busybox", "/usr/bin/busybox"]
+        .into_iter()
+        .find(|path| Path::new(path).exists());
     std::fs::copy(
         busybox.context("no busybox: tests/setup.sh installs busybox-static")?,
         bin.join("busybox"),
     )?;
-    let applets = ["sh", "sleep", "ping", "nc", "httpd", "cat", "mkdir", "nslookup", "hostname", "wget"];
+    let applets = [
+        "sh", "sleep", "ping", "nc", "httpd", "cat", "mkdir", "nslookup", "hostname", "wget",
+    ];
     for applet in applets {
         std::os::unix::fs::symlink("busybox", bin.join(applet))?;
     }

@@ -1,5 +1,5 @@
-//! Removes what outlives containerd: shims, pod processes, mounts and cgroups. Only objects that carry the test's name
-//! prefix are touched.
+//! Removes what outlives containerd: shims, pod processes, mounts and cgroups. Only objects that
+//! carry the test's name prefix are touched.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,9 @@ pub(crate) fn remove(home: &Path, cgroup: &str) {
 /// Cleans up after test processes that have exited.
 pub(super) fn sweep() {
     let dead = |name: &str| {
-        let pid = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
+        let pid = name
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
         pid.is_some_and(|pid| !Path::new("/proc").join(pid.to_string()).exists())
     };
     end_shims(|words| words.split('/').any(dead));
@@ -47,17 +49,29 @@ pub(super) fn sweep() {
 /// The root of every cgroup v1 hierarchy, and of cgroup v2.
 fn controllers() -> Vec<PathBuf> {
     let entries = std::fs::read_dir(CGROUPS).into_iter().flatten().flatten();
-    let dirs = entries.map(|entry| entry.path()).filter(|path| path.join("cgroup.procs").exists());
+    let dirs = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.join("cgroup.procs").exists());
     dirs.chain([PathBuf::from(CGROUPS)]).collect()
 }
 
 /// Kills the shims whose command line satisfies `ours`.
 fn end_shims(ours: impl Fn(&str) -> bool) {
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        let Some(pid) = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.parse().ok())
+        else {
+            continue;
+        };
         let words = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let words = String::from_utf8_lossy(&words);
-        if words.split('\0').next().is_some_and(|program| program.contains("containerd-shim")) && ours(&words)
+        if words
+            .split('\0')
+            .next()
+            .is_some_and(|program| program.contains("containerd-shim"))
+            && ours(&words)
         {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }

@@ -1,7 +1,8 @@
 //! The messages of the Container Runtime Interface (`runtime.v1`) as far as the harness speaks it.
 //!
-//! Written down rather than generated: bindings made at build time need `protoc` on every machine that builds the
-//! tests. Field numbers are those of the published `api.proto` of cri-api; what is not here is left at its default.
+//! Written down rather than generated: bindings made at build time need `protoc` on every machine
+//! that builds the tests. Field numbers are those of the published `api.proto` of cri-api; what is
+//! not here is left at its default.
 
 use std::collections::BTreeMap;
 

@@ -28,7 +28,8 @@ pub struct PodSpec {
     pub annotations: Vec<(String, String)>,
 }
 
-/// The specification of a container. The defaults are a kubelet's: no added capabilities and no mounts.
+/// The specification of a container. The defaults are a kubelet's: no added capabilities and no
+/// mounts.
 #[derive(Debug, Clone, Default)]
 pub struct ContainerSpec {
     /// Its name in the pod.
@@ -81,15 +82,35 @@ impl<'a> Pod<'a> {
         let logs = host.home().join("pods").join(&spec.name);
         std::fs::create_dir_all(&logs)?;
         let config = sandbox(spec, host, &logs);
-        let request = cri::RunPodSandboxRequest { config: Some(config.clone()) };
-        let answer: cri::RunPodSandboxResponse = host.cri().call("RuntimeService/RunPodSandbox", request)?;
-        let mut pod = Self { host, id: answer.pod_sandbox_id, config, logs, addresses: Vec::new() };
-        let request = cri::PodSandboxRequest { pod_sandbox_id: pod.id.clone(), verbose: false };
-        let status: cri::PodSandboxStatusResponse =
-            host.cri().call("RuntimeService/PodSandboxStatus", request)?;
-        let network = status.status.and_then(|status| status.network).unwrap_or_default();
+        let request = cri::RunPodSandboxRequest {
+            config: Some(config.clone()),
+        };
+        let answer: cri::RunPodSandboxResponse =
+            host.cri().call("RuntimeService/RunPodSandbox", request)?;
+        let mut pod = Self {
+            host,
+            id: answer.pod_sandbox_id,
+            config,
+            logs,
+            addresses: Vec::new(),
+        };
+        let request = cri::PodSandboxRequest {
+            pod_sandbox_id: pod.id.clone(),
+            verbose: false,
+        };
+        let status: cri::PodSandboxStatusResponse = host
+            .cri()
+            .call("RuntimeService/PodSandboxStatus", request)?;
+        let network = status
+            .status
+            .and_then(|status| status.network)
+            .unwrap_or_default();
         let more = network.additional_ips.into_iter().map(|more| more.ip);
-        pod.addresses = [network.ip].into_iter().chain(more).filter_map(|ip| ip.parse().ok()).collect();
+        pod.addresses = [network.ip]
+            .into_iter()
+            .chain(more)
+            .filter_map(|ip| ip.parse().ok())
+            .collect();
         Ok(pod)
     }
 
@@ -105,7 +126,9 @@ impl<'a> Pod<'a> {
     pub fn address(&self) -> Result<Ipv4Addr> {
         match self.addresses.first() {
             Some(IpAddr::V4(address)) => Ok(*address),
-            Some(IpAddr::V6(_)) | None => bail!("the pod has no IPv4 address: {:?}", self.addresses),
+            Some(IpAddr::V6(_)) | None => {
+                bail!("the pod has no IPv4 address: {:?}", self.addresses)
+            }
         }
     }
 
@@ -124,11 +147,18 @@ impl<'a> Pod<'a> {
             config: Some(container(spec, self.host_network())),
             sandbox_config: Some(self.config.clone()),
         };
-        let created: cri::CreateContainerResponse =
-            self.host.cri().call("RuntimeService/CreateContainer", request)?;
+        let created: cri::CreateContainerResponse = self
+            .host
+            .cri()
+            .call("RuntimeService/CreateContainer", request)?;
         let id = created.container_id;
-        let request = cri::ContainerRequest { container_id: id.clone() };
-        let _: cri::Nothing = self.host.cri().call("RuntimeService/StartContainer", request)?;
+        let request = cri::ContainerRequest {
+            container_id: id.clone(),
+        };
+        let _: cri::Nothing = self
+            .host
+            .cri()
+            .call("RuntimeService/StartContainer", request)?;
         Ok(id)
     }
 
@@ -156,8 +186,14 @@ impl<'a> Pod<'a> {
     /// When containerd cannot end it.
     pub fn stop(&self, container: &str, grace: Duration) -> Result<()> {
         let timeout = i64::try_from(grace.as_secs())?;
-        let request = cri::StopContainerRequest { container_id: container.to_owned(), timeout };
-        let _: cri::Nothing = self.host.cri().call("RuntimeService/StopContainer", request)?;
+        let request = cri::StopContainerRequest {
+            container_id: container.to_owned(),
+            timeout,
+        };
+        let _: cri::Nothing = self
+            .host
+            .cri()
+            .call("RuntimeService/StopContainer", request)?;
         Ok(())
     }
 
@@ -166,7 +202,9 @@ impl<'a> Pod<'a> {
     /// # Errors
     /// When containerd cannot run it; the exit code is part of the outcome.
     pub fn exec(&self, container: &str, words: &[&str]) -> Result<Outcome> {
-        self.host.cri().exec(container, words, Duration::from_secs(20))
+        self.host
+            .cri()
+            .exec(container, words, Duration::from_secs(20))
     }
 
     /// A container's stdout and stderr so far, in the CRI log format.
@@ -174,7 +212,8 @@ impl<'a> Pod<'a> {
     /// # Errors
     /// When there is no log.
     pub fn log(&self, container: &str) -> Result<String> {
-        std::fs::read_to_string(self.logs.join(format!("{container}.log"))).context("no log of a container")
+        std::fs::read_to_string(self.logs.join(format!("{container}.log")))
+            .context("no log of a container")
     }
 
     /// Stops and removes the pod. Unlike drop, this reports errors.
@@ -188,8 +227,14 @@ impl<'a> Pod<'a> {
     }
 
     fn host_network(&self) -> bool {
-        let linux = self.config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
-        linux.and_then(|context| context.namespace_options.as_ref()).is_some_and(|all| all.network == NODE)
+        let linux = self
+            .config
+            .linux
+            .as_ref()
+            .and_then(|linux| linux.security_context.as_ref());
+        linux
+            .and_then(|context| context.namespace_options.as_ref())
+            .is_some_and(|all| all.network == NODE)
     }
 }
 
@@ -200,7 +245,11 @@ impl Drop for Pod<'_> {
 }
 
 fn namespaces(host_network: bool) -> cri::NamespaceOption {
-    cri::NamespaceOption { network: if host_network { NODE } else { 0 }, pid: 1, ipc: 0 }
+    cri::NamespaceOption {
+        network: if host_network { NODE } else { 0 },
+        pid: 1,
+        ipc: 0,
+    }
 }
 
 fn sandbox(spec: &PodSpec, host: &Containerd, logs: &Path) -> cri::PodSandboxConfig {
@@ -221,7 +270,11 @@ fn sandbox(spec: &PodSpec, host: &Containerd, logs: &Path) -> cri::PodSandboxCon
             namespace: "default".to_owned(),
             attempt: 0,
         }),
-        hostname: if spec.host_network { String::new() } else { spec.name.clone() },
+        hostname: if spec.host_network {
+            String::new()
+        } else {
+            spec.name.clone()
+        },
         log_directory: logs.to_string_lossy().into_owned(),
         port_mappings: ports.collect(),
         annotations: spec.annotations.iter().cloned().collect(),
@@ -233,7 +286,11 @@ fn sandbox(spec: &PodSpec, host: &Containerd, logs: &Path) -> cri::PodSandboxCon
 }
 
 fn container(spec: &ContainerSpec, host_network: bool) -> cri::ContainerConfig {
-    let drop_capabilities = if spec.drop_all { vec!["ALL".to_owned()] } else { Vec::new() };
+    let drop_capabilities = if spec.drop_all {
+        vec!["ALL".to_owned()]
+    } else {
+        Vec::new()
+    };
     let context = cri::LinuxContainerSecurityContext {
         capabilities: Some(cri::Capability {
             add_capabilities: spec.capabilities.clone(),
@@ -251,16 +308,27 @@ fn container(spec: &ContainerSpec, host_network: bool) -> cri::ContainerConfig {
         readonly: *readonly,
         propagation: 0,
     });
-    let resources = cri::LinuxContainerResources { cpu_shares: 0, memory_limit_in_bytes: spec.memory_bytes };
+    let resources = cri::LinuxContainerResources {
+        cpu_shares: 0,
+        memory_limit_in_bytes: spec.memory_bytes,
+    };
     cri::ContainerConfig {
-        metadata: Some(cri::ContainerMetadata { name: spec.name.clone(), attempt: 0 }),
-        image: Some(cri::ImageSpec { image: spec.image.clone() }),
+        metadata: Some(cri::ContainerMetadata {
+            name: spec.name.clone(),
+            attempt: 0,
+        }),
+        image: Some(cri::ImageSpec {
+            image: spec.image.clone(),
+        }),
         command: spec.command.clone(),
         args: spec.args.clone(),
         envs: spec
             .env
             .iter()
-            .map(|(key, value)| cri::KeyValue { key: key.clone(), value: value.clone() })
+            .map(|(key, value)| cri::KeyValue {
+                key: key.clone(),
+                value: value.clone(),
+            })
             .collect(),
         mounts: mounts.collect(),
         log_path: format!("{}.log", spec.name),

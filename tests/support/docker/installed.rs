@@ -10,7 +10,8 @@ use crate::{Fabric, Machine, deadline};
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// Starts Docker with the cgroup `$cgroup`. Debian has Compose only as a separate program, hence the wrapper.
+/// Starts Docker with the cgroup `$cgroup`. Debian has Compose only as a separate program, hence
+/// the wrapper.
 const START_DOCKER: &str = r#"set -e
 rm -f /etc/docker/daemon.json
 dockerd --storage-driver vfs --cgroup-parent "$cgroup" &> /var/log/docker.log &
@@ -36,15 +37,24 @@ impl InstalledDocker {
     /// When Docker does not answer in time.
     pub fn start(fabric: &Fabric, machine: &Machine) -> Result<Self> {
         let name = machine.host().name();
-        let run = fabric.home().file_name().unwrap_or_default().to_string_lossy();
+        let run = fabric
+            .home()
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy();
         let docker = Self {
             home: fabric.home().join(format!("{name}-docker")),
             cgroup: format!("/{run}-{name}-docker"),
         };
         box_dir(&docker.home)?;
         machine.shell(&format!("cgroup={}; {START_DOCKER}", docker.cgroup))?;
-        deadline::until("Docker answers", START_LIMIT, || machine.shell("docker version").map(Some))?;
-        machine.shell(&format!("tar -C {} -c . | docker import - busybox", docker.home.display()))?;
+        deadline::until("Docker answers", START_LIMIT, || {
+            machine.shell("docker version").map(Some)
+        })?;
+        machine.shell(&format!(
+            "tar -C {} -c . | docker import - busybox",
+            docker.home.display()
+        ))?;
         Ok(docker)
     }
 }

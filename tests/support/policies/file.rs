@@ -40,6 +40,10 @@ pub fn two_hosts(fabric: &Fabric) -> Result<(Vec<Host>, [Container; 3])> {
         hosts[at].attach_with(&mut container, &["--name", name])?;
         Ok(container)
     };
-    let containers = [attached((0, "web"))?, attached((1, "front"))?, attached((1, "other"))?];
+    let containers = [
+        attached((0, "web"))?,
+        attached((1, "front"))?,
+        attached((1, "other"))?,
+    ];
     Ok((hosts, containers))
 }

@@ -1,6 +1,10 @@
-//! Interprets an nftables table on a packet as the kernel would, so that many rulesets can be checked quickly.
+//! Interprets an nftables table on a packet as the kernel would, so that many rulesets can be
+//! checked quickly.
 
-#![expect(clippy::wildcard_enum_match_arm, reason = "what policies do not use is not understood here")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "what policies do not use is not understood here"
+)]
 
 use std::net::IpAddr;
 
@@ -43,7 +47,12 @@ pub fn passes(table: &Table, packet: &mut Packet) -> bool {
 
 fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdict {
     assert!(depth < 16, "the kernel allows no more jumps");
-    'rules: for rule in &table.chains.get(name).unwrap_or_else(|| panic!("no chain {name}")).rules {
+    'rules: for rule in &table
+        .chains
+        .get(name)
+        .unwrap_or_else(|| panic!("no chain {name}"))
+        .rules
+    {
         let mut taken = [0; 64];
         for part in rule.expressions.iter() {
             let holds = match part {
@@ -69,11 +78,18 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
                 Expression::AtLeast(value) => taken[..value.len()] >= value[..],
                 Expression::AtMost(value) => taken[..value.len()] <= value[..],
                 Expression::Masked(mask) => {
-                    taken.iter_mut().zip(mask).for_each(|(byte, mask)| *byte &= mask);
+                    taken
+                        .iter_mut()
+                        .zip(mask)
+                        .for_each(|(byte, mask)| *byte &= mask);
                     true
                 }
                 Expression::SetCt(CtKey::Labels) => {
-                    packet.labels.iter_mut().zip(taken).for_each(|(label, byte)| *label |= byte);
+                    packet
+                        .labels
+                        .iter_mut()
+                        .zip(taken)
+                        .for_each(|(label, byte)| *label |= byte);
                     true
                 }
                 Expression::SetCt(CtKey::Mark) => {
@@ -87,12 +103,21 @@ fn chain(table: &Table, name: &str, packet: &mut Packet, depth: usize) -> Verdic
                 Expression::Value(value) => take(&mut taken, 0, value),
                 Expression::Meta(field) => take(&mut taken, 0, &meta(*field, packet)),
                 Expression::Ct(field) => take(&mut taken, 0, &tracked(*field, packet)),
-                Expression::Payload { header, offset, length } => {
-                    take(&mut taken, 0, &payload(*header, *offset, *length, packet))
-                }
-                Expression::ConcatPayload { at, header, offset, length } => {
-                    take(&mut taken, *at as usize, &payload(*header, *offset, *length, packet))
-                }
+                Expression::Payload {
+                    header,
+                    offset,
+                    length,
+                } => take(&mut taken, 0, &payload(*header, *offset, *length, packet)),
+                Expression::ConcatPayload {
+                    at,
+                    header,
+                    offset,
+                    length,
+                } => take(
+                    &mut taken,
+                    *at as usize,
+                    &payload(*header, *offset, *length, packet),
+                ),
                 other => panic!("policies do not use {other:?}"),
             };
             if !holds {
@@ -141,7 +166,9 @@ fn tracked(field: CtKey, packet: &Packet) -> Vec<u8> {
         CtKey::Mark => packet.mark.to_vec(),
         CtKey::Labels => packet.labels.to_vec(),
         // A pod's packets to itself cross the bridge only through a service (`IPS_DST_NAT`).
-        CtKey::Status => (u32::from(packet.source == packet.destination) << 5).to_ne_bytes().to_vec(),
+        CtKey::Status => (u32::from(packet.source == packet.destination) << 5)
+            .to_ne_bytes()
+            .to_vec(),
     }
 }
 
@@ -163,15 +190,22 @@ fn payload(header: Header, offset: u32, length: u32, packet: &Packet) -> Vec<u8>
 
 /// Looks up the register contents in a set or map.
 fn element(table: &Table, set: &str, taken: &[u8; 64]) -> Option<Element> {
-    let set = table.sets.get(set).unwrap_or_else(|| panic!("no set {set}"));
+    let set = table
+        .sets
+        .get(set)
+        .unwrap_or_else(|| panic!("no set {set}"));
     let begins = |address: &IpAddr| taken.starts_with(&octets(*address));
     let is = |element: &Element| match element {
         Element::Address(address) | Element::Chain(address, _) => begins(address),
         Element::Interface(name) => taken.starts_with(&[name.as_bytes(), &[0]].concat()),
         Element::Protocol(number) => taken[0] == *number,
         Element::Mark(number) => taken.starts_with(&number.to_ne_bytes()),
-        Element::Ipv4Pair(one, other) => taken.starts_with(&[one.octets(), other.octets()].concat()),
-        Element::Ipv6Pair(one, other) => taken.starts_with(&[one.octets(), other.octets()].concat()),
+        Element::Ipv4Pair(one, other) => {
+            taken.starts_with(&[one.octets(), other.octets()].concat())
+        }
+        Element::Ipv6Pair(one, other) => {
+            taken.starts_with(&[one.octets(), other.octets()].concat())
+        }
         Element::Bound(..) | Element::PortBound(..) => false,
         other => panic!("policies do not use {other:?}"),
     };
@@ -182,7 +216,10 @@ fn element(table: &Table, set: &str, taken: &[u8; 64]) -> Option<Element> {
         _ => false,
     };
     let bound = set.elements.iter().filter(below).last().filter(|bound| {
-        matches!(bound, Element::Bound(_, Bound::Begin) | Element::PortBound(_, Bound::Begin))
+        matches!(
+            bound,
+            Element::Bound(_, Bound::Begin) | Element::PortBound(_, Bound::Begin)
+        )
     });
     set.elements.iter().find(is).or(bound)
 }

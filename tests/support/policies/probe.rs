@@ -1,9 +1,9 @@
-//! Probes real connectivity between containers. TCP and UDP use sockets; ICMP and SCTP use raw packets, because not
-//! every kernel has SCTP.
+//! Probes real connectivity between containers. TCP and UDP use sockets; ICMP and SCTP use raw
+//! packets, because not every kernel has SCTP.
 //!
-//! In each container one thread answers probes, and another probes all other containers at once. It waits for the
-//! expected replies, and for at least a short grace period, so that it also sees replies that policy should have
-//! blocked.
+//! In each container one thread answers probes, and another probes all other containers at once. It
+//! waits for the expected replies, and for at least a short grace period, so that it also sees
+//! replies that policy should have blocked.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket};
@@ -17,8 +17,8 @@ use anyhow::{Context, Result};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockType, SockaddrIn, connect, recvfrom, sendto, setsockopt, socket,
-    sockopt,
+    AddressFamily, MsgFlags, SockFlag, SockType, SockaddrIn, connect, recvfrom, sendto, setsockopt,
+    socket, sockopt,
 };
 use weft_policy::Protocol;
 
@@ -63,7 +63,12 @@ impl Prober {
         let sockets = netns.run(Answering::open)?;
         let asked = stop.clone();
         let answering = netns.spawn(move || sockets.serve(&asked));
-        Ok(Self { netns, address: container.address(), stop, answering: Some(answering) })
+        Ok(Self {
+            netns,
+            address: container.address(),
+            stop,
+            answering: Some(answering),
+        })
     }
 
     /// Its address.
@@ -113,14 +118,25 @@ impl Answering {
             let socket = UdpSocket::bind(any(port))?;
             socket.set_nonblocking(true).map(|()| socket)
         });
-        let (tcp, udp) = (tcp.collect::<Result<_, _>>()?, udp.collect::<Result<_, _>>()?);
-        Ok(Self { tcp, udp, sctp: raw_socket(Protocol::Sctp.number().into())? })
+        let (tcp, udp) = (
+            tcp.collect::<Result<_, _>>()?,
+            udp.collect::<Result<_, _>>()?,
+        );
+        Ok(Self {
+            tcp,
+            udp,
+            sctp: raw_socket(Protocol::Sctp.number().into())?,
+        })
     }
 
     fn serve(&self, stop: &AtomicBool) -> Result<()> {
         let mut buffer = [0; 2048];
         while !stop.load(Ordering::Relaxed) {
-            let sockets = self.tcp.iter().map(AsFd::as_fd).chain(self.udp.iter().map(AsFd::as_fd));
+            let sockets = self
+                .tcp
+                .iter()
+                .map(AsFd::as_fd)
+                .chain(self.udp.iter().map(AsFd::as_fd));
             wait(sockets.chain([self.sctp.as_fd()]), LOOK)?;
             for listener in &self.tcp {
                 while listener.accept().is_ok() {}
@@ -167,7 +183,9 @@ impl Round {
         };
         for target in targets {
             for (at, port) in numbers(Protocol::Tcp) {
-                round.tcp.push((*target, at, dial(SocketAddrV4::new(*target, port))?));
+                round
+                    .tcp
+                    .push((*target, at, dial(SocketAddrV4::new(*target, port))?));
             }
         }
         round.send_datagrams()?;
@@ -177,7 +195,9 @@ impl Round {
     fn send_datagrams(&self) -> Result<()> {
         for target in &self.targets {
             for (_, port) in numbers(Protocol::Udp) {
-                self.udp.send_to(b"hello", (*target, port)).context("cannot send")?;
+                self.udp
+                    .send_to(b"hello", (*target, port))
+                    .context("cannot send")?;
             }
             for (_, port) in numbers(Protocol::Sctp) {
                 send(&self.sctp, *target, &sctp::init(self.port, port))?;
@@ -190,22 +210,36 @@ impl Round {
     fn finish(mut self, expected: &Reached) -> Result<Reached> {
         let begin = deadline::now();
         let mut next = REPEAT;
-        while begin.elapsed() < GRACE || begin.elapsed() < LIMIT && !self.reached.is_superset(expected) {
+        while begin.elapsed() < GRACE
+            || begin.elapsed() < LIMIT && !self.reached.is_superset(expected)
+        {
             if begin.elapsed() > next {
                 self.send_datagrams()?;
                 next += REPEAT;
             }
-            let sockets = self.tcp.iter().map(|(_, _, socket)| (socket.as_fd(), PollFlags::POLLOUT));
+            let sockets = self
+                .tcp
+                .iter()
+                .map(|(_, _, socket)| (socket.as_fd(), PollFlags::POLLOUT));
             let others = [self.udp.as_fd(), self.sctp.as_fd(), self.icmp.as_fd()];
             let all = sockets.chain(others.map(|socket| (socket, PollFlags::POLLIN)));
-            let mut all: Vec<PollFd<'_>> = all.map(|(socket, flags)| PollFd::new(socket, flags)).collect();
+            let mut all: Vec<PollFd<'_>> = all
+                .map(|(socket, flags)| PollFd::new(socket, flags))
+                .collect();
             poll(&mut all, PollTimeout::from(5_u16))?;
             let ready: Vec<PollFlags> = all.iter().filter_map(PollFd::revents).collect();
             self.collect(&ready)?;
         }
         // Close with RST, so that nothing from this round affects the next.
         for (_, _, socket) in &self.tcp {
-            setsockopt(socket, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
+            setsockopt(
+                socket,
+                sockopt::Linger,
+                &libc::linger {
+                    l_onoff: 1,
+                    l_linger: 0,
+                },
+            )?;
         }
         Ok(self.reached)
     }
@@ -231,7 +265,8 @@ impl Round {
             reached.extend(found.map(|(at, _)| (from, at)));
         }
         while let Some((from, packet)) = receive(&self.icmp, &mut buffer)? {
-            let is_answer = packet.first() == Some(&0) && packet.get(4..6) == Some(&self.port.to_be_bytes());
+            let is_answer =
+                packet.first() == Some(&0) && packet.get(4..6) == Some(&self.port.to_be_bytes());
             if is_answer && self.targets.contains(&from) {
                 reached.extend(PORTS.iter().position(Option::is_none).map(|at| (from, at)));
             }
@@ -251,7 +286,9 @@ fn dial(to: SocketAddrV4) -> Result<OwnedFd> {
 }
 
 fn wait<'a>(sockets: impl Iterator<Item = BorrowedFd<'a>>, milliseconds: u16) -> Result<()> {
-    let mut all: Vec<PollFd<'_>> = sockets.map(|socket| PollFd::new(socket, PollFlags::POLLIN)).collect();
+    let mut all: Vec<PollFd<'_>> = sockets
+        .map(|socket| PollFd::new(socket, PollFlags::POLLIN))
+        .collect();
     poll(&mut all, PollTimeout::from(milliseconds))?;
     Ok(())
 }
@@ -267,7 +304,10 @@ fn send(socket: &OwnedFd, to: Ipv4Addr, packet: &[u8]) -> Result<()> {
 /// The sender of the next packet, and what follows its IP header; none if there is no packet.
 fn receive<'b>(socket: &OwnedFd, buffer: &'b mut [u8]) -> Result<Option<(Ipv4Addr, &'b [u8])>> {
     match recvfrom::<SockaddrIn>(socket.as_raw_fd(), buffer) {
-        Ok((length, Some(from))) => Ok(Some((from.ip(), buffer.get(IPV4..length).unwrap_or_default()))),
+        Ok((length, Some(from))) => Ok(Some((
+            from.ip(),
+            buffer.get(IPV4..length).unwrap_or_default(),
+        ))),
         Ok((_, None)) | Err(Errno::EAGAIN | Errno::EINTR) => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -301,13 +341,23 @@ mod sctp {
 
     /// The port that has answered a packet from our port.
     pub(super) fn answered(packet: &[u8], ours: u16) -> Option<u16> {
-        let right = packet.get(12) == Some(&INIT_ACK) && packet.get(2..4) == Some(&ours.to_be_bytes());
-        packet.first_chunk().filter(|_| right).map(|port| u16::from_be_bytes(*port))
+        let right =
+            packet.get(12) == Some(&INIT_ACK) && packet.get(2..4) == Some(&ours.to_be_bytes());
+        packet
+            .first_chunk()
+            .filter(|_| right)
+            .map(|port| u16::from_be_bytes(*port))
     }
 
     fn packet(from: [u8; 2], to: [u8; 2], tag: [u8; 4], kind: u8) -> Vec<u8> {
-        // The chunk: its kind and length, our tag, our window, the numbers of streams, and the first sequence number.
-        let chunk = [&[kind, 0, 0, 20], &TAG[..], &[0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1]].concat();
+        // The chunk: its kind and length, our tag, our window, the numbers of streams, and the
+        // first sequence number.
+        let chunk = [
+            &[kind, 0, 0, 20],
+            &TAG[..],
+            &[0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1],
+        ]
+        .concat();
         let mut packet = [&from[..], &to, &tag, &[0; 4], &chunk].concat();
         let sum = crc32c(&packet).to_le_bytes();
         packet[8..12].copy_from_slice(&sum);
@@ -315,7 +365,13 @@ mod sctp {
     }
 
     fn crc32c(bytes: &[u8]) -> u32 {
-        let bit = |crc: u32| if crc & 1 == 1 { crc >> 1 ^ 0x82f6_3b78 } else { crc >> 1 };
+        let bit = |crc: u32| {
+            if crc & 1 == 1 {
+                crc >> 1 ^ 0x82f6_3b78
+            } else {
+                crc >> 1
+            }
+        };
         let byte = |crc: u32, byte: &u8| (0..8).fold(crc ^ u32::from(*byte), |crc, _| bit(crc));
         !bytes.iter().fold(!0, byte)
     }

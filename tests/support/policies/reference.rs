@@ -1,5 +1,5 @@
-//! A reference model of network policies that follows the Kubernetes documentation sentence by sentence. It shares only
-//! its input types with `weft-policy`.
+//! A reference model of network policies that follows the Kubernetes documentation sentence by
+//! sentence. It shares only its input types with `weft-policy`.
 
 use std::net::IpAddr;
 
@@ -28,11 +28,21 @@ pub fn sides(
 ) -> [bool; 2] {
     let itself = client.full_name() == server.full_name();
     [false, true].map(|incoming| {
-        itself || Evaluation { cluster, policies, client, server, port, incoming }.is_allowed()
+        itself
+            || Evaluation {
+                cluster,
+                policies,
+                client,
+                server,
+                port,
+                incoming,
+            }
+            .is_allowed()
     })
 }
 
-/// One side of a connection to evaluate: the client's egress or, if `incoming`, the server's ingress.
+/// One side of a connection to evaluate: the client's egress or, if `incoming`, the server's
+/// ingress.
 struct Evaluation<'a> {
     cluster: &'a Objects,
     policies: &'a [Object],
@@ -49,21 +59,35 @@ impl Evaluation<'_> {
             Some("Deny") => return false,
             _ => {}
         }
-        let isolating: Vec<&Object> = self.policies.iter().filter(|policy| self.isolates(policy)).collect();
+        let isolating: Vec<&Object> = self
+            .policies
+            .iter()
+            .filter(|policy| self.isolates(policy))
+            .collect();
         if !isolating.is_empty() {
-            return isolating
-                .iter()
-                .any(|policy| list(&policy.spec[self.rules()]).iter().any(|rule| self.fits(policy, rule)));
+            return isolating.iter().any(|policy| {
+                list(&policy.spec[self.rules()])
+                    .iter()
+                    .any(|rule| self.fits(policy, rule))
+            });
         }
         self.tier("Baseline") != Some("Deny")
     }
 
     fn own(&self) -> &Pod {
-        if self.incoming { self.server } else { self.client }
+        if self.incoming {
+            self.server
+        } else {
+            self.client
+        }
     }
 
     fn other(&self) -> &Pod {
-        if self.incoming { self.client } else { self.server }
+        if self.incoming {
+            self.client
+        } else {
+            self.server
+        }
     }
 
     fn rules(&self) -> &'static str {
@@ -98,9 +122,15 @@ impl Evaluation<'_> {
         let other = self.other();
         if let Some(block) = peer.get("ipBlock") {
             let contains = |net: &Value| {
-                let net: IpNet =
-                    net.as_str().unwrap_or_default().parse().expect("the generator writes networks");
-                other.addresses.iter().any(|address: &IpAddr| net.contains(address))
+                let net: IpNet = net
+                    .as_str()
+                    .unwrap_or_default()
+                    .parse()
+                    .expect("the generator writes networks");
+                other
+                    .addresses
+                    .iter()
+                    .any(|address: &IpAddr| net.contains(address))
             };
             return contains(&block["cidr"]) && !list(&block["except"]).iter().any(contains);
         }
@@ -108,12 +138,22 @@ impl Evaluation<'_> {
             Some(selector) => selects(selector, &self.cluster.namespaces[&other.namespace]),
             None => other.namespace == policy.namespace,
         };
-        in_namespace && selects(peer.get("podSelector").unwrap_or(&Value::Null), &other.labels)
+        in_namespace
+            && selects(
+                peer.get("podSelector").unwrap_or(&Value::Null),
+                &other.labels,
+            )
     }
 
     fn is_port(&self, port: &Value) -> bool {
-        let Some((protocol, number)) = self.port else { return false };
-        if port.get("protocol").map_or("TCP", |one| one.as_str().unwrap_or_default()) != protocol.as_str() {
+        let Some((protocol, number)) = self.port else {
+            return false;
+        };
+        if port
+            .get("protocol")
+            .map_or("TCP", |one| one.as_str().unwrap_or_default())
+            != protocol.as_str()
+        {
             return false;
         }
         let number = u64::from(number);
@@ -127,21 +167,27 @@ impl Evaluation<'_> {
 
     fn has_named(&self, name: &str, protocol: Protocol, number: u64) -> bool {
         let mut ports = self.server.ports.iter();
-        ports.any(|port| port.name == name && port.protocol == protocol && u64::from(port.port) == number)
+        ports.any(|port| {
+            port.name == name && port.protocol == protocol && u64::from(port.port) == number
+        })
     }
 
     /// The action of the first matching rule in a tier.
     fn tier(&self, tier: &str) -> Option<&str> {
-        let of_tier =
-            |policy: &&Object| policy.kind == Kind::ClusterNetworkPolicy && policy.spec["tier"] == tier;
+        let of_tier = |policy: &&Object| {
+            policy.kind == Kind::ClusterNetworkPolicy && policy.spec["tier"] == tier
+        };
         let mut policies: Vec<&Object> = self.policies.iter().filter(of_tier).collect();
         policies.sort_by_key(|policy| (policy.spec["priority"].as_u64(), policy.name.clone()));
-        let about =
-            policies.into_iter().filter(|policy| self.is_cluster_peer(&policy.spec["subject"], self.own()));
+        let about = policies
+            .into_iter()
+            .filter(|policy| self.is_cluster_peer(&policy.spec["subject"], self.own()));
         let mut rules = about.flat_map(|policy| list(&policy.spec[self.rules()]));
         let rule = rules.find(|rule| {
             let protocols = list(&rule["protocols"]);
-            list(&rule[self.peers()]).iter().any(|peer| self.is_cluster_peer(peer, self.other()))
+            list(&rule[self.peers()])
+                .iter()
+                .any(|peer| self.is_cluster_peer(peer, self.other()))
                 && (protocols.is_empty() || protocols.iter().any(|one| self.is_cluster_port(one)))
         });
         rule?["action"].as_str()
@@ -150,8 +196,12 @@ impl Evaluation<'_> {
     fn is_cluster_peer(&self, peer: &Value, pod: &Pod) -> bool {
         let namespace = &self.cluster.namespaces[&pod.namespace];
         if let Some(nets) = peer.get("networks") {
-            let nets = list(nets).iter().filter_map(|net| net.as_str()?.parse::<IpNet>().ok());
-            return nets.into_iter().any(|net| pod.addresses.iter().any(|address| net.contains(address)));
+            let nets = list(nets)
+                .iter()
+                .filter_map(|net| net.as_str()?.parse::<IpNet>().ok());
+            return nets
+                .into_iter()
+                .any(|net| pod.addresses.iter().any(|address| net.contains(address)));
         }
         match peer.get("namespaces") {
             Some(selector) => selects(selector, namespace),
@@ -163,7 +213,9 @@ impl Evaluation<'_> {
     }
 
     fn is_cluster_port(&self, wanted: &Value) -> bool {
-        let Some((protocol, number)) = self.port else { return false };
+        let Some((protocol, number)) = self.port else {
+            return false;
+        };
         let number = u64::from(number);
         if let Some(name) = wanted["destinationNamedPort"].as_str() {
             return self.has_named(name, protocol, number);
@@ -184,7 +236,9 @@ fn list(value: &Value) -> &[Value] {
 
 fn selects(selector: &Value, labels: &Labels) -> bool {
     let has = |key: &str, value: &Value| {
-        labels.get(key).is_some_and(|found| found.contains(value.as_str().unwrap_or_default()))
+        labels
+            .get(key)
+            .is_some_and(|found| found.contains(value.as_str().unwrap_or_default()))
     };
     let all = selector["matchLabels"]
         .as_object()

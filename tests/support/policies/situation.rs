@@ -1,4 +1,5 @@
-//! Generates random policies that cover every field, empty and missing selectors, and several policies at once.
+//! Generates random policies that cover every field, empty and missing selectors, and several
+//! policies at once.
 
 use std::net::IpAddr;
 
@@ -49,7 +50,12 @@ pub fn cluster(addresses: &[IpAddr]) -> Objects {
         addresses: [*address].into(),
         ports: named_ports(name),
     };
-    let namespace = |name: &str| (name.to_owned(), labels([("ns", name), ("team", team(name))]));
+    let namespace = |name: &str| {
+        (
+            name.to_owned(),
+            labels([("ns", name), ("team", team(name))]),
+        )
+    };
     Objects {
         pods: PODS.iter().zip(addresses).map(pod).collect(),
         namespaces: ["x", "y", "z"].map(namespace).into(),
@@ -63,17 +69,29 @@ fn team(namespace: &str) -> &'static str {
 
 /// The port "web" has another number on the pods called c.
 fn named_ports(pod: &str) -> Vec<NamedPort> {
-    let port = |name: &str, protocol, port| NamedPort { name: name.to_owned(), protocol, port };
+    let port = |name: &str, protocol, port| NamedPort {
+        name: name.to_owned(),
+        protocol,
+        port,
+    };
     let web = if pod == "c" { 81 } else { 80 };
-    vec![port("web", Protocol::Tcp, web), port("names", Protocol::Udp, 81)]
+    vec![
+        port("web", Protocol::Tcp, web),
+        port("names", Protocol::Udp, 81),
+    ]
 }
 
 impl Situation {
     /// Makes one to four policies for pods with these addresses.
     pub fn new(seed: u64, addresses: &[IpAddr]) -> Self {
-        let mut maker = Maker { random: StdRng::seed_from_u64(seed), addresses };
+        let mut maker = Maker {
+            random: StdRng::seed_from_u64(seed),
+            addresses,
+        };
         let count = maker.random.random_range(1..=4);
-        let policies = (0..count).map(|at| maker.policy(&format!("p{at}"))).collect();
+        let policies = (0..count)
+            .map(|at| maker.policy(&format!("p{at}")))
+            .collect();
         Self { seed, policies }
     }
 }
@@ -107,14 +125,23 @@ impl Maker<'_> {
             };
         }
         let namespace = self.one(&["x", "x", "y", "z"]).to_owned();
-        Object { kind: Kind::NetworkPolicy, namespace, name: name.to_owned(), spec: self.spec() }
+        Object {
+            kind: Kind::NetworkPolicy,
+            namespace,
+            name: name.to_owned(),
+            spec: self.spec(),
+        }
     }
 
     fn spec(&mut self) -> Value {
         let mut spec = json!({"podSelector": self.pods()});
         if self.chance(70) {
-            let types =
-                self.one(&[json!(["Ingress"]), json!(["Egress"]), json!(["Ingress", "Egress"]), json!([])]);
+            let types = self.one(&[
+                json!(["Ingress"]),
+                json!(["Egress"]),
+                json!(["Ingress", "Egress"]),
+                json!([]),
+            ]);
             spec["policyTypes"] = types;
         }
         for (part, end) in [("ingress", "from"), ("egress", "to")] {
@@ -143,8 +170,11 @@ impl Maker<'_> {
             1 => json!({"namespaceSelector": self.namespaces()}),
             2 => json!({"podSelector": self.pods(), "namespaceSelector": self.namespaces()}),
             _ => {
-                let lengths: &[u8] =
-                    if self.addresses[0].is_ipv4() { &[0, 24, 29, 30, 32] } else { &[0, 120, 126, 128] };
+                let lengths: &[u8] = if self.addresses[0].is_ipv4() {
+                    &[0, 24, 29, 30, 32]
+                } else {
+                    &[0, 120, 126, 128]
+                };
                 let (net, except) = (self.net(lengths), self.net(&lengths[2..]));
                 match self.chance(50) {
                     true => json!({"ipBlock": {"cidr": net}}),
@@ -157,7 +187,9 @@ impl Maker<'_> {
     /// A network around one of the pods.
     fn net(&mut self, lengths: &[u8]) -> String {
         let (address, length) = (self.one(self.addresses), self.one(lengths));
-        ipnet::IpNet::new(address, length).map(|net| net.trunc().to_string()).unwrap_or_default()
+        ipnet::IpNet::new(address, length)
+            .map(|net| net.trunc().to_string())
+            .unwrap_or_default()
     }
 
     fn port(&mut self) -> Value {
@@ -189,7 +221,9 @@ impl Maker<'_> {
         let (one, another) = (self.one(values), self.one(values));
         match self.random.random_range(0..8) {
             0 => json!({}),
-            1 => json!({"matchExpressions": [{"key": key, "operator": "In", "values": [one, another]}]}),
+            1 => {
+                json!({"matchExpressions": [{"key": key, "operator": "In", "values": [one, another]}]})
+            }
             2 => json!({"matchExpressions": [{"key": key, "operator": "NotIn", "values": [one]}]}),
             3 => json!({"matchExpressions": [{"key": other, "operator": "Exists"}]}),
             4 => {
@@ -221,7 +255,8 @@ impl Maker<'_> {
         if end == "to" && self.chance(30) {
             peers.push(json!({"networks": [self.net(&[0, 24, 30])]}));
         }
-        let mut rule = json!({"name": "some", "action": self.one(&["Accept", "Deny", "Pass"]), end: peers});
+        let mut rule =
+            json!({"name": "some", "action": self.one(&["Accept", "Deny", "Pass"]), end: peers});
         if self.chance(50) {
             let port = self.one(&[
                 json!({"number": 80}),
@@ -239,7 +274,9 @@ impl Maker<'_> {
     fn cluster_peer(&mut self) -> Value {
         match self.chance(50) {
             true => json!({"namespaces": self.namespaces()}),
-            false => json!({"pods": {"namespaceSelector": self.namespaces(), "podSelector": self.pods()}}),
+            false => {
+                json!({"pods": {"namespaceSelector": self.namespaces(), "podSelector": self.pods()}})
+            }
         }
     }
 }

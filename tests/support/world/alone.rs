@@ -70,8 +70,15 @@ pub fn booted_alone(sabotage: Option<Sabotage>) -> Result<(), String> {
 }
 
 fn forget_policies(host: &mut Host) -> Result<(), String> {
-    let state = State::decode(host.disk.state().unwrap_or_default()).map_err(|error| error.to_string())?;
-    host.disk.overwrite(State { cluster_entries: EntryBatch::lost(), ..state }.encode());
+    let state =
+        State::decode(host.disk.state().unwrap_or_default()).map_err(|error| error.to_string())?;
+    host.disk.overwrite(
+        State {
+            cluster_entries: EntryBatch::lost(),
+            ..state
+        }
+        .encode(),
+    );
     Ok(())
 }
 
@@ -81,6 +88,10 @@ impl World {
         self.say(from, Some(to), 60);
         self.run_for(ANSWER_TIMEOUT)?;
         let is_answered = self.traffic.unanswered(began..self.now()).is_empty();
-        if is_answered { Ok(()) } else { Err(format!("c{from} gets no answer from c{to}")) }
+        if is_answered {
+            Ok(())
+        } else {
+            Err(format!("c{from} gets no answer from c{to}"))
+        }
     }
 }

@@ -10,14 +10,15 @@ use super::paths::{Traffic, pairs};
 
 /// How long a link may stay expensive after its last fault, in seconds.
 const SETTLING: u32 = 60;
-/// A path may take twice as long as the shortest, plus this. Published costs lag by a quarter either way, and costs
-/// within a quarter are ties.
+/// A path may take twice as long as the shortest, plus this. Published costs lag by a quarter
+/// either way, and costs within a quarter are ties.
 const MARGIN: Duration = Duration::from_millis(30);
 
 impl World {
     /// Advances time until no router takes a needless detour.
     pub(super) fn await_short_paths(&mut self) -> Result<(), String> {
-        // Routers cannot know every path that is blocked for good, so they may settle for a longer one.
+        // Routers cannot know every path that is blocked for good, so they may settle for a longer
+        // one.
         let is_blocked = |(from, to)| !self.network.paths.passes(from, to, Traffic::Sleeve);
         if self.sites.all.len() == 1 || pairs(self.hosts.len()).any(is_blocked) {
             return Ok(());
@@ -33,25 +34,47 @@ impl World {
 
     /// Describes a path in use that is much longer than another.
     fn detour(&self) -> Option<String> {
-        let number = |name: &String| self.hosts.iter().position(|host| host.name.to_string() == *name);
+        let number = |name: &String| {
+            self.hosts
+                .iter()
+                .position(|host| host.name.to_string() == *name)
+        };
         let mut links = Vec::new();
         let mut used = Vec::new();
         for (from, host) in self.hosts.iter().enumerate() {
             let status = host.router.as_ref()?.node.status(host.time());
-            let sessions = status.connections.iter().filter(|one| one.state == ConnectionState::Established);
+            let sessions = status
+                .connections
+                .iter()
+                .filter(|one| one.state == ConnectionState::Established);
             links.extend(sessions.filter_map(|one| Some((from, number(one.peer.as_ref()?)?))));
             for peer in &status.peers {
-                let Some(to) = number(&peer.name) else { continue };
+                let Some(to) = number(&peer.name) else {
+                    continue;
+                };
                 let relays = peer.path.iter().filter_map(number);
-                used.push((from, to, [from].into_iter().chain(relays).chain([to]).collect::<Vec<_>>()));
+                used.push((
+                    from,
+                    to,
+                    [from]
+                        .into_iter()
+                        .chain(relays)
+                        .chain([to])
+                        .collect::<Vec<_>>(),
+                ));
             }
         }
         links.retain(|link| self.network.paths.usual(*link).lost == 0);
         used.into_iter().find_map(|(from, to, hops)| {
-            let taken: Duration = hops.windows(2).map(|hop| self.distance((hop[0], hop[1]))).sum();
+            let taken: Duration = hops
+                .windows(2)
+                .map(|hop| self.distance((hop[0], hop[1])))
+                .sum();
             let shortest = self.shortest(from, to, &links, weft_sleeve::path::MAX_RELAYS)?;
             (taken > 2 * shortest + MARGIN).then(|| {
-                format!("without any fault, {hops:?} takes {taken:?}, and another path {shortest:?}")
+                format!(
+                    "without any fault, {hops:?} takes {taken:?}, and another path {shortest:?}"
+                )
             })
         })
     }
@@ -71,11 +94,19 @@ impl World {
             }
             _ => None,
         };
-        links.iter().filter(|(start, _)| *start == from).filter_map(through).min()
+        links
+            .iter()
+            .filter(|(start, _)| *start == from)
+            .filter_map(through)
+            .min()
     }
 
     /// Returns the one-way latency of a hop between sites. A hop within a site is free.
     fn distance(&self, (from, to): (HostId, HostId)) -> Duration {
-        if self.sites.are_apart(from, to) { self.network.paths.latency((from, to)) } else { Duration::ZERO }
+        if self.sites.are_apart(from, to) {
+            self.network.paths.latency((from, to))
+        } else {
+            Duration::ZERO
+        }
     }
 }

@@ -9,7 +9,8 @@ pub(super) struct Disk {
     /// The state that is being written, and the directory if it is written too.
     writing: Option<(Vec<u8>, Option<Vec<u8>>)>,
     has_failed: bool,
-    /// The cached records of other peers. They are written periodically, and when the members change.
+    /// The cached records of other peers. They are written periodically, and when the members
+    /// change.
     pub(super) directory: Vec<u8>,
     /// Whether writes fail with ENOSPC.
     pub(super) full: bool,
@@ -56,7 +57,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Handles the router's exit. `was_written` says whether the write in progress reached the disk.
+    /// Handles the router's exit. `was_written` says whether the write in progress reached the
+    /// disk.
     pub(super) fn interrupt(&mut self, was_written: bool) {
         if was_written {
             let _ = self.finish(); // the router is gone, so the result has no receiver

@@ -1,7 +1,7 @@
 //! Provokes duplicate addresses, and checks how they are settled.
 //!
-//! A host is partitioned and removed while its containers run, and the others fill the range. The seed chooses the
-//! hosts, whether the victim also loses its state, and whether its clock is wrong.
+//! A host is partitioned and removed while its containers run, and the others fill the range. The
+//! seed chooses the hosts, whether the victim also loses its state, and whether its clock is wrong.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,7 +28,8 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(5);
 /// Runs the scenario of one seed.
 ///
 /// # Errors
-/// When a duplicate is settled late or for the younger lease, is not reported, or outlasts its winner.
+/// When a duplicate is settled late or for the younger lease, is not reported, or outlasts its
+/// winner.
 pub fn removed_while_running(seed: u64) -> Result<(), String> {
     let mut world = machines(3 + usize::from(seed.is_multiple_of(2)), RANGE);
     world.rng = rand::SeedableRng::seed_from_u64(seed);
@@ -36,7 +37,11 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
     let victim = world.rng.random_range(0..count);
     let (remover, witness) = ((victim + 1) % count, (victim + 2) % count);
     let (loses_state, is_ahead) = (world.rng.random(), world.rng.random_ratio(1, 3));
-    world.hosts[victim].clock_error = if is_ahead { Duration::from_hours(1) } else { Duration::ZERO };
+    world.hosts[victim].clock_error = if is_ahead {
+        Duration::from_hours(1)
+    } else {
+        Duration::ZERO
+    };
     for host in 0..count {
         world.hosts[host].launch.founding = Founding::draw(seed);
         world.hosts[host].launch.peers = (0..count).filter(|other| *other != host).collect();
@@ -45,38 +50,58 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
     world.create(&[witness, victim, victim])?;
     world.run_for(SETTLED_WITHIN)?;
 
-    let apart: Vec<_> = pairs(count).filter(|(from, to)| [*from, *to].contains(&victim)).collect();
-    apart.iter().for_each(|path| world.network.paths.block(*path, Traffic::ALL));
+    let apart: Vec<_> = pairs(count)
+        .filter(|(from, to)| [*from, *to].contains(&victim))
+        .collect();
+    apart
+        .iter()
+        .for_each(|path| world.network.paths.block(*path, Traffic::ALL));
     world.run_for(Duration::from_secs(30))?;
     world.rules.excused = vec![victim];
     let name = world.hosts[victim].name.to_string();
     world.run_operation(Operation::SendRequest(
         remover,
-        Request::PeerRemove { name, force: true, may_return: false },
+        Request::PeerRemove {
+            name,
+            force: true,
+            may_return: false,
+        },
     ));
     world.create(&vec![remover; USABLE - count - 3])?;
     if !world.duplicates().is_empty() {
-        return Err("an address of the removed host was reused although others were free".to_owned());
+        return Err(
+            "an address of the removed host was reused although others were free".to_owned(),
+        );
     }
     // One of these takes the address of the victim's bridge, and gives it back.
     let first = world.containers.len();
     world.create(&[remover; 3])?;
     let twins = world.duplicates().concat();
-    let container = (first..first + 3).find(|one| !twins.contains(one)).ok_or("three duplicates")?;
-    world.run_operation(Operation::Finish { container, namespace_first: false });
+    let container = (first..first + 3)
+        .find(|one| !twins.contains(one))
+        .ok_or("three duplicates")?;
+    world.run_operation(Operation::Finish {
+        container,
+        namespace_first: false,
+    });
     world.run_for(STEP)?;
     if loses_state {
         world.stop(victim, true);
         world.hosts[victim].lose_state();
     }
     // The containers are numbered by age. A clock that is ahead makes the victim's look younger.
-    let rivals = world
-        .duplicates()
-        .into_iter()
-        .map(|[older, younger]| if is_ahead { [younger, older] } else { [older, younger] });
+    let rivals = world.duplicates().into_iter().map(|[older, younger]| {
+        if is_ahead {
+            [younger, older]
+        } else {
+            [older, younger]
+        }
+    });
     let rivals: Vec<[usize; 2]> = rivals.collect();
     if rivals.len() != 2 {
-        return Err(format!("a full range should have two duplicates, not {rivals:?}"));
+        return Err(format!(
+            "a full range should have two duplicates, not {rivals:?}"
+        ));
     }
 
     for (from, to) in apart {
@@ -84,18 +109,36 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
         world.network.retransmit(from, to);
     }
     world.wait_for("contact", TIMEOUT, |world| {
-        world.status(victim).is_some_and(|status| status.peers.iter().any(|peer| peer.reachable))
+        world
+            .status(victim)
+            .is_some_and(|status| status.peers.iter().any(|peer| peer.reachable))
     })?;
     let is_reported = |world: &mut World, current: usize| {
-        let count = |status: Status| status.ipam.duplicates.iter().filter(|one| !one.ended).count();
-        [victim, remover].into_iter().all(|host| world.status(host).map(count) == Some(current))
+        let count = |status: Status| {
+            status
+                .ipam
+                .duplicates
+                .iter()
+                .filter(|one| !one.ended)
+                .count()
+        };
+        [victim, remover]
+            .into_iter()
+            .all(|host| world.status(host).map(count) == Some(current))
     };
-    world.wait_for("the duplicates are settled and reported", SETTLED_WITHIN, |world| {
-        let is_settled =
-            |[winner, loser]: &[usize; 2]| world.is_connected(*winner) && !world.is_connected(*loser);
-        rivals.iter().all(is_settled) && is_reported(world, rivals.len())
-    })?;
-    rivals.iter().try_for_each(|[winner, _]| world.expect_answer(*winner))?;
+    world.wait_for(
+        "the duplicates are settled and reported",
+        SETTLED_WITHIN,
+        |world| {
+            let is_settled = |[winner, loser]: &[usize; 2]| {
+                world.is_connected(*winner) && !world.is_connected(*loser)
+            };
+            rivals.iter().all(is_settled) && is_reported(world, rivals.len())
+        },
+    )?;
+    rivals
+        .iter()
+        .try_for_each(|[winner, _]| world.expect_answer(*winner))?;
 
     // The winner's containers outlive its router, so the losers must stay disconnected.
     let keeper = world.containers[rivals[0][0]].host;
@@ -106,7 +149,10 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
     }
 
     for [winner, _] in &rivals {
-        world.run_operation(Operation::Finish { container: *winner, namespace_first: false });
+        world.run_operation(Operation::Finish {
+            container: *winner,
+            namespace_first: false,
+        });
     }
     world.wait_for("the losers are reconnected", TIMEOUT, |world| {
         rivals.iter().all(|[_, loser]| world.is_connected(*loser)) && is_reported(world, 0)
@@ -114,8 +160,8 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
     world.recover(TIMEOUT).map(drop)
 }
 
-/// A host takes over the address of a container that has ended on a peer. It then restarts, and boots, cut off from
-/// that peer and with a directory file that still lists the peer's lease.
+/// A host takes over the address of a container that has ended on a peer. It then restarts, and
+/// boots, cut off from that peer and with a directory file that still lists the peer's lease.
 ///
 /// # Errors
 /// When the host sees a duplicate, or cannot use all its addresses.
@@ -130,8 +176,16 @@ pub fn restarted_with_stale_records() -> Result<(), String> {
     }
     world.create(&[FORMER])?;
     world.run_for(SETTLED_WITHIN)?;
-    let stale = world.hosts[RESTARTED].router.as_ref().ok_or("the router has ended")?.node.directory();
-    world.run_operation(Operation::Finish { container: 0, namespace_first: false });
+    let stale = world.hosts[RESTARTED]
+        .router
+        .as_ref()
+        .ok_or("the router has ended")?
+        .node
+        .directory();
+    world.run_operation(Operation::Finish {
+        container: 0,
+        namespace_first: false,
+    });
     world.create(&vec![RESTARTED; USABLE - count])?;
     for path in pairs(count).filter(|(from, to)| [*from, *to].contains(&FORMER)) {
         world.network.paths.block(path, Traffic::ALL);
@@ -141,9 +195,15 @@ pub fn restarted_with_stale_records() -> Result<(), String> {
     world.hosts[RESTARTED].disk.directory.clone_from(&stale);
     world.start(RESTARTED);
     world.run_for(SETTLED_WITHIN)?;
-    let duplicates = world.status(RESTARTED).ok_or("the router has ended")?.ipam.duplicates;
+    let duplicates = world
+        .status(RESTARTED)
+        .ok_or("the router has ended")?
+        .ipam
+        .duplicates;
     if !duplicates.is_empty() {
-        return Err(format!("a lease that has ended is taken for a duplicate: {duplicates:?}"));
+        return Err(format!(
+            "a lease that has ended is taken for a duplicate: {duplicates:?}"
+        ));
     }
 
     world.power_off(RESTARTED);
@@ -155,7 +215,8 @@ pub fn restarted_with_stale_records() -> Result<(), String> {
     world.create(&vec![RESTARTED; USABLE - count])
 }
 
-/// An admin and one member are no majority against each other. The admin is rolled back to before it granted addresses.
+/// An admin and one member are no majority against each other. The admin is rolled back to before
+/// it granted addresses.
 ///
 /// # Errors
 /// When the two do not agree on the owners again.
@@ -165,7 +226,11 @@ pub fn rolled_back_beside_one_member() -> Result<(), String> {
     let mut world = machines(2, RANGE);
     world.power_on(ADMIN);
     world.create(&[ADMIN])?;
-    let backup = world.hosts[ADMIN].disk.state().ok_or("nothing was saved")?.to_vec();
+    let backup = world.hosts[ADMIN]
+        .disk
+        .state()
+        .ok_or("nothing was saved")?
+        .to_vec();
     let launch = &mut world.hosts[MEMBER].launch;
     launch.peers = vec![ADMIN];
     launch.features.has_members = true;
@@ -220,20 +285,23 @@ impl World {
     }
 
     fn is_connected(&self, container: usize) -> bool {
-        self.connected().any(|(connected, _)| connected == container)
+        self.connected()
+            .any(|(connected, _)| connected == container)
     }
 
     /// The pairs of connected containers that have the same address, the older first.
     fn duplicates(&self) -> Vec<[usize; 2]> {
         let twins = |(older, address)| {
-            let younger =
-                self.connected().filter(move |(other, theirs)| older < *other && address == *theirs);
+            let younger = self
+                .connected()
+                .filter(move |(other, theirs)| older < *other && address == *theirs);
             younger.map(move |(younger, _)| [older, younger])
         };
         self.connected().flat_map(twins).collect()
     }
 
-    /// Checks that the first container, whose address is no duplicate, gets an answer from `to` and from no other.
+    /// Checks that the first container, whose address is no duplicate, gets an answer from `to` and
+    /// from no other.
     fn expect_answer(&mut self, to: usize) -> Result<(), String> {
         self.wait_for("an answer from the winner", SETTLED_WITHIN, |world| {
             let began = world.now();

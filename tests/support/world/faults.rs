@@ -1,5 +1,5 @@
-//! Fault injection for paths, disks, kernels, clocks, processes and whole hosts, at random times and for random
-//! durations.
+//! Fault injection for paths, disks, kernels, clocks, processes and whole hosts, at random times
+//! and for random durations.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,35 +49,80 @@ pub(super) struct Faults {
 
 type Draw = fn(&mut World, HostId, HostId) -> Option<Fault>;
 
-/// The kinds of fault, with their weights and descriptions. Each function receives two random hosts, and returns a
-/// lasting fault, or `None` if it acted at once.
+/// The kinds of fault, with their weights and descriptions. Each function receives two random
+/// hosts, and returns a lasting fault, or `None` if it acted at once.
 const KINDS: &[(u32, &str, Draw)] = &[
-    (6, "nothing passes between them", |_, one, two| blocked(&[(one, two), (two, one)], Traffic::ALL)),
-    (6, "nothing passes to the other", |_, one, two| blocked(&[(one, two)], Traffic::ALL)),
-    (4, "no UDP passes between them", |_, one, two| blocked(&[(one, two), (two, one)], Traffic::UDP)),
-    (4, "no VXLAN passes to the other", |_, one, two| blocked(&[(one, two)], &[Traffic::Vxlan])),
-    (4, "no sleeve passes to the other", |_, one, two| blocked(&[(one, two)], &[Traffic::Sleeve])),
-    (2, "nothing passes natively to the other", |_, one, two| blocked(&[(one, two)], &[Traffic::Native])),
+    (6, "nothing passes between them", |_, one, two| {
+        blocked(&[(one, two), (two, one)], Traffic::ALL)
+    }),
+    (6, "nothing passes to the other", |_, one, two| {
+        blocked(&[(one, two)], Traffic::ALL)
+    }),
+    (4, "no UDP passes between them", |_, one, two| {
+        blocked(&[(one, two), (two, one)], Traffic::UDP)
+    }),
+    (4, "no VXLAN passes to the other", |_, one, two| {
+        blocked(&[(one, two)], &[Traffic::Vxlan])
+    }),
+    (4, "no sleeve passes to the other", |_, one, two| {
+        blocked(&[(one, two)], &[Traffic::Sleeve])
+    }),
+    (2, "nothing passes natively to the other", |_, one, two| {
+        blocked(&[(one, two)], &[Traffic::Native])
+    }),
     (4, "partition", |world, _, _| {
         let side: Vec<bool> = world.hosts.iter().map(|_| world.rng.random()).collect();
         let apart = pairs(side.len()).filter(|(from, to)| side[*from] != side[*to]);
         blocked(&apart.collect::<Vec<_>>(), Traffic::ALL)
     }),
-    (2, "many paths are blocked one after the other", |world, _, _| world.block_many()),
+    (
+        2,
+        "many paths are blocked one after the other",
+        |world, _, _| world.block_many(),
+    ),
     (6, "the path to the other is bad", |world, one, two| {
-        let (lost, doubled) = (world.rng.random_range(1..300), world.rng.random_range(0..100));
+        let (lost, doubled) = (
+            world.rng.random_range(1..300),
+            world.rng.random_range(0..100),
+        );
         let jitter = Duration::from_millis(3);
-        Some(Fault::Bad((one, two), Quality { jitter, lost, doubled, ..Quality::GOOD }))
+        Some(Fault::Bad(
+            (one, two),
+            Quality {
+                jitter,
+                lost,
+                doubled,
+                ..Quality::GOOD
+            },
+        ))
     }),
     (4, "the path to the other is uneven", |world, one, two| {
         let jitter = world.random_time(800);
-        Some(Fault::Bad((one, two), Quality { jitter, ..Quality::GOOD }))
+        Some(Fault::Bad(
+            (one, two),
+            Quality {
+                jitter,
+                ..Quality::GOOD
+            },
+        ))
     }),
-    (3, "the path to the other takes only small packets", |world, one, two| {
-        let mtu = world.rng.random_range(600..INTERFACE_MTU);
-        Some(Fault::Bad((one, two), Quality { mtu, ..Quality::GOOD }))
+    (
+        3,
+        "the path to the other takes only small packets",
+        |world, one, two| {
+            let mtu = world.rng.random_range(600..INTERFACE_MTU);
+            Some(Fault::Bad(
+                (one, two),
+                Quality {
+                    mtu,
+                    ..Quality::GOOD
+                },
+            ))
+        },
+    ),
+    (5, "the router is killed", |world, one, _| {
+        world.at_once(|world| world.stop(one, true))
     }),
-    (5, "the router is killed", |world, one, _| world.at_once(|world| world.stop(one, true))),
     (6, "the router will be killed", |world, one, _| {
         world.hosts[one].dies_after = Some(world.rng.random_range(1..200));
         None
@@ -87,11 +132,17 @@ const KINDS: &[(u32, &str, Draw)] = &[
         disk.directory = router.as_ref()?.node.directory();
         world.at_once(|world| world.stop(one, true))
     }),
-    (4, "the router is stopped", |_, one, _| Some(Fault::Stopped(one))),
+    (4, "the router is stopped", |_, one, _| {
+        Some(Fault::Stopped(one))
+    }),
     (3, "power failure", |_, one, _| Some(Fault::NoPower(one))),
-    (1, "the host dies for good", |world, one, _| world.at_once(|world| world.die(one))),
+    (1, "the host dies for good", |world, one, _| {
+        world.at_once(|world| world.die(one))
+    }),
     (1, "the host leaves the cluster", |world, one, _| {
-        world.can_lose(one).then(|| world.run_operation(Operation::Reset(one)));
+        world
+            .can_lose(one)
+            .then(|| world.run_operation(Operation::Reset(one)));
         None
     }),
     (2, "the clock jumps", |world, one, _| {
@@ -103,16 +154,27 @@ const KINDS: &[(u32, &str, Draw)] = &[
         world.hosts[one].disk.directory.clear();
         None
     }),
-    (3, "the disk is full", |_, one, _| Some(Fault::DiskFull(one))),
-    (4, "the disk is slow", |world, one, _| Some(Fault::DiskSlow(one, world.random_time(2_000)))),
-    (3, "the kernel is slow", |world, one, _| Some(Fault::KernelSlow(one, world.random_time(3_000)))),
+    (3, "the disk is full", |_, one, _| {
+        Some(Fault::DiskFull(one))
+    }),
+    (4, "the disk is slow", |world, one, _| {
+        Some(Fault::DiskSlow(one, world.random_time(2_000)))
+    }),
+    (3, "the kernel is slow", |world, one, _| {
+        Some(Fault::KernelSlow(one, world.random_time(3_000)))
+    }),
     (12, "a container starts", |world, one, _| {
         world.at_once(|world| world.run_operation(Operation::Create(one)))
     }),
     (8, "a container ends", |world, _, _| {
         let container = *world.talkers().choose(&mut world.rng)?;
         let namespace_first = world.rng.random_ratio(2, 3);
-        world.at_once(|world| world.run_operation(Operation::Finish { container, namespace_first }))
+        world.at_once(|world| {
+            world.run_operation(Operation::Finish {
+                container,
+                namespace_first,
+            })
+        })
     }),
 ];
 
@@ -129,7 +191,11 @@ impl World {
         let hosts = self.hosts.len();
         let one = self.rng.random_range(0..hosts);
         let two = (one + self.rng.random_range(1..hosts)) % hosts;
-        let longest = if self.rng.random_ratio(1, 6) { 25_000 } else { 5_000 };
+        let longest = if self.rng.random_ratio(1, 6) {
+            25_000
+        } else {
+            5_000
+        };
         let lasts = self.random_time(longest);
         if let Ok((_, name, draw)) = KINDS.choose_weighted(&mut self.rng, |(weight, ..)| *weight) {
             self.note(format!("host{one} and host{two}: {name}, {lasts:?}"));
@@ -137,7 +203,9 @@ impl World {
                 self.begin_fault(fault, lasts);
             }
         }
-        let pause = self.rng.random_range(Duration::from_millis(1)..self.faults.pause);
+        let pause = self
+            .rng
+            .random_range(Duration::from_millis(1)..self.faults.pause);
         self.network.after(pause, Self::draw_fault);
     }
 
@@ -157,7 +225,8 @@ impl World {
         for (at, path) in (0..).zip(chosen.collect::<Vec<_>>()) {
             let lasts = self.random_time(10_000);
             let fault = Fault::Blocked(vec![path], Traffic::ALL);
-            self.network.after(gap * at, move |world| world.begin_fault(fault, lasts));
+            self.network
+                .after(gap * at, move |world| world.begin_fault(fault, lasts));
         }
         None
     }
@@ -167,9 +236,9 @@ impl World {
             return;
         }
         match &fault {
-            Fault::Blocked(paths, traffic) => {
-                paths.iter().for_each(|path| self.network.paths.block(*path, traffic))
-            }
+            Fault::Blocked(paths, traffic) => paths
+                .iter()
+                .for_each(|path| self.network.paths.block(*path, traffic)),
             Fault::Bad(path, quality) => self.network.paths.set_quality(*path, *quality),
             Fault::DiskFull(host) => self.hosts[*host].disk.full = true,
             Fault::DiskSlow(host, delay) => self.hosts[*host].disk.delay = *delay,
@@ -184,7 +253,8 @@ impl World {
         self.faults.count += 1;
         self.faults.under_way.insert(self.faults.count, fault);
         let number = self.faults.count;
-        self.network.after(lasts, move |world| world.end_fault(number));
+        self.network
+            .after(lasts, move |world| world.end_fault(number));
     }
 
     pub(super) fn end_fault(&mut self, number: u64) {
@@ -195,7 +265,10 @@ impl World {
                     self.network.retransmit(from, to);
                 }
             }
-            Some(Fault::Bad(path, _)) => self.network.paths.set_quality(path, self.network.paths.usual(path)),
+            Some(Fault::Bad(path, _)) => self
+                .network
+                .paths
+                .set_quality(path, self.network.paths.usual(path)),
             Some(Fault::DiskFull(host)) => self.hosts[host].disk.full = false,
             Some(Fault::DiskSlow(host, _)) => self.hosts[host].disk.delay = Duration::ZERO,
             Some(Fault::KernelSlow(host, _)) => self.hosts[host].kernel_delay = Duration::ZERO,
@@ -210,7 +283,9 @@ impl World {
         for number in self.faults.under_way.keys().copied().collect::<Vec<_>>() {
             self.end_fault(number);
         }
-        self.hosts.iter_mut().for_each(|host| host.dies_after = None);
+        self.hosts
+            .iter_mut()
+            .for_each(|host| host.dies_after = None);
         if let Some(host) = self.faults.dead {
             self.replace(host);
         }
@@ -226,7 +301,11 @@ impl World {
     }
 
     fn end_containers(&mut self, host: HostId) {
-        for container in self.containers.iter_mut().filter(|container| container.host == host) {
+        for container in self
+            .containers
+            .iter_mut()
+            .filter(|container| container.host == host)
+        {
             (container.is_alive, container.address) = (false, None);
         }
         self.check_links(host);
@@ -240,7 +319,8 @@ impl World {
         self.start(host);
     }
 
-    /// Whether the cluster can afford to lose a peer. Until the ring is bootstrapped, every peer has a vote.
+    /// Whether the cluster can afford to lose a peer. Until the ring is bootstrapped, every peer
+    /// has a vote.
     fn can_lose(&self, host: HostId) -> bool {
         let has_ring = |host: &Host| {
             let state = host.router.as_ref().map(|router| router.node.state());
@@ -261,24 +341,31 @@ impl World {
         }
     }
 
-    /// Removes a dead peer and replaces its machine. Like an administrator, this waits until all other hosts are
-    /// healthy: removing a peer during a partition would reclaim ranges that it had given to the other side.
+    /// Removes a dead peer and replaces its machine. Like an administrator, this waits until all
+    /// other hosts are healthy: removing a peer during a partition would reclaim ranges that it had
+    /// given to the other side.
     pub(super) fn replace(&mut self, host: HostId) {
         if self.wrong(Some(host)).is_some() {
-            return self.network.after(Duration::from_secs(1), move |world| world.replace(host));
+            return self
+                .network
+                .after(Duration::from_secs(1), move |world| world.replace(host));
         }
         self.faults.dead = None;
         let name = self.hosts[host].name.to_string();
         self.reinstall(host);
-        self.run_operation(Operation::RemovePeer { by: (host + 1) % self.hosts.len(), name });
+        self.run_operation(Operation::RemovePeer {
+            by: (host + 1) % self.hosts.len(),
+            name,
+        });
         self.power_on(host);
     }
 
     /// Restarts a router that has left the cluster with a new identity.
     pub(super) fn leave(&mut self, host: HostId) {
         self.note(format!("host{host} has left the cluster"));
-        self.calls
-            .retain(|_, (asked, operation)| *asked != host || !matches!(operation, Operation::Reset(_)));
+        self.calls.retain(|_, (asked, operation)| {
+            *asked != host || !matches!(operation, Operation::Reset(_))
+        });
         let hears = |other: HostId| {
             other != host
                 && self.hosts[other].router.is_some()
@@ -287,7 +374,10 @@ impl World {
         // No peer gets its tombstone, so the administrator has to remove it.
         if !(0..self.hosts.len()).any(hears) {
             let name = self.hosts[host].name.to_string();
-            self.repeat(Operation::RemovePeer { by: (host + 1) % self.hosts.len(), name });
+            self.repeat(Operation::RemovePeer {
+                by: (host + 1) % self.hosts.len(),
+                name,
+            });
         }
         self.stop(host, true);
         self.reinstall(host);
@@ -299,7 +389,9 @@ impl World {
         self.faults.replaced += 1;
         let replaced = self.faults.replaced;
         // The others have forgotten the old peer, and with it the address.
-        self.hosts[host].launch.peers = (0..self.hosts.len()).filter(|other| *other != host).collect();
+        self.hosts[host].launch.peers = (0..self.hosts.len())
+            .filter(|other| *other != host)
+            .collect();
         self.hosts[host].reinstall(format!("host{host}.{replaced}"), key(host, replaced));
         self.invite(host);
     }

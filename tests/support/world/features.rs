@@ -35,7 +35,11 @@ impl Features {
     /// Draws the features of a cluster.
     pub(super) fn draw(hosts: usize, has_sites: bool, rng: &mut StdRng) -> Self {
         Self {
-            sites: Rc::new(if has_sites { Sites::draw(hosts, rng) } else { Sites::default() }),
+            sites: Rc::new(if has_sites {
+                Sites::draw(hosts, rng)
+            } else {
+                Sites::default()
+            }),
             host: 0,
             has_members: !rng.random_ratio(1, 4),
             is_member: false,
@@ -45,7 +49,8 @@ impl Features {
         }
     }
 
-    /// The features of one of the cluster's hosts. A few hosts do without native routing, and a few are further admins.
+    /// The features of one of the cluster's hosts. A few hosts do without native routing, and a few
+    /// are further admins.
     pub(super) fn of(&self, host: HostId, rng: &mut StdRng) -> Self {
         let is_member = self.has_members && host != 0 && rng.random_ratio(3, 4);
         Self {
@@ -69,22 +74,30 @@ impl Features {
 }
 
 impl Launch {
-    /// The targets on the command line: the `peers` in this site, and the gateways of the sites that it dials. A host
-    /// that would only dial host 0 dials the first host of its own site.
+    /// The targets on the command line: the `peers` in this site, and the gateways of the sites
+    /// that it dials. A host that would only dial host 0 dials the first host of its own site.
     pub(super) fn targets(&self) -> Vec<String> {
         let Features { sites, host, .. } = &self.features;
-        let mut near: Vec<HostId> =
-            self.peers.iter().copied().filter(|peer| !sites.are_apart(*host, *peer)).collect();
+        let mut near: Vec<HostId> = self
+            .peers
+            .iter()
+            .copied()
+            .filter(|peer| !sites.are_apart(*host, *peer))
+            .collect();
         if near.is_empty() && !sites.is_first(*host) {
             near.push(sites.of(*host).hosts.start);
         }
-        near.into_iter().map(|peer| self.address(peer).to_string()).chain(self.gateway_targets()).collect()
+        near.into_iter()
+            .map(|peer| self.address(peer).to_string())
+            .chain(self.gateway_targets())
+            .collect()
     }
 
     pub(super) fn gateway_targets(&self) -> impl Iterator<Item = String> {
         let Features { sites, host, .. } = &self.features;
-        let addresses =
-            sites.dialled_by(*host).filter_map(|gateway| sites.public_address(gateway, self.ipv6));
+        let addresses = sites
+            .dialled_by(*host)
+            .filter_map(|gateway| sites.public_address(gateway, self.ipv6));
         addresses.map(|address| Target::quic(SocketAddr::new(address, DEFAULT_PORT)).to_string())
     }
 
@@ -99,14 +112,22 @@ impl Launch {
 
     pub(super) fn container_ipv6(&self) -> Option<Ipv6Addresses> {
         let prefix = ipnet::Ipv6Net::new_assert(CONTAINER_PREFIX, 96);
-        self.features.container_ipv6.then_some(Ipv6Addresses { prefix, range: self.range })
+        self.features.container_ipv6.then_some(Ipv6Addresses {
+            prefix,
+            range: self.range,
+        })
     }
 
     /// All addresses that a container with this IPv4 address must get, with their prefix lengths.
     pub(super) fn container_addresses(&self, address: Ipv4Addr) -> Vec<String> {
         let length = self.range.prefix_len();
         let ipv6 = Ipv6Addr::from_bits(CONTAINER_PREFIX.to_bits() | u128::from(address.to_bits()));
-        let ipv6 = self.features.container_ipv6.then(|| format!("{ipv6}/{}", 96 + length));
-        std::iter::once(format!("{address}/{length}")).chain(ipv6).collect()
+        let ipv6 = self
+            .features
+            .container_ipv6
+            .then(|| format!("{ipv6}/{}", 96 + length));
+        std::iter::once(format!("{address}/{length}"))
+            .chain(ipv6)
+            .collect()
     }
 }

@@ -26,7 +26,8 @@ const PING_INTERVAL: Duration = Duration::from_millis(10);
 /// The timeout for any step in a healthy world.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates a world whose routers all start at once. With `entropy`, they use real keys drawn from it.
+/// Creates a world whose routers all start at once. With `entropy`, they use real keys drawn from
+/// it.
 pub(super) fn healthy(hosts: usize, secret: bool, entropy: Option<fn() -> Entropy>) -> World {
     healthy_in(Sites::default(), hosts, secret, entropy)
 }
@@ -53,7 +54,10 @@ pub(super) fn healthy_in(
         key_limits: KeyLimits::default(),
         real_keys: entropy.is_some(),
         entropy,
-        features: Features { sites: sites.into(), ..Features::default() },
+        features: Features {
+            sites: sites.into(),
+            ..Features::default()
+        },
     };
     let clock = epoch();
     let all = (0..hosts).map(|host| {
@@ -64,14 +68,22 @@ pub(super) fn healthy_in(
     });
     let network = Network::new(Paths::new(hosts, LATENCY..=LATENCY, 1), 2);
     let mut world = World::new(all.collect(), network, 3);
-    (0..hosts).for_each(|host| world.network.after(Duration::ZERO, move |world| world.start(host)));
+    (0..hosts).for_each(|host| {
+        world
+            .network
+            .after(Duration::ZERO, move |world| world.start(host))
+    });
     world.run_operation(Operation::Found(0));
     world
 }
 
 impl World {
     /// Advances time until `done` holds, and returns the elapsed time.
-    fn run_until(&mut self, step: Duration, done: impl Fn(&Self) -> bool) -> Result<Duration, String> {
+    fn run_until(
+        &mut self,
+        step: Duration,
+        done: impl Fn(&Self) -> bool,
+    ) -> Result<Duration, String> {
         let began = self.now();
         while !done(self) {
             self.run_for(step)?;
@@ -86,12 +98,15 @@ impl World {
     pub(super) fn start_container(&mut self, host: HostId) -> Result<usize, String> {
         self.run_operation(Operation::Create(host));
         let container = self.containers.len() - 1;
-        self.run_until(LATENCY, |world| world.containers[container].address.is_some())?;
+        self.run_until(LATENCY, |world| {
+            world.containers[container].address.is_some()
+        })?;
         Ok(container)
     }
 }
 
-/// Blocks all UDP between two of this many hosts, and measures how long their containers cannot talk.
+/// Blocks all UDP between two of this many hosts, and measures how long their containers cannot
+/// talk.
 ///
 /// # Errors
 /// When an invariant is violated, or connectivity never returns.
@@ -111,7 +126,11 @@ pub fn blocked_udp(hosts: usize, secret: bool) -> Result<Duration, String> {
     }
     let end = world.now();
     world.run_for(Duration::from_secs(1))?;
-    let last_lost = world.traffic.unanswered(blocked_at..end).last().map_or(blocked_at, |(sent, _)| *sent);
+    let last_lost = world
+        .traffic
+        .unanswered(blocked_at..end)
+        .last()
+        .map_or(blocked_at, |(sent, _)| *sent);
     if last_lost + PING_INTERVAL >= end {
         Err("the containers never talk again".to_owned())
     } else {

@@ -6,8 +6,8 @@
 //! to (MAC)  from (MAC) 9000  number, from, to (containers), 1 for a request, padding                   message
 //! ```
 //!
-//! A message over IPv6 has the type 9001. ARP with the protocol type of IPv6 stands for neighbour discovery, which no
-//! bridge answers.
+//! A message over IPv6 has the type 9001. ARP with the protocol type of IPv6 stands for neighbour
+//! discovery, which no bridge answers.
 
 use std::net::Ipv4Addr;
 
@@ -24,7 +24,10 @@ const BROADCAST: u64 = u64::MAX;
 
 /// The destination and source MAC addresses of a frame.
 pub(super) fn addresses(frame: &[u8]) -> Option<(MacAddr, MacAddr)> {
-    Some((MacAddr::from_slice(frame.get(..6)?)?, MacAddr::from_slice(frame.get(6..12)?)?))
+    Some((
+        MacAddr::from_slice(frame.get(..6)?)?,
+        MacAddr::from_slice(frame.get(6..12)?)?,
+    ))
 }
 
 fn frame(to: MacAddr, from: MacAddr, kind: [u8; 2], body: &[&[u8]]) -> Vec<u8> {
@@ -43,13 +46,24 @@ pub(super) struct Arp {
 impl Arp {
     /// Creates an ARP request for `address`.
     pub(super) fn request(sender: (MacAddr, Ipv4Addr), address: Ipv4Addr) -> Self {
-        Self { is_request: true, is_ipv6: false, sender, target: (MacAddr::ZERO, address) }
+        Self {
+            is_request: true,
+            is_ipv6: false,
+            sender,
+            target: (MacAddr::ZERO, address),
+        }
     }
 
     /// The reply that the requested address is at `mac`.
     pub(super) fn answer(&self, mac: MacAddr) -> Vec<u8> {
         let (_, address) = self.target;
-        Self { is_request: false, sender: (mac, address), target: self.sender, ..*self }.frame(self.sender.0)
+        Self {
+            is_request: false,
+            sender: (mac, address),
+            target: self.sender,
+            ..*self
+        }
+        .frame(self.sender.0)
     }
 
     /// The message as a frame to this address.
@@ -57,8 +71,19 @@ impl Arp {
         let operation = [0, if self.is_request { 1 } else { 2 }];
         let [sender, target] =
             [self.sender, self.target].map(|(mac, address)| (mac.octets(), address.octets()));
-        let form = if self.is_ipv6 { ETHERNET_AND_IPV6 } else { ETHERNET_AND_IPV4 };
-        let body = [&form[..], &operation, &sender.0, &sender.1, &target.0, &target.1];
+        let form = if self.is_ipv6 {
+            ETHERNET_AND_IPV6
+        } else {
+            ETHERNET_AND_IPV4
+        };
+        let body = [
+            &form[..],
+            &operation,
+            &sender.0,
+            &sender.1,
+            &target.0,
+            &target.1,
+        ];
         frame(to, self.sender.0, ARP, &body)
     }
 
@@ -67,7 +92,10 @@ impl Arp {
         let body = frame.get(14..42).filter(|_| frame[12..14] == ARP)?;
         let station = |at: usize| {
             let address: [u8; 4] = body.get(at + 6..at + 10)?.try_into().ok()?;
-            Some((MacAddr::from_slice(&body[at..at + 6])?, Ipv4Addr::from(address)))
+            Some((
+                MacAddr::from_slice(&body[at..at + 6])?,
+                Ipv4Addr::from(address),
+            ))
         };
         Some(Self {
             is_request: body[7] == 1,
@@ -96,17 +124,33 @@ impl Message {
     /// The message as a frame.
     pub(super) fn frame(&self, to: MacAddr, from: MacAddr) -> Vec<u8> {
         let receiver = self.to.map_or(BROADCAST, |to| to as u64);
-        let numbers = [self.number, self.from as u64, receiver, u64::from(self.is_request)];
+        let numbers = [
+            self.number,
+            self.from as u64,
+            receiver,
+            u64::from(self.is_request),
+        ];
         let kind = if self.is_ipv6 { MESSAGE_IPV6 } else { MESSAGE };
-        let mut frame = frame(to, from, kind, &[numbers.map(u64::to_be_bytes).as_flattened()]);
+        let mut frame = frame(
+            to,
+            from,
+            kind,
+            &[numbers.map(u64::to_be_bytes).as_flattened()],
+        );
         frame.resize(frame.len().max(14 + self.size), 0);
         frame
     }
 
     /// Reads a message.
     pub(super) fn parse(frame: &[u8]) -> Option<Self> {
-        let body = frame.get(14..46).filter(|_| frame[12..14] == MESSAGE || frame[12..14] == MESSAGE_IPV6)?;
-        let mut numbers = body.as_chunks::<8>().0.iter().map(|bytes| u64::from_be_bytes(*bytes));
+        let body = frame
+            .get(14..46)
+            .filter(|_| frame[12..14] == MESSAGE || frame[12..14] == MESSAGE_IPV6)?;
+        let mut numbers = body
+            .as_chunks::<8>()
+            .0
+            .iter()
+            .map(|bytes| u64::from_be_bytes(*bytes));
         let (number, from, to) = (numbers.next()?, numbers.next()?, numbers.next()?);
         Some(Self {
             number,

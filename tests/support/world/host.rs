@@ -1,8 +1,8 @@
 //! A simulated host: its disk, its kernel and its router.
 //!
-//! Executes the router's outputs in order, as `daemon.rs` and `io/dataplane.rs` do on a real host, with a queue in each
-//! direction between the control plane and the data plane. Anything that affects the rest of the world becomes an
-//! [`Effect`].
+//! Executes the router's outputs in order, as `daemon.rs` and `io/dataplane.rs` do on a real host,
+//! with a queue in each direction between the control plane and the data plane. Anything that
+//! affects the rest of the world becomes an [`Effect`].
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -128,8 +128,20 @@ impl Host {
     /// Gives the host a new identity, an empty disk and an empty kernel.
     pub(super) fn reinstall(&mut self, nickname: String, key: [u8; 32]) {
         let new = Self::new(self.launch.clone(), nickname, key, self.clock);
-        let Self { starts, has_power, now, verbose, .. } = *self;
-        *self = Self { starts, has_power, now, verbose, ..new };
+        let Self {
+            starts,
+            has_power,
+            now,
+            verbose,
+            ..
+        } = *self;
+        *self = Self {
+            starts,
+            has_power,
+            now,
+            verbose,
+            ..new
+        };
     }
 
     /// Empties the disk of a router that is not running. Its identity and its kernel stay.
@@ -146,26 +158,58 @@ impl Host {
     /// Starts the router. Returns false if it cannot persist its state.
     pub(super) fn start(&mut self, seed: u64) -> Result<bool, String> {
         let mut state = match self.disk.state() {
-            Some(bytes) => State::decode(bytes).map_err(|error| format!("the state on disk: {error}"))?,
+            Some(bytes) => {
+                State::decode(bytes).map_err(|error| format!("the state on disk: {error}"))?
+            }
             None => State::default(),
         };
-        state.launch.cluster_id = state.launch.cluster_id.or(self.launch.founding.cluster_id());
+        state.launch.cluster_id = state
+            .launch
+            .cluster_id
+            .or(self.launch.founding.cluster_id());
         state.launch.incarnation += 1;
         self.disk.begin(state.encode(), None);
         if self.disk.finish().is_err() {
             return Ok(false);
         }
         if state.launch.incarnation <= self.incarnation {
-            return Err(format!("incarnation {} is used twice", state.launch.incarnation));
+            return Err(format!(
+                "incarnation {} is used twice",
+                state.launch.incarnation
+            ));
         }
         (self.starts, self.incarnation) = (self.starts + 1, state.launch.incarnation);
-        let stamp = self.kernel.enforcement.permits().and_then(|permits| permits.stamp);
+        let stamp = self
+            .kernel
+            .enforcement
+            .permits()
+            .and_then(|permits| permits.stamp);
         let left = (self.disk.directory.clone(), stamp);
         let (launch, nickname, identity) = (&self.launch, &self.nickname, &self.identity);
         let links = self.kernel.attached_links();
-        let host = (KernelFindings { links, ..KernelFindings::default() }, self.now + self.clock_error);
-        self.router = Some(Router::start(launch, (nickname, identity), state, left, host, seed, self.time()));
-        self.kernel.learned = self.kernel.actual.learned.keys().map(|mac| (*mac, true)).collect();
+        let host = (
+            KernelFindings {
+                links,
+                ..KernelFindings::default()
+            },
+            self.now + self.clock_error,
+        );
+        self.router = Some(Router::start(
+            launch,
+            (nickname, identity),
+            state,
+            left,
+            host,
+            seed,
+            self.time(),
+        ));
+        self.kernel.learned = self
+            .kernel
+            .actual
+            .learned
+            .keys()
+            .map(|mac| (*mac, true))
+            .collect();
         self.run_periodic_work();
         self.drain_control();
         Ok(true)
@@ -211,9 +255,12 @@ impl Host {
         }
     }
 
-    /// Queues a transport event. The control plane gets those of [`BATCH`] together, as that of a busy router does.
+    /// Queues a transport event. The control plane gets those of [`BATCH`] together, as that of a
+    /// busy router does.
     pub(super) fn receive(&mut self, input: weft_gossip::Input) {
-        let Some(router) = &mut self.router else { return };
+        let Some(router) = &mut self.router else {
+            return;
+        };
         router.received.push(input);
         if router.received.len() == 1 {
             self.later(BATCH, Self::handle_received);
@@ -221,9 +268,15 @@ impl Host {
     }
 
     fn handle_received(&mut self) {
-        let Some(router) = &mut self.router else { return };
+        let Some(router) = &mut self.router else {
+            return;
+        };
         let batch = std::mem::take(&mut router.received);
-        self.control(|node, time| batch.into_iter().for_each(|input| node.handle_transport(input, time)));
+        self.control(|node, time| {
+            batch
+                .into_iter()
+                .for_each(|input| node.handle_transport(input, time))
+        });
     }
 
     /// Passes an input to the data plane and executes its outputs.
@@ -242,11 +295,21 @@ impl Host {
     }
 
     fn drain_control(&mut self) {
-        if self.router.as_ref().is_some_and(|router| !router.node.has_converged()) {
-            self.effects.push_back(Effect::Broken("the control plane did not settle".to_owned()));
+        if self
+            .router
+            .as_ref()
+            .is_some_and(|router| !router.node.has_converged())
+        {
+            self.effects.push_back(Effect::Broken(
+                "the control plane did not settle".to_owned(),
+            ));
         }
         let mut has_changed = false;
-        while let Some(output) = self.router.as_mut().and_then(|router| router.node.poll_output()) {
+        while let Some(output) = self
+            .router
+            .as_mut()
+            .and_then(|router| router.node.poll_output())
+        {
             has_changed |= matches!(output, Output::Names(..) | Output::KernelUpdate(_));
             if let Some(left) = &mut self.dies_after {
                 *left = left.saturating_sub(1);
@@ -261,9 +324,15 @@ impl Host {
         }
         self.report_learned();
         let (now, clock) = (self.now, self.clock);
-        let Some(router) = &mut self.router else { return };
-        let due = router.node.poll_timeout().map(|due| due.saturating_duration_since(clock).max(now));
-        if let Some(due) = due.filter(|due| router.control_due.is_none_or(|planned| *due < planned)) {
+        let Some(router) = &mut self.router else {
+            return;
+        };
+        let due = router
+            .node
+            .poll_timeout()
+            .map(|due| due.saturating_duration_since(clock).max(now));
+        if let Some(due) = due.filter(|due| router.control_due.is_none_or(|planned| *due < planned))
+        {
             router.control_due = Some(due);
             self.later(due - now, Self::control_due);
         }
@@ -271,16 +340,26 @@ impl Host {
 
     /// Checks what the router has derived incrementally, in a cluster with policies or routes.
     fn compare_with_full_computation(&mut self) {
-        let Some(Router { node, sent, .. }) = &self.router else { return };
-        let is_checked = sent.local.enforcement.has_tables() || !sent.local.rules.subnets.routes.is_empty();
+        let Some(Router { node, sent, .. }) = &self.router else {
+            return;
+        };
+        let is_checked =
+            sent.local.enforcement.has_tables() || !sent.local.rules.subnets.routes.is_empty();
         if is_checked && let Some(part) = node.find_divergence(sent) {
-            self.effects.push_back(Effect::Broken(format!("the {part} differ from a full computation")));
+            self.effects.push_back(Effect::Broken(format!(
+                "the {part} differ from a full computation"
+            )));
         }
     }
 
     fn control_due(&mut self) {
         let now = self.now;
-        if self.router.as_mut().and_then(|router| router.control_due.take_if(|due| *due <= now)).is_some() {
+        if self
+            .router
+            .as_mut()
+            .and_then(|router| router.control_due.take_if(|due| *due <= now))
+            .is_some()
+        {
             self.count_due();
             self.control(|node, time| {
                 if node.poll_timeout().is_some_and(|due| due <= time) {
@@ -295,7 +374,9 @@ impl Host {
             Output::Transport(output) => self.effects.push_back(Effect::Transport(output)),
             Output::Data(command) => {
                 self.trace(&command);
-                self.later(QUEUE, |host| host.data(|data, time| data.handle_command(command, time)));
+                self.later(QUEUE, |host| {
+                    host.data(|data, time| data.handle_command(command, time))
+                });
             }
             Output::Names(..)
             | Output::Reachable(..)
@@ -313,10 +394,25 @@ impl Host {
             Output::Listen(_) => {} // every host hears all ARP requests for the VIP
             Output::Frame(_, frame) => self.effects.push_back(Effect::Lan(frame)),
             Output::Connect(call, link) => self.enqueue(Job::Connect(call, link)),
-            Output::Probe { mac, size, datapath: ProbeDatapath::Native } => {
-                self.probe_natively(mac, if size == Size::Full { self.launch.mtu() } else { 0 });
+            Output::Probe {
+                mac,
+                size,
+                datapath: ProbeDatapath::Native,
+            } => {
+                self.probe_natively(
+                    mac,
+                    if size == Size::Full {
+                        self.launch.mtu()
+                    } else {
+                        0
+                    },
+                );
             }
-            Output::Probe { mac, size, datapath: ProbeDatapath::Vxlan } => {
+            Output::Probe {
+                mac,
+                size,
+                datapath: ProbeDatapath::Vxlan,
+            } => {
                 let sender = (self.kernel.device, Ipv4Addr::UNSPECIFIED);
                 let mut probe = Arp::request(sender, PROBE_ADDRESS).frame(mac);
                 if size == Size::Full {
@@ -331,39 +427,57 @@ impl Host {
                 self.effects.push_back(Effect::Left);
             }
             // The simulated containers only broadcast, so they have joined no group.
-            Output::Snoop(_) => self.control(|node, time| node.handle_groups(Some([].into()), time)),
+            Output::Snoop(_) => {
+                self.control(|node, time| node.handle_groups(Some([].into()), time))
+            }
             Output::AttachAgain(_) => {} // the routes inside containers are not simulated
-            Output::Inspect(..) | Output::SavePods(_) => self
-                .effects
-                .push_back(Effect::Broken("an output that the simulation never requests".to_owned())),
+            Output::Inspect(..) | Output::SavePods(_) => self.effects.push_back(Effect::Broken(
+                "an output that the simulation never requests".to_owned(),
+            )),
         }
     }
 
     fn write(&mut self) {
-        let Some(router) = &mut self.router else { return };
+        let Some(router) = &mut self.router else {
+            return;
+        };
         if std::mem::replace(&mut router.is_writing, true) {
-            return self.effects.push_back(Effect::Broken("two writes at the same time".to_owned()));
+            return self
+                .effects
+                .push_back(Effect::Broken("two writes at the same time".to_owned()));
         }
         let state = router.node.state();
         self.incarnation = self.incarnation.max(state.launch.incarnation);
-        self.disk.begin(state.encode(), router.node.directory_to_save());
+        self.disk
+            .begin(state.encode(), router.node.directory_to_save());
         self.effects.push_back(Effect::Writes);
         self.later(self.disk.delay, |host| {
             let result = host.disk.finish().map_err(std::io::Error::other);
-            host.router.iter_mut().for_each(|router| router.is_writing = false);
+            host.router
+                .iter_mut()
+                .for_each(|router| router.is_writing = false);
             host.control(|node, time| node.handle_persisted(result, time));
         });
     }
 
     fn drain_data(&mut self) {
-        let Some(router) = &mut self.router else { return };
+        let Some(router) = &mut self.router else {
+            return;
+        };
         let mut outputs = dataplane::Outputs::default();
         router.data.end_batch(&mut outputs);
         for mut transmit in outputs.transmits {
             transmit.seal();
-            let port = if let Some(Source::Port(port)) = transmit.source { port } else { DEFAULT_PORT };
-            self.effects
-                .extend(transmit.datagrams().map(|one| Effect::Datagram(port, transmit.to(), one.to_vec())));
+            let port = if let Some(Source::Port(port)) = transmit.source {
+                port
+            } else {
+                DEFAULT_PORT
+            };
+            self.effects.extend(
+                transmit
+                    .datagrams()
+                    .map(|one| Effect::Datagram(port, transmit.to(), one.to_vec())),
+            );
         }
         while let Some(event) = router.data.poll_event() {
             if self.verbose {
@@ -372,10 +486,18 @@ impl Host {
             let task = |host: &mut Self| host.control(|node, time| node.handle_data(event, time));
             self.effects.push_back(Effect::Later(QUEUE, Box::new(task)));
         }
-        outputs.frames.iter().for_each(|(frame, _)| self.forward(Port::Uplink(UplinkPort::Sleeve), frame));
+        outputs
+            .frames
+            .iter()
+            .for_each(|(frame, _)| self.forward(Port::Uplink(UplinkPort::Sleeve), frame));
         let (now, clock) = (self.now, self.clock);
-        let Some(router) = &mut self.router else { return };
-        let due = router.data.poll_timeout().map(|due| due.saturating_duration_since(clock).max(now));
+        let Some(router) = &mut self.router else {
+            return;
+        };
+        let due = router
+            .data
+            .poll_timeout()
+            .map(|due| due.saturating_duration_since(clock).max(now));
         if let Some(due) = due.filter(|due| router.data_due.is_none_or(|planned| *due < planned)) {
             router.data_due = Some(due);
             self.later(due - now, Self::data_due);
@@ -384,7 +506,12 @@ impl Host {
 
     fn data_due(&mut self) {
         let now = self.now;
-        if self.router.as_mut().and_then(|router| router.data_due.take_if(|due| *due <= now)).is_some() {
+        if self
+            .router
+            .as_mut()
+            .and_then(|router| router.data_due.take_if(|due| *due <= now))
+            .is_some()
+        {
             self.count_due();
             self.data(|data, time| {
                 if data.poll_timeout().is_some_and(|due| due <= time) {
@@ -396,11 +523,14 @@ impl Host {
 
     /// Detects a timer that stays due, which would spin a real CPU forever.
     fn count_due(&mut self) {
-        let Some(router) = &mut self.router else { return };
+        let Some(router) = &mut self.router else {
+            return;
+        };
         let (last, times) = router.due_again;
         router.due_again = (self.now, if last == self.now { times + 1 } else { 0 });
         if times > DUE_AGAIN {
-            self.effects.push_back(Effect::Broken("a deadline stays due".to_owned()));
+            self.effects
+                .push_back(Effect::Broken("a deadline stays due".to_owned()));
         }
     }
 
@@ -416,7 +546,9 @@ impl Host {
 
     /// Whether the router has this UDP port open.
     pub(super) fn has_port(&self, port: u16) -> bool {
-        self.router.as_ref().is_some_and(|router| router.quic.is_open(port))
+        self.router
+            .as_ref()
+            .is_some_and(|router| router.quic.is_open(port))
     }
 
     /// A VXLAN packet has arrived.
@@ -428,7 +560,10 @@ impl Host {
 
     /// A container sends a frame.
     pub(super) fn take_frame(&mut self, container: usize, frame: &[u8]) {
-        if self.kernel.connected().any(|(connected, _)| connected == container)
+        if self
+            .kernel
+            .connected()
+            .any(|(connected, _)| connected == container)
             && !self.kernel.is_closed(container)
         {
             self.forward(Port::Container(container), frame);
@@ -441,7 +576,9 @@ impl Host {
         for (egress_port, frame) in self.kernel.forward(from, frame, self.now) {
             match egress_port {
                 EgressPort::Container(container) if self.kernel.is_closed(container) => {}
-                EgressPort::Container(container) => self.effects.push_back(Effect::Frame(container, frame)),
+                EgressPort::Container(container) => {
+                    self.effects.push_back(Effect::Frame(container, frame))
+                }
                 EgressPort::Vxlan(to) => self.effects.push_back(match self.native_hop(&frame) {
                     Some(nic) => Effect::Native(nic, Packet::Frame(frame)),
                     None => Effect::Vxlan(to, frame),
@@ -466,10 +603,15 @@ impl Host {
             self.forward(Port::Host, &arp.answer(self.kernel.mac));
             sender.is_vxlan().then_some(ProbeEvent::Request(sender))
         } else {
-            sender.vxlan_beside_bridge().filter(|_| !arp.is_request).map(ProbeEvent::Reply)
+            sender
+                .vxlan_beside_bridge()
+                .filter(|_| !arp.is_request)
+                .map(ProbeEvent::Reply)
         };
         if let Some(event) = event {
-            self.later(QUEUE, move |host| host.control(|node, time| node.handle_probe(event, time)));
+            self.later(QUEUE, move |host| {
+                host.control(|node, time| node.handle_probe(event, time))
+            });
         }
     }
 }

@@ -6,8 +6,8 @@
 //!  the host ────┘          └── VXLAN device ──► other kernels
 //! ```
 //!
-//! Interfaces and entries are stored in fastpath's own model ([`Actual`]) and changed by its planner. They survive the
-//! router's exit.
+//! Interfaces and entries are stored in fastpath's own model ([`Actual`]) and changed by its
+//! planner. They survive the router's exit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,8 +17,8 @@ use std::time::Duration;
 use weft_fastpath::link::{Flag, Owner};
 use weft_fastpath::names::Role;
 use weft_fastpath::{
-    Actual, AttachedLink, BridgeName, Change, ContainerLink, ContainerPort, Desired, Enforcement, Entry,
-    EntryChanges, MacAddr, NativeRouting, Plan, PortId, Underlay, UplinkPort, plan,
+    Actual, AttachedLink, BridgeName, Change, ContainerLink, ContainerPort, Desired, Enforcement,
+    Entry, EntryChanges, MacAddr, NativeRouting, Plan, PortId, Underlay, UplinkPort, plan,
 };
 use weft_gossip::PeerName;
 use weft_router::reconcile::{Changed, DesiredKernel};
@@ -84,7 +84,8 @@ pub(super) struct Kernel {
     /// When an address was last heard on a local port, or its entry last written.
     refreshed: BTreeMap<MacAddr, Duration>,
     aged_at: Duration,
-    /// MAC addresses learned (true) or expired (false) on local ports since the last report to the router.
+    /// MAC addresses learned (true) or expired (false) on local ports since the last report to the
+    /// router.
     pub(super) learned: Vec<(MacAddr, bool)>,
 }
 
@@ -108,7 +109,8 @@ impl Kernel {
         }
     }
 
-    /// Reconciles interfaces, entries and the filter with the desired state. A second plan must be empty.
+    /// Reconciles interfaces, entries and the filter with the desired state. A second plan must be
+    /// empty.
     pub(super) fn converge(
         &mut self,
         wanted: &DesiredKernel,
@@ -119,18 +121,31 @@ impl Kernel {
         self.enforce(&wanted.local.enforcement);
         let desired = wanted.links(has_vxlan);
         let remotes = desired.remotes.iter().map(|(id, remote)| (*id, remote));
-        let drift = wanted.remotes.entries().changes_to(&weft_fastpath::Fdb::of(remotes, Some(desired.mac)));
+        let drift = wanted
+            .remotes
+            .entries()
+            .changes_to(&weft_fastpath::Fdb::of(remotes, Some(desired.mac)));
         if drift != EntryChanges::default() {
-            return Err(format!("the index of remote entries differs from the full computation: {drift:?}"));
+            return Err(format!(
+                "the index of remote entries differs from the full computation: {drift:?}"
+            ));
         }
         let changes = plan(&desired, &self.actual).map_err(|error| error.to_string())?;
-        changes.links.iter().for_each(|change| self.actual.after(change));
+        changes
+            .links
+            .iter()
+            .for_each(|change| self.actual.after(change));
         self.write_entries(&changes.entries, now);
         let rest = plan(&desired, &self.actual).map_err(|error| error.to_string())?;
-        if rest == Plan::default() { Ok(()) } else { Err(format!("the plan does not end: {rest:?}")) }
+        if rest == Plan::default() {
+            Ok(())
+        } else {
+            Err(format!("the plan does not end: {rest:?}"))
+        }
     }
 
-    /// Applies the changes to FDB and neighbour entries. Returns false if a required interface is missing.
+    /// Applies the changes to FDB and neighbour entries. Returns false if a required interface is
+    /// missing.
     pub(super) fn change_entries(
         &mut self,
         changed: &Changed,
@@ -147,7 +162,11 @@ impl Kernel {
 
     /// Refreshes the ageing entries that still match the desired state.
     pub(super) fn refresh(&mut self, desired: &Desired, now: Duration) {
-        for entry in desired.fdb().entries().filter(|entry| self.actual.fdb.contains(entry)) {
+        for entry in desired
+            .fdb()
+            .entries()
+            .filter(|entry| self.actual.fdb.contains(entry))
+        {
             if let Entry::Port { mac, .. } = entry {
                 self.refreshed.insert(mac, now);
             }
@@ -170,7 +189,11 @@ impl Kernel {
             return Err("the namespace is gone".to_owned());
         }
         let id = PortId::new(&link.id, &link.ifname).map_err(|error| error.to_string())?;
-        let address = link.addresses.first().ok_or("the container has no address")?.addr();
+        let address = link
+            .addresses
+            .first()
+            .ok_or("the container has no address")?
+            .addr();
         let port = self.bridge.host_veth(&id);
         if let Some(end) = self.ends.get_mut(&container) {
             end.address = address;
@@ -178,24 +201,46 @@ impl Kernel {
         }
         // Create the link exactly as a later plan expects it.
         let mut desired = Desired::new(self.bridge.clone(), self.mac, link.mtu);
-        desired.ports.insert(id, ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin });
+        desired.ports.insert(
+            id,
+            ContainerPort {
+                mtu: link.mtu,
+                up: true,
+                hairpin: link.hairpin,
+            },
+        );
         let made = desired.links().into_iter().find(|(name, _)| *name == port);
         let (_, mut made) = made.ok_or("the port is not among the wanted interfaces")?;
         made.mac = link.host_mac();
         self.actual.links.insert(port.clone(), made);
-        self.ends.insert(container, ContainerEnd { port, address, leased_at: link.leased_at, is_up: false });
+        self.ends.insert(
+            container,
+            ContainerEnd {
+                port,
+                address,
+                leased_at: link.leased_at,
+                is_up: false,
+            },
+        );
         Ok(())
     }
 
     /// Sets the container's end of its link up.
     pub(super) fn finish_link(&mut self, id: &str) {
-        self.ends.get_mut(&number(id)).into_iter().for_each(|end| end.is_up = true);
+        self.ends
+            .get_mut(&number(id))
+            .into_iter()
+            .for_each(|end| end.is_up = true);
     }
 
     /// Removes the link of a container.
     pub(super) fn remove_link(&mut self, id: &str) {
         if let Some(ContainerEnd { port, .. }) = self.ends.remove(&number(id)) {
-            let learned = self.actual.learned.iter().filter(|(_, behind)| **behind == port);
+            let learned = self
+                .actual
+                .learned
+                .iter()
+                .filter(|(_, behind)| **behind == port);
             self.learned.extend(learned.map(|(mac, _)| (*mac, false)));
             self.actual.after(&Change::Delete { link: port });
         }
@@ -212,7 +257,10 @@ impl Kernel {
 
     /// The containers whose links carry frames, and their addresses.
     pub(super) fn connected(&self) -> impl Iterator<Item = (usize, IpAddr)> {
-        let connected = self.ends.iter().filter(|(_, end)| end.is_up && self.forwards(&end.port));
+        let connected = self
+            .ends
+            .iter()
+            .filter(|(_, end)| end.is_up && self.forwards(&end.port));
         connected.map(|(container, end)| (*container, end.address))
     }
 
@@ -229,8 +277,12 @@ impl Kernel {
     pub(super) fn attached_links(&self) -> Vec<AttachedLink> {
         let standing = |(container, end): (&usize, &ContainerEnd)| {
             let link = self.actual.links.get(&end.port)?;
-            let Owner::Ours(mark) = &link.owner else { return None };
-            let Role::Container(port) = &mark.role else { return None };
+            let Owner::Ours(mark) = &link.owner else {
+                return None;
+            };
+            let Role::Container(port) = &mark.role else {
+                return None;
+            };
             Some(AttachedLink {
                 port: port.clone(),
                 host_veth: end.port.clone(),
@@ -253,8 +305,15 @@ impl Kernel {
     }
 
     /// Forwards a frame through the bridge. Returns the resulting frames with their egress ports.
-    pub(super) fn forward(&mut self, from: Port, frame: &[u8], now: Duration) -> Vec<(EgressPort, Vec<u8>)> {
-        let Some((to, source)) = frame::addresses(frame) else { return Vec::new() };
+    pub(super) fn forward(
+        &mut self,
+        from: Port,
+        frame: &[u8],
+        now: Duration,
+    ) -> Vec<(EgressPort, Vec<u8>)> {
+        let Some((to, source)) = frame::addresses(frame) else {
+            return Vec::new();
+        };
         self.age(now);
         if let Port::Container(container) = from {
             self.learn(source, container, now);
@@ -267,21 +326,36 @@ impl Kernel {
         match self.port_of(to) {
             Some(port) => self.leave(port, from, to, &mut egress_ports),
             None => {
-                let containers = self.connected().map(|(container, _)| Port::Container(container));
+                let containers = self
+                    .connected()
+                    .map(|(container, _)| Port::Container(container));
                 // A request that the bridge has answered stays on this host.
-                let uplinks = UplinkPort::ALL.map(Port::Uplink).into_iter().filter(|_| answer.is_none());
+                let uplinks = UplinkPort::ALL
+                    .map(Port::Uplink)
+                    .into_iter()
+                    .filter(|_| answer.is_none());
                 let host = Some(Port::Host).filter(|_| to.is_multicast());
-                for port in containers.chain(uplinks).chain(host).filter(|port| *port != from) {
+                for port in containers
+                    .chain(uplinks)
+                    .chain(host)
+                    .filter(|port| *port != from)
+                {
                     self.leave(port, from, to, &mut egress_ports);
                 }
             }
         }
-        let mut out: Vec<(EgressPort, Vec<u8>)> =
-            egress_ports.into_iter().map(|egress_port| (egress_port, frame.to_vec())).collect();
+        let mut out: Vec<(EgressPort, Vec<u8>)> = egress_ports
+            .into_iter()
+            .map(|egress_port| (egress_port, frame.to_vec()))
+            .collect();
         if let Some(answer) = answer {
             let mut egress_ports = Vec::new();
             self.leave(from, Port::Host, source, &mut egress_ports);
-            out.extend(egress_ports.into_iter().map(|egress_port| (egress_port, answer.clone())));
+            out.extend(
+                egress_ports
+                    .into_iter()
+                    .map(|egress_port| (egress_port, answer.clone())),
+            );
         }
         out
     }
@@ -289,9 +363,17 @@ impl Kernel {
     /// The FDB lookup of a MAC address.
     fn port_of(&self, mac: MacAddr) -> Option<Port> {
         if let Some(port) = self.actual.learned.get(&mac) {
-            return self.ends.iter().find(|(_, end)| end.port == *port).map(|(at, _)| Port::Container(*at));
+            return self
+                .ends
+                .iter()
+                .find(|(_, end)| end.port == *port)
+                .map(|(at, _)| Port::Container(*at));
         }
-        self.actual.fdb.ports.get(&mac).map(|port| Port::Uplink(*port))
+        self.actual
+            .fdb
+            .ports
+            .get(&mac)
+            .map(|port| Port::Uplink(*port))
     }
 
     /// Resolves a bridge port to its destinations. Frames never pass from one uplink to another.
@@ -299,14 +381,18 @@ impl Kernel {
         match port {
             Port::Container(container) => egress_ports.push(EgressPort::Container(container)),
             Port::Host => egress_ports.push(EgressPort::Host),
-            Port::Uplink(uplink) if matches!(from, Port::Uplink(_)) || !self.has_uplink(uplink) => {}
+            Port::Uplink(uplink) if matches!(from, Port::Uplink(_)) || !self.has_uplink(uplink) => {
+            }
             Port::Uplink(UplinkPort::Sleeve) => egress_ports.push(EgressPort::Router),
             Port::Uplink(UplinkPort::Vxlan(underlay)) => {
                 let fdb = &self.actual.fdb;
                 match fdb.hosts.get(&(underlay, to)) {
                     Some(host) => egress_ports.push(EgressPort::Vxlan(*host)),
                     None => {
-                        let floods = fdb.floods.iter().filter(|host| Underlay::of(host.ip()) == underlay);
+                        let floods = fdb
+                            .floods
+                            .iter()
+                            .filter(|host| Underlay::of(host.ip()) == underlay);
                         egress_ports.extend(floods.map(|host| EgressPort::Vxlan(*host)));
                     }
                 }
@@ -314,7 +400,8 @@ impl Kernel {
         }
     }
 
-    /// ARP suppression: the bridge replies itself if the target is a known neighbour behind an uplink.
+    /// ARP suppression: the bridge replies itself if the target is a known neighbour behind an
+    /// uplink.
     fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
         let request = Arp::parse(frame).filter(|arp| arp.is_request && !arp.is_ipv6)?;
         let mac = *self.actual.fdb.neighbours.get(&request.target.1.into())?;
@@ -322,7 +409,9 @@ impl Kernel {
     }
 
     fn learn(&mut self, mac: MacAddr, container: usize, now: Duration) {
-        let Some(end) = self.ends.get(&container).filter(|_| !mac.is_multicast()) else { return };
+        let Some(end) = self.ends.get(&container).filter(|_| !mac.is_multicast()) else {
+            return;
+        };
         self.refreshed.insert(mac, now);
         if self.actual.learned.get(&mac) != Some(&end.port) {
             self.actual.fdb.ports.remove(&mac);
@@ -337,7 +426,10 @@ impl Kernel {
             return;
         }
         self.aged_at = now;
-        let old = self.refreshed.iter().filter(|(mac, at)| now >= **at + AGE && !mac.is_vxlan());
+        let old = self
+            .refreshed
+            .iter()
+            .filter(|(mac, at)| now >= **at + AGE && !mac.is_vxlan());
         for mac in old.map(|(mac, _)| *mac).collect::<Vec<_>>() {
             self.refreshed.remove(&mac);
             self.actual.fdb.ports.remove(&mac);
@@ -350,7 +442,16 @@ impl Kernel {
 
     /// Describes the FDB entries of a MAC address, for failure messages.
     pub(super) fn describe(&self, mac: MacAddr) -> String {
-        let host = self.actual.fdb.hosts.iter().find(|((_, known), _)| *known == mac);
-        format!("{mac} behind {:?}, VXLAN remote {:?}", self.port_of(mac), host.map(|(_, host)| host))
+        let host = self
+            .actual
+            .fdb
+            .hosts
+            .iter()
+            .find(|((_, known), _)| *known == mac);
+        format!(
+            "{mac} behind {:?}, VXLAN remote {:?}",
+            self.port_of(mac),
+            host.map(|(_, host)| host)
+        )
     }
 }

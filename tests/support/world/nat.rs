@@ -41,10 +41,16 @@ pub(super) struct Nat {
 impl Nat {
     pub(super) fn new(sites: Rc<Sites>, seed: u64) -> Self {
         let shared = (FIRST_SHARED..).take(sites.all.len()).collect();
-        Self { sites, flows: Vec::new(), shared, rng: StdRng::seed_from_u64(seed) }
+        Self {
+            sites,
+            flows: Vec::new(),
+            shared,
+            rng: StdRng::seed_from_u64(seed),
+        }
     }
 
-    /// Returns the socket that a datagram reaches and the source that it has there; `None` if an edge drops it.
+    /// Returns the socket that a datagram reaches and the source that it has there; `None` if an
+    /// edge drops it.
     pub(super) fn route(
         &mut self,
         from: Socket,
@@ -58,14 +64,22 @@ impl Nat {
         }
         self.flows.retain(|flow| now < flow.expires);
         let source = self.leave(from, to, now)?;
-        let socket = self.enter(source, to).filter(|(other, _)| self.sites.are_apart(host, *other))?;
+        let socket = self
+            .enter(source, to)
+            .filter(|(other, _)| self.sites.are_apart(host, *other))?;
         Some((socket, source))
     }
 
     fn leave(&mut self, inside: Socket, remote: SocketAddr, now: Duration) -> Option<SocketAddr> {
         let (host, mut port) = inside;
-        let (address, expires) = (self.outside_address(host, remote.is_ipv6()), now + FLOW_TIMEOUT);
-        if let Some(flow) = self.flows.iter_mut().find(|flow| (flow.inside, flow.remote) == (inside, remote))
+        let (address, expires) = (
+            self.outside_address(host, remote.is_ipv6()),
+            now + FLOW_TIMEOUT,
+        );
+        if let Some(flow) = self
+            .flows
+            .iter_mut()
+            .find(|flow| (flow.inside, flow.remote) == (inside, remote))
         {
             flow.expires = expires;
             // The provider drops what comes from an address that the site no longer has.
@@ -73,25 +87,36 @@ impl Nat {
         }
         let is_taken = |port| {
             let outside = SocketAddr::new(address, port);
-            self.flows.iter().any(|flow| (flow.outside, flow.remote) == (outside, remote))
+            self.flows
+                .iter()
+                .any(|flow| (flow.outside, flow.remote) == (outside, remote))
         };
         let mut is_random = self.sites.of(host).edge == Edge::Symmetric;
         while std::mem::take(&mut is_random) || is_taken(port) {
             port = self.rng.random_range(1024..=u16::MAX);
         }
         let outside = SocketAddr::new(address, port);
-        self.flows.push(Flow { inside, outside, remote, expires });
+        self.flows.push(Flow {
+            inside,
+            outside,
+            remote,
+            expires,
+        });
         Some(outside)
     }
 
     fn enter(&self, source: SocketAddr, to: SocketAddr) -> Option<Socket> {
-        if let Some(flow) = self.flows.iter().find(|flow| (flow.outside, flow.remote) == (to, source)) {
+        if let Some(flow) = self
+            .flows
+            .iter()
+            .find(|flow| (flow.outside, flow.remote) == (to, source))
+        {
             let (host, _) = flow.inside;
             return (self.outside_address(host, to.is_ipv6()) == to.ip()).then_some(flow.inside);
         }
         let mut gateways = self.sites.all.iter().flat_map(|site| site.gateways.clone());
-        let gateway =
-            gateways.find(|host| self.sites.public_address(*host, to.is_ipv6()) == Some(to.ip()))?;
+        let gateway = gateways
+            .find(|host| self.sites.public_address(*host, to.is_ipv6()) == Some(to.ip()))?;
         (to.port() == DEFAULT_PORT).then_some((gateway, DEFAULT_PORT))
     }
 
@@ -102,11 +127,17 @@ impl Nat {
 
     /// The edge of a site loses its flows, as when it restarts.
     pub(super) fn forget(&mut self, site: usize) {
-        self.flows.retain(|flow| self.sites.number(flow.inside.0) != site);
+        self.flows
+            .retain(|flow| self.sites.number(flow.inside.0) != site);
     }
 
-    /// A site gets another shared address. Its flows keep the old one, and are useless, until they expire.
+    /// A site gets another shared address. Its flows keep the old one, and are useless, until they
+    /// expire.
     pub(super) fn renumber(&mut self, site: usize) {
-        self.shared[site] = self.shared.iter().max().map_or(FIRST_SHARED, |highest| highest + 1);
+        self.shared[site] = self
+            .shared
+            .iter()
+            .max()
+            .map_or(FIRST_SHARED, |highest| highest + 1);
     }
 }

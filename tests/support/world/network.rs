@@ -1,8 +1,9 @@
 //! The simulated network and clock: datagrams and TCP connections.
 //!
-//! TCP delivers bytes in order and never loses them. They wait while a path is blocked. A router that exits resets its
-//! connections. A host without power is silent, and resets stale connections once it is back. QUIC connections are
-//! the same streams on the path of sleeve, and nothing resets them.
+//! TCP delivers bytes in order and never loses them. They wait while a path is blocked. A router
+//! that exits resets its connections. A host without power is silent, and resets stale connections
+//! once it is back. QUIC connections are the same streams on the path of sleeve, and nothing resets
+//! them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -67,7 +68,8 @@ impl Network {
         self.events.plan(self.now + delay, event);
     }
 
-    /// Sends a packet that is `size` bytes long with its IP header. It arrives once, twice or never.
+    /// Sends a packet that is `size` bytes long with its IP header. It arrives once, twice or
+    /// never.
     pub(super) fn send_packet(
         &mut self,
         (from, to): (HostId, HostId),
@@ -96,7 +98,11 @@ impl Network {
 
     /// Establishes a connection between two routers, each with its own ID for it.
     pub(super) fn connect(&mut self, ends: [(HostId, ConnectionId); 2], transport: TransportKind) {
-        let traffic = Some(if transport == TransportKind::Tcp { Traffic::Tcp } else { Traffic::Sleeve });
+        let traffic = Some(if transport == TransportKind::Tcp {
+            Traffic::Tcp
+        } else {
+            Traffic::Sleeve
+        });
         self.count += 1;
         for (end, (host, id)) in ends.into_iter().enumerate() {
             self.by_id.insert((host, id), Some((self.count, end)));
@@ -114,12 +120,18 @@ impl Network {
 
     pub(super) fn is_tcp(&self, host: HostId, id: ConnectionId) -> bool {
         let end = self.by_id.get(&(host, id)).copied().flatten();
-        end.is_some_and(|(connection, end)| self.connections[&connection][end].traffic == Some(Traffic::Tcp))
+        end.is_some_and(|(connection, end)| {
+            self.connections[&connection][end].traffic == Some(Traffic::Tcp)
+        })
     }
 
     /// Silences the current connections from one host to another for good. Later connections work.
     pub(super) fn sever(&mut self, (from, to): (HostId, HostId)) {
-        for ends in self.connections.values_mut().filter(|ends| (ends[0].host, ends[1].host) == (from, to)) {
+        for ends in self
+            .connections
+            .values_mut()
+            .filter(|ends| (ends[0].host, ends[1].host) == (from, to))
+        {
             ends.iter_mut().for_each(|end| end.traffic = None);
         }
     }
@@ -161,9 +173,13 @@ impl Network {
         Some((ends[1 - end].host, ends[end].host))
     }
 
-    /// Takes the next segment that has arrived at an end, with the router's connection ID. If the router no longer
-    /// knows the connection, its kernel resets it.
-    pub(super) fn take_arrived(&mut self, connection: u64, end: usize) -> Option<(ConnectionId, Segment)> {
+    /// Takes the next segment that has arrived at an end, with the router's connection ID. If the
+    /// router no longer knows the connection, its kernel resets it.
+    pub(super) fn take_arrived(
+        &mut self,
+        connection: u64,
+        end: usize,
+    ) -> Option<(ConnectionId, Segment)> {
         let (from, to) = self.hosts(connection, end)?;
         let traffic = self.connections[&connection][end].traffic?;
         if !self.paths.passes(from, to, traffic) {
@@ -181,11 +197,16 @@ impl Network {
         Some((self.connections[&connection][end].id?, segment))
     }
 
-    /// The write progress to report to the sender, if a report is due: its connection ID and the bytes still queued.
+    /// The write progress to report to the sender, if a report is due: its connection ID and the
+    /// bytes still queued.
     pub(super) fn report(&mut self, connection: u64, end: usize) -> Option<(ConnectionId, usize)> {
         let ends = self.connections.get_mut(&connection)?;
         let sender = ends[1 - end].id;
-        let End { under_way, unreported, .. } = &mut ends[end];
+        let End {
+            under_way,
+            unreported,
+            ..
+        } = &mut ends[end];
         if *unreported < WRITE_REPORT_BYTES {
             return None;
         }
@@ -207,12 +228,22 @@ impl Network {
     }
 
     fn put(&mut self, connection: u64, end: usize, segment: Segment) {
-        let Some(ends) = self.connections.get_mut(&connection) else { return };
+        let Some(ends) = self.connections.get_mut(&connection) else {
+            return;
+        };
         let takes = self.paths.segment(ends[1 - end].host, ends[end].host);
-        let End { arriving, under_way, .. } = &mut ends[end];
+        let End {
+            arriving,
+            under_way,
+            ..
+        } = &mut ends[end];
         *under_way += segment.as_ref().map_or(0, Vec::len);
-        let at = arriving.back().map_or(Duration::ZERO, |(last, _)| *last).max(self.now + takes);
+        let at = arriving
+            .back()
+            .map_or(Duration::ZERO, |(last, _)| *last)
+            .max(self.now + takes);
         arriving.push_back((at, segment));
-        self.events.plan(at, move |world| world.tcp(connection, end));
+        self.events
+            .plan(at, move |world| world.tcp(connection, end));
     }
 }

@@ -1,6 +1,7 @@
 //! The paths between hosts: blocking, latency, loss and MTU.
 //!
-//! Each direction between two hosts is a path of its own. Several faults may block the same path at the same time.
+//! Each direction between two hosts is a path of its own. Several faults may block the same path at
+//! the same time.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -46,8 +47,12 @@ pub(super) struct Quality {
 }
 
 impl Quality {
-    pub(super) const GOOD: Self =
-        Self { jitter: Duration::from_micros(200), lost: 0, doubled: 0, mtu: INTERFACE_MTU };
+    pub(super) const GOOD: Self = Self {
+        jitter: Duration::from_micros(200),
+        lost: 0,
+        doubled: 0,
+        mtu: INTERFACE_MTU,
+    };
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,10 +75,22 @@ pub(super) struct Paths {
 
 impl Paths {
     /// Makes open paths. Each pair of hosts gets a latency of its own from this range.
-    pub(super) fn new(hosts: usize, latency: std::ops::RangeInclusive<Duration>, seed: u64) -> Self {
-        let path =
-            Path { blocked: [0; 4], latency: *latency.start(), quality: Quality::GOOD, usual: Quality::GOOD };
-        let mut all = Self { hosts, paths: vec![path; hosts * hosts], rng: StdRng::seed_from_u64(seed) };
+    pub(super) fn new(
+        hosts: usize,
+        latency: std::ops::RangeInclusive<Duration>,
+        seed: u64,
+    ) -> Self {
+        let path = Path {
+            blocked: [0; 4],
+            latency: *latency.start(),
+            quality: Quality::GOOD,
+            usual: Quality::GOOD,
+        };
+        let mut all = Self {
+            hosts,
+            paths: vec![path; hosts * hosts],
+            rng: StdRng::seed_from_u64(seed),
+        };
         for (from, to) in pairs(hosts).filter(|(from, to)| from < to) {
             let drawn = all.rng.random_range(latency.clone());
             all.path(from, to).latency = drawn;
@@ -86,21 +103,31 @@ impl Paths {
         &mut self.paths[from * self.hosts + to]
     }
 
-    /// Blocks some traffic from one host to another, until [`Paths::unblock`] has been called as often.
+    /// Blocks some traffic from one host to another, until [`Paths::unblock`] has been called as
+    /// often.
     pub(super) fn block(&mut self, (from, to): (HostId, HostId), traffic: &[Traffic]) {
         let path = self.path(from, to);
-        traffic.iter().for_each(|kind| path.blocked[*kind as usize] += 1);
+        traffic
+            .iter()
+            .for_each(|kind| path.blocked[*kind as usize] += 1);
     }
 
     pub(super) fn unblock(&mut self, (from, to): (HostId, HostId), traffic: &[Traffic]) {
         let path = self.path(from, to);
-        traffic.iter().for_each(|kind| path.blocked[*kind as usize] -= 1);
+        traffic
+            .iter()
+            .for_each(|kind| path.blocked[*kind as usize] -= 1);
     }
 
     /// Gives a path its permanent properties.
     pub(super) fn lay(&mut self, (from, to): (HostId, HostId), latency: Duration, usual: Quality) {
         let path = self.path(from, to);
-        *path = Path { latency, quality: usual, usual, ..*path };
+        *path = Path {
+            latency,
+            quality: usual,
+            usual,
+            ..*path
+        };
     }
 
     /// Lets a path lose this many of a thousand packets for good.
@@ -126,7 +153,8 @@ impl Paths {
         self.paths[from * self.hosts + to].blocked[traffic as usize] == 0
     }
 
-    /// The delay of each copy of a packet of `size` bytes, including its IP header. Empty if the packet is lost.
+    /// The delay of each copy of a packet of `size` bytes, including its IP header. Empty if the
+    /// packet is lost.
     pub(super) fn packet(
         &mut self,
         from: HostId,
@@ -134,7 +162,9 @@ impl Paths {
         traffic: Traffic,
         size: usize,
     ) -> Vec<Duration> {
-        let Quality { lost, doubled, mtu, .. } = self.path(from, to).quality;
+        let Quality {
+            lost, doubled, mtu, ..
+        } = self.path(from, to).quality;
         if !self.passes(from, to, traffic) || size > mtu || self.happens(lost) {
             return Vec::new();
         }
@@ -151,7 +181,9 @@ impl Paths {
     }
 
     fn delay(&mut self, from: HostId, to: HostId) -> Duration {
-        let Path { latency, quality, .. } = *self.path(from, to);
+        let Path {
+            latency, quality, ..
+        } = *self.path(from, to);
         latency + self.rng.random_range(Duration::ZERO..=quality.jitter)
     }
 
@@ -162,14 +194,22 @@ impl Paths {
 
 /// All ordered pairs of this many hosts.
 pub(super) fn pairs(hosts: usize) -> impl Iterator<Item = (HostId, HostId)> {
-    (0..hosts).flat_map(move |from| (0..hosts).filter(move |to| *to != from).map(move |to| (from, to)))
+    (0..hosts).flat_map(move |from| {
+        (0..hosts)
+            .filter(move |to| *to != from)
+            .map(move |to| (from, to))
+    })
 }
 
 /// The address of a host: all hosts of a world use the same Internet protocol.
 pub(super) fn address(host: HostId, ipv6: bool) -> IpAddr {
     let number = u32::try_from(host + 1).unwrap_or(u32::MAX);
     let v4 = Ipv4Addr::from(u32::from_be_bytes([10, 99, 0, 0]) + number);
-    if ipv6 { IpAddr::V6(Ipv6Addr::from((0xfd99 << 112) + u128::from(number))) } else { IpAddr::V4(v4) }
+    if ipv6 {
+        IpAddr::V6(Ipv6Addr::from((0xfd99 << 112) + u128::from(number)))
+    } else {
+        IpAddr::V4(v4)
+    }
 }
 
 /// The host that has this address.

@@ -1,11 +1,14 @@
-//! Network policies in the simulated cluster: the administrator's changes, Docker's late names, and the invariant.
+//! Network policies in the simulated cluster: the administrator's changes, Docker's late names, and
+//! the invariant.
 //!
-//! After every step, a container must be unreachable if a policy on its host's disk isolates it. The check runs a
-//! packet through the nftables rules in the host's kernel. There are two exceptions:
+//! After every step, a container must be unreachable if a policy on its host's disk isolates it.
+//! The check runs a packet through the nftables rules in the host's kernel. There are two
+//! exceptions:
 //!
-//! - A policy that the administrator has asked to remove may be gone from the kernel before it is gone from the disk.
-//! - Disk and kernel are written in parallel. So until the reconciler is idle for the first time after a policy was saved,
-//!   the containers that are older than the save may still be open.
+//! - A policy that the administrator has asked to remove may be gone from the kernel before it is
+//!   gone from the disk.
+//! - Disk and kernel are written in parallel. So until the reconciler is idle for the first time
+//!   after a policy was saved, the containers that are older than the save may still be open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,7 +32,8 @@ use super::kernel::Kernel;
 use super::workload::Operation;
 use crate::policies::firewall::{Packet, passes};
 
-/// The time between two changes of the policies, and between two scans of the Docker plugin, in milliseconds.
+/// The time between two changes of the policies, and between two scans of the Docker plugin, in
+/// milliseconds.
 const CHANGE_PAUSE: std::ops::Range<u64> = 100..4_000;
 const NAMING_PAUSE: std::ops::Range<u64> = 5..1_500;
 /// How many containers that have not started yet a policy may select.
@@ -41,9 +45,11 @@ pub enum Policies {
     /// No policy is ever applied, so no host may keep a policy table.
     #[default]
     Never,
-    /// Policies are applied and removed while faults occur, and every other container gets its name late.
+    /// Policies are applied and removed while faults occur, and every other container gets its name
+    /// late.
     Changing,
-    /// The same, but a kernel loses its policy tables when its router stops. This must violate the invariant.
+    /// The same, but a kernel loses its policy tables when its router stops. This must violate the
+    /// invariant.
     LostWithTheRouter,
 }
 
@@ -61,7 +67,8 @@ pub(super) struct PolicyLog {
 #[derive(Debug, Default)]
 struct Checked {
     disk: Vec<u8>,
-    /// The policies on that disk, each with the number of the first container for which it must be in the kernel.
+    /// The policies on that disk, each with the number of the first container for which it must be
+    /// in the kernel.
     saved: BTreeMap<String, usize>,
     enforcement: Arc<Enforcement>,
     connected: Vec<(usize, IpAddr)>,
@@ -69,9 +76,18 @@ struct Checked {
 }
 
 impl PolicyLog {
-    /// Returns the namespace path of a container, from which it takes its name unless Docker has started it.
+    /// Returns the namespace path of a container, from which it takes its name unless Docker has
+    /// started it.
     pub(super) fn netns(&self, container: usize) -> String {
-        format!("{}{}", if self.is_docker(container) { DOCKER_NETNS } else { "/run/netns/" }, id(container))
+        format!(
+            "{}{}",
+            if self.is_docker(container) {
+                DOCKER_NETNS
+            } else {
+                "/run/netns/"
+            },
+            id(container)
+        )
     }
 
     /// Whether Docker has started a container, so that its names come after the attach.
@@ -93,7 +109,10 @@ impl Kernel {
         self.ignores_permits
             || self.enforcement.permits().is_some_and(|permits| {
                 let (bridge, port) = (BridgeName::default(), PortId::new(&id(container), "eth0"));
-                permits.closes(&bridge, &bridge.host_veth(&port.expect("this is a valid ID")))
+                permits.closes(
+                    &bridge,
+                    &bridge.host_veth(&port.expect("this is a valid ID")),
+                )
             })
     }
 
@@ -111,7 +130,10 @@ impl Kernel {
             flags: 2,
         };
         !self.is_closed(container)
-            && self.enforcement.packets_to_write().is_none_or(|table| passes(&table, &mut packet))
+            && self
+                .enforcement
+                .packets_to_write()
+                .is_none_or(|table| passes(&table, &mut packet))
     }
 }
 
@@ -120,12 +142,15 @@ impl World {
     pub(super) fn begin_policies(&mut self, mode: Policies) {
         self.policies.mode = mode;
         if mode != Policies::Never {
-            self.network.after(Duration::from_secs(1), Self::change_policies);
-            self.network.after(Duration::from_secs(1), Self::name_containers);
+            self.network
+                .after(Duration::from_secs(1), Self::change_policies);
+            self.network
+                .after(Duration::from_secs(1), Self::name_containers);
         }
     }
 
-    /// Applies a new policy on a random admin, or removes one. A policy is never changed, so no conflict can loosen it.
+    /// Applies a new policy on a random admin, or removes one. A policy is never changed, so no
+    /// conflict can loosen it.
     fn change_policies(&mut self) {
         if self.now() >= self.faults.until {
             return;
@@ -137,7 +162,9 @@ impl World {
             self.write_policy(host, &name, None);
         } else {
             let all = 0..self.containers.len() + FUTURE;
-            let selected = all.filter(|at| *at == 0 || self.rng.random_ratio(1, 4)).collect();
+            let selected = all
+                .filter(|at| *at == 0 || self.rng.random_ratio(1, 4))
+                .collect();
             let host = self.draw_admin();
             self.apply_policy(host, &selected);
         }
@@ -159,7 +186,11 @@ impl World {
     }
 
     pub(super) fn write_entry(&mut self, host: HostId, entry: &ClusterEntry) {
-        let hex = entry.encode().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = entry
+            .encode()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         let request = Request::SetClusterEntries { entries: vec![hex] };
         self.run_operation(Operation::SendRequest(host, request));
     }
@@ -167,12 +198,19 @@ impl World {
     /// Sends the names of the containers that have none, as `weft-docker` does.
     fn name_containers(&mut self) {
         for host in 0..self.hosts.len() {
-            let state = self.hosts[host].router.as_ref().map(|router| router.node.state());
+            let state = self.hosts[host]
+                .router
+                .as_ref()
+                .map(|router| router.node.state());
             for attachment in state.into_iter().flat_map(|state| state.attachments) {
                 if attachment.names.is_empty() {
                     let id = attachment.key.id;
                     let names = super::vips::names(number(&id));
-                    let request = Request::SetNames { id, names, labels: ContainerLabels::new() };
+                    let request = Request::SetNames {
+                        id,
+                        names,
+                        labels: ContainerLabels::new(),
+                    };
                     self.run_operation(Operation::SendRequest(host, request));
                 }
             }
@@ -183,8 +221,13 @@ impl World {
 
     /// Checks that no container is less restricted than the policies that its router has saved.
     pub(super) fn check_policies(&mut self) {
-        for host in (0..self.hosts.len()).filter(|_| self.policies.changes > 0).collect::<Vec<_>>() {
-            if self.policies.mode == Policies::LostWithTheRouter && self.hosts[host].router.is_none() {
+        for host in (0..self.hosts.len())
+            .filter(|_| self.policies.changes > 0)
+            .collect::<Vec<_>>()
+        {
+            if self.policies.mode == Policies::LostWithTheRouter
+                && self.hosts[host].router.is_none()
+            {
                 self.hosts[host].kernel.enforcement = Arc::default();
             }
             let result = self.check_host(host);
@@ -195,10 +238,21 @@ impl World {
     fn check_host(&mut self, at: HostId) -> Result<(), String> {
         let (host, last) = (&self.hosts[at], self.policies.hosts.entry(at).or_default());
         let (disk, kernel) = (host.disk.state().unwrap_or_default(), &host.kernel);
-        let is_idle = host.router.as_ref().is_some_and(|router| !router.kernel_is_busy);
+        let is_idle = host
+            .router
+            .as_ref()
+            .is_some_and(|router| !router.kernel_is_busy);
         if last.disk != disk {
-            let first = |name: &String| last.saved.get(name).copied().unwrap_or(self.containers.len());
-            last.saved = saved_policies(disk).into_iter().map(|name| (name.clone(), first(&name))).collect();
+            let first = |name: &String| {
+                last.saved
+                    .get(name)
+                    .copied()
+                    .unwrap_or(self.containers.len())
+            };
+            last.saved = saved_policies(disk)
+                .into_iter()
+                .map(|name| (name.clone(), first(&name)))
+                .collect();
             last.disk = disk.to_vec();
         } else if Arc::ptr_eq(&last.enforcement, &kernel.enforcement)
             && last.is_idle == is_idle
@@ -212,10 +266,20 @@ impl World {
             last.saved.values_mut().for_each(|first| *first = 0);
         }
         for &(container, address) in &last.connected {
-            let selects = |name| self.policies.applied.get(name).is_some_and(|all| all.contains(&container));
-            let isolating = last.saved.iter().find(|(name, first)| container >= **first && selects(*name));
+            let selects = |name| {
+                self.policies
+                    .applied
+                    .get(name)
+                    .is_some_and(|all| all.contains(&container))
+            };
+            let isolating = last
+                .saved
+                .iter()
+                .find(|(name, first)| container >= **first && selects(*name));
             if let Some((name, _)) = isolating.filter(|_| kernel.lets_in(container, address)) {
-                return Err(format!("c{container} is open, although host{at} has saved the policy {name}"));
+                return Err(format!(
+                    "c{container} is open, although host{at} has saved the policy {name}"
+                ));
             }
         }
         Ok(())
@@ -225,21 +289,27 @@ impl World {
     pub(super) fn unsettled_policies(&self, at: HostId, dead: Option<HostId>) -> Option<String> {
         let host = &self.hosts[at];
         if self.policies.mode == Policies::Never {
-            return host.kernel.enforcement.has_tables().then(|| format!("host{at} has a policy table"));
+            return host
+                .kernel
+                .enforcement
+                .has_tables()
+                .then(|| format!("host{at} has a policy table"));
         }
         let mut status = host.router.as_ref()?.node.status(host.time()).policies;
-        status.lagging.retain(|nickname| dead.is_none_or(|dead| self.hosts[dead].nickname != *nickname));
-        let is_settled = status.hash.is_some() && status.lagging.is_empty() && status.closed.is_empty();
+        status
+            .lagging
+            .retain(|nickname| dead.is_none_or(|dead| self.hosts[dead].nickname != *nickname));
+        let is_settled =
+            status.hash.is_some() && status.lagging.is_empty() && status.closed.is_empty();
         (!is_settled).then(|| format!("host{at} reports {status:?}"))
     }
 }
 
-/// Returns a policy that isolates these containers. It opens only ports that no traffic uses, so that the rules have
-/// address sets: one with all containers, and one with the selected ones.
+/// Returns a policy that isolates these containers. It opens only ports that no traffic uses, so
+/// that the rules have address sets: one with all containers, and one with the selected ones.
 fn isolate(name: String, containers: &BTreeSet<usize>) -> AppliedPolicy {
     let names: Vec<String> = containers.iter().copied().map(id).collect();
-    let selector =
-        serde_json::json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
+    let selector = serde_json::json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
     let ingress = serde_json::json!([
         {"from": [{"namespaceSelector": {}}], "ports": [{"port": 81}]},
         {"from": [{"podSelector": selector}], "ports": [{"port": 82}]},
@@ -255,7 +325,13 @@ fn isolate(name: String, containers: &BTreeSet<usize>) -> AppliedPolicy {
 
 /// Returns the names of the policies in a state file.
 fn saved_policies(disk: &[u8]) -> Vec<String> {
-    let entries = State::decode(disk).map(|state| state.cluster_entries).unwrap_or_default();
-    let policies = entries.iter().filter_map(ClusterEntry::read::<AppliedPolicy>);
-    policies.filter_map(|(name, policy)| policy.readable().map(|_| name)).collect()
+    let entries = State::decode(disk)
+        .map(|state| state.cluster_entries)
+        .unwrap_or_default();
+    let policies = entries
+        .iter()
+        .filter_map(ClusterEntry::read::<AppliedPolicy>);
+    policies
+        .filter_map(|(name, policy)| policy.readable().map(|_| name))
+        .collect()
 }

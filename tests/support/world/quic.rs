@@ -1,7 +1,7 @@
 //! QUIC between gateways, after `gossip/src/io/quic.rs`.
 //!
-//! A connection is a stream like TCP's, but it takes the path and the NAT mapping of sleeve's datagrams. It survives a
-//! new mapping, and no kernel resets it when its router dies.
+//! A connection is a stream like TCP's, but it takes the path and the NAT mapping of sleeve's
+//! datagrams. It survives a new mapping, and no kernel resets it when its router dies.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -37,38 +37,64 @@ impl Endpoint {
 impl World {
     pub(super) fn dial_quic(&mut self, host: HostId, connection: ConnectionId, to: SocketAddr) {
         if !self.sites.is_gateway(host) {
-            return self.check(Err(format!("host{host} dials quic://{to}, although it is no gateway")));
+            return self.check(Err(format!(
+                "host{host} dials quic://{to}, although it is no gateway"
+            )));
         }
         self.network.dial(host, connection);
-        self.after(HANDSHAKE, host, move |world| world.attempt_quic(host, connection, to, 0));
+        self.after(HANDSHAKE, host, move |world| {
+            world.attempt_quic(host, connection, to, 0)
+        });
     }
 
     /// Tries the main port and, after the first attempt, also a spare one.
-    fn attempt_quic(&mut self, host: HostId, connection: ConnectionId, to: SocketAddr, attempt: u32) {
+    fn attempt_quic(
+        &mut self,
+        host: HostId,
+        connection: ConnectionId,
+        to: SocketAddr,
+        attempt: u32,
+    ) {
         if !self.network.is_wanted(host, connection) {
             return;
         }
-        let Some(router) = &mut self.hosts[host].router else { return };
+        let Some(router) = &mut self.hosts[host].router else {
+            return;
+        };
         let Endpoint { spare, dialled } = &mut router.quic;
         if attempt == 1 {
             spare.retain(|_, connection| self.network.is_wanted(host, *connection));
             dialled.retain(|connection, _| self.network.is_wanted(host, *connection));
             spare.insert(self.rng.random_range(32_768..61_000), connection);
         }
-        let own = spare.iter().filter(|(_, owner)| **owner == connection).map(|(port, _)| *port);
+        let own = spare
+            .iter()
+            .filter(|(_, owner)| **owner == connection)
+            .map(|(port, _)| *port);
         let mut ports: Vec<u16> = own.collect();
         ports.insert(self.rng.random_range(0..=ports.len()), DEFAULT_PORT);
-        if ports.into_iter().any(|port| self.handshake(host, connection, port, to).is_some()) {
+        if ports
+            .into_iter()
+            .any(|port| self.handshake(host, connection, port, to).is_some())
+        {
             return;
         }
         if attempt == DIAL_ATTEMPTS {
             return self.dial_failed(host, connection, "no answer");
         }
-        self.after(DIAL_PAUSE, host, move |world| world.attempt_quic(host, connection, to, attempt + 1));
+        self.after(DIAL_PAUSE, host, move |world| {
+            world.attempt_quic(host, connection, to, attempt + 1)
+        });
     }
 
     /// Opens the connection if a packet gets from this port to a gateway, and its answer gets back.
-    fn handshake(&mut self, host: HostId, connection: ConnectionId, port: u16, to: SocketAddr) -> Option<()> {
+    fn handshake(
+        &mut self,
+        host: HostId,
+        connection: ConnectionId,
+        port: u16,
+        to: SocketAddr,
+    ) -> Option<()> {
         let now = self.now();
         let (server, seen_as) = self.nat.route((host, port), to, now)?;
         let (gateway, _) = server;
@@ -76,14 +102,33 @@ impl World {
         if !self.sites.is_gateway(gateway) || state.router.is_none() || now < state.stopped_until {
             return None;
         }
-        self.network.paths.packet(host, gateway, Traffic::Sleeve, PACKET).first()?;
+        self.network
+            .paths
+            .packet(host, gateway, Traffic::Sleeve, PACKET)
+            .first()?;
         self.nat.route(server, seen_as, now)?;
-        self.network.paths.packet(gateway, host, Traffic::Sleeve, PACKET).first()?;
-        self.hosts[host].router.as_mut()?.quic.dialled.insert(connection, (port, to));
+        self.network
+            .paths
+            .packet(gateway, host, Traffic::Sleeve, PACKET)
+            .first()?;
+        self.hosts[host]
+            .router
+            .as_mut()?
+            .quic
+            .dialled
+            .insert(connection, (port, to));
         let (binding, launch) = (Some(self.rng.random()), &self.hosts[host].launch);
         let local = SocketAddr::new(launch.address(host).ip(), port);
-        let outbound = Connected { remote: to, local: Some(local), binding };
-        let inbound = Connected { remote: seen_as, local: Some(launch.address(gateway)), binding };
+        let outbound = Connected {
+            remote: to,
+            local: Some(local),
+            binding,
+        };
+        let inbound = Connected {
+            remote: seen_as,
+            local: Some(launch.address(gateway)),
+            binding,
+        };
         self.establish((host, outbound), connection, (gateway, inbound));
         Some(())
     }

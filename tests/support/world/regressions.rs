@@ -1,5 +1,5 @@
-//! Scripted scenarios for bugs that random seeds have found. A seed would not do: it draws another world as soon as
-//! the generator changes.
+//! Scripted scenarios for bugs that random seeds have found. A seed would not do: it draws another
+//! world as soon as the generator changes.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use super::recovery::ANSWER_TIMEOUT;
 use super::scenario::{AVOIDANCE, RECOVERY};
 use super::sites::Sites;
 
-/// Two hosts have no direct path. One relay works at a time, and each gets its turn twice, so the search must return
-/// to relays that have failed before.
+/// Two hosts have no direct path. One relay works at a time, and each gets its turn twice, so the
+/// search must return to relays that have failed before.
 ///
 /// # Errors
 /// When the containers of the two hosts stay apart.
@@ -23,18 +23,22 @@ pub fn relays_fail_in_turn() -> Result<(), String> {
     world.start_container(1)?;
     world.recover(RECOVERY)?;
     world.block((0, 1), Traffic::UDP);
-    RELAYS.into_iter().for_each(|relay| world.block((relay, 1), Traffic::UDP));
+    RELAYS
+        .into_iter()
+        .for_each(|relay| world.block((relay, 1), Traffic::UDP));
     for relay in [RELAYS, RELAYS].concat() {
         world.unblock((relay, 1), Traffic::UDP);
-        world.recover(RECOVERY).map_err(|error| format!("through host{relay}: {error}"))?;
+        world
+            .recover(RECOVERY)
+            .map_err(|error| format!("through host{relay}: {error}"))?;
         world.block((relay, 1), Traffic::UDP);
         world.run_for(Duration::from_secs(10))?;
     }
     Ok(())
 }
 
-/// Two sites are apart until the probes through relays have backed off. Hosts without containers must find each other
-/// again too.
+/// Two sites are apart until the probes through relays have backed off. Hosts without containers
+/// must find each other again too.
 ///
 /// # Errors
 /// When a router goes on reporting a peer as unreachable.
@@ -51,7 +55,8 @@ pub fn sites_apart_for_minutes() -> Result<(), String> {
     world.check_datapaths()
 }
 
-/// A gateway's own link is lossy. The link of its neighbour comes up only after it has searched for a detour.
+/// A gateway's own link is lossy. The link of its neighbour comes up only after it has searched for
+/// a detour.
 ///
 /// # Errors
 /// When the gateway stays on its own link.
@@ -69,7 +74,10 @@ pub fn detour_appears_late() -> Result<(), String> {
     world.lost_requests(near, far, RECOVERY + AVOIDANCE)?;
     match world.lost_requests(near, far, Duration::from_secs(20))? {
         0 => Ok(()),
-        lost => Err(format!("{lost} requests were lost; {}", world.describe(near, far))),
+        lost => Err(format!(
+            "{lost} requests were lost; {}",
+            world.describe(near, far)
+        )),
     }
 }
 
@@ -84,7 +92,8 @@ impl World {
         self.network.paths.unblock((two, one), traffic);
     }
 
-    /// Sends ten requests a second from one container to another, and counts those without an answer.
+    /// Sends ten requests a second from one container to another, and counts those without an
+    /// answer.
     fn lost_requests(&mut self, from: usize, to: usize, time: Duration) -> Result<usize, String> {
         let period = self.now()..self.now() + time;
         while self.now() < period.end {

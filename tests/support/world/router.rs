@@ -53,7 +53,8 @@ pub(super) struct Launch {
     /// The hosts have IPv6 addresses.
     pub(super) ipv6: bool,
     pub(super) key_limits: KeyLimits,
-    /// Handshakes and signatures are computed as in production, which takes most of the time of a simulation.
+    /// Handshakes and signatures are computed as in production, which takes most of the time of a
+    /// simulation.
     pub(super) real_keys: bool,
     /// Where keys are drawn from. None: from the seed of the world.
     pub(super) entropy: Option<fn() -> Entropy>,
@@ -68,16 +69,29 @@ impl Launch {
 
     /// Where the mesh port of a host is.
     pub(super) fn address(&self, host: HostId) -> SocketAddr {
-        SocketAddr::new(self.features.sites.address(host, self.ipv6), Ports::default().mesh)
+        SocketAddr::new(
+            self.features.sites.address(host, self.ipv6),
+            Ports::default().mesh,
+        )
     }
 
     pub(super) fn identity(&self, key: [u8; 32]) -> Identity {
-        if self.real_keys { Identity::from_secret(key) } else { Identity::simulated(key) }
+        if self.real_keys {
+            Identity::from_secret(key)
+        } else {
+            Identity::simulated(key)
+        }
     }
 
     fn plaintext(&self) -> Plaintext {
-        let subnets = ["10.99.0.0/16", "fd99::/16"].into_iter().filter(|_| self.trusted);
-        Plaintext::Within(subnets.map(|subnet| subnet.parse().expect("this is a network")).collect())
+        let subnets = ["10.99.0.0/16", "fd99::/16"]
+            .into_iter()
+            .filter(|_| self.trusted);
+        Plaintext::Within(
+            subnets
+                .map(|subnet| subnet.parse().expect("this is a network"))
+                .collect(),
+        )
     }
 
     /// Whether frames may travel unencrypted between the hosts.
@@ -125,10 +139,17 @@ impl Router {
     ) -> Self {
         let me = identity.name();
         let noise_key = *identity.noise_key();
-        let mut config = node_config(launch, nickname, identity, &state, directory, unix_time, seed);
+        let mut config = node_config(
+            launch, nickname, identity, &state, directory, unix_time, seed,
+        );
         config.policies.stamp = stamp;
         let mut node = Node::new(config, state, now);
-        let setup = Setup { me, noise_key, psk: node.psk().clone(), limits: launch.key_limits };
+        let setup = Setup {
+            me,
+            noise_key,
+            psk: node.psk().clone(),
+            limits: launch.key_limits,
+        };
         node.set_clock(unix_time, now);
         node.adopt_kernel(&found, now);
         let (local, remotes) = node.start(now);
@@ -140,10 +161,13 @@ impl Router {
             remotes: Remotes::new(remotes, local.links.mac),
             local,
             inherited: Fdb::default(),
-            native: launch
-                .features
-                .native_routing
-                .then(|| NativeRouting::new("eth0".to_owned(), launch.range, MacAddr::vxlan_of(me.as_u64()))),
+            native: launch.features.native_routing.then(|| {
+                NativeRouting::new(
+                    "eth0".to_owned(),
+                    launch.range,
+                    MacAddr::vxlan_of(me.as_u64()),
+                )
+            }),
         };
         Self {
             node,
@@ -190,13 +214,20 @@ fn node_config(
         listen_port: ports.mesh,
         gateway: launch.features.is_gateway().then_some(ports.mesh),
         discovery: true,
-        targets: launch.targets().iter().filter_map(|target| target.parse::<Target>().ok()).collect(),
+        targets: launch
+            .targets()
+            .iter()
+            .filter_map(|target| target.parse::<Target>().ok())
+            .collect(),
         cluster_entries: weft_gossip::EntryBatch::default(),
         directory,
     };
     NodeConfig {
         mesh,
-        ipam: Some(AllocatorConfig { range: launch.range, voters: launch.voters }),
+        ipam: Some(AllocatorConfig {
+            range: launch.range,
+            voters: launch.voters,
+        }),
         remove_after: launch.remove_after,
         link_rates: LinkRates::default(),
         ipv6: launch.container_ipv6(),
@@ -225,7 +256,11 @@ fn node_config(
         seed,
         installation: weft_api::Installation::Service,
         policies: weft_router::policy::PolicyStart::default(),
-        mesh_entropy: launch.entropy.map_or_else(|| Entropy::seeded(seed), |drawn| drawn()),
-        sleeve_entropy: launch.entropy.map_or_else(|| Entropy::seeded(!seed), |drawn| drawn()),
+        mesh_entropy: launch
+            .entropy
+            .map_or_else(|| Entropy::seeded(seed), |drawn| drawn()),
+        sleeve_entropy: launch
+            .entropy
+            .map_or_else(|| Entropy::seeded(!seed), |drawn| drawn()),
     }
 }

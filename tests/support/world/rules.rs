@@ -34,7 +34,8 @@ const CONNECTIONS: usize = 4;
 /// The cluster-wide state that the invariants are checked against.
 #[derive(Debug, Default)]
 pub(super) struct Rules {
-    /// The hosts that are removed while they run. They may share addresses with the others, but not with each other.
+    /// The hosts that are removed while they run. They may share addresses with the others, but not
+    /// with each other.
     pub(super) excused: Vec<HostId>,
     /// Every address in use, with the host and the container that use it.
     in_use: BTreeMap<IpAddr, (HostId, usize)>,
@@ -53,10 +54,18 @@ impl Rules {
     /// Another router that claims some of these addresses.
     fn rival(&self, me: PeerName, cluster_id: ClusterId, mine: &[Span]) -> Option<PeerName> {
         let overlap = |theirs: &[Span]| {
-            theirs.iter().any(|span| mine.iter().any(|own| own.intersection(*span).is_some()))
+            theirs
+                .iter()
+                .any(|span| mine.iter().any(|own| own.intersection(*span).is_some()))
         };
-        let others = self.owned.iter().filter(|(peer, (of, _))| **peer != me && *of == cluster_id);
-        others.filter(|(_, (_, theirs))| overlap(theirs)).map(|(peer, _)| *peer).next()
+        let others = self
+            .owned
+            .iter()
+            .filter(|(peer, (of, _))| **peer != me && *of == cluster_id);
+        others
+            .filter(|(_, (_, theirs))| overlap(theirs))
+            .map(|(peer, _)| *peer)
+            .next()
     }
 }
 
@@ -79,34 +88,52 @@ impl World {
 
     /// Checks the state that a router begins to write.
     pub(super) fn check_state(&mut self, host: HostId) {
-        let Some(router) = &self.hosts[host].router else { return };
+        let Some(router) = &self.hosts[host].router else {
+            return;
+        };
         let state = router.node.state();
-        let result = self.validate_state(host, &state).map_err(|error| format!("host{host}: {error}"));
+        let result = self
+            .validate_state(host, &state)
+            .map_err(|error| format!("host{host}: {error}"));
         self.check(result);
     }
 
     fn validate_state(&mut self, host: HostId, state: &State) -> Result<(), String> {
-        let Some(snapshot) = &state.ipam else { return Ok(()) };
-        let containers = self.containers.iter().enumerate().filter(|(_, container)| container.host == host);
+        let Some(snapshot) = &state.ipam else {
+            return Ok(());
+        };
+        let containers = self
+            .containers
+            .iter()
+            .enumerate()
+            .filter(|(_, container)| container.host == host);
         let promised: Vec<(usize, Ipv4Addr)> = containers
             .filter(|(_, container)| container.is_alive)
             .filter_map(|(at, container)| Some((at, container.address?)))
             .collect();
         let listed = &state.host.listed;
-        if let Some((address, _)) = snapshot.leases.iter().find(|(address, _)| !listed.contains_key(address))
+        if let Some((address, _)) = snapshot
+            .leases
+            .iter()
+            .find(|(address, _)| !listed.contains_key(address))
         {
             return Err(format!("its record does not list {address}"));
         }
         for (container, address) in &promised {
             if !snapshot.leases.contains(&(*address, id(*container))) {
-                return Err(format!("c{container} was given {address}, but the router has lost the lease"));
+                return Err(format!(
+                    "c{container} was given {address}, but the router has lost the lease"
+                ));
             }
         }
-        let Some(cluster_id) = snapshot.cluster else { return Ok(()) };
+        let Some(cluster_id) = snapshot.cluster else {
+            return Ok(());
+        };
         let me = self.hosts[host].name;
         let owned = Ring::from(snapshot.ring.as_slice()).owned(me);
         if !self.rules.excused.is_empty() {
-            // Until the removed host has heard of its removal, it shares its addresses with its heir.
+            // Until the removed host has heard of its removal, it shares its addresses with its
+            // heir.
             for excused in &self.rules.excused {
                 self.rules.owned.remove(&self.hosts[*excused].name);
             }
@@ -114,16 +141,20 @@ impl World {
                 return Ok(());
             }
         } else if let Some((address, _)) = listed.iter().find(|(_, lease)| lease.has_yielded) {
-            return Err(format!("it has given up {address}, although no host was removed while it ran"));
+            return Err(format!(
+                "it has given up {address}, although no host was removed while it ran"
+            ));
         }
         if let Some(rival) = self.rules.rival(me, cluster_id, &owned) {
             return Err(format!("it owns {owned:?}, and so does {rival}"));
         }
         for (container, address) in promised {
-            let is_used =
-                self.rules.excused.is_empty() && self.rules.in_use.contains_key(&IpAddr::V4(address));
+            let is_used = self.rules.excused.is_empty()
+                && self.rules.in_use.contains_key(&IpAddr::V4(address));
             if is_used && !owned.iter().any(|span| span.contains(u32::from(address))) {
-                return Err(format!("c{container} uses {address}, which another router owns"));
+                return Err(format!(
+                    "c{container} uses {address}, which another router owns"
+                ));
             }
         }
         self.rules.owned.insert(me, (cluster_id, owned));
@@ -137,7 +168,9 @@ impl World {
         let leases = state.and_then(Result::ok).and_then(|state| state.ipam);
         let is_written = leases.is_some_and(|ipam| ipam.leases.contains(&(address, id(container))));
         if !is_written {
-            self.check(Err(format!("c{container} was given {address} before it was persisted")));
+            self.check(Err(format!(
+                "c{container} was given {address} before it was persisted"
+            )));
         }
     }
 
@@ -154,7 +187,9 @@ impl World {
                 None => return,
             },
         };
-        if let (Ok(Kind::Data), Ok(Header { index, counter })) = (Kind::of(inner), Header::parse(inner)) {
+        if let (Ok(Kind::Data), Ok(Header { index, counter })) =
+            (Kind::of(inner), Header::parse(inner))
+        {
             let last = self.rules.counters.insert((from, receiver, index), counter);
             if last.is_some_and(|last| last >= counter) {
                 self.check(Err(format!(
@@ -166,18 +201,24 @@ impl World {
 
     /// Checks that a frame may travel unencrypted.
     pub(super) fn check_clear_text(&mut self, from: HostId, frame: &[u8]) {
-        let is_probe =
-            || Arp::parse(frame).is_some_and(|arp| arp.sender.0.is_vxlan() || arp.target.0.is_vxlan());
+        let is_probe = || {
+            Arp::parse(frame).is_some_and(|arp| arp.sender.0.is_vxlan() || arp.target.0.is_vxlan())
+        };
         if !self.hosts[from].launch.allows_clear_text() && !is_probe() {
-            self.check(Err(format!("host{from} sends a frame unencrypted although there is a secret")));
+            self.check(Err(format!(
+                "host{from} sends a frame unencrypted although there is a secret"
+            )));
         }
     }
 
     /// Checks that the event queue and the number of connections stay bounded.
     pub(super) fn check_sizes(&self) -> Result<(), String> {
         let (events, connections) = (self.network.events.len(), self.network.connections());
-        if events > EVENTS * self.hosts.len() || connections > CONNECTIONS * self.hosts.len().pow(2) {
-            return Err(format!("{events} events wait, and there are {connections} connections"));
+        if events > EVENTS * self.hosts.len() || connections > CONNECTIONS * self.hosts.len().pow(2)
+        {
+            return Err(format!(
+                "{events} events wait, and there are {connections} connections"
+            ));
         }
         Ok(())
     }

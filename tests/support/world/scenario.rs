@@ -21,11 +21,14 @@ use super::unlike::Unlike;
 use super::workload::Operation;
 use crate::Founding;
 
-/// The time to converge after the last fault. A peer that has long been unreachable is dialled only once a minute.
+/// The time to converge after the last fault. A peer that has long been unreachable is dialled only
+/// once a minute.
 pub(super) const RECOVERY: Duration = Duration::from_secs(120);
-/// After convergence, no packet may be lost for this long, even while routers upgrade to better datapaths.
+/// After convergence, no packet may be lost for this long, even while routers upgrade to better
+/// datapaths.
 const WELL: Duration = Duration::from_secs(40);
-/// The time for traffic to move off a lossy link. A link that was lossy is shunned for 30 s after it has recovered.
+/// The time for traffic to move off a lossy link. A link that was lossy is shunned for 30 s after
+/// it has recovered.
 pub(super) const AVOIDANCE: Duration = Duration::from_secs(45);
 /// One in this many worlds uses real handshakes and signatures.
 const REAL_KEYS: u64 = 16;
@@ -99,9 +102,14 @@ pub fn run(seed: u64, shape: Shape) -> Result<Outcome, Box<SeedFailure>> {
     world.verbose = shape.verbose;
     world.begin_policies(shape.policies);
     if shape.policies == Policies::Changing && seed.is_multiple_of(2) {
-        world.network.after(Duration::from_secs(1), World::change_vips);
+        world
+            .network
+            .after(Duration::from_secs(1), World::change_vips);
     }
-    world.hosts.iter_mut().for_each(|host| host.verbose = shape.verbose);
+    world
+        .hosts
+        .iter_mut()
+        .for_each(|host| host.verbose = shape.verbose);
     match run_phases(&mut world) {
         Ok(recovered) => Ok(Outcome {
             hosts: world.hosts.len(),
@@ -113,8 +121,15 @@ pub fn run(seed: u64, shape: Shape) -> Result<Outcome, Box<SeedFailure>> {
             native: world.traffic.native,
         }),
         Err(what) => {
-            let journal = std::iter::once(drawn).chain(world.journal.iter().cloned()).collect();
-            Err(Box::new(SeedFailure { seed, what, at: world.now(), journal }))
+            let journal = std::iter::once(drawn)
+                .chain(world.journal.iter().cloned())
+                .collect();
+            Err(Box::new(SeedFailure {
+                seed,
+                what,
+                at: world.now(),
+                journal,
+            }))
         }
     }
 }
@@ -136,7 +151,9 @@ fn run_phases(world: &mut World) -> Result<Duration, String> {
         return Err(format!("without any fault, {lost}"));
     }
     if let Some((sent, lost)) = world.traffic.unanswered(began..ended).first() {
-        return Err(format!("without any fault, {lost:?} was not answered, which was sent after {sent:?}"));
+        return Err(format!(
+            "without any fault, {lost:?} was not answered, which was sent after {sent:?}"
+        ));
     }
     world.check_datapaths()?;
     world.check_members()?;
@@ -155,11 +172,17 @@ pub(super) fn epoch() -> Instant {
 fn draw(seed: u64, shape: Shape) -> (World, String) {
     let mut rng = StdRng::seed_from_u64(seed);
     // The least of three numbers: small worlds are more frequent.
-    let hosts = (0..3).map(|_| rng.random_range(shape.least..=shape.most)).min().unwrap_or(shape.least);
+    let hosts = (0..3)
+        .map(|_| rng.random_range(shape.least..=shape.most))
+        .min()
+        .unwrap_or(shape.least);
     let farthest = Duration::from_micros([300, 2_000, 40_000][rng.random_range(0..3_usize)]);
     let launch = draw_launch(seed, hosts, shape.sites, &mut rng);
     let paths = Paths::new(hosts, Duration::from_micros(50)..=farthest, rng.random());
-    let without_vxlan = rng.random_ratio(1, 4).then(|| rng.random_range(0..hosts)).filter(|_| launch.sleeve);
+    let without_vxlan = rng
+        .random_ratio(1, 4)
+        .then(|| rng.random_range(0..hosts))
+        .filter(|_| launch.sleeve);
     // A generator of its own, so that the other draws of a seed do not depend on these.
     let mut unlike = StdRng::seed_from_u64(!seed);
     let has_mtus = unlike.random();
@@ -185,25 +208,35 @@ fn draw(seed: u64, shape: Shape) -> (World, String) {
     world.connect_sites();
     let lossy = world.draw_lossy_link();
     world.traffic.has_ipv6 = launch.features.container_ipv6;
-    world.network.after(Duration::from_secs(1), World::check_strangers);
+    world
+        .network
+        .after(Duration::from_secs(1), World::check_strangers);
     world.is_busy = true;
     world.network.after(Duration::from_secs(1), World::talk);
-    world.network.after(Duration::from_millis(500), World::draw_fault);
+    world
+        .network
+        .after(Duration::from_millis(500), World::draw_fault);
     for host in 0..hosts {
         let start = Duration::from_millis(rng.random_range(0..3_000));
         world.network.after(start, move |world| world.start(host));
         world.invite(host);
         for _ in 0..rng.random_range(1..4) {
             let later = Duration::from_millis(rng.random_range(0..5_000));
-            world.network.after(start + later, move |world| world.run_operation(Operation::Create(host)));
+            world.network.after(start + later, move |world| {
+                world.run_operation(Operation::Create(host))
+            });
         }
     }
-    let founder = if launch.features.has_members { 0 } else { rng.random_range(0..hosts) };
+    let founder = if launch.features.has_members {
+        0
+    } else {
+        rng.random_range(0..hosts)
+    };
     world.run_operation(Operation::Found(founder));
     let until = world.faults.until;
     let drawn = format!(
-        "{hosts} hosts, {launch:?}, no VXLAN on {without_vxlan:?}, {blocked}, lossy for good: {lossy:?}, \
-         faults until {until:?}"
+        "{hosts} hosts, {launch:?}, no VXLAN on {without_vxlan:?}, {blocked}, lossy for good: \
+         {lossy:?}, faults until {until:?}"
     );
     (world, drawn)
 }
@@ -211,7 +244,10 @@ fn draw(seed: u64, shape: Shape) -> (World, String) {
 /// Draws how the routers of a world are launched.
 fn draw_launch(seed: u64, hosts: usize, sites: bool, rng: &mut StdRng) -> Launch {
     let range = ["10.32.0.0/16", "10.32.0.0/22", "10.32.0.0/24"][rng.random_range(0..3_usize)];
-    let often = KeyLimits { age: Duration::from_secs(20), datagrams: 500 };
+    let often = KeyLimits {
+        age: Duration::from_secs(20),
+        datagrams: 500,
+    };
     let founding = Founding::draw(seed);
     let mut launch = Launch {
         range: range.parse().expect("this is a network"),
@@ -220,23 +256,32 @@ fn draw_launch(seed: u64, hosts: usize, sites: bool, rng: &mut StdRng) -> Launch
         remove_after: None,
         secret: rng.random(),
         trusted: rng.random(),
-        peers: if rng.random_ratio(1, 3) { vec![0] } else { (0..hosts).collect() },
+        peers: if rng.random_ratio(1, 3) {
+            vec![0]
+        } else {
+            (0..hosts).collect()
+        },
         fastpath: rng.random_ratio(3, 4),
         sleeve: true,
         has_vxlan: true,
         ipv6: rng.random_ratio(1, 4),
-        key_limits: if rng.random_ratio(1, 4) { often } else { KeyLimits::default() },
+        key_limits: if rng.random_ratio(1, 4) {
+            often
+        } else {
+            KeyLimits::default()
+        },
         real_keys: seed.is_multiple_of(REAL_KEYS),
         entropy: None,
         features: Features::draw(hosts, sites, rng),
     };
     launch.features.has_members &= launch.secret && founding == Founding::OneHost;
-    launch.sleeve = sites || !(launch.fastpath && launch.allows_clear_text() && rng.random_ratio(1, 6));
+    launch.sleeve =
+        sites || !(launch.fastpath && launch.allows_clear_text() && rng.random_ratio(1, 6));
     launch
 }
 
-/// In some worlds, permanently blocks all or some traffic between some pairs of hosts. The first host of each site
-/// stays reachable by all. Returns a description.
+/// In some worlds, permanently blocks all or some traffic between some pairs of hosts. The first
+/// host of each site stays reachable by all. Returns a description.
 fn block_for_good(world: &mut World, launch: &Launch, rng: &mut StdRng) -> String {
     let (traffic, words) = match rng.random_range(0..8) {
         0 => (Traffic::ALL, "nothing passes"),
@@ -252,7 +297,8 @@ fn block_for_good(world: &mut World, launch: &Launch, rng: &mut StdRng) -> Strin
     world.faults.peers_go = false;
     let share = rng.random_range(1..6);
     let is_first = |host: &HostId| world.sites.is_first(*host);
-    let chosen = pairs(world.hosts.len()).filter(|(from, to)| from < to && !is_first(from) && !is_first(to));
+    let chosen =
+        pairs(world.hosts.len()).filter(|(from, to)| from < to && !is_first(from) && !is_first(to));
     let chosen: Vec<(HostId, HostId)> = chosen.filter(|_| rng.random_ratio(share, 6)).collect();
     for (from, to) in &chosen {
         world.network.paths.block((*from, *to), traffic);

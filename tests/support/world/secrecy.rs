@@ -1,4 +1,5 @@
-//! Forward secrecy: an attacker records all traffic between hosts and later compromises one of them.
+//! Forward secrecy: an attacker records all traffic between hosts and later compromises one of
+//! them.
 
 use std::time::Duration;
 
@@ -24,8 +25,9 @@ impl World {
     }
 }
 
-/// Runs traffic with keys from `entropy`, and has `look` search this process's memory for the key of a recorded
-/// datagram: first immediately, when the key must be present, then after five more minutes, when it must be gone.
+/// Runs traffic with keys from `entropy`, and has `look` search this process's memory for the key
+/// of a recorded datagram: first immediately, when the key must be present, then after five more
+/// minutes, when it must be gone.
 ///
 /// # Errors
 /// When an invariant is violated, or `look` fails.

@@ -22,7 +22,8 @@ pub(super) enum Edge {
     Routed,
     /// The same with 1:1 NAT, as in a cloud.
     OneToOne,
-    /// All hosts share one public address. The NAT keeps a source port if it is free, as Linux does.
+    /// All hosts share one public address. The NAT keeps a source port if it is free, as Linux
+    /// does.
     Masquerade,
     /// All hosts share one public address, and each flow gets a random port.
     Symmetric,
@@ -54,8 +55,16 @@ pub(super) struct Sites {
 
 impl Default for Sites {
     fn default() -> Self {
-        let site = Site { hosts: 0..HostId::MAX, gateways: 0..0, edge: Edge::Routed, dials: 0..0 };
-        Self { all: vec![site], overlap: false }
+        let site = Site {
+            hosts: 0..HostId::MAX,
+            gateways: 0..0,
+            edge: Edge::Routed,
+            dials: 0..0,
+        };
+        Self {
+            all: vec![site],
+            overlap: false,
+        }
     }
 }
 
@@ -70,9 +79,17 @@ impl Sites {
         let mut all: Vec<Site> = Vec::new();
         for size in sizes {
             let first = all.last().map_or(0, |site| site.hosts.end);
-            let edges = [Edge::Routed, Edge::OneToOne, Edge::Masquerade, Edge::Symmetric];
+            let edges = [
+                Edge::Routed,
+                Edge::OneToOne,
+                Edge::Masquerade,
+                Edge::Symmetric,
+            ];
             let edge = edges[rng.random_range(0..if all.is_empty() { 2 } else { edges.len() })];
-            let dialable = all.iter().take_while(|site| site.edge.accepts_dials()).count();
+            let dialable = all
+                .iter()
+                .take_while(|site| site.edge.accepts_dials())
+                .count();
             all.push(Site {
                 hosts: first..first + size,
                 gateways: first..first + size.min(rng.random_range(1..=2)),
@@ -96,12 +113,18 @@ impl Sites {
                 dials: 0..all.len().min(1),
             });
         }
-        Self { all, overlap: false }
+        Self {
+            all,
+            overlap: false,
+        }
     }
 
     /// The number of a host's site.
     pub(super) fn number(&self, host: HostId) -> usize {
-        self.all.iter().take_while(|site| site.hosts.end <= host).count()
+        self.all
+            .iter()
+            .take_while(|site| site.hosts.end <= host)
+            .count()
     }
 
     pub(super) fn of(&self, host: HostId) -> &Site {
@@ -128,7 +151,9 @@ impl Sites {
 
     /// The gateways of other sites that a host has as targets.
     pub(super) fn dialled_by(&self, host: HostId) -> impl Iterator<Item = HostId> {
-        let sites = self.all[self.of(host).dials.clone()].iter().filter(move |_| self.is_gateway(host));
+        let sites = self.all[self.of(host).dials.clone()]
+            .iter()
+            .filter(move |_| self.is_gateway(host));
         sites.flat_map(|site| site.gateways.clone())
     }
 
@@ -140,11 +165,16 @@ impl Sites {
     /// The host that has this address in the site of `from`.
     pub(super) fn neighbour(&self, from: HostId, address: IpAddr) -> Option<HostId> {
         let host = paths::host_at(address)? + self.offset(from);
-        (!self.are_apart(from, host) && self.address(host, address.is_ipv6()) == address).then_some(host)
+        (!self.are_apart(from, host) && self.address(host, address.is_ipv6()) == address)
+            .then_some(host)
     }
 
     fn offset(&self, host: HostId) -> usize {
-        if self.overlap { self.of(host).hosts.start } else { 0 }
+        if self.overlap {
+            self.of(host).hosts.start
+        } else {
+            0
+        }
     }
 
     /// The address at which other sites dial a gateway, if its site accepts dials.
@@ -166,7 +196,8 @@ pub(super) fn is_public(address: IpAddr) -> bool {
     public(number, address.is_ipv6()) == address
 }
 
-/// The public address with this number. Those below 1,000 belong to the hosts with the same numbers.
+/// The public address with this number. Those below 1,000 belong to the hosts with the same
+/// numbers.
 pub(super) fn public(number: u16, ipv6: bool) -> IpAddr {
     let [high, low] = number.to_be_bytes();
     if ipv6 {

@@ -1,13 +1,13 @@
-//! Tracks the messages between containers. None may arrive too often or at the wrong container, and none may be lost in
-//! a healthy cluster.
+//! Tracks the messages between containers. None may arrive too often or at the wrong container, and
+//! none may be lost in a healthy cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::frame::Message;
 
-/// The most copies of a message that one container may receive during faults. The network may duplicate it, and both
-/// datapaths may briefly deliver a broadcast. More copies mean a loop.
+/// The most copies of a message that one container may receive during faults. The network may
+/// duplicate it, and both datapaths may briefly deliver a broadcast. More copies mean a loop.
 const MOST_COPIES: u32 = 4;
 /// How long a message is remembered.
 const REMEMBERED: Duration = Duration::from_secs(30);
@@ -38,7 +38,13 @@ pub(super) struct Traffic {
 
 impl Traffic {
     /// Starts an exchange: a request to one container, or a broadcast.
-    pub(super) fn begin(&mut self, from: usize, to: Option<usize>, size: usize, now: Duration) -> Message {
+    pub(super) fn begin(
+        &mut self,
+        from: usize,
+        to: Option<usize>,
+        size: usize,
+        now: Duration,
+    ) -> Message {
         while let Some(oldest) = self.exchanges.first_entry()
             && oldest.get().sent + REMEMBERED < now
         {
@@ -46,16 +52,33 @@ impl Traffic {
         }
         self.count += 1;
         let is_ipv6 = self.has_ipv6 && self.count.is_multiple_of(3);
-        let request = Message { number: self.count, from, to, is_request: true, is_ipv6, size };
-        let exchange = Exchange { request, sent: now, arrived: BTreeMap::new(), answered: false };
+        let request = Message {
+            number: self.count,
+            from,
+            to,
+            is_request: true,
+            is_ipv6,
+            size,
+        };
+        let exchange = Exchange {
+            request,
+            sent: now,
+            arrived: BTreeMap::new(),
+            answered: false,
+        };
         self.exchanges.insert(self.count, exchange);
         request
     }
 
     /// Records the arrival of a message at a container. Returns whether the container should reply.
     pub(super) fn arrived(&mut self, message: Message, at: usize) -> Result<bool, String> {
-        let Some(exchange) = self.exchanges.get_mut(&message.number) else { return Ok(false) };
-        let times = exchange.arrived.entry((at, message.is_request)).or_default();
+        let Some(exchange) = self.exchanges.get_mut(&message.number) else {
+            return Ok(false);
+        };
+        let times = exchange
+            .arrived
+            .entry((at, message.is_request))
+            .or_default();
         *times += 1;
         self.doubled += u64::from(*times > 1);
         // During a datapath switch, a broadcast may arrive over both.
@@ -80,6 +103,8 @@ impl Traffic {
             exchange.request.to.is_some() && !exchange.answered && sent.contains(&exchange.sent)
         };
         let unanswered = self.exchanges.values().filter(unanswered);
-        unanswered.map(|exchange| (exchange.sent, exchange.request)).collect()
+        unanswered
+            .map(|exchange| (exchange.sent, exchange.request))
+            .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! Hosts that differ in their MTU and in the subnets that they announce, and what must hold once faults have ended.
+//! Hosts that differ in their MTU and in the subnets that they announce, and what must hold once
+//! faults have ended.
 
 use std::collections::BTreeSet;
 
@@ -28,26 +29,41 @@ fn parse(subnet: &str) -> IpNet {
 
 impl Unlike {
     pub(super) fn draw(has_mtus: bool, has_subnets: bool, rng: &mut StdRng) -> Self {
-        let subnets = ROUTABLE.into_iter().chain(HOSTILE).filter(|_| has_subnets && rng.random_ratio(1, 3));
+        let subnets = ROUTABLE
+            .into_iter()
+            .chain(HOSTILE)
+            .filter(|_| has_subnets && rng.random_ratio(1, 3));
         let subnets = subnets.map(parse).collect();
-        let mtu_deficit = if has_mtus { [0, 20, 100][rng.random_range(0..3_usize)] } else { 0 };
-        Self { mtu_deficit, subnets }
+        let mtu_deficit = if has_mtus {
+            [0, 20, 100][rng.random_range(0..3_usize)]
+        } else {
+            0
+        };
+        Self {
+            mtu_deficit,
+            subnets,
+        }
     }
 }
 
 impl World {
     /// Checks that all bridges and containers have one MTU.
     pub(super) fn check_mtus(&self) -> Result<(), String> {
-        let links = self.hosts.iter().filter_map(|host| Some(&host.router.as_ref()?.desired.local.links));
+        let links = self
+            .hosts
+            .iter()
+            .filter_map(|host| Some(&host.router.as_ref()?.desired.local.links));
         let mtus: Vec<u32> = links.map(|links| links.mtu).collect();
         if mtus.windows(2).any(|pair| pair[0] != pair[1]) {
-            return Err(format!("without any fault, the hosts have the MTUs {mtus:?}"));
+            return Err(format!(
+                "without any fault, the hosts have the MTUs {mtus:?}"
+            ));
         }
         Ok(())
     }
 
-    /// Checks that each host routes exactly the routable subnets, each through one of its nearest announcers. Nobody
-    /// approves those of members.
+    /// Checks that each host routes exactly the routable subnets, each through one of its nearest
+    /// announcers. Nobody approves those of members.
     pub(super) fn check_routes(&self) -> Result<(), String> {
         for (at, host) in self.hosts.iter().enumerate() {
             let Some(router) = &host.router else { continue };
@@ -55,12 +71,18 @@ impl World {
             let mut expected = BTreeSet::new();
             for subnet in ROUTABLE.map(parse) {
                 let announcers = || {
-                    let admins =
-                        self.hosts.iter().enumerate().filter(|(_, other)| !other.launch.features.is_member);
-                    admins.filter(|(_, other)| other.launch.features.unlike.subnets.contains(&subnet))
+                    let admins = self
+                        .hosts
+                        .iter()
+                        .enumerate()
+                        .filter(|(_, other)| !other.launch.features.is_member);
+                    admins
+                        .filter(|(_, other)| other.launch.features.unlike.subnets.contains(&subnet))
                 };
                 let distance = |other: usize| (other != at, self.sites.are_apart(at, other));
-                let Some(least) = announcers().map(|(other, _)| distance(other)).min() else { continue };
+                let Some(least) = announcers().map(|(other, _)| distance(other)).min() else {
+                    continue;
+                };
                 let nearest = announcers().filter(|(other, _)| distance(*other) == least);
                 let mut hops = nearest.map(|(other, one)| {
                     if other == at {

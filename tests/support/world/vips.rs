@@ -46,7 +46,10 @@ impl Host {
             addresses: [address.parse().ok()?].into(),
             vips: vips.owned.keys().copied().collect(),
         };
-        vips.is_watched.then(|| Nics { all: [("eth0".to_owned(), nic)].into(), ..Nics::default() })
+        vips.is_watched.then(|| Nics {
+            all: [("eth0".to_owned(), nic)].into(),
+            ..Nics::default()
+        })
     }
 }
 
@@ -59,11 +62,20 @@ impl World {
         let is_set = self.rng.random_ratio(5, 6);
         let entry = match self.rng.random_range(0..4) {
             0 => ClusterEntry::new(&(SERVICE.to_owned(), false), is_set.then_some(&Egress(VIP))),
-            1 => ClusterEntry::new(&AppliedPolicy::id_of("", SERVICE), is_set.then_some(&self.draw_policy())),
+            1 => ClusterEntry::new(
+                &AppliedPolicy::id_of("", SERVICE),
+                is_set.then_some(&self.draw_policy()),
+            ),
             port => {
-                let published =
-                    Published { name: SERVICE.into(), port, is_local: self.rng.random_ratio(1, 6) };
-                ClusterEntry::new(&(SocketAddr::new(VIP, port), Protocol::Tcp), is_set.then_some(&published))
+                let published = Published {
+                    name: SERVICE.into(),
+                    port,
+                    is_local: self.rng.random_ratio(1, 6),
+                };
+                ClusterEntry::new(
+                    &(SocketAddr::new(VIP, port), Protocol::Tcp),
+                    is_set.then_some(&published),
+                )
             }
         };
         let admin = self.draw_admin();
@@ -92,7 +104,14 @@ impl World {
             let host = &self.hosts[to];
             let Some(router) = &host.router else { continue };
             if router.desired.local.rules.vips.owned.contains_key(&VIP) {
-                self.deliver_claim(from, AddressClaim { address: VIP, mac: host.kernel.mac, term: None });
+                self.deliver_claim(
+                    from,
+                    AddressClaim {
+                        address: VIP,
+                        mac: host.kernel.mac,
+                        term: None,
+                    },
+                );
             }
             if let Some(claim) = claim.filter(|claim| claim.address == VIP) {
                 self.deliver_claim(to, claim);

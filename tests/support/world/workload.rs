@@ -1,5 +1,5 @@
-//! The simulated workload: attach, detach, container traffic and peer removal. A failed or lost request is retried
-//! until it succeeds.
+//! The simulated workload: attach, detach, container traffic and peer removal. A failed or lost
+//! request is retried until it succeeds.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -25,27 +25,38 @@ const SMALL: usize = 60;
 
 /// An operation of the workload.
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "few operations are pending at once")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "few operations are pending at once"
+)]
 pub(super) enum Operation {
     /// A host founds the cluster, unless an election does.
     Found(HostId),
     /// Asks any admin for a token for a host, which has this identity.
     IssueToken { host: HostId, name: PeerName },
     /// Hands that token to the host's router.
-    Join { host: HostId, name: PeerName, keys: Vec<Sensitive> },
+    Join {
+        host: HostId,
+        name: PeerName,
+        keys: Vec<Sensitive>,
+    },
     /// A new container is started on a host.
     Create(HostId),
     /// Attaches a container.
     Attach(usize),
     /// Stops a container, removing either its namespace or its link first.
-    Finish { container: usize, namespace_first: bool },
+    Finish {
+        container: usize,
+        namespace_first: bool,
+    },
     /// Detaches a container.
     Detach(usize),
     /// Asks a host to remove a permanently failed peer.
     RemovePeer { by: HostId, name: String },
     /// A host leaves the cluster.
     Reset(HostId),
-    /// A controller's request to its router. It is not retried, because the controller reconciles again.
+    /// A controller's request to its router. It is not retried, because the controller reconciles
+    /// again.
     SendRequest(HostId, Request),
 }
 
@@ -53,8 +64,11 @@ impl World {
     pub(super) fn run_operation(&mut self, operation: Operation) {
         match operation {
             Operation::Found(host) => {
-                // Only a founded cluster replaces hosts, and a late retry must not reach the founder's successor.
-                if self.hosts[host].launch.founding == Founding::OneHost && self.faults.replaced == 0 {
+                // Only a founded cluster replaces hosts, and a late retry must not reach the
+                // founder's successor.
+                if self.hosts[host].launch.founding == Founding::OneHost
+                    && self.faults.replaced == 0
+                {
                     self.call(host, operation);
                 }
             }
@@ -77,9 +91,14 @@ impl World {
             Operation::Attach(container) | Operation::Detach(container) => {
                 self.call(self.containers[container].host, operation);
             }
-            Operation::Finish { container, namespace_first } => {
+            Operation::Finish {
+                container,
+                namespace_first,
+            } => {
                 if std::mem::take(&mut self.containers[container].is_alive) {
-                    self.note(format!("c{container} ends, its namespace first: {namespace_first}"));
+                    self.note(format!(
+                        "c{container} ends, its namespace first: {namespace_first}"
+                    ));
                     if namespace_first {
                         self.remove_namespace(container);
                     }
@@ -97,7 +116,10 @@ impl World {
                     return self.call(host, operation);
                 }
                 for container in left {
-                    self.run_operation(Operation::Finish { container, namespace_first: false });
+                    self.run_operation(Operation::Finish {
+                        container,
+                        namespace_first: false,
+                    });
                 }
                 self.repeat(operation);
             }
@@ -125,7 +147,10 @@ impl World {
         let request = match &operation {
             Operation::Found(_) => Request::Found { force: true },
             Operation::IssueToken { host, .. } => self.token_request(*host),
-            Operation::Join { keys, .. } => Request::Join { hints: Vec::new(), keys: keys.clone() },
+            Operation::Join { keys, .. } => Request::Join {
+                hints: Vec::new(),
+                keys: keys.clone(),
+            },
             Operation::Attach(container) => Request::Attach(Attach {
                 id: Some(id(*container)),
                 addresses: Vec::new(),
@@ -144,11 +169,17 @@ impl World {
             }),
             Operation::Detach(container) => {
                 self.containers[*container].address = None;
-                Request::Detach { id: Some(id(*container)), netns: String::new(), netns_inode: None }
+                Request::Detach {
+                    id: Some(id(*container)),
+                    netns: String::new(),
+                    netns_inode: None,
+                }
             }
-            Operation::RemovePeer { name, .. } => {
-                Request::PeerRemove { name: name.clone(), force: false, may_return: false }
-            }
+            Operation::RemovePeer { name, .. } => Request::PeerRemove {
+                name: name.clone(),
+                force: false,
+                may_return: false,
+            },
             Operation::SendRequest(_, request) => request.clone(),
             Operation::Create(_) | Operation::Finish { .. } | Operation::Reset(_) => {
                 Request::Reset { force: false }
@@ -164,14 +195,17 @@ impl World {
         self.last_call += 1;
         let call = CallId(self.last_call);
         self.calls.insert(call, (host, operation));
-        self.router(host, move |host| host.control(|node, time| node.handle_call(call, request, time)));
+        self.router(host, move |host| {
+            host.control(|node, time| node.handle_call(call, request, time))
+        });
     }
 
     /// Schedules a retry.
     pub(super) fn repeat(&mut self, operation: Operation) {
         if !matches!(operation, Operation::SendRequest(..)) {
             let pause = Duration::from_millis(self.rng.random_range(REPEAT));
-            self.network.after(pause, |world| world.run_operation(operation));
+            self.network
+                .after(pause, |world| world.run_operation(operation));
         }
     }
 
@@ -182,17 +216,20 @@ impl World {
         };
         match (operation, result) {
             (Operation::Attach(container), Ok(Response::Addresses(addresses))) => {
-                let address = addresses.first().and_then(|text| text.split('/').next()?.parse().ok());
-                if address
-                    .is_some_and(|address| addresses != self.hosts[host].launch.container_addresses(address))
-                {
+                let address = addresses
+                    .first()
+                    .and_then(|text| text.split('/').next()?.parse().ok());
+                if address.is_some_and(|address| {
+                    addresses != self.hosts[host].launch.container_addresses(address)
+                }) {
                     self.check(Err(format!("c{container} got the addresses {addresses:?}")));
                 }
                 self.attached(container, address);
             }
             (Operation::Detach(container), Ok(_)) => {
                 let pause = Duration::from_millis(self.rng.random_range(0..1_000));
-                self.network.after(pause, move |world| world.remove_namespace(container));
+                self.network
+                    .after(pause, move |world| world.remove_namespace(container));
             }
             (Operation::SendRequest(_, Request::SetNames { id, .. }), Ok(_)) => {
                 self.hosts[host].availability.named(number(&id));
@@ -202,7 +239,10 @@ impl World {
             }
             (_, Ok(_)) => {}
             (operation, Err(error)) => {
-                self.note(format!("host{host} refuses {operation:?}: {}", error.message));
+                self.note(format!(
+                    "host{host} refuses {operation:?}: {}",
+                    error.message
+                ));
                 if let Operation::Attach(container) = operation {
                     self.check_refusal(container, &error);
                 }
@@ -254,8 +294,12 @@ impl World {
     /// Delivers a frame to a container, which accepts only its own MAC address and multicast.
     pub(super) fn frame_arrives(&mut self, container: usize, frame: &[u8]) {
         let now = self.now();
-        let Container { is_alive, address, .. } = &self.containers[container];
-        let own = address.filter(|_| *is_alive).map(weft_fastpath::MacAddr::from_ip);
+        let Container {
+            is_alive, address, ..
+        } = &self.containers[container];
+        let own = address
+            .filter(|_| *is_alive)
+            .map(weft_fastpath::MacAddr::from_ip);
         let to = super::frame::addresses(frame).map(|(to, _)| to);
         if own.is_none() || (to != own && !to.is_some_and(weft_fastpath::MacAddr::is_multicast)) {
             return;
@@ -265,14 +309,26 @@ impl World {
                 self.send_frame(container, frame);
             }
         }
-        let Some(message) = Message::parse(frame).filter(|message| message.from != container) else { return };
-        if let Some(other) = message.to.filter(|to| *to != container && self.containers[*to].is_alive) {
-            return self.check(Err(format!("c{container} gets {message:?}, which is for c{other}")));
+        let Some(message) = Message::parse(frame).filter(|message| message.from != container)
+        else {
+            return;
+        };
+        if let Some(other) = message
+            .to
+            .filter(|to| *to != container && self.containers[*to].is_alive)
+        {
+            return self.check(Err(format!(
+                "c{container} gets {message:?}, which is for c{other}"
+            )));
         }
         match self.traffic.arrived(message, container) {
             Ok(true) => {
-                let answer =
-                    Message { from: container, to: Some(message.from), is_request: false, ..message };
+                let answer = Message {
+                    from: container,
+                    to: Some(message.from),
+                    is_request: false,
+                    ..message
+                };
                 self.send_message(answer);
             }
             Ok(false) => {}
@@ -280,13 +336,18 @@ impl World {
         }
     }
 
-    /// Sends background traffic between random containers, at a rate proportional to the number of hosts.
+    /// Sends background traffic between random containers, at a rate proportional to the number of
+    /// hosts.
     pub(super) fn talk(&mut self) {
         let talkers = self.talkers();
         if talkers.len() > 1 {
             let from = talkers[self.rng.random_range(0..talkers.len())];
             let to = talkers[self.rng.random_range(0..talkers.len())];
-            let size = if self.rng.random_ratio(1, 8) { self.hosts[0].launch.mtu() } else { SMALL };
+            let size = if self.rng.random_ratio(1, 8) {
+                self.hosts[0].launch.mtu()
+            } else {
+                SMALL
+            };
             if self.rng.random_ratio(1, 50) {
                 self.say(from, None, SMALL);
             } else if from != to {
@@ -302,6 +363,8 @@ impl World {
 
     /// The running containers that have an address.
     pub(super) fn talkers(&self) -> Vec<usize> {
-        (0..self.containers.len()).filter(|at| self.containers[*at].talks()).collect()
+        (0..self.containers.len())
+            .filter(|at| self.containers[*at].talks())
+            .collect()
     }
 }

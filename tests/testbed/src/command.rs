@@ -34,15 +34,20 @@ impl Outcome {
 
 /// Runs a command to completion, or kills it after `limit`.
 ///
-/// Unlike a [`crate::process::Process`], the child does not die with its parent. That would need a `fork`, which stalls
-/// every test in this process for milliseconds, and tests run many commands.
+/// Unlike a [`crate::process::Process`], the child does not die with its parent. That would need a
+/// `fork`, which stalls every test in this process for milliseconds, and tests run many commands.
 ///
 /// # Errors
 /// When it cannot be started or does not end in time.
 pub fn run(command: &mut Command, input: &str, limit: Duration) -> Result<Outcome> {
     let what = describe(command);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("cannot start: {what}"))?;
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let mut child = command
+        .spawn()
+        .with_context(|| format!("cannot start: {what}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         // A command that does not read its input may close it; its exit code is what counts.
         let _ = stdin.write_all(input.as_bytes());
@@ -56,13 +61,19 @@ pub fn run(command: &mut Command, input: &str, limit: Duration) -> Result<Outcom
     let stdout = stdout.join().unwrap_or_default();
     let stderr = stderr.join().unwrap_or_default();
     let (status, _) = ended.with_context(|| format!("output: {stdout}{stderr}"))?;
-    Ok(Outcome { code: exit_code(status), stdout, stderr })
+    Ok(Outcome {
+        code: exit_code(status),
+        stdout,
+        stderr,
+    })
 }
 
 /// The exit code as a shell would show it.
 pub fn exit_code(status: std::process::ExitStatus) -> i32 {
     use std::os::unix::process::ExitStatusExt;
-    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
+    status
+        .code()
+        .unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
 /// Kills a child and reaps it.
@@ -85,6 +96,10 @@ fn collect(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<
 /// The command line, for messages.
 pub(crate) fn describe(command: &Command) -> String {
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];
-    words.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
+    words.extend(
+        command
+            .get_args()
+            .map(|argument| argument.to_string_lossy().into_owned()),
+    );
     words.join(" ")
 }

@@ -17,7 +17,11 @@ pub struct Container {
 impl Container {
     /// Creates the namespace, without any link to a host.
     pub(crate) fn new(name: &str) -> Result<Self> {
-        Ok(Self { name: name.to_owned(), netns: Netns::create(name)?, address: Ipv4Addr::UNSPECIFIED })
+        Ok(Self {
+            name: name.to_owned(),
+            netns: Netns::create(name)?,
+            address: Ipv4Addr::UNSPECIFIED,
+        })
     }
 
     /// The name that the test gave it.
@@ -46,9 +50,15 @@ impl Container {
     /// When there is no `eth0`.
     pub fn addresses_in_kernel(&self) -> Result<Vec<String>> {
         let listed = self.netns.ip("-4 -o addr show dev eth0")?;
-        let words = listed.lines().filter_map(|line| line.split_whitespace().nth(3));
+        let words = listed
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(3));
         Ok(words
-            .filter(|word| word.split('/').next().is_some_and(|ip| ip.parse::<IpAddr>().is_ok()))
+            .filter(|word| {
+                word.split('/')
+                    .next()
+                    .is_some_and(|ip| ip.parse::<IpAddr>().is_ok())
+            })
             .map(str::to_owned)
             .collect())
     }

@@ -1,7 +1,7 @@
 //! Polling with timeouts.
 //!
-//! This is the only module of the harness that reads the clock or sleeps. Tests must poll, because there is no event
-//! for a state change in another process.
+//! This is the only module of the harness that reads the clock or sleeps. Tests must poll, because
+//! there is no event for a state change in another process.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,10 @@ use crate::timing::Mode;
 const POLL: Duration = Duration::from_millis(20);
 
 /// The time, for measuring real processes.
-#[expect(clippy::disallowed_methods, reason = "the harness times real processes")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the harness times real processes"
+)]
 pub fn now() -> Instant {
     Instant::now()
 }
@@ -27,7 +30,8 @@ pub fn pause(duration: Duration) {
 /// Polls until `look` returns a value. Returns that value and the elapsed time.
 ///
 /// # Errors
-/// When `limit`, extended by [`Mode::timeout`], expires. The message includes `what` and the last error of `look`.
+/// When `limit`, extended by [`Mode::timeout`], expires. The message includes `what` and the last
+/// error of `look`.
 pub fn until<T>(
     what: &str,
     limit: Duration,
@@ -41,7 +45,8 @@ pub fn until<T>(
     Ok((value, passed))
 }
 
-/// Whether a condition becomes true within exactly `window`, in every mode: for callers that may expect it not to.
+/// Whether a condition becomes true within exactly `window`, in every mode: for callers that may
+/// expect it not to.
 pub fn happens_within(window: Duration, mut holds: impl FnMut() -> bool) -> bool {
     poll("a condition", window, || Ok(holds().then_some(()))).is_ok()
 }
@@ -57,7 +62,9 @@ fn poll<T>(
         let passed = begin.elapsed();
         match found {
             Ok(Some(value)) => return Ok((value, passed)),
-            Ok(None) if passed >= limit => return Err(anyhow!("timed out after {passed:.1?}: {what}")),
+            Ok(None) if passed >= limit => {
+                return Err(anyhow!("timed out after {passed:.1?}: {what}"));
+            }
             Err(error) if passed >= limit => {
                 return Err(error.context(format!("timed out after {passed:.1?}: {what}")));
             }
@@ -70,7 +77,11 @@ fn poll<T>(
 ///
 /// # Errors
 /// When `limit` passes first.
-pub fn until_true(what: &str, limit: Duration, mut holds: impl FnMut() -> Result<bool>) -> Result<Duration> {
+pub fn until_true(
+    what: &str,
+    limit: Duration,
+    mut holds: impl FnMut() -> Result<bool>,
+) -> Result<Duration> {
     until(what, limit, || Ok(holds()?.then_some(()))).map(|((), passed)| passed)
 }
 
@@ -78,11 +89,18 @@ pub fn until_true(what: &str, limit: Duration, mut holds: impl FnMut() -> Result
 ///
 /// # Errors
 /// As soon as the condition is false.
-pub fn throughout(what: &str, duration: Duration, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn throughout(
+    what: &str,
+    duration: Duration,
+    mut holds: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     let begin = now();
     while begin.elapsed() < duration {
         if !holds()? {
-            return Err(anyhow!("after {:.1?} it no longer held: {what}", begin.elapsed()));
+            return Err(anyhow!(
+                "after {:.1?} it no longer held: {what}",
+                begin.elapsed()
+            ));
         }
         pause(POLL);
     }

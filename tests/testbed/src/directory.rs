@@ -16,7 +16,10 @@ impl Directory {
     ///
     /// # Panics
     /// If it cannot be created.
-    #[expect(clippy::new_without_default, reason = "a default value should not touch the file system")]
+    #[expect(
+        clippy::new_without_default,
+        reason = "a default value should not touch the file system"
+    )]
     pub fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);

@@ -7,9 +7,10 @@
 //!        every fault is an nftables rule here
 //! ```
 //!
-//! Each segment is a separate bridge. A host on two segments reaches both, but nothing is forwarded between them. Links
-//! carry no GSO packets (`gso_max_segs 1`), so packets have their wire size and size limits apply as on a physical
-//! network. Hosts never see the rules: to them a fault is silent packet loss.
+//! Each segment is a separate bridge. A host on two segments reaches both, but nothing is forwarded
+//! between them. Links carry no GSO packets (`gso_max_segs 1`), so packets have their wire size and
+//! size limits apply as on a physical network. Hosts never see the rules: to them a fault is silent
+//! packet loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -76,7 +77,13 @@ impl Fabric {
         let none: Option<&str> = None;
         unshare(CloneFlags::CLONE_NEWNS).context("namespaces need root: see tests/as-root.sh")?;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-        mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+        mount(
+            Some("tmpfs"),
+            "/run",
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some("mode=755"),
+        )?;
         Self::in_directory(Path::new("/run"))
     }
 
@@ -84,9 +91,15 @@ impl Fabric {
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
         let home = parent.join(format!("{PREFIX}{}-{serial}", std::process::id()));
         let _ = std::fs::remove_dir_all(&home);
-        std::fs::create_dir_all(&home).with_context(|| format!("cannot make {}", home.display()))?;
+        std::fs::create_dir_all(&home)
+            .with_context(|| format!("cannot make {}", home.display()))?;
         let netns = Netns::create("fabric")?;
-        Ok(Self { netns, home, hosts: AtomicU8::new(0), faults: Mutex::default() })
+        Ok(Self {
+            netns,
+            home,
+            hosts: AtomicU8::new(0),
+            faults: Mutex::default(),
+        })
     }
 
     /// Where state, sockets and logs of all hosts live.
@@ -112,7 +125,9 @@ impl Fabric {
     /// # Errors
     /// When the kernel refuses a link.
     pub fn hosts(&self, count: usize) -> Result<Vec<Host>> {
-        (1..=count).map(|number| self.host(&format!("host{number}"))).collect()
+        (1..=count)
+            .map(|number| self.host(&format!("host{number}")))
+            .collect()
     }
 
     /// Adds a host with an interface on each of the `segments`.
@@ -126,19 +141,25 @@ impl Fabric {
         for segment in segments {
             let bridge = format!("seg{segment}");
             if self.netns.ip(&format!("link show dev {bridge}")).is_err() {
-                self.netns
-                    .ip(&format!("link add name {bridge} type bridge forward_delay 0 mcast_snooping 0"))?;
+                self.netns.ip(&format!(
+                    "link add name {bridge} type bridge forward_delay 0 mcast_snooping 0"
+                ))?;
                 self.netns.ip(&format!("link set dev {bridge} up"))?;
             }
             let address = Ipv4Addr::new(10, 99, *segment, number);
             let (port, eth, inside) = (port(name, *segment), format!("eth{segment}"), netns.name());
-            self.netns.ip(&format!("link add name {port} type veth peer name {eth} netns {inside}"))?;
-            self.netns.ip(&format!("link set dev {port} master {bridge} up"))?;
+            self.netns.ip(&format!(
+                "link add name {port} type veth peer name {eth} netns {inside}"
+            ))?;
+            self.netns
+                .ip(&format!("link set dev {port} master {bridge} up"))?;
             netns.ip(&format!("link set dev {eth} gso_max_segs 1 up"))?;
             netns.ip(&format!("addr add {address}/24 dev {eth}"))?;
             addresses.push(address);
         }
-        self.faults().segments.insert(name.to_owned(), segments.to_vec());
+        self.faults()
+            .segments
+            .insert(name.to_owned(), segments.to_vec());
         Host::new(name, netns, addresses, &self.home)
     }
 
@@ -148,12 +169,15 @@ impl Fabric {
     /// When the kernel refuses an address or a route.
     pub fn route(&self, hosts: &[Host]) -> Result<()> {
         for segment in [0, 1] {
-            self.netns.ip(&format!("addr add 10.99.{segment}.254/24 dev seg{segment}"))?;
+            self.netns
+                .ip(&format!("addr add 10.99.{segment}.254/24 dev seg{segment}"))?;
         }
-        self.netns.run(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
+        self.netns
+            .run(|| Ok(std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?))?;
         for host in hosts {
             let [_, _, segment, _] = host.address().octets();
-            host.netns().ip(&format!("route add default via 10.99.{segment}.254"))?;
+            host.netns()
+                .ip(&format!("route add default via 10.99.{segment}.254"))?;
         }
         Ok(())
     }
@@ -172,7 +196,9 @@ impl Fabric {
     /// When `nft` fails.
     pub fn cut(&self, one: &Host, other: &Host) -> Result<()> {
         self.change(|faults| {
-            faults.cut.insert((one.name().to_owned(), other.name().to_owned()));
+            faults
+                .cut
+                .insert((one.name().to_owned(), other.name().to_owned()));
         })
     }
 
@@ -182,8 +208,12 @@ impl Fabric {
     /// When `nft` fails.
     pub fn reconnect(&self, one: &Host, other: &Host) -> Result<()> {
         self.change(|faults| {
-            faults.cut.remove(&(one.name().to_owned(), other.name().to_owned()));
-            faults.cut.remove(&(other.name().to_owned(), one.name().to_owned()));
+            faults
+                .cut
+                .remove(&(one.name().to_owned(), other.name().to_owned()));
+            faults
+                .cut
+                .remove(&(other.name().to_owned(), one.name().to_owned()));
         })
     }
 
@@ -193,7 +223,9 @@ impl Fabric {
     /// When `nft` fails.
     pub fn block_one_way(&self, from: &Host, to: &Host) -> Result<()> {
         self.change(|faults| {
-            faults.one_way.insert((from.name().to_owned(), to.name().to_owned()));
+            faults
+                .one_way
+                .insert((from.name().to_owned(), to.name().to_owned()));
         })
     }
 
@@ -205,7 +237,9 @@ impl Fabric {
         self.change(|faults| {
             for one in left {
                 for other in right {
-                    faults.cut.insert((one.name().to_owned(), other.name().to_owned()));
+                    faults
+                        .cut
+                        .insert((one.name().to_owned(), other.name().to_owned()));
                 }
             }
         })
@@ -226,7 +260,12 @@ impl Fabric {
     /// # Errors
     /// When the kernel refuses.
     pub fn set_port(&self, host: &Host, segment: u8, words: &str) -> Result<()> {
-        self.netns.ip(&format!("link set dev {} {words}", port(host.name(), segment))).map(drop)
+        self.netns
+            .ip(&format!(
+                "link set dev {} {words}",
+                port(host.name(), segment)
+            ))
+            .map(drop)
     }
 
     /// Drops UDP to these ports.
@@ -243,7 +282,9 @@ impl Fabric {
     /// When `nft` fails.
     pub fn block_udp_one_way(&self, from: &Host, to: &Host, port: u16) -> Result<()> {
         self.change(|faults| {
-            faults.blocked_directions.insert((from.name().to_owned(), to.name().to_owned(), port));
+            faults
+                .blocked_directions
+                .insert((from.name().to_owned(), to.name().to_owned(), port));
         })
     }
 
@@ -253,8 +294,12 @@ impl Fabric {
     /// When `nft` fails.
     pub fn block_all_udp(&self, one: &Host, other: &Host) -> Result<()> {
         self.change(|faults| {
-            faults.without_udp.insert((one.name().to_owned(), other.name().to_owned()));
-            faults.without_udp.insert((other.name().to_owned(), one.name().to_owned()));
+            faults
+                .without_udp
+                .insert((one.name().to_owned(), other.name().to_owned()));
+            faults
+                .without_udp
+                .insert((other.name().to_owned(), one.name().to_owned()));
         })
     }
 
@@ -288,7 +333,10 @@ impl Fabric {
     /// When `nft` fails.
     pub fn heal(&self) -> Result<()> {
         self.change(|faults| {
-            *faults = Faults { segments: std::mem::take(&mut faults.segments), ..Faults::default() };
+            *faults = Faults {
+                segments: std::mem::take(&mut faults.segments),
+                ..Faults::default()
+            };
         })
     }
 
@@ -303,7 +351,9 @@ impl Fabric {
             faults.rules()
         };
         let mut nft = Command::new("nft");
-        self.netns.execute(nft.args(["-f", "-"]), &rules, Duration::from_secs(10))?.success("nft")?;
+        self.netns
+            .execute(nft.args(["-f", "-"]), &rules, Duration::from_secs(10))?
+            .success("nft")?;
         Ok(())
     }
 
@@ -311,16 +361,25 @@ impl Fabric {
     pub fn logs(&self) -> String {
         const LINES: usize = 60;
         let mut all = String::new();
-        let Ok(entries) = std::fs::read_dir(&self.home) else { return all };
+        let Ok(entries) = std::fs::read_dir(&self.home) else {
+            return all;
+        };
         let mut logs: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
         logs.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
         logs.sort();
         for log in logs {
             let text = std::fs::read_to_string(&log).unwrap_or_default();
             let lines: Vec<&str> = text.lines().collect();
-            let tail = lines.get(lines.len().saturating_sub(LINES)..).unwrap_or_default();
+            let tail = lines
+                .get(lines.len().saturating_sub(LINES)..)
+                .unwrap_or_default();
             let name = log.file_name().unwrap_or_default().to_string_lossy();
-            let _ = writeln!(all, "--- the end of {name} ({} lines)\n{}", lines.len(), tail.join("\n"));
+            let _ = writeln!(
+                all,
+                "--- the end of {name} ({} lines)\n{}",
+                lines.len(),
+                tail.join("\n")
+            );
         }
         all
     }
@@ -343,10 +402,14 @@ pub(crate) fn sweep_own() {
 }
 
 fn remove_homes(of: impl Fn(u32) -> bool) {
-    let Ok(entries) = std::fs::read_dir(std::env::temp_dir()) else { return };
+    let Ok(entries) = std::fs::read_dir(std::env::temp_dir()) else {
+        return;
+    };
     for entry in entries.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let pid = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse().ok());
+        let pid = name
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split('-').next()?.parse().ok());
         if pid.is_some_and(&of) {
             let _ = std::fs::remove_dir_all(entry.path());
         }
@@ -360,14 +423,22 @@ fn port(host: &str, segment: u8) -> String {
 
 impl Faults {
     fn ports(&self, host: &str) -> Vec<String> {
-        self.segments.get(host).into_iter().flatten().map(|segment| port(host, *segment)).collect()
+        self.segments
+            .get(host)
+            .into_iter()
+            .flatten()
+            .map(|segment| port(host, *segment))
+            .collect()
     }
 
     /// The whole ruleset as one transaction.
     fn rules(&self) -> String {
         const UDP_HEADER: u16 = 8;
         let mut rules = String::from(
-            "add table bridge fabric\ndelete table bridge fabric\ntable bridge fabric {\nchain between {\n\
+            "add table bridge fabric\n\
+             delete table bridge fabric\n\
+             table bridge fabric {\n\
+             chain between {\n\
              type filter hook forward priority 0; policy accept;\n",
         );
         let mut rule = |text: String| {
@@ -384,7 +455,9 @@ impl Faults {
         for (from, to) in &self.one_way {
             for left in self.ports(from) {
                 for right in self.ports(to) {
-                    rule(format!("iifname \"{left}\" oifname \"{right}\" ether type ip"));
+                    rule(format!(
+                        "iifname \"{left}\" oifname \"{right}\" ether type ip"
+                    ));
                 }
             }
         }
@@ -398,14 +471,18 @@ impl Faults {
         for (from, to, udp) in &self.blocked_directions {
             for left in self.ports(from) {
                 for right in self.ports(to) {
-                    rule(format!("iifname \"{left}\" oifname \"{right}\" udp dport {udp}"));
+                    rule(format!(
+                        "iifname \"{left}\" oifname \"{right}\" udp dport {udp}"
+                    ));
                 }
             }
         }
         for (from, to) in &self.without_udp {
             for left in self.ports(from) {
                 for right in self.ports(to) {
-                    rule(format!("iifname \"{left}\" oifname \"{right}\" meta l4proto udp"));
+                    rule(format!(
+                        "iifname \"{left}\" oifname \"{right}\" meta l4proto udp"
+                    ));
                 }
             }
         }

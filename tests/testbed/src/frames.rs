@@ -29,7 +29,10 @@ pub fn frame(to: [u8; 6], from: [u8; 6], payload: &[u8]) -> Vec<u8> {
 /// The payload of a frame made by [`frame`], which must not end in zeros: those are padding.
 pub fn payload(frame: &[u8]) -> Option<&[u8]> {
     let payload = frame.get(14..).filter(|_| frame[12..14] == EXPERIMENTAL)?;
-    let length = payload.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let length = payload
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last + 1);
     Some(&payload[..length])
 }
 
@@ -43,8 +46,18 @@ pub fn vxlan(vni: u32, frame: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// When the kernel refuses it.
-pub fn send_datagram(from: &Netns, source: SocketAddr, to: SocketAddr, payload: &[u8]) -> Result<()> {
-    from.run(|| bind_udp(source.ip(), source.port())?.send_to(payload, to).map(drop).context("cannot send"))
+pub fn send_datagram(
+    from: &Netns,
+    source: SocketAddr,
+    to: SocketAddr,
+    payload: &[u8],
+) -> Result<()> {
+    from.run(|| {
+        bind_udp(source.ip(), source.port())?
+            .send_to(payload, to)
+            .map(drop)
+            .context("cannot send")
+    })
 }
 
 /// Sends a raw frame on an interface.
@@ -65,7 +78,12 @@ pub fn send_frame(from: &Netns, interface: &str, frame: &[u8]) -> Result<()> {
 /// When there is no such interface.
 pub fn open(interface: &str) -> Result<OwnedFd> {
     let all = SockProtocol::EthAll;
-    let raw = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all)?;
+    let raw = socket(
+        AddressFamily::Packet,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        all,
+    )?;
     let address: LinkAddr = getifaddrs()?
         .filter(|found| found.interface_name == interface)
         .find_map(|found| found.address?.as_link_addr().copied())
@@ -84,20 +102,37 @@ pub fn datagram(
 ) -> Vec<u8> {
     const IPV4: usize = 20;
     const UDP: usize = 8;
-    let length = |header: usize| u16::try_from(header + payload.len()).unwrap_or(u16::MAX).to_be_bytes();
-    let mut ip = [0x45, 0, 0, 0, 0, 0, 0, 0, 64, 17, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    let length = |header: usize| {
+        u16::try_from(header + payload.len())
+            .unwrap_or(u16::MAX)
+            .to_be_bytes()
+    };
+    let mut ip = [
+        0x45, 0, 0, 0, 0, 0, 0, 0, 64, 17, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
+    ];
     ip[2..4].copy_from_slice(&length(IPV4 + UDP));
     ip[12..16].copy_from_slice(&source.ip().octets());
     ip[16..20].copy_from_slice(&target.ip().octets());
     let sum = checksum(&ip);
     ip[10..12].copy_from_slice(&sum);
-    let ports = [source.port().to_be_bytes(), target.port().to_be_bytes(), length(UDP), [0; 2]].concat();
+    let ports = [
+        source.port().to_be_bytes(),
+        target.port().to_be_bytes(),
+        length(UDP),
+        [0; 2],
+    ]
+    .concat();
     [&to[..], &from, &[0x08, 0x00], &ip, &ports, payload].concat()
 }
 
 /// The Internet checksum (RFC 1071) of at most 64 kB.
 pub fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let word = |pair: &[u8]| u32::from(u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]));
+    let word = |pair: &[u8]| {
+        u32::from(u16::from_be_bytes([
+            pair[0],
+            pair.get(1).copied().unwrap_or(0),
+        ]))
+    };
     let sum: u32 = bytes.chunks(2).map(word).sum();
     let sum = (sum & 0xffff) + (sum >> 16);
     let [_, _, high, low] = (!((sum & 0xffff) + (sum >> 16))).to_be_bytes();
@@ -110,7 +145,10 @@ pub fn checksum(bytes: &[u8]) -> [u8; 2] {
 /// When there is no such interface.
 pub fn mac_of(netns: &Netns, interface: &str) -> Result<[u8; 6]> {
     let shown = netns.ip(&format!("-o link show dev {interface}"))?;
-    let word = shown.split_whitespace().skip_while(|word| *word != "link/ether").nth(1);
+    let word = shown
+        .split_whitespace()
+        .skip_while(|word| *word != "link/ether")
+        .nth(1);
     mac(word.with_context(|| format!("no Ethernet address: {shown}"))?)
 }
 
@@ -124,5 +162,8 @@ pub fn mac(text: &str) -> Result<[u8; 6]> {
         .map(|part| u8::from_str_radix(part, 16))
         .collect::<Result<_, _>>()
         .with_context(|| format!("not an Ethernet address: {text}"))?;
-    bytes.try_into().ok().with_context(|| format!("not an Ethernet address: {text}"))
+    bytes
+        .try_into()
+        .ok()
+        .with_context(|| format!("not an Ethernet address: {text}"))
 }

@@ -51,7 +51,12 @@ pub struct Host {
 }
 
 impl Host {
-    pub(crate) fn new(name: &str, netns: Netns, addresses: Vec<Ipv4Addr>, home: &Path) -> Result<Self> {
+    pub(crate) fn new(
+        name: &str,
+        netns: Netns,
+        addresses: Vec<Ipv4Addr>,
+        home: &Path,
+    ) -> Result<Self> {
         let log = home.join(format!("{name}.log"));
         let home = home.join(name);
         std::fs::create_dir_all(&home)?;
@@ -83,7 +88,10 @@ impl Host {
 
     /// The host's address on its first segment.
     pub fn address(&self) -> Ipv4Addr {
-        self.addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED)
+        self.addresses
+            .first()
+            .copied()
+            .unwrap_or(Ipv4Addr::UNSPECIFIED)
     }
 
     /// Its addresses, one per segment.
@@ -96,15 +104,18 @@ impl Host {
         self.binary = Some(binary.to_owned());
     }
 
-    /// Sets the secrets for later launches, one per line. Arbitrary text is padded into a valid secret; real secrets
-    /// and `none` are kept unchanged.
+    /// Sets the secrets for later launches, one per line. Arbitrary text is padded into a valid
+    /// secret; real secrets and `none` are kept unchanged.
     pub fn set_secret(&mut self, secret: &str) {
         let made = |line: &str| {
             if line == "none" || Token::Secret.is_named(line) {
                 return line.to_owned();
             }
             let mut bytes = [0; 32];
-            bytes.iter_mut().zip(line.bytes()).for_each(|(byte, letter)| *byte = letter);
+            bytes
+                .iter_mut()
+                .zip(line.bytes())
+                .for_each(|(byte, letter)| *byte = letter);
             Token::Secret.write(&bytes)
         };
         self.secret = Some(secret.lines().map(made).collect::<Vec<_>>().join("\n"));
@@ -158,14 +169,17 @@ impl Host {
         std::fs::read_to_string(&self.log).context("no log")
     }
 
-    /// Starts a router with its own state directory, socket and nickname, and these further arguments. Returns at
-    /// once: [`Self::wait_ready`] waits.
+    /// Starts a router with its own state directory, socket and nickname, and these further
+    /// arguments. Returns at once: [`Self::wait_ready`] waits.
     ///
     /// # Errors
     /// When it cannot be started.
     pub fn launch(&mut self, arguments: &[&str]) -> Result<()> {
         let mut weft = self.launcher()?;
-        weft.arg("launch").args(["--nickname", &self.name]).arg("--state-dir").arg(self.state_dir());
+        weft.arg("launch")
+            .args(["--nickname", &self.name])
+            .arg("--state-dir")
+            .arg(self.state_dir());
         weft.args(arguments);
         match &self.secret {
             Some(secret) => weft.env("WEFT_SECRET", secret),
@@ -184,15 +198,27 @@ impl Host {
     /// When it has not ended within ten seconds.
     pub fn launch_refused(&self, arguments: &[&str]) -> Result<Outcome> {
         let mut weft = self.named(Command::new(self.binary()?));
-        weft.arg("launch").args(arguments).envs(self.secret.iter().map(|secret| ("WEFT_SECRET", secret)));
+        weft.arg("launch")
+            .args(arguments)
+            .envs(self.secret.iter().map(|secret| ("WEFT_SECRET", secret)));
         self.netns.execute(&mut weft, "", Duration::from_secs(10))
     }
 
     /// The `weft` command with this host's environment, clock offset and wrapper.
     fn launcher(&self) -> Result<Command> {
         let seconds = self.clock.to_string();
-        let elsewhen = ["unshare", "--time", "--monotonic", &seconds, "--boottime", &seconds];
-        let elsewhen = elsewhen.iter().filter(|_| self.clock != 0).map(|&word| word.to_owned());
+        let elsewhen = [
+            "unshare",
+            "--time",
+            "--monotonic",
+            &seconds,
+            "--boottime",
+            &seconds,
+        ];
+        let elsewhen = elsewhen
+            .iter()
+            .filter(|_| self.clock != 0)
+            .map(|&word| word.to_owned());
         let mut words = elsewhen.chain(self.under.iter().cloned());
         let mut command = match words.next() {
             Some(program) => {
@@ -212,8 +238,15 @@ impl Host {
 
     fn named(&self, mut command: Command) -> Command {
         // Weft may be installed on this machine, with settings of its own.
-        let config = if self.is_set_up() { self.config() } else { "/dev/null".into() };
-        command.env("WEFT_SOCKET", self.socket()).env("WEFT_CONFIG", config).env("NO_COLOR", "1");
+        let config = if self.is_set_up() {
+            self.config()
+        } else {
+            "/dev/null".into()
+        };
+        command
+            .env("WEFT_SOCKET", self.socket())
+            .env("WEFT_CONFIG", config)
+            .env("NO_COLOR", "1");
         command
     }
 
@@ -240,17 +273,22 @@ impl Host {
     /// # Errors
     /// When its exit code is not 0.
     pub fn expect(&self, arguments: &[&str]) -> Result<String> {
-        self.weft(arguments)?.success(&format!("weft {} on {}", arguments.join(" "), self.name))
+        self.weft(arguments)?
+            .success(&format!("weft {} on {}", arguments.join(" "), self.name))
     }
 
-    /// The status as `weft status -o json` prints it. Uses the API directly instead of spawning a process, because
-    /// tests poll it fifty times a second.
+    /// The status as `weft status -o json` prints it. Uses the API directly instead of spawning a
+    /// process, because tests poll it fifty times a second.
     ///
     /// # Errors
     /// When no router answers.
     pub fn status(&self) -> Result<Value> {
-        let answer = Client::new(self.socket()).within(CLIENT_LIMIT).call(&Request::Status)?;
-        let Response::Status(status) = answer else { bail!("not a status: {answer:?}") };
+        let answer = Client::new(self.socket())
+            .within(CLIENT_LIMIT)
+            .call(&Request::Status)?;
+        let Response::Status(status) = answer else {
+            bail!("not a status: {answer:?}")
+        };
         Ok(serde_json::to_value(status)?)
     }
 
@@ -260,20 +298,30 @@ impl Host {
     /// When no router answers.
     pub fn peer_name(&self) -> Result<String> {
         let status = self.status()?;
-        Ok(status["peer"]["name"].as_str().context("status has no peer.name")?.to_owned())
+        Ok(status["peer"]["name"]
+            .as_str()
+            .context("status has no peer.name")?
+            .to_owned())
     }
 
     /// Waits until the router's status satisfies `holds`, and returns that status.
     ///
     /// # Errors
     /// When `limit` passes; the message holds the last status.
-    pub fn wait_status(&self, what: &str, limit: Duration, holds: impl Fn(&Value) -> bool) -> Result<Value> {
+    pub fn wait_status(
+        &self,
+        what: &str,
+        limit: Duration,
+        holds: impl Fn(&Value) -> bool,
+    ) -> Result<Value> {
         let mut last = Value::Null;
         let found = deadline::until(&format!("{}: {what}", self.name), limit, || {
             last = self.status()?;
             Ok(holds(&last).then(|| last.clone()))
         });
-        found.map(|(status, _)| status).with_context(|| format!("the last status was {last:#}"))
+        found
+            .map(|(status, _)| status)
+            .with_context(|| format!("the last status was {last:#}"))
     }
 
     /// Waits until the router answers on its socket.
@@ -282,7 +330,10 @@ impl Host {
     /// On timeout.
     pub fn wait_answers(&self) -> Result<()> {
         let limit = Mode::current().timeout(READY_LIMIT);
-        deadline::until_true(&format!("{} answers", self.name), limit, || Ok(self.status().is_ok())).map(drop)
+        deadline::until_true(&format!("{} answers", self.name), limit, || {
+            Ok(self.status().is_ok())
+        })
+        .map(drop)
     }
 
     /// Waits until the router is ready.
@@ -293,7 +344,11 @@ impl Host {
         let (begin, limit) = (deadline::now(), Mode::current().timeout(READY_LIMIT));
         loop {
             if let Some(code) = self.process()?.ended()? {
-                bail!("the router of {} ended with {code}:\n{}", self.name, self.log()?);
+                bail!(
+                    "the router of {} ended with {code}:\n{}",
+                    self.name,
+                    self.log()?
+                );
             }
             if let Ok(status) = self.status()
                 && status["ready"] == true
@@ -302,7 +357,12 @@ impl Host {
             }
             if begin.elapsed() > limit {
                 let said = self.weft(&["status"])?;
-                bail!("{} is not ready after {limit:?}: {}{}", self.name, said.stdout, said.stderr);
+                bail!(
+                    "{} is not ready after {limit:?}: {}{}",
+                    self.name,
+                    said.stdout,
+                    said.stderr
+                );
             }
             deadline::pause(Duration::from_millis(20));
         }
@@ -327,7 +387,9 @@ impl Host {
     /// # Errors
     /// When no router is running.
     pub fn process(&mut self) -> Result<&mut Process> {
-        self.router.as_mut().ok_or_else(|| anyhow!("no router on {}", self.name))
+        self.router
+            .as_mut()
+            .ok_or_else(|| anyhow!("no router on {}", self.name))
     }
 
     /// The running router process, read-only.
@@ -335,7 +397,9 @@ impl Host {
     /// # Errors
     /// When no router is running.
     pub fn running(&self) -> Result<&Process> {
-        self.router.as_ref().ok_or_else(|| anyhow!("no router on {}", self.name))
+        self.router
+            .as_ref()
+            .ok_or_else(|| anyhow!("no router on {}", self.name))
     }
 
     /// `kill -9`.
@@ -343,7 +407,10 @@ impl Host {
     /// # Errors
     /// When no router is running.
     pub fn kill(&mut self) -> Result<()> {
-        self.router.take().ok_or_else(|| anyhow!("no router on {}", self.name)).map(drop)
+        self.router
+            .take()
+            .ok_or_else(|| anyhow!("no router on {}", self.name))
+            .map(drop)
     }
 
     /// Sends SIGKILL to all routers before reaping any, so that they die at nearly the same time.
@@ -362,7 +429,10 @@ impl Host {
     /// # Errors
     /// When it does not end within ten seconds.
     pub fn terminate(&mut self) -> Result<i32> {
-        let mut router = self.router.take().ok_or_else(|| anyhow!("no router on {}", self.name))?;
+        let mut router = self
+            .router
+            .take()
+            .ok_or_else(|| anyhow!("no router on {}", self.name))?;
         router.signal(Signal::SIGTERM)?;
         router.wait(Duration::from_secs(10))
     }
@@ -404,7 +474,8 @@ impl Host {
         Ok(address)
     }
 
-    /// Allocates an address without attaching anything. Returns the whole outcome, because a test may expect failure.
+    /// Allocates an address without attaching anything. Returns the whole outcome, because a test
+    /// may expect failure.
     ///
     /// # Errors
     /// When the command does not end.
@@ -412,7 +483,8 @@ impl Host {
         self.weft(&["ipam", "allocate", "--timeout", "3s", "--id", id])
     }
 
-    /// Waits until the router answers, runs `weft found`, and returns the status once the router is ready.
+    /// Waits until the router answers, runs `weft found`, and returns the status once the router is
+    /// ready.
     ///
     /// # Errors
     /// When the command fails, or on timeout.
@@ -436,7 +508,11 @@ impl Host {
     /// When the command does not end.
     pub fn lookup(&self, id: &str) -> Result<Option<Ipv4Addr>> {
         let outcome = self.weft(&["ipam", "lookup", "--id", id])?;
-        if outcome.code == 1 { Ok(None) } else { address_in(&outcome.success("weft ipam lookup")?).map(Some) }
+        if outcome.code == 1 {
+            Ok(None)
+        } else {
+            address_in(&outcome.success("weft ipam lookup")?).map(Some)
+        }
     }
 
     /// Adds a peer by address.
@@ -444,17 +520,23 @@ impl Host {
     /// # Errors
     /// When the command fails.
     pub fn peer_add(&self, other: &Self) -> Result<()> {
-        self.expect(&["peer", "add", &other.address().to_string()]).map(drop)
+        self.expect(&["peer", "add", &other.address().to_string()])
+            .map(drop)
     }
 
-    /// Adds a peer that must reject the connection, and checks that the command fails with `why` in its message.
+    /// Adds a peer that must reject the connection, and checks that the command fails with `why` in
+    /// its message.
     ///
     /// # Errors
     /// When the command succeeds, or its message lacks `why`.
     pub fn peer_add_refused(&self, target: &str, why: &str) -> Result<()> {
         let outcome = self.weft(&["peer", "add", target])?;
         let said = outcome.code == 1 && outcome.stderr.contains(why);
-        if said { Ok(()) } else { bail!("adding {target} should fail with {why:?}: {outcome:?}") }
+        if said {
+            Ok(())
+        } else {
+            bail!("adding {target} should fail with {why:?}: {outcome:?}")
+        }
     }
 }
 
@@ -464,10 +546,16 @@ impl Host {
 /// When there is none.
 pub fn binary() -> Result<PathBuf> {
     if let Some(named) = std::env::var_os("WEFT_BIN") {
-        return std::fs::canonicalize(&named).with_context(|| format!("WEFT_BIN: {}", named.display()));
+        return std::fs::canonicalize(&named)
+            .with_context(|| format!("WEFT_BIN: {}", named.display()));
     }
     // target/<profile>/deps/<test>, or target/<profile>/<program>.
     let here = std::env::current_exe()?;
-    let beside = here.ancestors().skip(1).take(2).map(|dir| dir.join("weft")).find(|path| path.is_file());
+    let beside = here
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|dir| dir.join("weft"))
+        .find(|path| path.is_file());
     beside.context("no weft binary: set WEFT_BIN, or run `cargo build -p weft-cli`")
 }

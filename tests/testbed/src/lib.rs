@@ -1,7 +1,8 @@
 //! Hosts, containers and the underlay between them, built from network namespaces.
 //!
-//! This is the part of the test harness that the demos use too. It is a crate of its own so that `make demo` does not
-//! compile the clients of Kubernetes and containerd. Tests reach all of it through `weft_tests`.
+//! This is the part of the test harness that the demos use too. It is a crate of its own so that
+//! `make demo` does not compile the clients of Kubernetes and containerd. Tests reach all of it
+//! through `weft_tests`.
 //!
 //! # Example
 //!

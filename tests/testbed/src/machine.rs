@@ -21,8 +21,15 @@ use crate::process::Process;
 /// How long a command may take.
 const LIMIT: Duration = Duration::from_secs(60);
 /// The variables that would lead a command out of the machine.
-const FOREIGN_VARIABLES: [&str; 7] =
-    ["DOCKER_HOST", "http_proxy", "ALL_PROXY", "all_proxy", "WEFT_CONFIG", "WEFT_SOCKET", "WEFT_STATE_DIR"];
+const FOREIGN_VARIABLES: [&str; 7] = [
+    "DOCKER_HOST",
+    "http_proxy",
+    "ALL_PROXY",
+    "all_proxy",
+    "WEFT_CONFIG",
+    "WEFT_SOCKET",
+    "WEFT_STATE_DIR",
+];
 /// A VIP is the only /32 on the NIC.
 const POWER_OFF: &str = "lock=/var/lib/weft/lock; flock -n $lock true || kill -KILL $(cat $lock)
     flock $lock true; nft flush ruleset; rm -r /run/weft
@@ -44,7 +51,10 @@ impl Machine {
     /// # Errors
     /// When the kernel refuses something.
     pub fn several(fabric: &Fabric, count: usize) -> Result<Vec<Self>> {
-        (1..).zip(fabric.hosts(count)?).map(|(number, host)| Self::numbered(fabric, host, number)).collect()
+        (1..)
+            .zip(fabric.hosts(count)?)
+            .map(|(number, host)| Self::numbered(fabric, host, number))
+            .collect()
     }
 
     /// Makes a machine with the address 192.0.2.`number`.
@@ -53,7 +63,8 @@ impl Machine {
     /// When the kernel refuses something.
     pub fn numbered(fabric: &Fabric, host: Host, number: u8) -> Result<Self> {
         host.netns().ip("addr flush dev eth0")?;
-        host.netns().ip(&format!("addr add 192.0.2.{number}/24 dev eth0"))?;
+        host.netns()
+            .ip(&format!("addr add 192.0.2.{number}/24 dev eth0"))?;
         Self::start(fabric, host)
     }
 
@@ -64,18 +75,41 @@ impl Machine {
     pub fn start(fabric: &Fabric, host: Host) -> Result<Self> {
         let shared = shared_directory(fabric)?;
         let mut unshare = in_clean_environment("unshare");
-        unshare.args(["--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]);
-        unshare.args(["bash", "init.sh", host.name()]).arg(host::binary()?);
+        unshare.args([
+            "--mount",
+            "--uts",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+        ]);
+        unshare
+            .args(["bash", "init.sh", host.name()])
+            .arg(host::binary()?);
         unshare.current_dir(&shared).env("NO_COLOR", "1");
         let log = fabric.home().join(format!("{}-machine.log", host.name()));
         let mut unshare = Process::start(host.netns(), unshare, &log)?;
 
         let pipe = shared.join(host.name());
-        deadline::until_true("the machine boots", LIMIT, || Ok(pipe.exists() || unshare.ended()?.is_some()))?;
-        ensure!(pipe.exists(), "{} does not boot: {}", host.name(), fs::read_to_string(&log)?);
+        deadline::until_true("the machine boots", LIMIT, || {
+            Ok(pipe.exists() || unshare.ended()?.is_some())
+        })?;
+        ensure!(
+            pipe.exists(),
+            "{} does not boot: {}",
+            host.name(),
+            fs::read_to_string(&log)?
+        );
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", unshare.pid()))?;
-        let machine = Self { host, unshare, pid: children.trim().parse()? };
-        symlink(machine.path(weft_api::DEFAULT_SOCKET), machine.host.socket())?;
+        let machine = Self {
+            host,
+            unshare,
+            pid: children.trim().parse()?,
+        };
+        symlink(
+            machine.path(weft_api::DEFAULT_SOCKET),
+            machine.host.socket(),
+        )?;
         Ok(machine)
     }
 
@@ -103,10 +137,20 @@ impl Machine {
     /// When there is no `weft` binary.
     pub fn bash(&self) -> Result<Command> {
         let binary = host::binary()?;
-        let directory = binary.parent().context("the binary has no parent directory")?;
+        let directory = binary
+            .parent()
+            .context("the binary has no parent directory")?;
         let mut bash = in_clean_environment("nsenter");
-        bash.args(["--target", &self.pid.to_string(), "--mount", "--uts", "--pid", "--net"]);
-        bash.arg(format!("--wd={}", directory.display())).arg("bash");
+        bash.args([
+            "--target",
+            &self.pid.to_string(),
+            "--mount",
+            "--uts",
+            "--pid",
+            "--net",
+        ]);
+        bash.arg(format!("--wd={}", directory.display()))
+            .arg("bash");
         Ok(bash)
     }
 
@@ -115,7 +159,11 @@ impl Machine {
     /// # Errors
     /// When it does not end in time.
     pub fn run(&self, line: &str, input: &str) -> Result<Outcome> {
-        command::run(self.bash()?.args(["-c", line]).env("NO_COLOR", "1"), input, LIMIT)
+        command::run(
+            self.bash()?.args(["-c", line]).env("NO_COLOR", "1"),
+            input,
+            LIMIT,
+        )
     }
 
     /// Runs a line that must succeed, and returns its standard output.
@@ -140,7 +188,8 @@ impl Machine {
     /// When the shell fails.
     pub fn lose_disk(&self) -> Result<()> {
         self.power_off()?;
-        self.shell("rm -rf /etc/weft /var/lib/weft /usr/local/bin/* /root/*").map(drop)
+        self.shell("rm -rf /etc/weft /var/lib/weft /usr/local/bin/* /root/*")
+            .map(drop)
     }
 
     /// Translates an absolute path on the machine into one for this process.
@@ -152,7 +201,10 @@ impl Machine {
 impl Drop for Machine {
     /// Saves the router's log, which a failed scenario prints.
     fn drop(&mut self) {
-        let saved = self.unshare.log().with_file_name(format!("{}.log", self.host.name()));
+        let saved = self
+            .unshare
+            .log()
+            .with_file_name(format!("{}.log", self.host.name()));
         let _ = fs::copy(self.path("/var/log/weft.log"), saved);
     }
 }

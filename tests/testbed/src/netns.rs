@@ -1,8 +1,8 @@
 //! Network namespaces that are deleted on drop.
 //!
-//! A thread unshares a new namespace and bind-mounts it under `/run/netns`, where `ip netns` and `weft attach NAME`
-//! look. The name includes the pid of this process, so parallel runs never collide and [`sweep`] can recognise the
-//! leftovers of a killed run.
+//! A thread unshares a new namespace and bind-mounts it under `/run/netns`, where `ip netns` and
+//! `weft attach NAME` look. The name includes the pid of this process, so parallel runs never
+//! collide and [`sweep`] can recognise the leftovers of a killed run.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ const PREFIX: &str = "weftt";
 
 static SERIAL: AtomicU32 = AtomicU32::new(0);
 
-/// Sysctls for every new namespace. It would otherwise inherit this machine's values, which Docker or Kubernetes may
-/// have changed.
+/// Sysctls for every new namespace. It would otherwise inherit this machine's values, which Docker
+/// or Kubernetes may have changed.
 const KERNEL_SETTINGS: [(&str, &str); 4] = [
     ("ipv4/ip_forward", "0"),
     ("ipv4/conf/all/rp_filter", "0"),
@@ -60,8 +60,14 @@ impl Netns {
                 std::fs::write(format!("/proc/sys/net/{setting}"), value).context(setting)?;
             }
             let none: Option<&str> = None;
-            mount(Some("/proc/thread-self/ns/net"), &path, none, MsFlags::MS_BIND, none)
-                .with_context(|| format!("cannot mount {}", path.display()))
+            mount(
+                Some("/proc/thread-self/ns/net"),
+                &path,
+                none,
+                MsFlags::MS_BIND,
+                none,
+            )
+            .with_context(|| format!("cannot mount {}", path.display()))
         })
         .join()
         .map_err(|_| anyhow!("the thread that makes a namespace panicked"))??;
@@ -116,7 +122,9 @@ impl Netns {
                 self.enter()?;
                 work()
             });
-            inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            inside
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
@@ -134,8 +142,10 @@ impl Netns {
 
     /// Moves the calling thread into the namespace.
     pub(crate) fn enter(&self) -> Result<()> {
-        let file = File::open(self.path()).with_context(|| format!("no namespace {}", self.name()))?;
-        setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("cannot enter {}", self.name()))
+        let file =
+            File::open(self.path()).with_context(|| format!("no namespace {}", self.name()))?;
+        setns(file, CloneFlags::CLONE_NEWNET)
+            .with_context(|| format!("cannot enter {}", self.name()))
     }
 
     /// Runs `ip` in this namespace with space-separated arguments, and returns its output.
@@ -166,15 +176,21 @@ impl Netns {
         Ok(without_dynamic_elements(&rules.success("nft list")?))
     }
 
-    /// Links, addresses, routes and rules as text, without timers and counters. Two snapshots are equal if nothing was
-    /// reconfigured between them.
+    /// Links, addresses, routes and rules as text, without timers and counters. Two snapshots are
+    /// equal if nothing was reconfigured between them.
     ///
     /// # Errors
     /// When `ip` or `nft` fails.
     pub fn snapshot(&self) -> Result<String> {
         let rules = self.filters()?;
-        let all = [self.ip("-d -o link")?, self.ip("-o addr")?, self.ip("route")?, self.ip("rule")?, rules]
-            .concat();
+        let all = [
+            self.ip("-d -o link")?,
+            self.ip("-o addr")?,
+            self.ip("route")?,
+            self.ip("rule")?,
+            rules,
+        ]
+        .concat();
         Ok(without_volatile_values(&all))
     }
 }
@@ -217,8 +233,8 @@ fn without_volatile_values(text: &str) -> String {
     kept
 }
 
-/// Makes `/run/netns` a shared mount, as the first `ip netns add` on a machine does. If another process did that later,
-/// its mount would hide our namespaces.
+/// Makes `/run/netns` a shared mount, as the first `ip netns add` on a machine does. If another
+/// process did that later, its mount would hide our namespaces.
 fn prepare_home() -> Result<()> {
     std::fs::create_dir_all(HOME)?;
     let none: Option<&str> = None;
@@ -227,7 +243,13 @@ fn prepare_home() -> Result<()> {
     let home = File::open(HOME)?;
     home.lock()?;
     if share().is_err() {
-        mount(Some(HOME), HOME, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
+        mount(
+            Some(HOME),
+            HOME,
+            none,
+            MsFlags::MS_BIND | MsFlags::MS_REC,
+            none,
+        )?;
         share()?;
     }
     Ok(())
@@ -239,8 +261,8 @@ impl Drop for Owned {
     }
 }
 
-/// Deletes one name under `/run/netns`, and the files that `weft attach` has made for it; the namespace ends when the
-/// last process in it does.
+/// Deletes one name under `/run/netns`, and the files that `weft attach` has made for it; the
+/// namespace ends when the last process in it does.
 fn remove(path: &Path) {
     if let Some(name) = path.file_name() {
         let _ = std::fs::remove_dir_all(Path::new(SETTINGS).join(name));
@@ -268,10 +290,14 @@ pub fn sweep_own() {
 }
 
 fn each_of_ours(mut visit: impl FnMut(&Path, u32)) {
-    let Ok(entries) = std::fs::read_dir(HOME) else { return };
+    let Ok(entries) = std::fs::read_dir(HOME) else {
+        return;
+    };
     for entry in entries.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let pid = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse().ok());
+        let pid = name
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split('-').next()?.parse().ok());
         if let Some(pid) = pid {
             visit(&entry.path(), pid);
         }
@@ -284,9 +310,15 @@ mod tests {
 
     #[test]
     fn only_the_elements_of_dynamic_sets_are_left_out() {
-        let rules = "set a {\n type ifname\n flags dynamic,timeout\n elements = { \"x\" expires 1s,\n  \"y\" expires 2s }\n}\n\
-                     set b {\n type ifname\n elements = { \"z\" }\n}\n";
+        let rules = "set a {\n type ifname\n flags dynamic,timeout\n elements = { \"x\" expires \
+                     1s,\n  \"y\" expires 2s }\n\
+                     }\n\
+                     set b {\n type ifname\n elements = { \"z\" }\n\
+                     }\n";
         let kept = without_dynamic_elements(rules);
-        assert!(!kept.contains("expires") && kept.contains("\"z\"") && kept.contains("set a"), "{kept}");
+        assert!(
+            !kept.contains("expires") && kept.contains("\"z\"") && kept.contains("set a"),
+            "{kept}"
+        );
     }
 }

@@ -19,7 +19,8 @@ use crate::{command, deadline, sys};
 pub struct Process {
     child: Child,
     log: PathBuf,
-    /// The thread that spawned the child. It must stay alive, because the kernel kills the child when it exits.
+    /// The thread that spawned the child. It must stay alive, because the kernel kills the child
+    /// when it exits.
     keeper: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
@@ -30,8 +31,15 @@ impl Process {
     /// When the log cannot be opened or the program cannot be started.
     pub fn start(netns: &Netns, mut program: Command, log: &Path) -> Result<Self> {
         let what = command::describe(&program);
-        let out = File::options().create(true).append(true).open(log).context("cannot open the log")?;
-        program.stdin(Stdio::null()).stdout(out.try_clone()?).stderr(out);
+        let out = File::options()
+            .create(true)
+            .append(true)
+            .open(log)
+            .context("cannot open the log")?;
+        program
+            .stdin(Stdio::null())
+            .stdout(out.try_clone()?)
+            .stderr(out);
         sys::die_with_parent(&mut program);
         let (stay, told_to_go) = mpsc::channel::<()>();
         let (born, birth) = mpsc::channel();
@@ -43,9 +51,15 @@ impl Process {
                 let _ = told_to_go.recv();
             }
         });
-        let child =
-            birth.recv().context("the keeper ended")?.with_context(|| format!("cannot start: {what}"))?;
-        Ok(Self { child, log: log.to_path_buf(), keeper: Some((stay, keeper)) })
+        let child = birth
+            .recv()
+            .context("the keeper ended")?
+            .with_context(|| format!("cannot start: {what}"))?;
+        Ok(Self {
+            child,
+            log: log.to_path_buf(),
+            keeper: Some((stay, keeper)),
+        })
     }
 
     /// The process id.
@@ -98,12 +112,23 @@ impl Process {
     pub fn cpu_time(&self) -> Result<Duration> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()))?;
         // The command name may contain spaces. Field 3 is the first after the closing parenthesis.
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<f64>().ok());
+        let fields: Vec<&str> = stat
+            .rsplit(')')
+            .next()
+            .unwrap_or_default()
+            .split_whitespace()
+            .collect();
+        let ticks = |index: usize| {
+            fields
+                .get(index)
+                .and_then(|field| field.parse::<f64>().ok())
+        };
         let (Some(user), Some(system)) = (ticks(11), ticks(12)) else {
             return Err(anyhow!("cannot read /proc/{}/stat: {stat}", self.pid()));
         };
-        Ok(Duration::from_secs_f64((user + system) / sys::clock_ticks()))
+        Ok(Duration::from_secs_f64(
+            (user + system) / sys::clock_ticks(),
+        ))
     }
 
     /// Resident memory, in bytes.
@@ -112,9 +137,15 @@ impl Process {
     /// When it has ended.
     pub fn resident_bytes(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-        let line =
-            status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS: it has ended")?;
-        let kib: u64 = line.split_whitespace().next().context("VmRSS is empty")?.parse()?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .context("no VmRSS: it has ended")?;
+        let kib: u64 = line
+            .split_whitespace()
+            .next()
+            .context("VmRSS is empty")?
+            .parse()?;
         Ok(kib * 1024)
     }
 }

@@ -22,8 +22,8 @@ pub fn scenario(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
     run_with_logs(body)
 }
 
-/// Runs `body` while no other scenario of this test binary runs. For tests that saturate the CPUs, or whose routers
-/// must not be starved.
+/// Runs `body` while no other scenario of this test binary runs. For tests that saturate the CPUs,
+/// or whose routers must not be starved.
 ///
 /// # Errors
 /// What `body` returns, after the routers' logs have been printed.
@@ -32,15 +32,21 @@ pub fn scenario_alone(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
     run_with_logs(body)
 }
 
-/// Like [`scenario_alone`], for several bodies that need little CPU. They run concurrently, each on its own underlay.
+/// Like [`scenario_alone`], for several bodies that need little CPU. They run concurrently, each on
+/// its own underlay.
 ///
 /// # Errors
 /// The error of the first body that fails.
 pub fn scenarios_alone(bodies: &[fn(&Fabric) -> Result<()>]) -> Result<()> {
     let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
     std::thread::scope(|scope| {
-        let threads: Vec<_> = bodies.iter().map(|body| scope.spawn(|| run_with_logs(*body))).collect();
-        threads.into_iter().try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        let threads: Vec<_> = bodies
+            .iter()
+            .map(|body| scope.spawn(|| run_with_logs(*body)))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }
 
@@ -55,13 +61,15 @@ pub fn run(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
 
 /// Cleans up on SIGINT, SIGTERM or SIGHUP, when no destructor runs. For benchmarks.
 ///
-/// A thread waits for the signal, removes this process's namespaces and directories, calls `more`, and exits. Child
-/// processes die with their parent.
+/// A thread waits for the signal, removes this process's namespaces and directories, calls `more`,
+/// and exits. Child processes die with their parent.
 ///
 /// # Errors
 /// When the signals cannot be blocked.
 pub fn clean_up_when_interrupted(more: impl FnOnce() + Send + 'static) -> Result<()> {
-    let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().collect();
+    let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]
+        .into_iter()
+        .collect();
     signals.thread_block()?;
     std::thread::spawn(move || {
         if signals.wait().is_ok() {
@@ -99,7 +107,10 @@ struct PrintLogs<'a> {
 }
 
 impl PrintLogs<'_> {
-    #[expect(clippy::print_stdout, reason = "the output of a failed test is read by people")]
+    #[expect(
+        clippy::print_stdout,
+        reason = "the output of a failed test is read by people"
+    )]
     fn print(&self) {
         println!("{}", self.fabric.logs());
     }

@@ -21,8 +21,8 @@ use crate::traffic::Background;
 /// How long to keep draining the socket after the stop, if traffic never pauses.
 const DRAIN: Duration = Duration::from_secs(2);
 
-/// Reads every frame on every interface of a namespace until finished. A frame that passes a bridge is seen at both
-/// of its ports.
+/// Reads every frame on every interface of a namespace until finished. A frame that passes a bridge
+/// is seen at both of its ports.
 #[derive(Debug)]
 pub struct Sniffer(Background<Seen>);
 
@@ -63,7 +63,9 @@ impl Sniffer {
 
     fn listen(socket: OwnedFd, marker: &[u8]) -> Self {
         let marker = marker.to_vec();
-        Self(Background::start(|stop| std::thread::spawn(move || listen(&socket, &marker, &stop))))
+        Self(Background::start(|stop| {
+            std::thread::spawn(move || listen(&socket, &marker, &stop))
+        }))
     }
 
     /// Stops the capture and returns its summary.
@@ -81,7 +83,12 @@ impl Sniffer {
 /// When the kernel refuses the socket.
 pub fn open() -> Result<OwnedFd> {
     let all = SockProtocol::EthAll;
-    let fd = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all);
+    let fd = socket(
+        AddressFamily::Packet,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        all,
+    );
     prepared(fd.context("no packet socket")?)
 }
 
@@ -136,8 +143,14 @@ impl Seen {
 /// The target address of an ARP request (RFC 826), unless it is gratuitous.
 fn arp_request(frame: &[u8]) -> Option<Ipv4Addr> {
     const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
-    let arp = frame.get(14..42).filter(|arp| frame[12..14] == [0x08, 0x06] && arp[..8] == REQUEST)?;
-    let address = |at: usize| Some(Ipv4Addr::from(<[u8; 4]>::try_from(arp.get(at..at + 4)?).ok()?));
+    let arp = frame
+        .get(14..42)
+        .filter(|arp| frame[12..14] == [0x08, 0x06] && arp[..8] == REQUEST)?;
+    let address = |at: usize| {
+        Some(Ipv4Addr::from(
+            <[u8; 4]>::try_from(arp.get(at..at + 4)?).ok()?,
+        ))
+    };
     let (asker, wanted) = (address(14)?, address(24)?);
     (asker != wanted).then_some(wanted)
 }

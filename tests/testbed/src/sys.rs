@@ -1,19 +1,25 @@
 //! The harness's only unsafe code.
-#![expect(unsafe_code, reason = "a pre-exec hook, and a few calls that no crate wraps")]
+#![expect(
+    unsafe_code,
+    reason = "a pre-exec hook, and a few calls that no crate wraps"
+)]
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Makes the kernel kill the child when the thread that spawns it ends, so that a killed test run leaves no router.
+/// Makes the kernel kill the child when the thread that spawns it ends, so that a killed test run
+/// leaves no router.
 pub fn die_with_parent(command: &mut Command) {
     // SAFETY: prctl is async-signal-safe and touches only the calling process.
     unsafe {
-        command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-            0 => Ok(()),
-            _ => Err(std::io::Error::last_os_error()),
-        });
+        command.pre_exec(
+            || match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
+                0 => Ok(()),
+                _ => Err(std::io::Error::last_os_error()),
+            },
+        );
     }
 }
 
@@ -38,7 +44,8 @@ pub(crate) fn clock_ticks() -> f64 {
     if ticks > 0 { ticks as f64 } else { 100.0 }
 }
 
-/// Creates a TUN device in the calling thread's network namespace. Each read or write is one IP packet.
+/// Creates a TUN device in the calling thread's network namespace. Each read or write is one IP
+/// packet.
 pub(crate) fn open_tun(name: &str) -> std::io::Result<std::fs::File> {
     const TUNSETIFF: libc::Ioctl = 0x4004_54ca;
     let file = std::fs::OpenOptions::new()
@@ -50,7 +57,8 @@ pub(crate) fn open_tun(name: &str) -> std::io::Result<std::fs::File> {
     request[..name.len()].copy_from_slice(name.as_bytes());
     let flags = u16::try_from(libc::IFF_TUN | libc::IFF_NO_PI).unwrap_or_default();
     request[16..18].copy_from_slice(&flags.to_ne_bytes());
-    // SAFETY: the descriptor is open, and the kernel reads and writes no more than a struct ifreq, which has 40 bytes.
+    // SAFETY: the descriptor is open, and the kernel reads and writes no more than a struct ifreq,
+    // which has 40 bytes.
     match unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, request.as_mut_ptr()) } {
         0 => Ok(file),
         _ => Err(std::io::Error::last_os_error()),
@@ -65,7 +73,10 @@ pub(crate) fn raise_thread_priority() {
 
 /// Lets this process open as many descriptors as its hard limit allows.
 pub fn raise_descriptor_limit() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
     // SAFETY: both calls get a valid `rlimit`, and keep no pointer to it.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {

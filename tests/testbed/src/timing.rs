@@ -1,7 +1,7 @@
 //! Wall-clock limits, which only a timed run enforces.
 //!
-//! On a busy machine, a measured time says little about the router. So tests assert convergence and only print times,
-//! unless `WEFT_TIMED=1` is set, as it is by `make test-nightly`.
+//! On a busy machine, a measured time says little about the router. So tests assert convergence and
+//! only print times, unless `WEFT_TIMED=1` is set, as it is by `make test-nightly`.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use anyhow::{Result, ensure};
 /// How long an untimed run keeps waiting for a condition after its limit.
 const GRACE: Duration = Duration::from_secs(45);
 
-/// As `anyhow::ensure!` in a timed run, for a condition that only compares a measured time with its limit. Any other
-/// run prints the message and continues.
+/// As `anyhow::ensure!` in a timed run, for a condition that only compares a measured time with its
+/// limit. Any other run prints the message and continues.
 #[macro_export]
 macro_rules! ensure_in_time {
     ($condition:expr, $($message:tt)+) => {
@@ -51,7 +51,10 @@ impl Mode {
     ///
     /// # Errors
     /// When it is over its limit in a timed run.
-    #[expect(clippy::print_stdout, reason = "measurements are read with --nocapture")]
+    #[expect(
+        clippy::print_stdout,
+        reason = "measurements are read with --nocapture"
+    )]
     pub fn check(self, is_in_time: bool, measurement: &str) -> Result<()> {
         if is_in_time {
             println!("within its limit: {measurement}");
@@ -60,7 +63,11 @@ impl Mode {
         ensure!(self == Self::Untimed, "over its limit: {measurement}");
         // Unlike `eprintln!`, this bypasses the output capture of the test runner.
         let test = std::thread::current();
-        Ok(writeln!(std::io::stderr(), "\nslow: {}: {measurement}", test.name().unwrap_or("a test"))?)
+        Ok(writeln!(
+            std::io::stderr(),
+            "\nslow: {}: {measurement}",
+            test.name().unwrap_or("a test")
+        )?)
     }
 }
 

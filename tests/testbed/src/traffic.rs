@@ -1,7 +1,7 @@
 //! Traffic generators and receivers that use ordinary sockets inside a namespace.
 //!
-//! A socket belongs to the namespace of the thread that opened it, so each sender and receiver opens its sockets on a
-//! thread that has entered the namespace. Receivers stop on drop.
+//! A socket belongs to the namespace of the thread that opened it, so each sender and receiver
+//! opens its sockets on a thread that has entered the namespace. Receivers stop on drop.
 
 mod advert;
 mod all_pairs;
@@ -64,8 +64,13 @@ impl<T: Send + 'static> Background<T> {
     /// When the thread has failed or panicked.
     pub fn finish(mut self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().ok_or_else(|| anyhow!("already finished"))?;
-        thread.join().map_err(|_| anyhow!("a traffic thread panicked"))?
+        let thread = self
+            .thread
+            .take()
+            .ok_or_else(|| anyhow!("already finished"))?;
+        thread
+            .join()
+            .map_err(|_| anyhow!("a traffic thread panicked"))?
     }
 }
 
@@ -78,32 +83,35 @@ impl<T> Drop for Background<T> {
     }
 }
 
-/// Enlarges the receive buffer to hold seconds of traffic, so that nothing is lost while the reader waits for a CPU.
+/// Enlarges the receive buffer to hold seconds of traffic, so that nothing is lost while the reader
+/// waits for a CPU.
 fn enlarge_buffer(socket: &impl AsFd) {
     // This fails in a user namespace, which then keeps the default size.
     let _ = setsockopt(socket, sockopt::RcvBufForce, &(8 << 20));
 }
 
-/// Binds a UDP socket in the calling thread's namespace. Retries on `EADDRINUSE`, because a child that is being spawned
-/// briefly holds a copy of the previous socket.
+/// Binds a UDP socket in the calling thread's namespace. Retries on `EADDRINUSE`, because a child
+/// that is being spawned briefly holds a copy of the previous socket.
 ///
 /// # Errors
 /// When the port stays in use, or the address is not local.
 pub fn bind_udp(address: impl Into<IpAddr>, port: u16) -> Result<UdpSocket> {
     let address = address.into();
-    let bound =
-        deadline::until(
-            &format!("UDP port {port} is free"),
-            Duration::from_secs(2),
-            || match UdpSocket::bind((address, port)) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(None),
-                other => Ok(Some(other)),
-            },
-        );
+    let bound = deadline::until(
+        &format!("UDP port {port} is free"),
+        Duration::from_secs(2),
+        || match UdpSocket::bind((address, port)) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(None),
+            other => Ok(Some(other)),
+        },
+    );
     Ok(bound?.0?)
 }
 
 /// Whether an error only means that no reply arrived.
 pub fn is_silence(error: &std::io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::ConnectionRefused)
+    matches!(
+        error.kind(),
+        ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::ConnectionRefused
+    )
 }

@@ -1,5 +1,5 @@
-//! Sites and the internet between them. Each segment of a fabric is a site, with a firewall and perhaps NAT at its
-//! edge.
+//! Sites and the internet between them. Each segment of a fabric is a site, with a firewall and
+//! perhaps NAT at its edge.
 //!
 //! ```text
 //!   site 0: 10.99.0.0/24 ── .254 ─┤        ├─ .254 ── site 1: 10.99.1.0/24, seen from outside as 198.18.1.254
@@ -48,11 +48,15 @@ fn site_of(address: Ipv4Addr) -> u8 {
 
 /// The parameters of a token bucket with hardly any burst.
 fn fifo(megabits: u32, queue: Duration) -> String {
-    format!("rate {megabits}mbit burst 32k latency {}ms", queue.as_millis())
+    format!(
+        "rate {megabits}mbit burst 32k latency {}ms",
+        queue.as_millis()
+    )
 }
 
 impl Wan {
-    /// Connects the segments of these hosts. Site 0 has public addresses, and all others are behind NAT.
+    /// Connects the segments of these hosts. Site 0 has public addresses, and all others are behind
+    /// NAT.
     ///
     /// # Errors
     /// When the kernel refuses a device, a route or a rule.
@@ -75,13 +79,22 @@ impl Wan {
             netns.ip(&format!("rule add iif seg{site} lookup 100"))?;
         }
         for host in hosts {
-            host.netns().ip(&format!("route add default via 10.99.{}.254", site_of(host.address())))?;
+            host.netns().ip(&format!(
+                "route add default via 10.99.{}.254",
+                site_of(host.address())
+            ))?;
         }
         let conditions = Arc::default();
         let shared = Arc::clone(&conditions);
-        let forwarder =
-            Background::start(|stop| std::thread::spawn(move || internet::carry(device, &shared, &stop)));
-        let wan = Self { netns, conditions, edges: Mutex::new(Edges::new(sites)), _forwarder: forwarder };
+        let forwarder = Background::start(|stop| {
+            std::thread::spawn(move || internet::carry(device, &shared, &stop))
+        });
+        let wan = Self {
+            netns,
+            conditions,
+            edges: Mutex::new(Edges::new(sites)),
+            _forwarder: forwarder,
+        };
         wan.change(|_| {})?;
         Ok(wan)
     }
@@ -104,7 +117,9 @@ impl Wan {
 
     /// The address of a host as other sites see it.
     pub fn public_address(&self, host: &Host) -> Ipv4Addr {
-        lock(&self.edges).site(site_of(host.address())).outside(host.address())
+        lock(&self.edges)
+            .site(site_of(host.address()))
+            .outside(host.address())
     }
 
     /// Restarts a site's NAT: all mappings are lost, and new ones get other ports.
@@ -115,17 +130,25 @@ impl Wan {
         self.change(|edges| edges.site(site).restarts += 1)
     }
 
-    /// Gives a site's NAT a new public address. Existing mappings keep the old one, which is now blackholed.
+    /// Gives a site's NAT a new public address. Existing mappings keep the old one, which is now
+    /// blackholed.
     ///
     /// # Errors
     /// When `nft` fails.
     pub fn move_public_address(&self, site: u8) -> Result<()> {
-        self.change(|edges| lock(&self.conditions).withdrawn.push(edges.site(site).renumber()))
+        self.change(|edges| {
+            lock(&self.conditions)
+                .withdrawn
+                .push(edges.site(site).renumber())
+        })
     }
 
     /// Sets the one-way delay and the loss, in packets per thousand, between all sites.
     pub fn set_distance(&self, delay: Duration, lost_per_mille: u32) {
-        lock(&self.conditions).everywhere = Impairment { delay, ..Impairment::losing(lost_per_mille) };
+        lock(&self.conditions).everywhere = Impairment {
+            delay,
+            ..Impairment::losing(lost_per_mille)
+        };
     }
 
     /// Adds an impairment for the selected packets.
@@ -143,7 +166,9 @@ impl Wan {
     /// # Errors
     /// When the kernel refuses.
     pub fn set_mtu(&self, mtu: u16) -> Result<()> {
-        self.netns.ip(&format!("link set dev internet mtu {mtu}")).map(drop)
+        self.netns
+            .ip(&format!("link set dev internet mtu {mtu}"))
+            .map(drop)
     }
 
     /// Limits what enters a site to this many Mbit/s, behind a queue of 50 ms.
@@ -151,10 +176,14 @@ impl Wan {
     /// # Errors
     /// When `tc` fails.
     pub fn limit_rate(&self, site: u8, megabits: u32) -> Result<()> {
-        self.shape(&format!("seg{site}"), &format!("rate {megabits}mbit burst 256k latency 50ms"))
+        self.shape(
+            &format!("seg{site}"),
+            &format!("rate {megabits}mbit burst 256k latency 50ms"),
+        )
     }
 
-    /// Limits what enters a site to this many Mbit/s, with hardly any burst, behind a FIFO of this length.
+    /// Limits what enters a site to this many Mbit/s, with hardly any burst, behind a FIFO of this
+    /// length.
     ///
     /// # Errors
     /// When `tc` fails.
@@ -162,26 +191,42 @@ impl Wan {
         self.shape(&format!("seg{site}"), &fifo(megabits, queue))
     }
 
-    /// Limits only what one site sends to another, like a line of their own, behind a FIFO of this length.
+    /// Limits only what one site sends to another, like a line of their own, behind a FIFO of this
+    /// length.
     ///
     /// # Errors
     /// When `ip` or `tc` fails.
     pub fn limit_line(&self, from: u8, to: u8, megabits: u32, queue: Duration) -> Result<()> {
         // These packets leave through a second port of the site's segment, which has the queue.
-        self.netns.ip(&format!("link add name line{to} up type veth peer name end{to}"))?;
-        self.netns.ip(&format!("link set dev end{to} master seg{to} up"))?;
+        self.netns.ip(&format!(
+            "link add name line{to} up type veth peer name end{to}"
+        ))?;
         self.netns
-            .run(|| Ok(std::fs::write(format!("/proc/sys/net/ipv4/conf/line{to}/arp_ignore"), "1")?))?;
-        self.netns.ip(&format!("addr add 10.99.{to}.253/32 dev line{to}"))?;
-        self.netns.ip(&format!("route add 10.99.{to}.0/24 dev line{to} table 101"))?;
-        self.netns.ip(&format!("rule add iif internet from 10.99.{from}.0/24 lookup 101"))?;
+            .ip(&format!("link set dev end{to} master seg{to} up"))?;
+        self.netns.run(|| {
+            Ok(std::fs::write(
+                format!("/proc/sys/net/ipv4/conf/line{to}/arp_ignore"),
+                "1",
+            )?)
+        })?;
+        self.netns
+            .ip(&format!("addr add 10.99.{to}.253/32 dev line{to}"))?;
+        self.netns
+            .ip(&format!("route add 10.99.{to}.0/24 dev line{to} table 101"))?;
+        self.netns.ip(&format!(
+            "rule add iif internet from 10.99.{from}.0/24 lookup 101"
+        ))?;
         self.shape(&format!("line{to}"), &fifo(megabits, queue))
     }
 
     fn shape(&self, device: &str, parameters: &str) -> Result<()> {
         let words = format!("qdisc replace dev {device} root tbf {parameters}");
         self.netns
-            .execute(Command::new("tc").args(words.split(' ')), "", Duration::from_secs(10))?
+            .execute(
+                Command::new("tc").args(words.split(' ')),
+                "",
+                Duration::from_secs(10),
+            )?
             .success("tc")?;
         Ok(())
     }
@@ -190,7 +235,13 @@ impl Wan {
         let mut edges = lock(&self.edges);
         edit(&mut edges);
         let mut nft = Command::new("nft");
-        self.netns.execute(nft.args(["-f", "-"]), &edges.rules(), Duration::from_secs(10))?.success("nft")?;
+        self.netns
+            .execute(
+                nft.args(["-f", "-"]),
+                &edges.rules(),
+                Duration::from_secs(10),
+            )?
+            .success("nft")?;
         Ok(())
     }
 }
@@ -208,8 +259,9 @@ pub struct Sites<'a> {
     pub distance: Duration,
 }
 
-/// Starts two sites with hosts `east1`, `east2`, … and `west1`, `west2`, …, gateways first. West is behind NAT and
-/// dials east. `east1` is the only admin. Returns once every host reaches every other.
+/// Starts two sites with hosts `east1`, `east2`, … and `west1`, `west2`, …, gateways first. West is
+/// behind NAT and dials east. `east1` is the only admin. Returns once every host reaches every
+/// other.
 ///
 /// # Errors
 /// On timeout.
@@ -228,7 +280,11 @@ pub fn two_sites(fabric: &Fabric, sites: Sites<'_>) -> Result<(Vec<Host>, Wan)> 
     let (admin, members) = hosts.split_first_mut().context("a site needs a host")?;
     admin.init(&["--site=east", "--gateway"])?;
     for (index, member) in (1..).zip(members) {
-        let mut flags = vec![if index < size { "--site=east" } else { "--site=west" }];
+        let mut flags = vec![if index < size {
+            "--site=east"
+        } else {
+            "--site=west"
+        }];
         if index % size < sites.gateways {
             flags.push("--gateway");
         }

@@ -8,7 +8,10 @@ fn failed(why: ActionError, after: u32) -> ActionResult {
 }
 
 fn answer(pod: &str, source: &str) -> ActionResult {
-    ActionResult::Answers(vec![Answer { pod: pod.into(), source: source.parse().unwrap() }])
+    ActionResult::Answers(vec![Answer {
+        pod: pod.into(),
+        source: source.parse().unwrap(),
+    }])
 }
 
 /// The failure message for a result; `None` if it is as expected.
@@ -23,7 +26,10 @@ fn failure_message(expect: Expect, found: ActionResult) -> Option<String> {
 #[test]
 fn the_right_pod_must_answer_and_see_the_right_source() {
     let source = || Expect::SourceIn(vec!["10.32.0.5".parse().unwrap()]);
-    assert_eq!(failure_message(Expect::Answer(Some("a".into())), answer("a", "10.32.0.5")), None);
+    assert_eq!(
+        failure_message(Expect::Answer(Some("a".into())), answer("a", "10.32.0.5")),
+        None
+    );
     assert_eq!(failure_message(source(), answer("a", "10.32.0.5")), None);
     assert_eq!(
         failure_message(Expect::Answer(Some("b".into())), answer("a", "10.32.0.5")).unwrap(),
@@ -41,23 +47,38 @@ fn the_right_pod_must_answer_and_see_the_right_source() {
 
 #[test]
 fn a_rejection_must_be_immediate_and_a_timeout_is_not_one() {
-    assert_eq!(failure_message(Expect::Refused, failed(ActionError::Refused, 3)), None);
-    for wrong in
-        [failed(ActionError::Refused, 2000), failed(ActionError::Timeout, 4000), answer("a", "10.32.0.5")]
-    {
+    assert_eq!(
+        failure_message(Expect::Refused, failed(ActionError::Refused, 3)),
+        None
+    );
+    for wrong in [
+        failed(ActionError::Refused, 2000),
+        failed(ActionError::Timeout, 4000),
+        answer("a", "10.32.0.5"),
+    ] {
         assert!(failure_message(Expect::Refused, wrong).is_some());
     }
-    assert_eq!(failure_message(Expect::NoAnswer, failed(ActionError::Timeout, 4000)), None);
+    assert_eq!(
+        failure_message(Expect::NoAnswer, failed(ActionError::Timeout, 4000)),
+        None
+    );
     assert!(failure_message(Expect::NoAnswer, answer("a", "10.32.0.5")).is_some());
     assert!(
-        failure_message(Expect::NoAnswer, failed(ActionError::Other("kubectl exec: gone".into()), 0))
-            .is_some()
+        failure_message(
+            Expect::NoAnswer,
+            failed(ActionError::Other("kubectl exec: gone".into()), 0)
+        )
+        .is_some()
     );
 }
 
 #[test]
 fn lost_packets_are_named_by_their_size() {
-    let found = |arrived| ActionResult::PathMtu { mtu: 1450, arrived, refused_beyond: true };
+    let found = |arrived| ActionResult::PathMtu {
+        mtu: 1450,
+        arrived,
+        refused_beyond: true,
+    };
     assert_eq!(failure_message(Expect::FullSize, found(1450)), None);
     assert_eq!(
         failure_message(Expect::FullSize, found(1396)).unwrap(),
@@ -76,19 +97,32 @@ fn a_capture_counts_only_if_it_has_the_control_marker() {
             .map(|expect| Attempt {
                 from: "host".into(),
                 tried: "node1".into(),
-                action: Action::Ping { to: "10.32.0.5".parse().unwrap() },
+                action: Action::Ping {
+                    to: "10.32.0.5".parse().unwrap(),
+                },
                 expect,
             })
             .into(),
     };
     let verdict = |secret, control| {
-        check.evaluate(&[ActionResult::Done, ActionResult::Captured { packets: 9, secret, control }]).verdict
+        check
+            .evaluate(&[
+                ActionResult::Done,
+                ActionResult::Captured {
+                    packets: 9,
+                    secret,
+                    control,
+                },
+            ])
+            .verdict
     };
     assert_eq!(verdict(0, 5), Verdict::Passed);
     assert_eq!(verdict(0, 0), Verdict::Skipped);
     assert_eq!(verdict(1, 5), Verdict::Failed);
     assert_eq!(
-        check.evaluate(&[ActionResult::Done, failed(ActionError::NotPermitted, 0)]).verdict,
+        check
+            .evaluate(&[ActionResult::Done, failed(ActionError::NotPermitted, 0)])
+            .verdict,
         Verdict::Skipped
     );
 }

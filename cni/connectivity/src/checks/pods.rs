@@ -7,17 +7,19 @@ use crate::cluster::{Cluster, TestPod};
 
 const ONE_NODE: &str = "there is only one node";
 
-const MESH: &str = "Run 'weft doctor' and 'weft status peers' in the router pods of both nodes. Usually a firewall \
-                    between them drops UDP 6783 or 6784, or a rule in a node's FORWARD chain drops pod traffic.";
+const MESH: &str = "Run 'weft doctor' and 'weft status peers' in the router pods of both nodes. \
+                    Usually a firewall between them drops UDP 6783 or 6784, or a rule in a node's \
+                    FORWARD chain drops pod traffic.";
 
-const LOCAL: &str = "Look for rules that drop pod traffic on that node ('iptables -S FORWARD', 'nft list ruleset'), \
-                     and run 'weft doctor' in its router pod.";
+const LOCAL: &str = "Look for rules that drop pod traffic on that node ('iptables -S FORWARD', \
+                     'nft list ruleset'), and run 'weft doctor' in its router pod.";
 
-const HOST: &str = "The node must have an address on the bridge ('weft status' shows it as exposed) and must not \
-                    drop packets from or to the bridge 'weft'. Run 'weft doctor' in its router pod for details.";
+const HOST: &str = "The node must have an address on the bridge ('weft status' shows it as \
+                    exposed) and must not drop packets from or to the bridge 'weft'. Run 'weft \
+                    doctor' in its router pod for details.";
 
-const TO_HOST: &str = "A firewall on that node may allow only some ports (see its INPUT chain). If that is intended, \
-                       ignore this failure.";
+const TO_HOST: &str = "A firewall on that node may allow only some ports (see its INPUT chain). If \
+                       that is intended, ignore this failure.";
 
 pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
     [between_pods(cluster), with_hosts(cluster), ipv6(cluster)].concat()
@@ -28,7 +30,8 @@ fn answer(pod: &TestPod) -> Expect {
     Expect::Answer(Some(pod.name.clone()))
 }
 
-/// Builds one attempt for each (client, server) pair, with the action and expectation that `attempt` returns.
+/// Builds one attempt for each (client, server) pair, with the action and expectation that
+/// `attempt` returns.
 fn each(
     pairs: Vec<(&TestPod, &TestPod)>,
     attempt: impl Fn(&TestPod, &TestPod) -> (Action, Expect),
@@ -79,7 +82,9 @@ fn between_pods(cluster: &Cluster) -> Vec<Check> {
             "pod-same-node-ping",
             "pods on one node answer pings",
             LOCAL,
-            each(here(), |_, to| (Action::Ping { to: to.address() }, Expect::Done)),
+            each(here(), |_, to| {
+                (Action::Ping { to: to.address() }, Expect::Done)
+            }),
             no_pair,
         ),
         check(
@@ -100,15 +105,20 @@ fn between_pods(cluster: &Cluster) -> Vec<Check> {
             "pod-other-node-ping",
             "pods of other nodes answer pings",
             MESH,
-            each(remote(), |_, to| (Action::Ping { to: to.address() }, Expect::Done)),
+            each(remote(), |_, to| {
+                (Action::Ping { to: to.address() }, Expect::Done)
+            }),
             ONE_NODE,
         ),
         check(
             "pod-source-kept",
             "pod-to-pod traffic keeps its source IP",
-            "Traffic between pods is source-NATed, which breaks address-based policies. Look for MASQUERADE and SNAT \
-             rules that cover the pod range on both nodes ('iptables -t nat -S').",
-            each(remote(), |from, to| (tcp(to.server()), Expect::SourceIn(from.addresses.clone()))),
+            "Traffic between pods is source-NATed, which breaks address-based policies. Look for \
+             MASQUERADE and SNAT rules that cover the pod range on both nodes ('iptables -t nat \
+             -S').",
+            each(remote(), |from, to| {
+                (tcp(to.server()), Expect::SourceIn(from.addresses.clone()))
+            }),
             ONE_NODE,
         ),
     ]
@@ -129,49 +139,63 @@ fn with_hosts(cluster: &Cluster) -> Vec<Check> {
             "host-own-pod",
             "nodes reach their own pods",
             HOST,
-            each(on_same_node(hosts, pods), |_, to| (tcp(to.server()), answer(to))),
+            each(on_same_node(hosts, pods), |_, to| {
+                (tcp(to.server()), answer(to))
+            }),
         ),
         check(
             "host-other-pod-tcp",
             "nodes reach other nodes' pods by TCP",
             HOST,
-            each(on_other_nodes(hosts, pods), |_, to| (tcp(to.server()), answer(to))),
+            each(on_other_nodes(hosts, pods), |_, to| {
+                (tcp(to.server()), answer(to))
+            }),
         ),
         check(
             "host-other-pod-udp",
             "nodes reach other nodes' pods by UDP",
             HOST,
-            each(on_other_nodes(hosts, pods), |_, to| (udp(to.server()), answer(to))),
+            each(on_other_nodes(hosts, pods), |_, to| {
+                (udp(to.server()), answer(to))
+            }),
         ),
         check(
             "host-other-pod-ping",
             "pods answer pings of other nodes",
             HOST,
-            each(on_other_nodes(hosts, pods), |_, to| (Action::Ping { to: to.address() }, Expect::Done)),
+            each(on_other_nodes(hosts, pods), |_, to| {
+                (Action::Ping { to: to.address() }, Expect::Done)
+            }),
         ),
         check(
             "pod-own-host",
             "pods reach their own node",
             TO_HOST,
-            each(on_same_node(pods, hosts), |_, to| (tcp(server(to)), answer(to))),
+            each(on_same_node(pods, hosts), |_, to| {
+                (tcp(server(to)), answer(to))
+            }),
         ),
         check(
             "pod-other-host-tcp",
             "pods reach other nodes by TCP",
             TO_HOST,
-            each(on_other_nodes(pods, hosts), |_, to| (tcp(server(to)), answer(to))),
+            each(on_other_nodes(pods, hosts), |_, to| {
+                (tcp(server(to)), answer(to))
+            }),
         ),
         check(
             "pod-other-host-udp",
             "pods reach other nodes by UDP",
             TO_HOST,
-            each(on_other_nodes(pods, hosts), |_, to| (udp(server(to)), answer(to))),
+            each(on_other_nodes(pods, hosts), |_, to| {
+                (udp(server(to)), answer(to))
+            }),
         ),
         check(
             "pod-source-hidden",
             "traffic leaving the overlay is masqueraded",
-            "Packets leave the pod network with a source address that external hosts cannot reply to. Run 'weft \
-             doctor' in that node's router pod to check its firewall rules.",
+            "Packets leave the pod network with a source address that external hosts cannot reply \
+             to. Run 'weft doctor' in that node's router pod to check its firewall rules.",
             each(on_other_nodes(pods, hosts), |from, to| {
                 (tcp(server(to)), Expect::SourceNotIn(from.addresses.clone()))
             }),
@@ -182,23 +206,38 @@ fn with_hosts(cluster: &Cluster) -> Vec<Check> {
 fn ipv6(cluster: &Cluster) -> Vec<Check> {
     let Cluster { pods, hosts, .. } = cluster;
     let servers = |from, action: &dyn Fn(std::net::SocketAddr) -> Action| {
-        let pairs = on_other_nodes(from, pods).into_iter().filter_map(|(from, to)| {
-            let to_v6 = std::net::SocketAddr::new(to.v6()?, to.server().port());
-            Some(between(from, to, action(to_v6), answer(to)))
-        });
+        let pairs = on_other_nodes(from, pods)
+            .into_iter()
+            .filter_map(|(from, to)| {
+                let to_v6 = std::net::SocketAddr::new(to.v6()?, to.server().port());
+                Some(between(from, to, action(to_v6), answer(to)))
+            });
         pairs.collect::<Vec<_>>()
     };
     let check = |name, description, attempts| Check {
         name,
         description,
-        advice: "IPv4 and IPv6 take the same path between nodes. If only IPv6 fails, check the nodes' IPv6 rules \
-                 ('ip6tables -S FORWARD') and 'sysctl net.ipv6.conf.all.forwarding'.",
+        advice: "IPv4 and IPv6 take the same path between nodes. If only IPv6 fails, check the \
+                 nodes' IPv6 rules ('ip6tables -S FORWARD') and 'sysctl \
+                 net.ipv6.conf.all.forwarding'.",
         attempts,
         skip_reason: "no two nodes have pods with IPv6 addresses",
     };
     vec![
-        check("ipv6-pods-tcp", "pods reach each other by TCP over IPv6", servers(pods, &tcp)),
-        check("ipv6-pods-udp", "pods reach each other by UDP over IPv6", servers(pods, &udp)),
-        check("ipv6-hosts", "nodes reach other nodes' pods over IPv6", servers(hosts, &tcp)),
+        check(
+            "ipv6-pods-tcp",
+            "pods reach each other by TCP over IPv6",
+            servers(pods, &tcp),
+        ),
+        check(
+            "ipv6-pods-udp",
+            "pods reach each other by UDP over IPv6",
+            servers(pods, &udp),
+        ),
+        check(
+            "ipv6-hosts",
+            "nodes reach other nodes' pods over IPv6",
+            servers(hosts, &tcp),
+        ),
     ]
 }

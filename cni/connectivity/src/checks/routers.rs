@@ -12,11 +12,15 @@ pub(crate) struct Router {
     pub(crate) doctor: Result<Diagnosis, String>,
 }
 
-/// Runs the router checks on the collected `weft status` and `weft doctor` output. `nodes` lists the nodes that should
-/// run a router.
+/// Runs the router checks on the collected `weft status` and `weft doctor` output. `nodes` lists
+/// the nodes that should run a router.
 pub(crate) fn evaluate(nodes: &[String], routers: &[Router]) -> Vec<Outcome> {
-    let missing = nodes.iter().filter(|node| !routers.iter().any(|router| router.node == **node));
-    let missing = missing.map(|node| failure(node, "no router pod is ready on this node")).collect();
+    let missing = nodes
+        .iter()
+        .filter(|node| !routers.iter().any(|router| router.node == **node));
+    let missing = missing
+        .map(|node| failure(node, "no router pod is ready on this node"))
+        .collect();
     let mut outcomes = vec![Outcome::evaluated(
         "routers-run",
         "a router runs on every node",
@@ -29,10 +33,20 @@ pub(crate) fn evaluate(nodes: &[String], routers: &[Router]) -> Vec<Outcome> {
         .collect();
     outcomes.push(ready(routers));
     if known.is_empty() {
-        let names = ["routers-reach", "routers-datapaths", "routers-addresses", "encryption-agreed"];
+        let names = [
+            "routers-reach",
+            "routers-datapaths",
+            "routers-addresses",
+            "encryption-agreed",
+        ];
         outcomes.extend(names.map(|name| Outcome::skipped(name, "no router reported its status")));
     } else {
-        outcomes.extend([reach(nodes, &known), datapaths(&known), addresses(&known), encryption(&known)]);
+        outcomes.extend([
+            reach(nodes, &known),
+            datapaths(&known),
+            addresses(&known),
+            encryption(&known),
+        ]);
     }
     outcomes.push(doctor(routers));
     outcomes
@@ -40,7 +54,10 @@ pub(crate) fn evaluate(nodes: &[String], routers: &[Router]) -> Vec<Outcome> {
 
 /// Returns `Ok` if pod traffic should be encrypted on the underlay, or else the reason why not.
 pub(crate) fn expects_encryption(routers: &[Router]) -> Result<(), &'static str> {
-    let known: Vec<&Status> = routers.iter().filter_map(|router| router.status.as_ref().ok()).collect();
+    let known: Vec<&Status> = routers
+        .iter()
+        .filter_map(|router| router.status.as_ref().ok())
+        .collect();
     let plaintext = |peer: &Peer| peer.datapath.is_some_and(Datapath::is_kernel);
     let trusted = |status: &&Status| status.peers.iter().any(plaintext);
     if known.is_empty() {
@@ -55,14 +72,21 @@ pub(crate) fn expects_encryption(routers: &[Router]) -> Result<(), &'static str>
 }
 
 fn failure(tried: &str, found: impl Into<String>) -> Failure {
-    Failure { tried: tried.to_owned(), found: found.into() }
+    Failure {
+        tried: tried.to_owned(),
+        found: found.into(),
+    }
 }
 
 fn ready(routers: &[Router]) -> Outcome {
     let failures = routers.iter().filter_map(|router| match &router.status {
         Ok(status) if status.ready => None,
         Ok(status) => {
-            let reason = status.ipam.reason.as_deref().unwrap_or("the bridge is not set up");
+            let reason = status
+                .ipam
+                .reason
+                .as_deref()
+                .unwrap_or("the bridge is not set up");
             Some(failure(&router.node, format!("not ready: {reason}")))
         }
         Err(error) => Some(failure(&router.node, error)),
@@ -77,20 +101,27 @@ fn ready(routers: &[Router]) -> Outcome {
 
 fn reach(nodes: &[String], known: &[(&str, &Status)]) -> Outcome {
     let failures = known.iter().flat_map(|(node, status)| {
-        let lost = status.peers.iter().filter(|peer| !peer.reachable && nodes.contains(&peer.nickname));
+        let lost = status
+            .peers
+            .iter()
+            .filter(|peer| !peer.reachable && nodes.contains(&peer.nickname));
         lost.map(move |peer| failure(&format!("{node} → {}", peer.nickname), "not reachable"))
     });
     Outcome::evaluated(
         "routers-reach",
         "every router reaches all others",
         failures.collect(),
-        "Routers gossip over TCP 6783. Look for a firewall between the nodes, and check the logs of both routers.",
+        "Routers gossip over TCP 6783. Look for a firewall between the nodes, and check the logs \
+         of both routers.",
     )
 }
 
 fn datapaths(known: &[(&str, &Status)]) -> Outcome {
     let failures = known.iter().flat_map(|(node, status)| {
-        let without = status.peers.iter().filter(|peer| peer.reachable && peer.datapath.is_none());
+        let without = status
+            .peers
+            .iter()
+            .filter(|peer| peer.reachable && peer.datapath.is_none());
         without.map(move |peer| {
             let reason = peer.reason.as_deref().unwrap_or("no datapath works");
             failure(&format!("{node} → {}", peer.nickname), reason)
@@ -100,7 +131,8 @@ fn datapaths(known: &[(&str, &Status)]) -> Outcome {
         "routers-datapaths",
         "frames pass between all routers",
         failures.collect(),
-        "Frames travel over UDP 6784 (VXLAN) or 6783 (encrypted). Look for a firewall between the nodes.",
+        "Frames travel over UDP 6784 (VXLAN) or 6783 (encrypted). Look for a firewall between the \
+         nodes.",
     )
 }
 
@@ -119,8 +151,8 @@ fn addresses(known: &[(&str, &Status)]) -> Outcome {
         "routers-addresses",
         "every router can allocate addresses",
         failures.collect(),
-        "'weft status ipam' in a router pod shows which peers own addresses. Remove permanently lost nodes with \
-         'weft peer remove'.",
+        "'weft status ipam' in a router pod shows which peers own addresses. Remove permanently \
+         lost nodes with 'weft peer remove'.",
     )
 }
 
@@ -130,12 +162,17 @@ fn encryption(known: &[(&str, &Status)]) -> Outcome {
         .filter(|(_, status)| !status.encryption)
         .map(|(node, _)| failure(node, "has no secret, while other routers have one"))
         .collect();
-    let failures = if without.len() == known.len() { Vec::new() } else { without };
+    let failures = if without.len() == known.len() {
+        Vec::new()
+    } else {
+        without
+    };
     Outcome::evaluated(
         "encryption-agreed",
         "all routers have a secret, or none has",
         failures,
-        "Routers read a new secret only when their pods restart: 'kubectl -n kube-system rollout restart daemonset weft'.",
+        "Routers read a new secret only when their pods restart: 'kubectl -n kube-system rollout \
+         restart daemonset weft'.",
     )
 }
 

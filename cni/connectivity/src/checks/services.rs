@@ -10,21 +10,23 @@ use crate::cluster::{Cluster, TestPod};
 pub(super) const OUTSIDE_FROM_HOSTS: &str = "outside-hosts";
 const OUTSIDE_FROM_PODS: &str = "outside-pods";
 
-/// The number of connections in a load-balancing check. With two backends, the probability that all connections go to
-/// the same backend is 2^-39.
+/// The number of connections in a load-balancing check. With two backends, the probability that all
+/// connections go to the same backend is 2^-39.
 const MANY: u16 = 40;
 
-const PROXY: &str = "kube-proxy implements services: check that it runs on that node, and read its log. If direct \
-                     connections between pods fail too, fix those first.";
+const PROXY: &str = "kube-proxy implements services: check that it runs on that node, and read its \
+                     log. If direct connections between pods fail too, fix those first.";
 
-const PORTS: &str = "kube-proxy opens node ports on every node: check that it runs there, and that no firewall \
-                     between the nodes drops TCP 30000 to 32767.";
+const PORTS: &str = "kube-proxy opens node ports on every node: check that it runs there, and that \
+                     no firewall between the nodes drops TCP 30000 to 32767.";
 
-const HOST_PORTS: &str = "The router opens host ports if the conflist in /etc/cni/net.d gives weft-net the \
-                          'portMappings' capability, as 'weft cni install' does. Run 'weft doctor' on the node.";
+const HOST_PORTS: &str = "The router opens host ports if the conflist in /etc/cni/net.d gives \
+                          weft-net the 'portMappings' capability, as 'weft cni install' does. Run \
+                          'weft doctor' on the node.";
 
-const NAMES: &str = "Check that the cluster DNS pods run ('kubectl -n kube-system get pods -l k8s-app=kube-dns'), \
-                     and read their logs. If services fail too, fix those first.";
+const NAMES: &str = "Check that the cluster DNS pods run ('kubectl -n kube-system get pods -l \
+                     k8s-app=kube-dns'), and read their logs. If services fail too, fix those \
+                     first.";
 
 const NO_ADDRESS: &str = "the service has no cluster IP";
 
@@ -33,17 +35,27 @@ pub(super) fn is_outside(name: &str) -> bool {
 }
 
 pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
-    [from_pods(cluster), from_hosts(cluster), node_ports(cluster), names(cluster), outside(cluster)].concat()
+    [
+        from_pods(cluster),
+        from_hosts(cluster),
+        node_ports(cluster),
+        names(cluster),
+        outside(cluster),
+    ]
+    .concat()
 }
 
-/// Builds one attempt to reach `service` from each pod in `from`. Returns no attempts if the service has no cluster IP.
+/// Builds one attempt to reach `service` from each pod in `from`. Returns no attempts if the
+/// service has no cluster IP.
 fn reach(
     cluster: &Cluster,
     service: &str,
     from: &[TestPod],
     attempt: impl Fn(&TestPod, SocketAddr) -> (Action, Expect),
 ) -> Vec<Attempt> {
-    let Some(to) = cluster.service(service) else { return Vec::new() };
+    let Some(to) = cluster.service(service) else {
+        return Vec::new();
+    };
     let one = |from: &TestPod| {
         let (action, expect) = attempt(from, to);
         towards(from, &format!("service '{service}'"), action, expect)
@@ -59,7 +71,10 @@ fn single(cluster: &Cluster) -> Vec<TestPod> {
 /// Returns the pods in `pods` that are not on the same node as the backend of the service `single`.
 fn elsewhere(cluster: &Cluster, pods: &[TestPod]) -> Vec<TestPod> {
     let node = cluster.single.as_ref().map(|pod| &pod.node);
-    pods.iter().filter(|pod| node.is_some_and(|node| *node != pod.node)).cloned().collect()
+    pods.iter()
+        .filter(|pod| node.is_some_and(|node| *node != pod.node))
+        .cloned()
+        .collect()
 }
 
 fn from_pods(cluster: &Cluster) -> Vec<Check> {
@@ -75,7 +90,8 @@ fn from_pods(cluster: &Cluster) -> Vec<Check> {
         skip_reason: NO_ADDRESS,
     };
     let api = cluster.api_server.map(|to| {
-        let one = |from: &TestPod| towards(from, "API server", Action::Connect { to }, Expect::Done);
+        let one =
+            |from: &TestPod| towards(from, "API server", Action::Connect { to }, Expect::Done);
         pods.iter().map(one).collect()
     });
     vec![
@@ -92,12 +108,16 @@ fn from_pods(cluster: &Cluster) -> Vec<Check> {
         check(
             "service-spread",
             "a service spreads connections over its pods",
-            reach(cluster, "pods", pods, |_, to| (many(to), Expect::Pods(pods.len().min(2), pods.len()))),
+            reach(cluster, "pods", pods, |_, to| {
+                (many(to), Expect::Pods(pods.len().min(2), pods.len()))
+            }),
         ),
         check(
             "service-affinity",
             "with session affinity, one pod answers",
-            reach(cluster, "sticky", pods, |_, to| (many(to), Expect::Pods(1, 1))),
+            reach(cluster, "sticky", pods, |_, to| {
+                (many(to), Expect::Pods(1, 1))
+            }),
         ),
         check(
             "service-one-pod",
@@ -107,11 +127,14 @@ fn from_pods(cluster: &Cluster) -> Vec<Check> {
         check(
             "service-itself",
             "a pod reaches itself through its service",
-            reach(cluster, "single", &single(cluster), |_, to| (tcp(to), only())),
+            reach(cluster, "single", &single(cluster), |_, to| {
+                (tcp(to), only())
+            }),
         ),
         Check {
-            advice: "kube-proxy masquerades pod traffic, which hides the client from policies. Check its settings \
-                     'masqueradeAll' and 'clusterCIDR'; if set, the latter must cover the pod range.",
+            advice: "kube-proxy masquerades pod traffic, which hides the client from policies. \
+                     Check its settings 'masqueradeAll' and 'clusterCIDR'; if set, the latter must \
+                     cover the pod range.",
             ..check(
                 "service-source-kept",
                 "a service keeps the client's source IP",
@@ -121,8 +144,9 @@ fn from_pods(cluster: &Cluster) -> Vec<Check> {
             )
         },
         Check {
-            advice: "kube-proxy rejects these connections with a rule in the FORWARD chain. An earlier rule accepts \
-                     the packets, so clients time out instead: see 'iptables -S FORWARD' on that node.",
+            advice: "kube-proxy rejects these connections with a rule in the FORWARD chain. An \
+                     earlier rule accepts the packets, so clients time out instead: see 'iptables \
+                     -S FORWARD' on that node.",
             ..check(
                 "service-refused",
                 "a service without pods refuses at once",
@@ -131,7 +155,11 @@ fn from_pods(cluster: &Cluster) -> Vec<Check> {
         },
         Check {
             skip_reason: "the service 'kubernetes' was not found",
-            ..check("service-api-server", "pods reach the API server", api.unwrap_or_default())
+            ..check(
+                "service-api-server",
+                "pods reach the API server",
+                api.unwrap_or_default(),
+            )
         },
     ]
 }
@@ -165,15 +193,18 @@ fn from_hosts(cluster: &Cluster) -> Vec<Check> {
             reach(cluster, "single", hosts, |_, to| (tcp(to), only())),
         ),
         Check {
-            advice: "The pod sees the node's underlay address, so its replies bypass the overlay: they are \
-                     unencrypted, and dropped where rp_filter is 1. Run 'weft doctor' in the router pod to check its \
-                     firewall rules.",
+            advice: "The pod sees the node's underlay address, so its replies bypass the overlay: \
+                     they are unencrypted, and dropped where rp_filter is 1. Run 'weft doctor' in \
+                     the router pod to check its firewall rules.",
             skip_reason: "there is only one node",
             ..check(
                 "host-service-source",
                 "replies to nodes stay on the overlay",
                 reach(cluster, "single", &remote, |from, to| {
-                    (tcp(to), Expect::SourceNotIn(from.node_address.into_iter().collect()))
+                    (
+                        tcp(to),
+                        Expect::SourceNotIn(from.node_address.into_iter().collect()),
+                    )
                 }),
             )
         },
@@ -185,7 +216,8 @@ fn from_hosts(cluster: &Cluster) -> Vec<Check> {
     ]
 }
 
-/// Builds attempts from each pod in `from` to `port` on each node in `hosts`, including the pod's own node.
+/// Builds attempts from each pod in `from` to `port` on each node in `hosts`, including the pod's
+/// own node.
 fn ports(
     from: &[TestPod],
     hosts: &[TestPod],
@@ -194,11 +226,18 @@ fn ports(
 ) -> Vec<Attempt> {
     let Some(port) = port else { return Vec::new() };
     let one = |(from, to): (&TestPod, &TestPod)| {
-        let (action, expect) =
-            attempt(from, to, SocketAddr::new(to.node_address.unwrap_or(to.address()), port));
+        let (action, expect) = attempt(
+            from,
+            to,
+            SocketAddr::new(to.node_address.unwrap_or(to.address()), port),
+        );
         between(from, to, action, expect)
     };
-    on_other_nodes(from, hosts).into_iter().chain(on_same_node(from, hosts)).map(one).collect()
+    on_other_nodes(from, hosts)
+        .into_iter()
+        .chain(on_same_node(from, hosts))
+        .map(one)
+        .collect()
 }
 
 fn node_ports(cluster: &Cluster) -> Vec<Check> {
@@ -206,11 +245,20 @@ fn node_ports(cluster: &Cluster) -> Vec<Check> {
     let [tcp_port, udp_port] = ["TCP", "UDP"].map(|protocol| cluster.node_port("single", protocol));
     let local = cluster.node_port("local", "TCP");
     let only = || Expect::Answer(cluster.single.as_ref().map(|pod| pod.name.clone()));
-    let on = |node: &TestPod| cluster.single.as_ref().is_some_and(|pod| pod.node == node.node);
+    let on = |node: &TestPod| {
+        cluster
+            .single
+            .as_ref()
+            .is_some_and(|pod| pod.node == node.node)
+    };
     let (with, without): (Vec<TestPod>, Vec<TestPod>) = hosts.iter().cloned().partition(on);
     let host_port = Some(cluster.host_port + 1);
     let at = |host: &TestPod| {
-        Expect::Answer(pods.iter().find(|pod| pod.node == host.node).map(|pod| pod.name.clone()))
+        Expect::Answer(
+            pods.iter()
+                .find(|pod| pod.node == host.node)
+                .map(|pod| pod.name.clone()),
+        )
     };
     let check = |name, description, advice, attempts| Check {
         name,
@@ -243,14 +291,19 @@ fn node_ports(cluster: &Cluster) -> Vec<Check> {
             "traffic policy Local keeps the source IP",
             PORTS,
             ports(&without, &with, local, |from, _, to| {
-                (tcp(to), Expect::SourceIn(from.node_address.into_iter().collect()))
+                (
+                    tcp(to),
+                    Expect::SourceIn(from.node_address.into_iter().collect()),
+                )
             }),
         ),
         check(
             "local-port-elsewhere",
             "policy Local drops on nodes without a pod",
             PROXY,
-            ports(&with, &without, local, |_, _, to| (tcp(to), Expect::NoAnswer)),
+            ports(&with, &without, local, |_, _, to| {
+                (tcp(to), Expect::NoAnswer)
+            }),
         ),
         check(
             "host-port-pods",
@@ -268,25 +321,38 @@ fn node_ports(cluster: &Cluster) -> Vec<Check> {
 }
 
 fn names(cluster: &Cluster) -> Vec<Check> {
-    let look_up = |name: &'static str, description, from: &[TestPod], asked: String, found: Vec<_>| {
-        let one = |from: &TestPod| {
-            towards(
-                from,
-                "cluster DNS",
-                Action::Resolve { name: asked.clone() },
-                Expect::Addresses(found.clone()),
-            )
+    let look_up =
+        |name: &'static str, description, from: &[TestPod], asked: String, found: Vec<_>| {
+            let one = |from: &TestPod| {
+                towards(
+                    from,
+                    "cluster DNS",
+                    Action::Resolve {
+                        name: asked.clone(),
+                    },
+                    Expect::Addresses(found.clone()),
+                )
+            };
+            let attempts = if cluster.has_dns {
+                from.iter().map(one).collect()
+            } else {
+                Vec::new()
+            };
+            Check {
+                name,
+                description,
+                advice: NAMES,
+                attempts,
+                skip_reason: "the cluster has no service 'kube-dns'",
+            }
         };
-        let attempts = if cluster.has_dns { from.iter().map(one).collect() } else { Vec::new() };
-        Check {
-            name,
-            description,
-            advice: NAMES,
-            attempts,
-            skip_reason: "the cluster has no service 'kube-dns'",
-        }
+    let service = |name| {
+        cluster
+            .service(name)
+            .map(|to| to.ip())
+            .into_iter()
+            .collect::<Vec<_>>()
     };
-    let service = |name| cluster.service(name).map(|to| to.ip()).into_iter().collect::<Vec<_>>();
     let api: Vec<_> = cluster.api_server.map(|to| to.ip()).into_iter().collect();
     let pods = cluster.pods.iter().map(TestPod::address).collect();
     let full = format!("single.{}.svc", cluster.namespace);
@@ -333,11 +399,24 @@ fn outside(cluster: &Cluster) -> Vec<Check> {
     let reach = |name, description, advice, from: &[TestPod]| {
         let one = |to| {
             from.iter()
-                .map(move |from| towards(from, "external target", Action::Connect { to }, Expect::Done))
+                .map(move |from| {
+                    towards(
+                        from,
+                        "external target",
+                        Action::Connect { to },
+                        Expect::Done,
+                    )
+                })
                 .collect()
         };
         let attempts = cluster.outside.map(one).unwrap_or_default();
-        Check { name, description, advice, attempts, skip_reason: "disabled (--outside none)" }
+        Check {
+            name,
+            description,
+            advice,
+            attempts,
+            skip_reason: "disabled (--outside none)",
+        }
     };
     vec![
         reach(
@@ -349,8 +428,8 @@ fn outside(cluster: &Cluster) -> Vec<Check> {
         reach(
             OUTSIDE_FROM_PODS,
             "pods reach external networks",
-            "The node must forward and masquerade pod traffic. Run 'weft doctor' in its router pod to check the \
-             firewall rules; 'sysctl net.ipv4.ip_forward' must be 1.",
+            "The node must forward and masquerade pod traffic. Run 'weft doctor' in its router pod \
+             to check the firewall rules; 'sysctl net.ipv4.ip_forward' must be 1.",
             &cluster.pods,
         ),
     ]

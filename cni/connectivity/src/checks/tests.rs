@@ -9,7 +9,11 @@ use crate::report::Failure;
 
 fn pod(kind: &str, number: u8) -> TestPod {
     let node_address = IpAddr::from([172, 31, 7, number]);
-    let address = if kind == "hosts" { node_address } else { IpAddr::from([10, 32, number, 1]) };
+    let address = if kind == "hosts" {
+        node_address
+    } else {
+        IpAddr::from([10, 32, number, 1])
+    };
     TestPod {
         name: format!("{kind}-{number}"),
         node: format!("node{number:03}"),
@@ -21,13 +25,26 @@ fn pod(kind: &str, number: u8) -> TestPod {
 fn cluster(nodes: u8) -> Cluster {
     let pods = |kind| (1..=nodes).map(|number| pod(kind, number)).collect();
     let service = |name: &str, address: &str| {
-        let port = |protocol: &str| ServicePort { protocol: protocol.into(), port: 80, node_port: 30_123 };
-        let spec = ServiceSpec { cluster_ip: address.into(), ports: vec![port("TCP"), port("UDP")] };
-        let metadata = Metadata { name: name.into(), ..Metadata::default() };
+        let port = |protocol: &str| ServicePort {
+            protocol: protocol.into(),
+            port: 80,
+            node_port: 30_123,
+        };
+        let spec = ServiceSpec {
+            cluster_ip: address.into(),
+            ports: vec![port("TCP"), port("UDP")],
+        };
+        let metadata = Metadata {
+            name: name.into(),
+            ..Metadata::default()
+        };
         (name.to_owned(), Service { metadata, spec })
     };
-    let single =
-        TestPod { name: "single".into(), addresses: vec!["10.32.1.9".parse().unwrap()], ..pod("pods", 1) };
+    let single = TestPod {
+        name: "single".into(),
+        addresses: vec!["10.32.1.9".parse().unwrap()],
+        ..pod("pods", 1)
+    };
     Cluster {
         pods: pods("pods"),
         hosts: pods("hosts"),
@@ -59,32 +76,47 @@ fn there_are_more_than_forty_checks_with_names_of_their_own_that_fit_in_a_line()
     let names: BTreeSet<&str> = checks.iter().map(|check| check.name).collect();
     assert!(names.len() > 40 && names.len() == checks.len(), "{names:?}");
     for check in &checks {
-        // The name and description must fit on one report line, next to the indent, the verdict and the column gaps.
+        // The name and description must fit on one report line, next to the indent, the verdict and
+        // the column gaps.
         assert!(
             check.name.len() <= 24 && check.description.len() <= 43,
             "{}: {}",
             check.name,
             check.description
         );
-        assert!(check.advice.len() > 20 && !check.advice.contains("  "), "{}: {}", check.name, check.advice);
+        assert!(
+            check.advice.len() > 20 && !check.advice.contains("  "),
+            "{}: {}",
+            check.name,
+            check.advice
+        );
     }
 }
 
 #[test]
 fn with_three_nodes_everything_is_tried_but_ipv6() {
     let checks = all(&cluster(3));
-    let idle: Vec<&str> =
-        checks.iter().filter(|check| check.attempts.is_empty()).map(|check| check.name).collect();
+    let idle: Vec<&str> = checks
+        .iter()
+        .filter(|check| check.attempts.is_empty())
+        .map(|check| check.name)
+        .collect();
     assert_eq!(idle, ["ipv6-pods-tcp", "ipv6-pods-udp", "ipv6-hosts"]);
 }
 
 #[test]
 fn one_node_alone_is_checked_as_far_as_possible() {
     let checks = all(&cluster(1));
-    let tried = checks.iter().filter(|check| !check.attempts.is_empty()).count();
+    let tried = checks
+        .iter()
+        .filter(|check| !check.attempts.is_empty())
+        .count();
     assert!(tried > 20, "{tried}");
     assert!(
-        checks.iter().filter(|check| check.attempts.is_empty()).all(|check| !check.skip_reason.is_empty())
+        checks
+            .iter()
+            .filter(|check| check.attempts.is_empty())
+            .all(|check| !check.skip_reason.is_empty())
     );
 }
 
@@ -98,8 +130,10 @@ fn in_a_large_cluster_every_pod_is_tried_by_a_few_others() {
     assert!(pairs.iter().all(|(from, to)| from.node != to.node));
     // The actions of one pod must fit in a single command-line argument (128 kB).
     let actions = all(&large).into_iter().flat_map(|check| check.attempts);
-    let actions: BTreeSet<Action> =
-        actions.filter(|attempt| attempt.from == "pods-7").map(|attempt| attempt.action).collect();
+    let actions: BTreeSet<Action> = actions
+        .filter(|attempt| attempt.from == "pods-7")
+        .map(|attempt| attempt.action)
+        .collect();
     assert!(serde_json::to_string(&actions).unwrap().len() < 20_000);
 }
 
@@ -107,13 +141,27 @@ fn in_a_large_cluster_every_pod_is_tried_by_a_few_others() {
 fn external_checks_are_skipped_if_no_node_reaches_the_target() {
     let three = cluster(3);
     let outcome = |name, failures: usize| {
-        let failure = Failure { tried: "x".into(), found: "y".into() };
+        let failure = Failure {
+            tried: "x".into(),
+            found: "y".into(),
+        };
         Outcome::evaluated(name, "", vec![failure; failures], "")
     };
-    for (hosts, verdict) in [(3, Verdict::Skipped), (1, Verdict::Failed), (0, Verdict::Failed)] {
-        let mut outcomes =
-            [outcome("pod-itself", 0), outcome("outside-hosts", hosts), outcome("outside-pods", 3)];
+    for (hosts, verdict) in [
+        (3, Verdict::Skipped),
+        (1, Verdict::Failed),
+        (0, Verdict::Failed),
+    ] {
+        let mut outcomes = [
+            outcome("pod-itself", 0),
+            outcome("outside-hosts", hosts),
+            outcome("outside-pods", 3),
+        ];
         skip_external_if_offline(&three, &mut outcomes);
-        assert_eq!((outcomes[0].verdict, outcomes[2].verdict), (Verdict::Passed, verdict), "{hosts}");
+        assert_eq!(
+            (outcomes[0].verdict, outcomes[2].verdict),
+            (Verdict::Passed, verdict),
+            "{hosts}"
+        );
     }
 }

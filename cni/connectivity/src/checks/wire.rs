@@ -1,9 +1,10 @@
 //! Checks that pod traffic is encrypted on the underlay.
 //!
-//! For a few seconds, pods and nodes send a known string (the secret marker) to pods on other nodes, directly and
-//! through a service. Meanwhile a test pod on every node captures packets on the underlay interface. To prove that the
-//! capture works, the nodes also send each other a second string (the control marker) outside the overlay. The check
-//! passes if the capture contains the control marker but not the secret marker.
+//! For a few seconds, pods and nodes send a known string (the secret marker) to pods on other
+//! nodes, directly and through a service. Meanwhile a test pod on every node captures packets on
+//! the underlay interface. To prove that the capture works, the nodes also send each other a second
+//! string (the control marker) outside the overlay. The check passes if the capture contains the
+//! control marker but not the secret marker.
 
 use super::{between, on_other_nodes, towards};
 use crate::action::Action;
@@ -13,13 +14,16 @@ use crate::cluster::{Cluster, TestPod};
 const SECONDS: u8 = 4;
 
 pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
-    let attempts =
-        if cluster.secret.is_ok() && cluster.hosts.len() > 1 { attempts(cluster) } else { Vec::new() };
+    let attempts = if cluster.secret.is_ok() && cluster.hosts.len() > 1 {
+        attempts(cluster)
+    } else {
+        Vec::new()
+    };
     vec![Check {
         name: "encryption-wire",
         description: "pod traffic is encrypted on the underlay",
-        advice: "Frames leave that node unencrypted. Check the datapath with 'weft status peers' in its router pod, \
-                 and check whether packets bypass the bridge 'weft'.",
+        advice: "Frames leave that node unencrypted. Check the datapath with 'weft status peers' \
+                 in its router pod, and check whether packets bypass the bridge 'weft'.",
         attempts,
         skip_reason: cluster.secret.err().unwrap_or("there is only one node"),
     }]
@@ -27,29 +31,59 @@ pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
 
 fn attempts(cluster: &Cluster) -> Vec<Attempt> {
     let Cluster { pods, hosts, .. } = cluster;
-    let [secret, control] = ["secret", "control"].map(|marker| format!("{marker}-{}", cluster.namespace));
-    let send_marker =
-        |to, marker: &str| Action::SendMarker { to, marker: marker.to_owned(), seconds: SECONDS };
+    let [secret, control] =
+        ["secret", "control"].map(|marker| format!("{marker}-{}", cluster.namespace));
+    let send_marker = |to, marker: &str| Action::SendMarker {
+        to,
+        marker: marker.to_owned(),
+        seconds: SECONDS,
+    };
     let next = |from: &TestPod, to: &[TestPod]| {
-        on_other_nodes(std::slice::from_ref(from), to).first().map(|(_, to)| (*to).clone())
+        on_other_nodes(std::slice::from_ref(from), to)
+            .first()
+            .map(|(_, to)| (*to).clone())
     };
     let mut all = Vec::new();
     for from in pods.iter().chain(hosts) {
         if let Some(to) = next(from, pods) {
-            all.push(between(from, &to, send_marker(to.server(), &secret), Expect::Anything));
+            all.push(between(
+                from,
+                &to,
+                send_marker(to.server(), &secret),
+                Expect::Anything,
+            ));
         }
         if let Some(to) = cluster.service("single") {
-            all.push(towards(from, "service 'single'", send_marker(to, &secret), Expect::Anything));
+            all.push(towards(
+                from,
+                "service 'single'",
+                send_marker(to, &secret),
+                Expect::Anything,
+            ));
         }
     }
     for host in hosts {
         if let Some(to) = next(host, hosts) {
-            all.push(between(host, &to, send_marker(cluster.host_server(&to), &control), Expect::Anything));
+            all.push(between(
+                host,
+                &to,
+                send_marker(cluster.host_server(&to), &control),
+                Expect::Anything,
+            ));
         }
         if let Some(at) = host.node_address {
-            let capture =
-                Action::Capture { at, secret: secret.clone(), control: control.clone(), seconds: SECONDS };
-            all.push(towards(host, "capture on the underlay", capture, Expect::Encrypted));
+            let capture = Action::Capture {
+                at,
+                secret: secret.clone(),
+                control: control.clone(),
+                seconds: SECONDS,
+            };
+            all.push(towards(
+                host,
+                "capture on the underlay",
+                capture,
+                Expect::Encrypted,
+            ));
         }
     }
     all

@@ -16,18 +16,24 @@ const REPLY: u8 = 0;
 /// Sends up to three echo requests, and returns on the first reply.
 ///
 /// # Errors
-/// `TimedOut` without a reply, `PermissionDenied` if the container may not send ICMP, or any other OS error.
+/// `TimedOut` without a reply, `PermissionDenied` if the container may not send ICMP, or any other
+/// OS error.
 pub(super) async fn ping(to: IpAddr) -> io::Result<()> {
     if to.is_ipv6() {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "only IPv4 is supported"));
+        return Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "only IPv4 is supported",
+        ));
     }
-    // Prefer an unprivileged ping socket, where the kernel sets the identifier. A raw socket needs CAP_NET_RAW.
+    // Prefer an unprivileged ping socket, where the kernel sets the identifier. A raw socket needs
+    // CAP_NET_RAW.
     let open = |kind| Socket::new(Domain::IPV4, kind, Some(Protocol::ICMPV4));
     let socket = open(Type::DGRAM).or_else(|_| open(Type::RAW))?;
     socket.set_nonblocking(true)?;
     // For sendto and recvfrom, an ICMP socket behaves like a UDP socket.
     let socket = UdpSocket::from_std(socket.into())?;
-    // A raw socket also receives the replies to other pings, so use a unique payload to recognise ours.
+    // A raw socket also receives the replies to other pings, so use a unique payload to recognise
+    // ours.
     let payload = format!("weft {} {:p}", std::process::id(), &raw const socket).into_bytes();
     for number in 0..3 {
         socket.send_to(&request(number, &payload), (to, 0)).await?;
@@ -41,10 +47,17 @@ pub(super) async fn ping(to: IpAddr) -> io::Result<()> {
 async fn answered(socket: &UdpSocket, payload: &[u8]) {
     let mut buffer = [0; 2048];
     loop {
-        let Ok((size, _)) = socket.recv_from(&mut buffer).await else { continue };
+        let Ok((size, _)) = socket.recv_from(&mut buffer).await else {
+            continue;
+        };
         let packet = &buffer[..size];
-        // A raw socket includes the IP header; skip it. Its first byte holds the IP version and the header length.
-        let header = if packet[0] >> 4 == 4 { usize::from(packet[0] & 15) * 4 } else { 0 };
+        // A raw socket includes the IP header; skip it. Its first byte holds the IP version and the
+        // header length.
+        let header = if packet[0] >> 4 == 4 {
+            usize::from(packet[0] & 15) * 4
+        } else {
+            0
+        };
         let icmp = packet.get(header..).unwrap_or_default();
         if icmp.first() == Some(&REPLY) && icmp.ends_with(payload) {
             return;
@@ -62,8 +75,9 @@ fn request(number: u8, payload: &[u8]) -> Vec<u8> {
 
 /// The Internet checksum (RFC 1071).
 fn checksum(packet: &[u8]) -> u16 {
-    let words =
-        packet.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0)));
+    let words = packet
+        .chunks(2)
+        .map(|pair| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0)));
     let mut sum: u32 = words.sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);

@@ -53,22 +53,40 @@ impl Kubectl {
     async fn output(&self, words: &[&str], input: &[u8]) -> Result<Output, KubectlError> {
         let mut command = Command::new(&self.binary);
         command.args(&self.flags).args(words).kill_on_drop(true);
-        // Run kubectl in its own process group, so that Ctrl-C cannot kill it while it deletes the test namespace.
-        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        // Run kubectl in its own process group, so that Ctrl-C cannot kill it while it deletes the
+        // test namespace.
+        command
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| {
             let missing = error.kind() == ErrorKind::NotFound;
-            if missing { KubectlError::Missing(self.binary.clone()) } else { KubectlError::System(error) }
+            if missing {
+                KubectlError::Missing(self.binary.clone())
+            } else {
+                KubectlError::System(error)
+            }
         })?;
         let ended = async {
             if let Some(mut stdin) = child.stdin.take() {
-                // Ignore write errors: if kubectl closes stdin early, its exit code reports the failure.
+                // Ignore write errors: if kubectl closes stdin early, its exit code reports the
+                // failure.
                 let _ = stdin.write_all(input).await;
             }
             child.wait_with_output().await
         };
-        let late =
-            |_| std::io::Error::new(ErrorKind::TimedOut, format!("timed out after {} s", TIMEOUT.as_secs()));
-        timeout(TIMEOUT, ended).await.map_err(late).and_then(|done| done).map_err(KubectlError::System)
+        let late = |_| {
+            std::io::Error::new(
+                ErrorKind::TimedOut,
+                format!("timed out after {} s", TIMEOUT.as_secs()),
+            )
+        };
+        timeout(TIMEOUT, ended)
+            .await
+            .map_err(late)
+            .and_then(|done| done)
+            .map_err(KubectlError::System)
     }
 
     /// Runs a `kubectl` command and returns its stdout. A non-zero exit code is an error.
@@ -77,22 +95,34 @@ impl Kubectl {
         if output.status.success() {
             return Ok(output.stdout);
         }
-        Err(KubectlError::Refused { verb: verb(words), message: last_error_line(&output) })
+        Err(KubectlError::Refused {
+            verb: verb(words),
+            message: last_error_line(&output),
+        })
     }
 
     /// Runs `kubectl get … -o json`.
     pub(super) async fn get<T: DeserializeOwned>(&self, words: &[&str]) -> Result<T, KubectlError> {
         let words = [&["get", "-o", "json"][..], words].concat();
         let printed = self.run(&words, &[]).await?;
-        serde_json::from_slice(&printed)
-            .map_err(|error| KubectlError::Unreadable { verb: verb(&words), error })
+        serde_json::from_slice(&printed).map_err(|error| KubectlError::Unreadable {
+            verb: verb(&words),
+            error,
+        })
     }
 
-    /// Runs `weft` in a container and parses its JSON output. The exit code is ignored, because the JSON has the same
-    /// information.
-    pub(super) async fn weft<T: DeserializeOwned>(&self, pod: &[&str], words: &[&str]) -> Result<T, String> {
+    /// Runs `weft` in a container and parses its JSON output. The exit code is ignored, because the
+    /// JSON has the same information.
+    pub(super) async fn weft<T: DeserializeOwned>(
+        &self,
+        pod: &[&str],
+        words: &[&str],
+    ) -> Result<T, String> {
         let words = [&["exec"][..], pod, &["--", "weft"], words].concat();
-        let output = self.output(&words, &[]).await.map_err(|error| error.to_string())?;
+        let output = self
+            .output(&words, &[])
+            .await
+            .map_err(|error| error.to_string())?;
         serde_json::from_slice(&output.stdout).map_err(|error| {
             let success = output.status.success();
             if success {
@@ -115,7 +145,8 @@ fn verb(words: &[&str]) -> String {
         .join(" ")
 }
 
-/// Returns the last line of a command's stderr, which is the error message. Earlier lines may be kubectl's retry logs.
+/// Returns the last line of a command's stderr, which is the error message. Earlier lines may be
+/// kubectl's retry logs.
 fn last_error_line(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());

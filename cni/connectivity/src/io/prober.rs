@@ -20,7 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 const DATAGRAMS: u32 = 4;
 /// Timeout for a bulk transfer.
 const LONG_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a DNS lookup. It exceeds the five seconds after which the resolver tries the next name server.
+/// Timeout for a DNS lookup. It exceeds the five seconds after which the resolver tries the next
+/// name server.
 const NAME_TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of concurrent connections in [`Action::Many`].
 const CONCURRENCY: usize = 8;
@@ -35,7 +36,9 @@ const SMALLEST: u16 = 576;
 /// If `actions` is not a valid list of actions, or the runtime cannot be started.
 pub fn probe(actions: &str) -> io::Result<String> {
     let actions: Vec<Action> = serde_json::from_str(actions)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let found = runtime.block_on(async {
         let mut running = JoinSet::new();
         for (index, action) in actions.into_iter().enumerate() {
@@ -55,41 +58,62 @@ pub fn probe(actions: &str) -> io::Result<String> {
 async fn execute(action: Action) -> ActionResult {
     let begin = now();
     let found = match action {
-        Action::Tcp { to } => {
-            within(TIMEOUT, hello(to, "")).await.map(|answer| ActionResult::Answers(vec![answer]))
-        }
-        Action::Udp { to, size } => ask(to, "", size).await.map(|answer| ActionResult::Answers(vec![answer])),
+        Action::Tcp { to } => within(TIMEOUT, hello(to, ""))
+            .await
+            .map(|answer| ActionResult::Answers(vec![answer])),
+        Action::Udp { to, size } => ask(to, "", size)
+            .await
+            .map(|answer| ActionResult::Answers(vec![answer])),
         Action::Ping { to } => icmp::ping(to).await.map(|()| ActionResult::Done),
-        Action::Connect { to } => within(TIMEOUT, TcpStream::connect(to)).await.map(|_| ActionResult::Done),
+        Action::Connect { to } => within(TIMEOUT, TcpStream::connect(to))
+            .await
+            .map(|_| ActionResult::Done),
         Action::Many { to, times } => Ok(many(to, times).await),
-        Action::Stream { to, bytes } => {
-            within(LONG_TIMEOUT, echo(to, bytes)).await.map(|()| ActionResult::Done)
-        }
+        Action::Stream { to, bytes } => within(LONG_TIMEOUT, echo(to, bytes))
+            .await
+            .map(|()| ActionResult::Done),
         Action::PathMtu { to } => largest(to).await,
         Action::Multicast { to, answers } => group(to, answers).await,
         Action::Resolve { name } => within(NAME_TIMEOUT, look_up(&name)).await,
-        Action::SendMarker { to, marker, seconds } => {
-            send_marker(to, &marker, Duration::from_secs(seconds.into())).await
-        }
-        Action::Capture { at, secret, control, seconds } => {
+        Action::SendMarker {
+            to,
+            marker,
+            seconds,
+        } => send_marker(to, &marker, Duration::from_secs(seconds.into())).await,
+        Action::Capture {
+            at,
+            secret,
+            control,
+            seconds,
+        } => {
             let time = Duration::from_secs(seconds.into());
             let watching = spawn_blocking(move || wire::capture(at, &secret, &control, time));
-            watching.await.unwrap_or_else(|error| Err(io::Error::other(error)))
+            watching
+                .await
+                .unwrap_or_else(|error| Err(io::Error::other(error)))
         }
     };
     found.unwrap_or_else(|error| {
         let after = u32::try_from(begin.elapsed().as_millis()).unwrap_or(u32::MAX);
-        ActionResult::Failed { why: action_error(&error), after }
+        ActionResult::Failed {
+            why: action_error(&error),
+            after,
+        }
     })
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell in io/ reads the clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the shell in io/ reads the clock"
+)]
 fn now() -> Instant {
     Instant::now()
 }
 
 async fn within<T>(time: Duration, action: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(time, action).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+    timeout(time, action)
+        .await
+        .unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }
 
 fn action_error(error: &io::Error) -> ActionError {
@@ -104,19 +128,25 @@ fn action_error(error: &io::Error) -> ActionError {
         (ErrorKind::NotFound, ActionError::NoSuchName),
     ];
     let found = known.into_iter().find(|(kind, _)| *kind == error.kind());
-    found.map_or_else(|| ActionError::Other(error.to_string()), |(_, action_error)| action_error)
+    found.map_or_else(
+        || ActionError::Other(error.to_string()),
+        |(_, action_error)| action_error,
+    )
 }
 
 /// Requests a server's identity over TCP.
 async fn hello(to: SocketAddr, marker: &str) -> io::Result<Answer> {
     let mut stream = TcpStream::connect(to).await?;
-    stream.write_all(format!("hello {marker}\n").as_bytes()).await?;
+    stream
+        .write_all(format!("hello {marker}\n").as_bytes())
+        .await?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).await?;
     Ok(serde_json::from_str(&line)?)
 }
 
-/// Opens `times` TCP connections to a test server, a few at a time, and counts the responses per pod.
+/// Opens `times` TCP connections to a test server, a few at a time, and counts the responses per
+/// pod.
 async fn many(to: SocketAddr, times: u16) -> ActionResult {
     let (mut answered, mut failed, mut why) = (BTreeMap::new(), 0, None);
     let mut running = JoinSet::new();
@@ -137,15 +167,21 @@ async fn many(to: SocketAddr, times: u16) -> ActionResult {
             None => break,
         }
     }
-    ActionResult::Many { answered, failed, why }
+    ActionResult::Many {
+        answered,
+        failed,
+        why,
+    }
 }
 
 /// Sends a byte pattern to a test server over TCP and verifies that the echoed data is identical.
 async fn echo(to: SocketAddr, bytes: u32) -> io::Result<()> {
     let (mut reader, mut writer) = TcpStream::connect(to).await?.into_split();
-    // The pattern length is prime, so a lost or duplicated segment misaligns the pattern and is detected.
-    let pattern: Vec<u8> =
-        (0..65_521_u32).map(|number| number.wrapping_mul(number).to_be_bytes()[2]).collect();
+    // The pattern length is prime, so a lost or duplicated segment misaligns the pattern and is
+    // detected.
+    let pattern: Vec<u8> = (0..65_521_u32)
+        .map(|number| number.wrapping_mul(number).to_be_bytes()[2])
+        .collect();
     let rounds = bytes.div_ceil(65_521);
     let sending = async {
         writer.write_all(b"echo\n").await?;
@@ -168,7 +204,11 @@ async fn echo(to: SocketAddr, bytes: u32) -> io::Result<()> {
 }
 
 async fn datagrams(to: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     UdpSocket::bind((any, 0)).await
 }
 
@@ -210,7 +250,10 @@ async fn exchange(
 /// Measures the path MTU: finds the largest packet that completes a round trip with the DF bit set.
 async fn largest(to: SocketAddr) -> io::Result<ActionResult> {
     if to.is_ipv6() {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, "only IPv4 is supported"));
+        return Err(io::Error::new(
+            ErrorKind::PermissionDenied,
+            "only IPv4 is supported",
+        ));
     }
     let socket = datagrams(to).await?;
     socket.connect(to).await?;
@@ -218,7 +261,9 @@ async fn largest(to: SocketAddr) -> io::Result<ActionResult> {
     let mtu = u16::try_from(getsockopt(&socket, IpMtu)?).unwrap_or(u16::MAX);
     let arrives = async |size: u16| {
         let pause = Duration::from_millis(400);
-        exchange(&socket, "", size - HEADERS, pause, 3).await.is_ok()
+        exchange(&socket, "", size - HEADERS, pause, 3)
+            .await
+            .is_ok()
     };
     let refused_beyond = socket.send(&request("", mtu - HEADERS + 1)).await.is_err();
     let mut arrived = if arrives(mtu).await { mtu } else { 0 };
@@ -231,10 +276,18 @@ async fn largest(to: SocketAddr) -> io::Result<ActionResult> {
         arrived = SMALLEST;
         while lost - arrived > 8 {
             let middle = arrived.midpoint(lost);
-            if arrives(middle).await { arrived = middle } else { lost = middle }
+            if arrives(middle).await {
+                arrived = middle
+            } else {
+                lost = middle
+            }
         }
     }
-    Ok(ActionResult::PathMtu { mtu, arrived, refused_beyond })
+    Ok(ActionResult::PathMtu {
+        mtu,
+        arrived,
+        refused_beyond,
+    })
 }
 
 /// Sends to a multicast group until `wanted` members have responded, or the timeout expires.
@@ -247,7 +300,9 @@ async fn group(to: SocketAddr, wanted: usize) -> io::Result<ActionResult> {
         socket.send_to(&request("", 64), to).await?;
         let next = end - TIMEOUT / DATAGRAMS * (DATAGRAMS - number);
         while answers.len() < wanted {
-            let Ok(received) = timeout_at(next, socket.recv_from(&mut buffer)).await else { break };
+            let Ok(received) = timeout_at(next, socket.recv_from(&mut buffer)).await else {
+                break;
+            };
             if let Ok(answer) = serde_json::from_slice::<Answer>(&buffer[..received?.0]) {
                 answers.insert(answer.pod.clone(), answer);
             }
@@ -261,8 +316,11 @@ async fn group(to: SocketAddr, wanted: usize) -> io::Result<ActionResult> {
 
 async fn look_up(name: &str) -> io::Result<ActionResult> {
     match lookup_host((name, 0)).await {
-        Ok(addresses) => Ok(ActionResult::Addresses(addresses.map(|address| address.ip()).collect())),
-        // Resolver errors have no specific `ErrorKind`, so detect an unknown name by the error text.
+        Ok(addresses) => Ok(ActionResult::Addresses(
+            addresses.map(|address| address.ip()).collect(),
+        )),
+        // Resolver errors have no specific `ErrorKind`, so detect an unknown name by the error
+        // text.
         Err(error) if error.to_string().contains("not known") => Err(ErrorKind::NotFound.into()),
         Err(error) => Err(error),
     }

@@ -1,4 +1,5 @@
-//! One test run: inspects the cluster, starts the test pods, runs all checks in them, and removes them.
+//! One test run: inspects the cluster, starts the test pods, runs all checks in them, and removes
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -24,7 +25,8 @@ use crate::report::{Failure, Outcome, Report, Verdict};
 const CONCURRENCY: usize = 16;
 /// Polling interval while the test pods start.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Delay before failed checks are retried. It outlasts the five seconds for which the cluster DNS caches a response.
+/// Delay before failed checks are retried. It outlasts the five seconds for which the cluster DNS
+/// caches a response.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 /// The label selector for router pods.
 const ROUTERS: &str = "app.kubernetes.io/name=weft";
@@ -56,7 +58,9 @@ pub enum Error {
     #[error("no cluster node is ready: see 'kubectl get nodes'")]
     NoNode,
     /// No router pod was found, and no image was specified.
-    #[error("no pod has the label {ROUTERS}: install Weft first, or specify its image with --image")]
+    #[error(
+        "no pod has the label {ROUTERS}: install Weft first, or specify its image with --image"
+    )]
     NoRouter,
     /// No test pod has started.
     #[error("no test pod has started: {0}")]
@@ -69,12 +73,15 @@ pub enum Error {
     System(#[from] std::io::Error),
 }
 
-/// Runs all checks. Unless [`Options::keep`] is set, removes everything it created, even after an error or a signal.
+/// Runs all checks. Unless [`Options::keep`] is set, removes everything it created, even after an
+/// error or a signal.
 ///
 /// # Errors
 /// If the checks could not be run. Failed checks are not an error; they are in the report.
 pub fn run(options: &Options, progress: &mut dyn FnMut(&str)) -> Result<Report, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
@@ -91,12 +98,16 @@ pub fn run(options: &Options, progress: &mut dyn FnMut(&str)) -> Result<Report, 
     })
 }
 
-#[expect(clippy::disallowed_methods, reason = "the shell in io/ reads the clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the shell in io/ reads the clock"
+)]
 fn now() -> Instant {
     Instant::now()
 }
 
-/// One test run: its options, and the cluster state that was read before the test pods were created.
+/// One test run: its options, and the cluster state that was read before the test pods were
+/// created.
 struct Test {
     kubectl: Kubectl,
     plan: Plan,
@@ -118,7 +129,10 @@ type Findings = BTreeMap<(String, Action), ActionResult>;
 impl Test {
     async fn prepare(options: &Options) -> Result<Self, Error> {
         let begin = now();
-        let kubectl = Kubectl { binary: options.kubectl.clone(), flags: options.flags.clone() };
+        let kubectl = Kubectl {
+            binary: options.kubectl.clone(),
+            flags: options.flags.clone(),
+        };
         let (nodes, routers, dns, api) = tokio::try_join!(
             kubectl.get::<List<Node>>(&["nodes", "-l", "kubernetes.io/os=linux"]),
             kubectl.get::<List<Pod>>(&["pods", "-A", "-l", ROUTERS]),
@@ -131,15 +145,29 @@ impl Test {
         }
         let routers = routers.items;
         let container = |pod: &Pod| {
-            Some(pod.spec.containers.iter().find(|one| one.name == container_of(pod))?.image.clone())
+            Some(
+                pod.spec
+                    .containers
+                    .iter()
+                    .find(|one| one.name == container_of(pod))?
+                    .image
+                    .clone(),
+            )
         };
-        let image =
-            options.image.clone().or_else(|| routers.iter().find_map(container)).ok_or(Error::NoRouter)?;
+        let image = options
+            .image
+            .clone()
+            .or_else(|| routers.iter().find_map(container))
+            .ok_or(Error::NoRouter)?;
         let api_server = api.spec.cluster_ip.parse().ok().zip(api.spec.ports.first());
         let (suffix, host_port) = choose();
         Ok(Self {
             kubectl,
-            plan: Plan { namespace: format!("weft-test-{suffix}"), image, host_port },
+            plan: Plan {
+                namespace: format!("weft-test-{suffix}"),
+                image,
+                host_port,
+            },
             keep: options.keep,
             outside: options.outside,
             timeout: options.timeout,
@@ -158,12 +186,21 @@ impl Test {
             self.nodes.len(),
             self.plan.namespace
         ));
-        self.kubectl.run(&["create", "-f", "-"], self.plan.objects().to_string().as_bytes()).await?;
+        self.kubectl
+            .run(
+                &["create", "-f", "-"],
+                self.plan.objects().to_string().as_bytes(),
+            )
+            .await?;
         // Query the routers while the pods start.
         let (routers, started) = tokio::join!(self.ask_routers(), self.start(expected, progress));
         let (pods, started) = started?;
         let cluster = self.cluster(&pods, &routers).await?;
-        let names: Vec<String> = self.nodes.iter().map(|node| node.metadata.name.clone()).collect();
+        let names: Vec<String> = self
+            .nodes
+            .iter()
+            .map(|node| node.metadata.name.clone())
+            .collect();
         let mut outcomes = checks::routers::evaluate(&names, &routers);
         outcomes.push(started);
         for (what, checks) in [
@@ -175,7 +212,9 @@ impl Test {
         }
         checks::skip_external_if_offline(&cluster, &mut outcomes);
         Ok(Report {
-            ok: outcomes.iter().all(|outcome| outcome.verdict != Verdict::Failed),
+            ok: outcomes
+                .iter()
+                .all(|outcome| outcome.verdict != Verdict::Failed),
             nodes: cluster.pods.len(),
             seconds: (self.begin.elapsed().as_secs_f64() * 10.0).round() / 10.0,
             namespace: self.plan.namespace.clone(),
@@ -191,10 +230,17 @@ impl Test {
                 "keeping the test pods: 'kubectl delete namespace {namespace}' removes them"
             ));
         }
-        let words = ["delete", "namespace", namespace, "--ignore-not-found", "--wait=false"];
+        let words = [
+            "delete",
+            "namespace",
+            namespace,
+            "--ignore-not-found",
+            "--wait=false",
+        ];
         if let Err(error) = self.kubectl.run(&words, &[]).await {
             progress(&format!(
-                "cannot delete namespace {namespace} ({error}): remove it with 'kubectl delete namespace'"
+                "cannot delete namespace {namespace} ({error}): remove it with 'kubectl delete \
+                 namespace'"
             ));
         }
     }
@@ -205,18 +251,29 @@ impl Test {
         let ask = async |pod: &Pod| {
             // `acquire` cannot fail, because the semaphore is never closed.
             let _permit = limit.acquire().await;
-            let target = ["-n", &pod.metadata.namespace, &pod.metadata.name, "-c", container_of(pod)];
+            let target = [
+                "-n",
+                &pod.metadata.namespace,
+                &pod.metadata.name,
+                "-c",
+                container_of(pod),
+            ];
             let (status, doctor) = tokio::join!(
                 self.kubectl.weft(&target, &["status", "-o", "json"]),
                 self.kubectl.weft(&target, &["doctor", "-o", "json"]),
             );
-            Router { node: pod.spec.node_name.clone(), status, doctor }
+            Router {
+                node: pod.spec.node_name.clone(),
+                status,
+                doctor,
+            }
         };
         let ready = self.routers.iter().filter(|pod| pod.is_ready());
         join_all(ready.map(ask)).await
     }
 
-    /// Waits for the test pods. Returns those that are ready, and the outcome of the `pods-start` check.
+    /// Waits for the test pods. Returns those that are ready, and the outcome of the `pods-start`
+    /// check.
     async fn start(
         &self,
         expected: usize,
@@ -225,7 +282,11 @@ impl Test {
         let namespace = ["-n", self.plan.namespace.as_str()];
         let begin = now();
         let pods = loop {
-            let pods = self.kubectl.get::<List<Pod>>(&[&["pods"][..], &namespace].concat()).await?.items;
+            let pods = self
+                .kubectl
+                .get::<List<Pod>>(&[&["pods"][..], &namespace].concat())
+                .await?
+                .items;
             let ready = pods.iter().filter(|pod| pod.is_ready()).count();
             if ready >= expected || begin.elapsed() > self.timeout {
                 progress(&format!(
@@ -239,32 +300,64 @@ impl Test {
         let (ready, late): (Vec<Pod>, Vec<Pod>) = pods.into_iter().partition(Pod::is_ready);
         let mut failures = Vec::new();
         if ready.len() + late.len() < expected {
-            let found = format!("only {} of {expected} pods were created", ready.len() + late.len());
-            failures.push(Failure { tried: "test pods".to_owned(), found });
+            let found = format!(
+                "only {} of {expected} pods were created",
+                ready.len() + late.len()
+            );
+            failures.push(Failure {
+                tried: "test pods".to_owned(),
+                found,
+            });
         }
         if !late.is_empty() {
-            let words = [&["events", "--field-selector", "type=Warning"][..], &namespace].concat();
+            let words = [
+                &["events", "--field-selector", "type=Warning"][..],
+                &namespace,
+            ]
+            .concat();
             let events = self.kubectl.get::<List<Event>>(&words).await?.items;
             for pod in &late {
-                let event = events.iter().rev().find(|event| event.involved_object.name == pod.metadata.name);
-                let why = pod.waiting_reason().or_else(|| event.map(|event| event.message.clone()));
+                let event = events
+                    .iter()
+                    .rev()
+                    .find(|event| event.involved_object.name == pod.metadata.name);
+                let why = pod
+                    .waiting_reason()
+                    .or_else(|| event.map(|event| event.message.clone()));
                 let tried = format!("{} on {}", pod.metadata.name, pod.spec.node_name);
-                failures.push(Failure { tried, found: why.unwrap_or_else(|| "still starting".to_owned()) });
+                failures.push(Failure {
+                    tried,
+                    found: why.unwrap_or_else(|| "still starting".to_owned()),
+                });
             }
         }
         if ready.is_empty() {
-            let why =
-                failures.first().map_or("see 'kubectl get events -A'", |failure| failure.found.as_str());
+            let why = failures
+                .first()
+                .map_or("see 'kubectl get events -A'", |failure| {
+                    failure.found.as_str()
+                });
             return Err(Error::NoPod(why.to_owned()));
         }
-        let advice =
-            "Run again with --keep and see 'kubectl describe pod'. The checks below skip these pods.";
-        Ok((ready, Outcome::evaluated("pods-start", "test pods start on every node", failures, advice)))
+        let advice = "Run again with --keep and see 'kubectl describe pod'. The checks below skip \
+                      these pods.";
+        Ok((
+            ready,
+            Outcome::evaluated(
+                "pods-start",
+                "test pods start on every node",
+                failures,
+                advice,
+            ),
+        ))
     }
 
     /// Collects the inputs of the checks.
     async fn cluster(&self, pods: &[Pod], routers: &[Router]) -> Result<Cluster, Error> {
-        let services = self.kubectl.get::<List<Service>>(&["services", "-n", &self.plan.namespace]).await?;
+        let services = self
+            .kubectl
+            .get::<List<Service>>(&["services", "-n", &self.plan.namespace])
+            .await?;
         let called = |name: &str| {
             let mut found: Vec<TestPod> = pods
                 .iter()
@@ -278,7 +371,11 @@ impl Test {
             pods: called("pods-"),
             hosts: called("hosts-"),
             single: called("single").pop(),
-            services: services.items.into_iter().map(|one| (one.metadata.name.clone(), one)).collect(),
+            services: services
+                .items
+                .into_iter()
+                .map(|one| (one.metadata.name.clone(), one))
+                .collect(),
             host_port: self.plan.host_port,
             namespace: self.plan.namespace.clone(),
             has_dns: self.has_dns,
@@ -299,7 +396,11 @@ impl Test {
             .map(|(check, _)| check.clone())
             .collect();
         if !again.is_empty() {
-            let have = if again.len() == 1 { "check has" } else { "checks have" };
+            let have = if again.len() == 1 {
+                "check has"
+            } else {
+                "checks have"
+            };
             progress(&format!("{} {have} failed; trying again", again.len()));
             sleep(RETRY_DELAY).await;
             let mut second = self.once(&again).await.into_iter();
@@ -316,7 +417,9 @@ impl Test {
         // Checks that share an action run it only once.
         let mut work: BTreeMap<String, BTreeSet<Action>> = BTreeMap::new();
         for attempt in checks.iter().flat_map(|check| &check.attempts) {
-            work.entry(attempt.from.clone()).or_default().insert(attempt.action.clone());
+            work.entry(attempt.from.clone())
+                .or_default()
+                .insert(attempt.action.clone());
         }
         let limit = Semaphore::new(CONCURRENCY);
         let probing = work.into_iter().map(|(pod, actions)| {
@@ -327,11 +430,16 @@ impl Test {
             }
         });
         let findings: Findings = join_all(probing).await.into_iter().flatten().collect();
-        let nothing =
-            || ActionResult::Failed { why: ActionError::Other("action was not run".to_owned()), after: 0 };
+        let nothing = || ActionResult::Failed {
+            why: ActionError::Other("action was not run".to_owned()),
+            after: 0,
+        };
         let evaluate = |check: &Check| {
             let found = check.attempts.iter().map(|attempt| {
-                findings.get(&(attempt.from.clone(), attempt.action.clone())).cloned().unwrap_or_else(nothing)
+                findings
+                    .get(&(attempt.from.clone(), attempt.action.clone()))
+                    .cloned()
+                    .unwrap_or_else(nothing)
             });
             check.evaluate(&found.collect::<Vec<_>>())
         };
@@ -339,16 +447,23 @@ impl Test {
     }
 
     /// Runs actions in one test pod.
-    async fn probe(&self, pod: String, actions: Vec<Action>) -> Vec<((String, Action), ActionResult)> {
+    async fn probe(
+        &self,
+        pod: String,
+        actions: Vec<Action>,
+    ) -> Vec<((String, Action), ActionResult)> {
         let order = serde_json::json!(actions).to_string();
         let target = ["-n", self.plan.namespace.as_str(), pod.as_str()];
-        let found =
-            self.kubectl.weft::<Vec<ActionResult>>(&target, &["connectivity-test", "probe", &order]).await;
+        let found = self
+            .kubectl
+            .weft::<Vec<ActionResult>>(&target, &["connectivity-test", "probe", &order])
+            .await;
         let found = match found {
             Ok(found) if found.len() == actions.len() => found,
             other => {
-                let why =
-                    other.err().unwrap_or_else(|| "the test pod runs a different version of Weft".to_owned());
+                let why = other
+                    .err()
+                    .unwrap_or_else(|| "the test pod runs a different version of Weft".to_owned());
                 let failed = ActionResult::Failed {
                     why: ActionError::Other(format!("kubectl exec: {why}")),
                     after: 0,
@@ -356,14 +471,21 @@ impl Test {
                 vec![failed; actions.len()]
             }
         };
-        actions.into_iter().map(|action| (pod.clone(), action)).zip(found).collect()
+        actions
+            .into_iter()
+            .map(|action| (pod.clone(), action))
+            .zip(found)
+            .collect()
     }
 }
 
 /// Returns the name of the container that runs `weft` in a router pod.
 fn container_of(pod: &Pod) -> &str {
     let containers = &pod.spec.containers;
-    let named = containers.iter().find(|container| container.name == "weft").or(containers.first());
+    let named = containers
+        .iter()
+        .find(|container| container.name == "weft")
+        .or(containers.first());
     named.map_or("weft", |container| container.name.as_str())
 }
 

@@ -1,4 +1,5 @@
-//! The test server in every test pod. It reports its pod name and the client's source address, or echoes data.
+//! The test server in every test pod. It reports its pod name and the client's source address, or
+//! echoes data.
 //!
 //! ```text
 //! TCP:  "hello MARKER\n"  ──►  one line of JSON        "echo\n" followed by data  ──►  the same data
@@ -30,18 +31,28 @@ const DATAGRAM: usize = 65_535;
 /// # Errors
 /// If the port cannot be bound.
 pub fn serve(port: u16) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let pod: Arc<str> = std::env::var("POD").unwrap_or_default().into();
         let tcp = listen(port).await?;
-        let v4 = datagrams(Domain::IPV4, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))?;
-        // Ignore errors: joining the group fails on a host without a multicast route, as in some clouds.
+        let v4 = datagrams(
+            Domain::IPV4,
+            SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port),
+        )?;
+        // Ignore errors: joining the group fails on a host without a multicast route, as in some
+        // clouds.
         let _ = v4.join_multicast_v4(GROUP, Ipv4Addr::UNSPECIFIED);
         tokio::spawn(answer_datagrams(v4, Arc::clone(&pod)));
-        if let Ok(v6) = datagrams(Domain::IPV6, SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port)) {
+        if let Ok(v6) = datagrams(
+            Domain::IPV6,
+            SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port),
+        ) {
             tokio::spawn(answer_datagrams(v6, Arc::clone(&pod)));
         }
-        // The server is PID 1 of its container, and PID 1 ignores SIGTERM unless it installs a handler.
+        // The server is PID 1 of its container, and PID 1 ignores SIGTERM unless it installs a
+        // handler.
         let mut end = signal(SignalKind::terminate())?;
         loop {
             tokio::select! {
@@ -76,10 +87,12 @@ fn datagrams(domain: Domain, at: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-/// Builds the JSON response line: the pod name, the client's source address and the request's marker.
+/// Builds the JSON response line: the pod name, the client's source address and the request's
+/// marker.
 fn line(pod: &str, source: IpAddr, marker: &str) -> Vec<u8> {
-    let mut line =
-        serde_json::json!({"pod": pod, "source": source, "marker": marker}).to_string().into_bytes();
+    let mut line = serde_json::json!({"pod": pod, "source": source, "marker": marker})
+        .to_string()
+        .into_bytes();
     line.push(b'\n');
     line
 }
@@ -101,8 +114,11 @@ async fn answer(stream: TcpStream, source: IpAddr, pod: Arc<str>) -> io::Result<
 async fn answer_datagrams(socket: UdpSocket, pod: Arc<str>) {
     let mut buffer = vec![0; DATAGRAM];
     loop {
-        // Ignore receive errors. They report ICMP errors for earlier responses to clients that have exited.
-        let Ok((size, from)) = socket.recv_from(&mut buffer).await else { continue };
+        // Ignore receive errors. They report ICMP errors for earlier responses to clients that have
+        // exited.
+        let Ok((size, from)) = socket.recv_from(&mut buffer).await else {
+            continue;
+        };
         let request = String::from_utf8_lossy(&buffer[..size.min(256)]).into_owned();
         let mut answer = line(&pod, from.ip(), request.lines().next().unwrap_or_default());
         answer.resize(answer.len().max(size), b' ');

@@ -1,4 +1,5 @@
-//! Runs the driver against a fake router that records requests. The Docker requests are those of Docker 20.10.
+//! Runs the driver against a fake router that records requests. The Docker requests are those of
+//! Docker 20.10.
 
 use std::cell::RefCell;
 
@@ -54,7 +55,10 @@ impl System for Fake {
         self.asked.borrow_mut().push(request.clone());
         Ok(if *request == Request::Status {
             Response::Status(serde_json::from_value(self.status.clone()).unwrap())
-        } else if matches!(request, Request::IpamAllocate { .. } | Request::IpamClaim { .. }) {
+        } else if matches!(
+            request,
+            Request::IpamAllocate { .. } | Request::IpamClaim { .. }
+        ) {
             Response::Addresses(vec!["10.32.5.1/12".to_owned()])
         } else if matches!(request, Request::IpamStopped { .. }) {
             Response::Stopped(self.starting.clone())
@@ -64,9 +68,13 @@ impl System for Fake {
     }
 
     fn connect(&self, add: &CniAdd, name: &str, _: Duration) -> Result<CniAttached, ApiError> {
-        self.connected.borrow_mut().push((add.clone(), name.to_owned()));
+        self.connected
+            .borrow_mut()
+            .push((add.clone(), name.to_owned()));
         if !self.connects {
-            return Err(ApiError::no_router("no router answers on /run/weft/weft.sock"));
+            return Err(ApiError::no_router(
+                "no router answers on /run/weft/weft.sock",
+            ));
         }
         let attached = json!({"bridge": "weft", "bridge_mac": "", "host_interface": "wv1", "host_mac": "", "mac": MAC,
             "mtu": 1450, "addresses": ["10.32.5.1/24", "fd00:32::a20:501/108"], "gateway": null, "routes": []});
@@ -119,26 +127,55 @@ fn a_container_gets_its_address_and_its_link_under_the_same_id() {
     assert_eq!(fake.asked(), [allocate]);
 
     let made = fake.docker("NetworkDriver.CreateEndpoint", &endpoint());
-    assert_eq!(made, json!({"Interface": {"AddressIPv6": "fd00:32::a20:501/108"}}));
-    let joined = fake.docker("NetworkDriver.Join", &json!({"EndpointID": ENDPOINT, "Options": null}));
+    assert_eq!(
+        made,
+        json!({"Interface": {"AddressIPv6": "fd00:32::a20:501/108"}})
+    );
+    let joined = fake.docker(
+        "NetworkDriver.Join",
+        &json!({"EndpointID": ENDPOINT, "Options": null}),
+    );
     let (add, name) = fake.connected.take().pop().unwrap();
     assert_eq!((add.name.container, add.netns), (id, NETNS.to_owned()));
-    assert_eq!(joined["InterfaceName"], json!({"SrcName": name, "DstPrefix": "eth"}));
+    assert_eq!(
+        joined["InterfaceName"],
+        json!({"SrcName": name, "DstPrefix": "eth"})
+    );
     assert!(name.len() <= 15, "{name}");
 
     fake.docker("NetworkDriver.Leave", &json!({"EndpointID": ENDPOINT}));
     assert_eq!(fake.asked(), [], "Docker still needs the interface");
-    fake.docker("NetworkDriver.DeleteEndpoint", &json!({"EndpointID": ENDPOINT}));
+    fake.docker(
+        "NetworkDriver.DeleteEndpoint",
+        &json!({"EndpointID": ENDPOINT}),
+    );
     let netns = NETNS.to_owned();
-    assert_eq!(fake.asked(), [Request::Detach { id: None, netns, netns_inode: None }]);
+    assert_eq!(
+        fake.asked(),
+        [Request::Detach {
+            id: None,
+            netns,
+            netns_inode: None
+        }]
+    );
 }
 
 #[test]
 fn release_address_does_not_touch_a_containers_lease() {
     let fake = Fake::new();
-    fake.docker("IpamDriver.ReleaseAddress", &json!({"PoolID": "", "Address": "10.32.5.1"}));
-    let request = Request::IpamRelease { id: "docker-10.32.5.1".to_owned(), cidr: None };
-    assert_eq!(fake.asked(), [request], "containers have theirs under their MAC addresses");
+    fake.docker(
+        "IpamDriver.ReleaseAddress",
+        &json!({"PoolID": "", "Address": "10.32.5.1"}),
+    );
+    let request = Request::IpamRelease {
+        id: "docker-10.32.5.1".to_owned(),
+        cidr: None,
+    };
+    assert_eq!(
+        fake.asked(),
+        [request],
+        "containers have theirs under their MAC addresses"
+    );
 }
 
 #[test]
@@ -146,22 +183,61 @@ fn unsupported_requests_are_rejected_with_a_hint() {
     let mut fake = Fake::new();
     let refused = |fake: &Fake, method: &str, request: &Value, hint: &str| {
         let answer = fake.docker(method, request);
-        assert_eq!(answer["Err"], answer["Error"], "each protocol has its own name for it");
+        assert_eq!(
+            answer["Err"], answer["Error"],
+            "each protocol has its own name for it"
+        );
         let error = answer["Err"].as_str().unwrap_or_default();
         assert!(error.contains(hint), "{hint} is not in: {answer}");
     };
     let foreign = json!({"IPv4Data": [{"AddressSpace": "LocalDefault", "Pool": "172.18.0.0/16"}]});
-    refused(&fake, "NetworkDriver.CreateNetwork", &foreign, "--ipam-driver weft");
-    refused(&fake, "NetworkDriver.CreateNetwork", &json!({"IPv4Data": null}), "--ipam-driver weft");
-    refused(&fake, "IpamDriver.RequestPool", &pool("172.18.0.0/16"), "not inside 10.32.0.0/12");
-    refused(&fake, "IpamDriver.RequestPool", &json!({"V6": true}), "--ipv6-prefix");
-    refused(&fake, "IpamDriver.RequestPool", &json!({"V6": 7}), "malformed request");
+    refused(
+        &fake,
+        "NetworkDriver.CreateNetwork",
+        &foreign,
+        "--ipam-driver weft",
+    );
+    refused(
+        &fake,
+        "NetworkDriver.CreateNetwork",
+        &json!({"IPv4Data": null}),
+        "--ipam-driver weft",
+    );
+    refused(
+        &fake,
+        "IpamDriver.RequestPool",
+        &pool("172.18.0.0/16"),
+        "not inside 10.32.0.0/12",
+    );
+    refused(
+        &fake,
+        "IpamDriver.RequestPool",
+        &json!({"V6": true}),
+        "--ipv6-prefix",
+    );
+    refused(
+        &fake,
+        "IpamDriver.RequestPool",
+        &json!({"V6": 7}),
+        "malformed request",
+    );
     let gateway = json!({"RequestAddressType": "com.docker.network.gateway"});
     let gateway = address("10.32.0.0/12 10.32.0.0/12", "10.32.0.1", &gateway);
-    refused(&fake, "IpamDriver.RequestAddress", &gateway, "remove --gateway");
+    refused(
+        &fake,
+        "IpamDriver.RequestAddress",
+        &gateway,
+        "remove --gateway",
+    );
 
-    assert_eq!(fake.docker("IpamDriver.RequestPool", &pool(""))["Pool"], "0.0.0.0/0");
-    assert_eq!(fake.docker("IpamDriver.RequestPool", &pool("10.32.0.0/12"))["Pool"], "10.32.0.0/12");
+    assert_eq!(
+        fake.docker("IpamDriver.RequestPool", &pool(""))["Pool"],
+        "0.0.0.0/0"
+    );
+    assert_eq!(
+        fake.docker("IpamDriver.RequestPool", &pool("10.32.0.0/12"))["Pool"],
+        "10.32.0.0/12"
+    );
     fake.status["ipam"]["range"] = Value::Null;
     refused(&fake, "IpamDriver.RequestPool", &pool(""), "--range none");
     assert_eq!(answer("VolumeDriver.Create", b"{}", &fake), None);
@@ -169,15 +245,31 @@ fn unsupported_requests_are_rejected_with_a_hint() {
 
 #[test]
 fn a_container_that_cannot_be_connected_leaves_nothing() {
-    let fake = Fake { connects: false, ..Fake::new() };
+    let fake = Fake {
+        connects: false,
+        ..Fake::new()
+    };
     let refused = fake.docker("NetworkDriver.CreateEndpoint", &endpoint());
     assert_eq!(
         refused["Err"],
         "no router answers on /run/weft/weft.sock: 'weft status' says how to start it"
     );
     let netns = NETNS.to_owned();
-    let detach = Request::Detach { id: None, netns, netns_inode: None };
-    assert_eq!(fake.asked(), [detach, Request::IpamRelease { id: format!("docker-{MAC}"), cidr: None }]);
+    let detach = Request::Detach {
+        id: None,
+        netns,
+        netns_inode: None,
+    };
+    assert_eq!(
+        fake.asked(),
+        [
+            detach,
+            Request::IpamRelease {
+                id: format!("docker-{MAC}"),
+                cidr: None
+            }
+        ]
+    );
 }
 
 #[test]
@@ -190,23 +282,42 @@ fn a_second_container_with_the_same_mac_address_is_refused() {
     fake.status["attachments"] = known("docker/another");
     let refused = fake.docker("NetworkDriver.CreateEndpoint", &endpoint());
     assert!(refused["Err"].as_str().unwrap().contains(MAC), "{refused}");
-    assert_eq!((fake.connected.take(), fake.asked()), (Vec::new(), Vec::new()));
+    assert_eq!(
+        (fake.connected.take(), fake.asked()),
+        (Vec::new(), Vec::new())
+    );
 
     fake.status["attachments"] = known(NETNS);
     let again = fake.docker("NetworkDriver.CreateEndpoint", &endpoint());
-    assert!(again.get("Err").is_none(), "Docker repeats a request whose answer was lost: {again}");
+    assert!(
+        again.get("Err").is_none(),
+        "Docker repeats a request whose answer was lost: {again}"
+    );
 }
 
 #[test]
 fn a_second_network_is_refused_until_the_container_has_left_the_first() {
     let fake = Fake::new();
     let join = |endpoint: &str, sandbox: &str| {
-        let answer =
-            fake.docker("NetworkDriver.Join", &json!({"EndpointID": endpoint, "SandboxKey": sandbox}));
+        let answer = fake.docker(
+            "NetworkDriver.Join",
+            &json!({"EndpointID": endpoint, "SandboxKey": sandbox}),
+        );
         answer.get("Err").map(ToString::to_string)
     };
-    assert_eq!([join("front", "web"), join("front", "web"), join("other", "db")], [None, None, None]);
-    assert!(join("back", "web").unwrap().contains("only one Weft network"));
+    assert_eq!(
+        [
+            join("front", "web"),
+            join("front", "web"),
+            join("other", "db")
+        ],
+        [None, None, None]
+    );
+    assert!(
+        join("back", "web")
+            .unwrap()
+            .contains("only one Weft network")
+    );
     fake.docker("NetworkDriver.Leave", &json!({"EndpointID": "front"}));
     assert_eq!(join("back", "web"), None);
 }
@@ -219,10 +330,19 @@ fn containers_that_start_together_get_no_address_of_another_namespace() {
         namespace: Some(namespace.to_owned()),
         network: None,
     };
-    let request =
-        address("10.32.5.0/24 10.32.5.0/24", "", &json!({"com.docker.network.endpoint.macaddress": MAC}));
+    let request = address(
+        "10.32.5.0/24 10.32.5.0/24",
+        "",
+        &json!({"com.docker.network.endpoint.macaddress": MAC}),
+    );
     for (namespace, expected) in [("shop", "10.32.5.7/24"), ("blog", "10.32.5.1/24")] {
-        let fake = Fake { starting: vec![stopped(8, "shop"), stopped(7, namespace)], ..Fake::new() };
-        assert_eq!(fake.docker("IpamDriver.RequestAddress", &request)["Address"], expected);
+        let fake = Fake {
+            starting: vec![stopped(8, "shop"), stopped(7, namespace)],
+            ..Fake::new()
+        };
+        assert_eq!(
+            fake.docker("IpamDriver.RequestAddress", &request)["Address"],
+            expected
+        );
     }
 }

@@ -24,7 +24,8 @@ use crate::members::{Container, Image, Network};
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long Docker must answer none of the pending requests for them to count as blocked.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
-/// Lists the containers that could start again. The filter is `{"status":["exited","restarting"]}`, URL-encoded.
+/// Lists the containers that could start again. The filter is `{"status":["exited","restarting"]}`,
+/// URL-encoded.
 const LIST_STOPPED: &str =
     "/containers/json?all=1&filters=%7B%22status%22%3A%5B%22exited%22%2C%22restarting%22%5D%7D";
 /// Maximum response size in bytes.
@@ -47,9 +48,12 @@ const EVENTS: [&str; 11] = [
 /// Docker's configuration file.
 const CONFIG: &str = "/etc/docker/daemon.json";
 
-/// Whether Docker's configuration gives DNS servers to the containers without `--dns`. Its API does not say.
+/// Whether Docker's configuration gives DNS servers to the containers without `--dns`. Its API does
+/// not say.
 pub(crate) fn has_default_dns() -> bool {
-    let config = std::fs::read(CONFIG).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let config = std::fs::read(CONFIG)
+        .ok()
+        .and_then(|text| serde_json::from_slice(&text).ok());
     config.is_some_and(|config: serde_json::Value| config["dns"][0].is_string())
 }
 
@@ -91,15 +95,25 @@ impl Event {
         &self.actor.id
     }
 
-    /// The ID of the container that the event changes: its subject, or the one that joins or leaves a network.
+    /// The ID of the container that the event changes: its subject, or the one that joins or leaves
+    /// a network.
     pub(crate) fn container(&self) -> &str {
         let is_connection = matches!(self.action.as_str(), "connect" | "disconnect");
-        self.actor.attributes.get("container").filter(|_| is_connection).unwrap_or(&self.actor.id)
+        self.actor
+            .attributes
+            .get("container")
+            .filter(|_| is_connection)
+            .unwrap_or(&self.actor.id)
     }
 
     /// The signal that Docker has sent to the container, if this is a `kill` event.
     pub(crate) fn signal(&self) -> Option<i32> {
-        self.actor.attributes.get("signal").filter(|_| self.action == "kill")?.parse().ok()
+        self.actor
+            .attributes
+            .get("signal")
+            .filter(|_| self.action == "kill")?
+            .parse()
+            .ok()
     }
 }
 
@@ -111,8 +125,15 @@ impl Events {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return serde_json::from_slice(&line).context("cannot decode an event of Docker");
             }
-            ensure!(self.buffer.len() <= ANSWER_LIMIT, "an event of Docker is too large");
-            let chunk = self.stream.next().await.context("Docker closed the event stream")??;
+            ensure!(
+                self.buffer.len() <= ANSWER_LIMIT,
+                "an event of Docker is too large"
+            );
+            let chunk = self
+                .stream
+                .next()
+                .await
+                .context("Docker closed the event stream")??;
             self.buffer.extend_from_slice(&chunk);
         }
     }
@@ -125,16 +146,27 @@ impl Docker {
 
     pub(crate) async fn events(&self) -> Result<Events> {
         // The filter is `{"event":["create",…]}`, URL-encoded.
-        let path = format!("/events?filters=%7B%22event%22%3A%5B%22{}%22%5D%7D", EVENTS.join("%22%2C%22"));
-        let (stream, sender) =
-            timeout(TIMEOUT, self.get(&path)).await.context("subscribing to Docker events timed out")??;
-        Ok(Events { stream: stream.into_data_stream(), buffer: Vec::new(), _sender: sender })
+        let path = format!(
+            "/events?filters=%7B%22event%22%3A%5B%22{}%22%5D%7D",
+            EVENTS.join("%22%2C%22")
+        );
+        let (stream, sender) = timeout(TIMEOUT, self.get(&path))
+            .await
+            .context("subscribing to Docker events timed out")??;
+        Ok(Events {
+            stream: stream.into_data_stream(),
+            buffer: Vec::new(),
+            _sender: sender,
+        })
     }
 
     /// Returns all networks with their containers.
     pub(crate) async fn networks(&self) -> Result<Vec<Network>> {
         let networks: Vec<Network> = self.read("/networks").await?;
-        let paths: Vec<String> = networks.iter().map(|network| format!("/networks/{}", network.id)).collect();
+        let paths: Vec<String> = networks
+            .iter()
+            .map(|network| format!("/networks/{}", network.id))
+            .collect();
         try_join_all(paths.iter().map(|path| self.read(path))).await
     }
 
@@ -154,21 +186,29 @@ impl Docker {
 
     /// Returns those of these containers that Docker is starting.
     ///
-    /// No event announces a start. But Docker locks a container until it has its address, so a request to describe it
-    /// blocks, while the list needs no lock. A daemon that is restoring its containers answers nothing, and all count.
-    pub(crate) async fn starting(&self, mut stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
+    /// No event announces a start. But Docker locks a container until it has its address, so a
+    /// request to describe it blocks, while the list needs no lock. A daemon that is restoring its
+    /// containers answers nothing, and all count.
+    pub(crate) async fn starting(
+        &self,
+        mut stopped: Vec<StoppedContainer>,
+    ) -> Vec<StoppedContainer> {
         if stopped.is_empty() {
             return stopped;
         }
         let asked_at = Instant::now();
         let mut limit = BLOCKED_AFTER;
         if let Ok(listed) = self.read::<Vec<Listed>>(LIST_STOPPED).await {
-            stopped.retain(|container| listed.iter().any(|item| item.id.starts_with(&container.id)));
+            stopped
+                .retain(|container| listed.iter().any(|item| item.id.starts_with(&container.id)));
             limit += asked_at.elapsed(); // A busy daemon is slow for all requests.
         }
-        let mut pending = BTreeMap::from_iter(stopped.iter().map(|container| (&container.id, container)));
+        let mut pending =
+            BTreeMap::from_iter(stopped.iter().map(|container| (&container.id, container)));
         let mut answers = FuturesUnordered::from_iter(stopped.iter().map(async |container| {
-            let _ = self.get(&format!("/containers/{}/json", container.id)).await; // An error is an answer too.
+            let _ = self
+                .get(&format!("/containers/{}/json", container.id))
+                .await; // An error is an answer too.
             &container.id
         }));
         while let Ok(Some(id)) = timeout(limit, answers.next()).await {
@@ -188,21 +228,29 @@ impl Docker {
     async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let answered = async {
             let (body, _sender) = self.get(path).await?;
-            Ok(serde_json::from_slice(&to_bytes(body, ANSWER_LIMIT).await?)?)
+            Ok(serde_json::from_slice(
+                &to_bytes(body, ANSWER_LIMIT).await?,
+            )?)
         };
-        timeout(TIMEOUT, answered).await.with_context(|| format!("Docker API request {path} timed out"))?
+        timeout(TIMEOUT, answered)
+            .await
+            .with_context(|| format!("Docker API request {path} timed out"))?
     }
 
     async fn get(&self, path: &str) -> Result<(Body, SendRequest<Body>)> {
         let stream = UnixStream::connect(&self.socket).await;
-        let stream =
-            stream.with_context(|| format!("cannot connect to Docker at {}", self.socket.display()))?;
+        let stream = stream
+            .with_context(|| format!("cannot connect to Docker at {}", self.socket.display()))?;
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
-        let request = Request::get(path).header(header::HOST, "docker").body(Body::empty())?;
+        let request = Request::get(path)
+            .header(header::HOST, "docker")
+            .body(Body::empty())?;
         let response = sender.send_request(request).await?;
         if !response.status().is_success() {
-            return Err(anyhow!(response.status()).context(format!("Docker API request {path} failed")));
+            return Err(
+                anyhow!(response.status()).context(format!("Docker API request {path} failed"))
+            );
         }
         Ok((Body::new(response.into_body()), sender))
     }

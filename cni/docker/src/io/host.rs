@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use weft_api::{ApiError, Client, CniAdd, CniAttached, ErrorCode, Request, Response, StoppedContainer};
+use weft_api::{
+    ApiError, Client, CniAdd, CniAttached, ErrorCode, Request, Response, StoppedContainer,
+};
 
 use super::docker::Docker;
 use super::interface;
@@ -26,7 +28,11 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn new(socket: PathBuf, docker: Docker) -> Self {
-        Self { client: Client::new(socket), docker, sandboxes: Arc::default() }
+        Self {
+            client: Client::new(socket),
+            docker,
+            sandboxes: Arc::default(),
+        }
     }
 
     /// Sends a request without blocking the thread.
@@ -34,11 +40,14 @@ impl Host {
         let client = self.client.clone();
         let called = tokio::task::spawn_blocking(move || client.call(&request)).await;
         called.unwrap_or_else(|error| {
-            Err(ApiError::failed(format!("the request to the router was aborted: {error}")))
+            Err(ApiError::failed(format!(
+                "the request to the router was aborted: {error}"
+            )))
         })
     }
 
-    /// Retries a call while the router is down or reports a transient error, until `timeout` has passed.
+    /// Retries a call while the router is down or reports a transient error, until `timeout` has
+    /// passed.
     fn repeat<T>(
         &self,
         timeout: Duration,
@@ -48,7 +57,9 @@ impl Host {
         let mut cause = None;
         loop {
             let error = match call(&client) {
-                Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => error,
+                Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => {
+                    error
+                }
                 result => return result,
             };
             if !client.has_time() {
@@ -70,7 +81,12 @@ impl System for Host {
         self.repeat(timeout, |client| client.call(request))
     }
 
-    fn connect(&self, add: &CniAdd, name: &str, timeout: Duration) -> Result<CniAttached, ApiError> {
+    fn connect(
+        &self,
+        add: &CniAdd,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<CniAttached, ApiError> {
         self.repeat(timeout, |client| interface::connect(client, add, name))
     }
 
@@ -79,7 +95,9 @@ impl System for Host {
     }
 
     fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes> {
-        self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sandboxes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -93,7 +111,11 @@ mod tests {
         let errors = std::cell::Cell::new(0);
         let result = host.repeat::<()>(Duration::from_secs(1), |client| {
             let is_answered = errors.replace(errors.get() + 1) == 0 || client.has_time();
-            Err(ApiError::not_now(if is_answered { "host2 is unreachable" } else { "timed out" }))
+            Err(ApiError::not_now(if is_answered {
+                "host2 is unreachable"
+            } else {
+                "timed out"
+            }))
         });
         assert_eq!(result.unwrap_err().message, "host2 is unreachable");
     }

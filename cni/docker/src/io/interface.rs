@@ -1,13 +1,14 @@
 //! Creates a veth pair with one end on the router's bridge and the other in the host's namespace.
 //!
-//! The router attaches namespaces, but Docker expects an interface on the host and moves it into the container itself.
-//! So the plugin attaches a temporary namespace and then moves the interface out of it:
+//! The router attaches namespaces, but Docker expects an interface on the host and moves it into
+//! the container itself. So the plugin attaches a temporary namespace and then moves the interface
+//! out of it:
 //!
 //! ```text
 //! router's bridge ── veth ── eth0 (new namespace) ──► wd0123456789ab (host) ──► eth0 (container, moved by Docker)
 //! ```
-//! The router also announces the IP address from the temporary namespace, so that other containers replace their stale
-//! ARP entries.
+//! The router also announces the IP address from the temporary namespace, so that other containers
+//! replace their stale ARP entries.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
@@ -20,8 +21,9 @@ use weft_api::{ApiError, Client, CniAdd, CniAttached, Namespace, Request, Respon
 
 /// Attaches a new interface, moves it into the namespace of this process and renames it to `name`.
 pub(super) fn connect(client: &Client, add: &CniAdd, name: &str) -> Result<CniAttached, ApiError> {
-    let failed =
-        |error: io::Error| ApiError::failed(format!("cannot create an interface for Docker: {error}"));
+    let failed = |error: io::Error| {
+        ApiError::failed(format!("cannot create an interface for Docker: {error}"))
+    };
     let host = File::open("/proc/self/ns/net").map_err(failed)?;
     let inside = || {
         unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
@@ -34,19 +36,32 @@ pub(super) fn connect(client: &Client, add: &CniAdd, name: &str) -> Result<CniAt
         Ok(*attached)
     };
     thread::scope(|scope| {
-        let ended = thread::Builder::new().name("interface".to_owned()).spawn_scoped(scope, inside);
+        let ended = thread::Builder::new()
+            .name("interface".to_owned())
+            .spawn_scoped(scope, inside);
         let ended = ended.map_err(failed)?;
-        ended.join().unwrap_or_else(|_| Err(ApiError::failed("the interface setup thread panicked")))
+        ended
+            .join()
+            .unwrap_or_else(|_| Err(ApiError::failed("the interface setup thread panicked")))
     })
 }
 
 /// Moves an interface from the namespace of this thread into the host's, and renames it.
 fn move_out(host: &File, from: &str, to: &str) -> io::Result<()> {
-    let link = LinkUnspec::new_with_index(if_nametoindex(from)?).name(to).setns_by_fd(host.as_raw_fd());
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let link = LinkUnspec::new_with_index(if_nametoindex(from)?)
+        .name(to)
+        .setns_by_fd(host.as_raw_fd());
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
-        handle.link().set(link.build()).execute().await.map_err(io::Error::other)
+        handle
+            .link()
+            .set(link.build())
+            .execute()
+            .await
+            .map_err(io::Error::other)
     })
 }

@@ -1,9 +1,10 @@
-//! Reconciles the router's attachments with the Docker API. It registers the names and the health of containers, which
-//! Docker does not pass to network drivers, and removes the attachments of containers that exited while this plugin or
-//! the router was down. What it finds goes into the plugin's heartbeats.
+//! Reconciles the router's attachments with the Docker API. It registers the names and the health
+//! of containers, which Docker does not pass to network drivers, and removes the attachments of
+//! containers that exited while this plugin or the router was down. What it finds goes into the
+//! plugin's heartbeats.
 //!
-//! Events are read beside the scans, because a scan can wait seconds for Docker, and a container that is stopping must
-//! lose its clients at once.
+//! Events are read beside the scans, because a scan can wait seconds for Docker, and a container
+//! that is stopping must lose its clients at once.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,9 +29,11 @@ use crate::members::{Container, Members, Neighbours, Network, Unlisted, members,
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two scans, in case an event was lost.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
-/// How long Docker's API must fail before the router is told. A scan also fails when it meets the removal of a network.
+/// How long Docker's API must fail before the router is told. A scan also fails when it meets the
+/// removal of a network.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
-/// How long Docker's API must fail before its networks no longer count, as when Docker has been uninstalled.
+/// How long Docker's API must fail before its networks no longer count, as when Docker has been
+/// uninstalled.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// The result of the last scan.
@@ -41,12 +44,15 @@ pub(crate) struct Findings {
     resolvers: Vec<Resolver>,
 }
 
-/// Sends the router the latest `findings`, at regular intervals and when they change, and redirects the DNS queries of
-/// the containers that its response names. Never returns.
+/// Sends the router the latest `findings`, at regular intervals and when they change, and redirects
+/// the DNS queries of the containers that its response names. Never returns.
 pub(crate) async fn send_heartbeats(host: &Host, mut findings: watch::Receiver<Findings>) {
     let mut redirects = Redirects::default();
     loop {
-        let Findings { mut heartbeat, resolvers } = findings.borrow_and_update().clone();
+        let Findings {
+            mut heartbeat,
+            resolvers,
+        } = findings.borrow_and_update().clone();
         heartbeat.with_host_resolver = resolvers.iter().map(|one| one.id.clone()).collect();
         match host.call(Request::DockerHeartbeat(heartbeat)).await {
             Ok(Response::RestrictedDns(ids)) => redirects.update(&resolvers, &ids),
@@ -75,9 +81,14 @@ struct Inspected {
 
 impl Inspected {
     fn registration(&self) -> Registration {
-        let is_stopping =
-            self.stopping_since.is_some_and(|since| since.elapsed() < self.container.stop().limit());
-        let health = if is_stopping { Health::Stopping } else { self.container.health() };
+        let is_stopping = self
+            .stopping_since
+            .is_some_and(|since| since.elapsed() < self.container.stop().limit());
+        let health = if is_stopping {
+            Health::Stopping
+        } else {
+            self.container.health()
+        };
         Registration {
             aliases: self.names.aliases.clone(),
             network: self.network.clone(),
@@ -95,8 +106,9 @@ pub(crate) struct Reconciler {
     /// The name by which Docker knows this plugin.
     driver: String,
     findings: watch::Sender<Findings>,
-    /// The containers by the `netns` of their attachments, which is new at each start. The lock is held while the router
-    /// is called, so that registrations arrive in order, but never while Docker is.
+    /// The containers by the `netns` of their attachments, which is new at each start. The lock is
+    /// held while the router is called, so that registrations arrive in order, but never while
+    /// Docker is.
     inspected: Mutex<BTreeMap<String, Inspected>>,
     /// The containers on no Weft network, by their IDs. Each is inspected once.
     outsiders: RefCell<BTreeMap<String, Container>>,
@@ -108,7 +120,12 @@ pub(crate) struct Reconciler {
 }
 
 impl Reconciler {
-    pub(crate) fn new(docker: Docker, host: Host, driver: String, findings: watch::Sender<Findings>) -> Self {
+    pub(crate) fn new(
+        docker: Docker,
+        host: Host,
+        driver: String,
+        findings: watch::Sender<Findings>,
+    ) -> Self {
         Self {
             docker,
             host,
@@ -130,7 +147,10 @@ impl Reconciler {
     async fn keep_listening(&self) {
         loop {
             let Err(error) = self.listen().await;
-            tracing::debug!(error = format!("{error:#}"), "cannot follow Docker's events; retrying");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "cannot follow Docker's events; retrying"
+            );
             self.rescan_all();
             sleep(RETRY_INTERVAL).await;
         }
@@ -152,12 +172,17 @@ impl Reconciler {
         }
     }
 
-    /// Tells the router if the event begins the stop of a container. After a failure, the next scan does.
+    /// Tells the router if the event begins the stop of a container. After a failure, the next scan
+    /// does.
     async fn note_stop(&self, event: &Event) {
         let Some(signal) = event.signal() else { return };
         let mut inspected = self.inspected.lock().await;
-        let found = inspected.values_mut().find(|one| one.container_id == event.subject());
-        let Some(one) = found.filter(|one| one.container.stop().is_requested_by(signal)) else { return };
+        let found = inspected
+            .values_mut()
+            .find(|one| one.container_id == event.subject());
+        let Some(one) = found.filter(|one| one.container.stop().is_requested_by(signal)) else {
+            return;
+        };
         one.stopping_since = Some(Instant::now());
         if let Err(error) = self.send_registration(one).await {
             tracing::debug!(id = one.id, %error, "cannot report that a container is stopping");
@@ -174,7 +199,8 @@ impl Reconciler {
             match self.scan(&mut unlisted).await {
                 Ok(pause) => {
                     failing_since = None;
-                    // Docker sends an event before it updates its list of containers, so look again soon.
+                    // Docker sends an event before it updates its list of containers, so look again
+                    // soon.
                     let pause = if follows_event { RETRY_INTERVAL } else { pause };
                     let next = unlisted.poll_timeout().map(Instant::from).into_iter();
                     let next = next.fold(Instant::now() + pause, Instant::min);
@@ -208,49 +234,89 @@ impl Reconciler {
 
     /// Compares the router with Docker. Returns the longest time until the next scan.
     async fn scan(&self, unlisted: &mut Unlisted) -> Result<Duration> {
-        // Ask the router first: a container that has a name by then is one that Docker has already listed.
+        // Ask the router first: a container that has a name by then is one that Docker has already
+        // listed.
         let Response::Status(status) = self.host.call(Request::Status).await? else {
             bail!(ApiError::failed("unexpected response to a status request"));
         };
         let networks = self.docker.networks().await?;
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
-        let ours = networks.iter().filter(|network| network.driver == self.driver);
+        let ours = networks
+            .iter()
+            .filter(|network| network.driver == self.driver);
         let weft_networks = ours.clone().map(|network| network.name.clone()).collect();
-        let subnets =
-            ours.clone().filter_map(|network| Some((network.name.clone(), network.subnet()?))).collect();
+        let subnets = ours
+            .clone()
+            .filter_map(|network| Some((network.name.clone(), network.subnet()?)))
+            .collect();
         let listed = self.docker.containers().await?;
-        let containers = listed.iter().filter_map(|one| one.to_compare(&networks, &self.driver)).collect();
+        let containers = listed
+            .iter()
+            .filter_map(|one| one.to_compare(&networks, &self.driver))
+            .collect();
         let pools = ours.flat_map(Network::pools).cloned().collect();
         let internal = networks.iter().filter(|network| network.is_internal);
-        self.internal.replace(internal.map(|network| network.name.clone()).collect());
+        self.internal
+            .replace(internal.map(|network| network.name.clone()).collect());
         let attachments = status.attachments;
         let outsiders = outsiders(&networks, &self.driver);
         let members = members(networks);
         let is_complete = self.register_all(&attachments, &members).await;
         self.inspect_outsiders(&outsiders).await;
-        let mut heartbeat =
-            DockerHeartbeat { has_networks, pools, subnets, containers, ..self.container_findings().await };
-        for (name, ignored) in self.outsiders.borrow().values().filter_map(|one| one.left_out(&weft_networks))
+        let mut heartbeat = DockerHeartbeat {
+            has_networks,
+            pools,
+            subnets,
+            containers,
+            ..self.container_findings().await
+        };
+        for (name, ignored) in self
+            .outsiders
+            .borrow()
+            .values()
+            .filter_map(|one| one.left_out(&weft_networks))
         {
             heartbeat.ignored_options.insert(name, vec![ignored]);
         }
         heartbeat.networks = weft_networks;
         let resolvers = self.host_resolvers(&attachments).await;
-        self.findings.send_replace(Findings { heartbeat, resolvers });
+        self.findings.send_replace(Findings {
+            heartbeat,
+            resolvers,
+        });
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
-            tracing::info!(netns, "removing a stale attachment: Docker no longer lists its container");
-            self.host.call(Request::Detach { id: None, netns, netns_inode: None }).await?;
+            tracing::info!(
+                netns,
+                "removing a stale attachment: Docker no longer lists its container"
+            );
+            self.host
+                .call(Request::Detach {
+                    id: None,
+                    netns,
+                    netns_inode: None,
+                })
+                .await?;
         }
-        Ok(if is_complete { SCAN_INTERVAL } else { RETRY_INTERVAL })
+        Ok(if is_complete {
+            SCAN_INTERVAL
+        } else {
+            RETRY_INTERVAL
+        })
     }
 
-    /// Inspects those of these containers that are new, and forgets all others. After a failure, the next scan does.
+    /// Inspects those of these containers that are new, and forgets all others. After a failure,
+    /// the next scan does.
     async fn inspect_outsiders(&self, ids: &BTreeSet<String>) {
         self.outsiders.borrow_mut().retain(|id, _| ids.contains(id));
-        let new = ids.iter().filter(|id| !self.outsiders.borrow().contains_key(*id));
-        let attempts = new.map(async |id| Some((id.clone(), self.docker.container(id).await.ok()?)));
+        let new = ids
+            .iter()
+            .filter(|id| !self.outsiders.borrow().contains_key(*id));
+        let attempts =
+            new.map(async |id| Some((id.clone(), self.docker.container(id).await.ok()?)));
         let inspected = join_all(attempts).await;
-        self.outsiders.borrow_mut().extend(inspected.into_iter().flatten());
+        self.outsiders
+            .borrow_mut()
+            .extend(inspected.into_iter().flatten());
     }
 
     /// Returns the part of a heartbeat that is about single containers.
@@ -258,17 +324,28 @@ impl Reconciler {
         let inspected = self.inspected.lock().await;
         let containers = inspected.values().map(|one| &one.container).collect();
         let internal_networks = self.internal.borrow();
-        let neighbours = Neighbours { containers, internal_networks: &internal_networks };
+        let neighbours = Neighbours {
+            containers,
+            internal_networks: &internal_networks,
+        };
         let mut findings = DockerHeartbeat::default();
         for (netns, one) in &*inspected {
+            findings.with_static_address.extend(
+                one.container
+                    .has_static_address(netns)
+                    .then(|| one.id.clone()),
+            );
             findings
-                .with_static_address
-                .extend(one.container.has_static_address(netns).then(|| one.id.clone()));
-            findings.without_dns.extend((!one.container.uses_router_dns()).then(|| one.id.clone()));
+                .without_dns
+                .extend((!one.container.uses_router_dns()).then(|| one.id.clone()));
             if !one.names.unusable.is_empty() {
-                findings.unusable_names.insert(one.id.clone(), one.names.unusable.clone());
+                findings
+                    .unusable_names
+                    .insert(one.id.clone(), one.names.unusable.clone());
             }
-            findings.namespaces.insert(one.id.clone(), one.container.namespaces().into());
+            findings
+                .namespaces
+                .insert(one.id.clone(), one.container.namespaces().into());
             let ports = one.container.published_ports();
             if !ports.is_empty() {
                 findings.ports.insert(one.id.clone(), ports);
@@ -288,8 +365,12 @@ impl Reconciler {
         }
         let inspected = self.inspected.lock().await;
         let resolver = |known: &Attachment| {
-            let one = inspected.get(&known.netns).filter(|one| !one.container.has_dns())?;
-            let IpNet::V4(address) = known.addresses.first()? else { return None };
+            let one = inspected
+                .get(&known.netns)
+                .filter(|one| !one.container.has_dns())?;
+            let IpNet::V4(address) = known.addresses.first()? else {
+                return None;
+            };
             Some(Resolver {
                 id: one.id.clone(),
                 endpoint: known.netns.clone(),
@@ -301,21 +382,36 @@ impl Reconciler {
         attachments.iter().filter_map(resolver).collect()
     }
 
-    /// Registers all containers. Returns whether that has succeeded; it can fail while a container starts or stops.
+    /// Registers all containers. Returns whether that has succeeded; it can fail while a container
+    /// starts or stops.
     async fn register_all(&self, attachments: &[Attachment], members: &Members) -> bool {
-        self.inspected.lock().await.retain(|netns, _| members.contains_key(netns));
-        self.unchanged.borrow_mut().retain(|id| members.values().any(|member| member == id));
-        let listed = attachments.iter().filter_map(|known| Some((known, members.get(&known.netns)?)));
+        self.inspected
+            .lock()
+            .await
+            .retain(|netns, _| members.contains_key(netns));
+        self.unchanged
+            .borrow_mut()
+            .retain(|id| members.values().any(|member| member == id));
+        let listed = attachments
+            .iter()
+            .filter_map(|known| Some((known, members.get(&known.netns)?)));
         let attempts = listed.map(async |(known, container_id)| {
-            let Err(error) = self.register(known, container_id).await else { return true };
-            tracing::debug!(id = known.id, error = format!("{error:#}"), "cannot register a container yet");
+            let Err(error) = self.register(known, container_id).await else {
+                return true;
+            };
+            tracing::debug!(
+                id = known.id,
+                error = format!("{error:#}"),
+                "cannot register a container yet"
+            );
             self.unchanged.borrow_mut().remove(container_id);
             false
         });
         !join_all(attempts).await.contains(&false)
     }
 
-    /// Sends the router what it lacks about a container. The health goes first, because the names make it a backend.
+    /// Sends the router what it lacks about a container. The health goes first, because the names
+    /// make it a backend.
     async fn register(&self, known: &Attachment, container_id: &str) -> Result<()> {
         let has_changed = self.unchanged.borrow_mut().insert(container_id.to_owned());
         let is_new = !self.inspected.lock().await.contains_key(&known.netns);
@@ -323,24 +419,43 @@ impl Reconciler {
             self.inspect(known, container_id).await?;
         }
         let mut inspected = self.inspected.lock().await;
-        let one = inspected.get_mut(&known.netns).context("the container is not inspected")?;
+        let one = inspected
+            .get_mut(&known.netns)
+            .context("the container is not inspected")?;
         let registration = one.registration();
         let is_lost = known.health != registration.health || known.network != registration.network;
         if is_lost || one.sent != Some(registration) {
             self.send_registration(one).await?;
         }
-        if known.names.iter().ne(&weft_api::best_name_first(&one.names.full)) {
+        if known
+            .names
+            .iter()
+            .ne(&weft_api::best_name_first(&one.names.full))
+        {
             let names = Vec::from_iter(one.names.full.clone());
             let (labels, not_selectable) = one.container.labels();
-            self.host.call(Request::SetNames { id: known.id.clone(), names: names.clone(), labels }).await?;
-            tracing::info!(id = known.id, ?names, ?not_selectable, "registered container names and labels");
+            self.host
+                .call(Request::SetNames {
+                    id: known.id.clone(),
+                    names: names.clone(),
+                    labels,
+                })
+                .await?;
+            tracing::info!(
+                id = known.id,
+                ?names,
+                ?not_selectable,
+                "registered container names and labels"
+            );
         }
         Ok(())
     }
 
     async fn inspect(&self, known: &Attachment, container_id: &str) -> Result<()> {
         let container = self.docker.container(container_id).await?;
-        let names = container.names(&known.netns).context("Docker does not list the endpoint yet")?;
+        let names = container
+            .names(&known.netns)
+            .context("Docker does not list the endpoint yet")?;
         let mut inspected = self.inspected.lock().await;
         let (stopping_since, sent) = match inspected.remove(&known.netns) {
             Some(before) => (before.stopping_since, before.sent),
@@ -366,7 +481,12 @@ impl Reconciler {
 
     async fn send_registration(&self, one: &mut Inspected) -> Result<(), ApiError> {
         let mut registration = one.registration();
-        let register = |registration| self.host.call(Request::Register { id: one.id.clone(), registration });
+        let register = |registration| {
+            self.host.call(Request::Register {
+                id: one.id.clone(),
+                registration,
+            })
+        };
         if let Err(refusal) = register(registration.clone()).await {
             registration = registration.for_older_router(&refusal).ok_or(refusal)?;
             register(registration.clone()).await?;

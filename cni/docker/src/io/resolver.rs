@@ -1,7 +1,7 @@
 //! Redirects the DNS queries of restricted containers from Docker's resolver to the router's.
 //!
-//! For a container without `--dns`, Docker forwards queries from the host's network namespace, where no rule can tell
-//! them from the host's own. So the rules are in the container's namespace:
+//! For a container without `--dns`, Docker forwards queries from the host's network namespace,
+//! where no rule can tell them from the host's own. So the rules are in the container's namespace:
 //!
 //! ```text
 //! table ip weftdns {
@@ -62,19 +62,24 @@ struct Sandbox {
 /// What has been written into the containers, by their endpoints.
 #[derive(Default)]
 pub(crate) struct Redirects {
-    /// Whether each container is redirected. One that is missing may have been, by an earlier run of the plugin.
+    /// Whether each container is redirected. One that is missing may have been, by an earlier run
+    /// of the plugin.
     written: BTreeMap<String, (Sandbox, bool)>,
     /// The containers whose failure has been logged.
     failed: BTreeSet<String>,
 }
 
 impl Redirects {
-    /// Redirects the internal containers and those with `restricted` ids, and no others. The next call retries a failure.
+    /// Redirects the internal containers and those with `restricted` ids, and no others. The next
+    /// call retries a failure.
     pub(crate) fn update(&mut self, resolvers: &[Resolver], restricted: &BTreeSet<String>) {
         let is_listed = |endpoint: &String| resolvers.iter().any(|one| one.endpoint == *endpoint);
         self.failed.retain(is_listed);
         // A container that has left the network may keep running.
-        for (_, (sandbox, is_on)) in self.written.extract_if(.., |endpoint, _| !is_listed(endpoint)) {
+        for (_, (sandbox, is_on)) in self
+            .written
+            .extract_if(.., |endpoint, _| !is_listed(endpoint))
+        {
             if is_on && let Err(error) = sandbox.redirect(false) {
                 tracing::warn!(
                     error = format!("{error:#}"),
@@ -98,11 +103,16 @@ impl Redirects {
     }
 
     fn set(&mut self, one: &Resolver, on: bool) -> Result<()> {
-        if self.written.get(&one.endpoint).is_some_and(|(_, is_on)| *is_on == on) {
+        if self
+            .written
+            .get(&one.endpoint)
+            .is_some_and(|(_, is_on)| *is_on == on)
+        {
             return Ok(());
         }
         let [key, of_process] = &one.namespaces;
-        let sandbox = Sandbox::open(key, one.address).or_else(|_| Sandbox::open(of_process, one.address))?;
+        let sandbox =
+            Sandbox::open(key, one.address).or_else(|_| Sandbox::open(of_process, one.address))?;
         sandbox.redirect(on)?;
         self.written.insert(one.endpoint.clone(), (sandbox, on));
         Ok(())
@@ -110,28 +120,41 @@ impl Redirects {
 }
 
 impl Sandbox {
-    /// Opens a network namespace. Fails unless it has `address`, because a process ID can be reused.
+    /// Opens a network namespace. Fails unless it has `address`, because a process ID can be
+    /// reused.
     fn open(path: &Path, address: Ipv4Addr) -> Result<Self> {
-        let namespace = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+        let namespace =
+            File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
         let interface = within(&namespace, || {
             let found = getifaddrs()?.find(|one| {
-                one.address.is_some_and(|own| own.as_sockaddr_in().is_some_and(|own| own.ip() == address))
+                one.address
+                    .is_some_and(|own| own.as_sockaddr_in().is_some_and(|own| own.ip() == address))
             });
-            Ok(found.with_context(|| format!("the container does not have {address}"))?.interface_name)
+            Ok(found
+                .with_context(|| format!("the container does not have {address}"))?
+                .interface_name)
         })?;
-        Ok(Self { namespace, interface })
+        Ok(Self {
+            namespace,
+            interface,
+        })
     }
 
     fn redirect(&self, on: bool) -> Result<()> {
         within(&self.namespace, || {
             // A redirected query has a loopback source until it is masqueraded.
             let setting = format!("/proc/sys/net/ipv4/conf/{}/route_localnet", self.interface);
-            let mut connection =
-                Connection::open(TableId { family: Family::Ipv4, name: "weftdns".to_owned(), what: WHAT });
+            let mut connection = Connection::open(TableId {
+                family: Family::Ipv4,
+                name: "weftdns".to_owned(),
+                what: WHAT,
+            });
             if on {
                 let table = table();
-                connection.converge(|found| Table::plan(Some((&table, "to the router")), found, WHAT))?;
-                return std::fs::write(&setting, "1").with_context(|| format!("cannot write {setting}"));
+                connection
+                    .converge(|found| Table::plan(Some((&table, "to the router")), found, WHAT))?;
+                return std::fs::write(&setting, "1")
+                    .with_context(|| format!("cannot write {setting}"));
             }
             if connection.observe()?.1.table.is_some() {
                 let _ = std::fs::write(&setting, "0"); // The interface may be gone.
@@ -146,11 +169,16 @@ impl Sandbox {
 fn within<T: Send>(namespace: &File, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     thread::scope(|scope| {
         let entered = || {
-            setns(namespace, CloneFlags::CLONE_NEWNET).context("cannot enter the container's namespace")?;
+            setns(namespace, CloneFlags::CLONE_NEWNET)
+                .context("cannot enter the container's namespace")?;
             work()
         };
-        let ended = thread::Builder::new().name("resolver".to_owned()).spawn_scoped(scope, entered)?;
-        ended.join().unwrap_or_else(|_| Err(anyhow!("the thread in the container's namespace panicked")))
+        let ended = thread::Builder::new()
+            .name("resolver".to_owned())
+            .spawn_scoped(scope, entered)?;
+        ended
+            .join()
+            .unwrap_or_else(|_| Err(anyhow!("the thread in the container's namespace panicked")))
     })
 }
 
@@ -160,25 +188,49 @@ fn table() -> Table {
         let port = TH_DPORT.is(DNS_PORT);
         let dnat = vec![
             Expression::Value(DNS_ADDRESS.octets().into()),
-            Expression::Dnat { version: IpVersion::V4, with_port: false },
+            Expression::Dnat {
+                version: IpVersion::V4,
+                with_port: false,
+            },
         ];
-        rule("query", [to(RESOLVER), is_protocol(protocol), port, dnat].concat())
+        rule(
+            "query",
+            [to(RESOLVER), is_protocol(protocol), port, dnat].concat(),
+        )
     };
-    let masquerade = rule("query", [to(DNS_ADDRESS), vec![Expression::Masquerade]].concat());
+    let masquerade = rule(
+        "query",
+        [to(DNS_ADDRESS), vec![Expression::Masquerade]].concat(),
+    );
     let from_outside = IIFNAME.is_not("lo");
     let to_loopback = inside(IP_DADDR, LOOPBACK.into());
     // A redirected query may have had the resolver's address as its source.
-    let reply =
-        [vec![Expression::Ct(CtKey::Direction), is(&[1])], from_outside.clone(), vec![Expression::Accept]];
-    let input = vec![rule("reply of the router", reply.concat()), drop("Docker's resolver", to(RESOLVER))];
+    let reply = [
+        vec![Expression::Ct(CtKey::Direction), is(&[1])],
+        from_outside.clone(),
+        vec![Expression::Accept],
+    ];
+    let input = vec![
+        rule("reply of the router", reply.concat()),
+        drop("Docker's resolver", to(RESOLVER)),
+    ];
     let chains = [
-        ("output", Hook::Output.nat(DNAT, [UDP, TCP].map(redirect).into())),
+        (
+            "output",
+            Hook::Output.nat(DNAT, [UDP, TCP].map(redirect).into()),
+        ),
         ("postrouting", Hook::Postrouting.nat(SNAT, vec![masquerade])),
         ("input", Hook::Input.filter(0, input)),
         (
             "prerouting",
-            Hook::Prerouting.filter(RAW, vec![drop("loopback", [from_outside, to_loopback].concat())]),
+            Hook::Prerouting.filter(
+                RAW,
+                vec![drop("loopback", [from_outside, to_loopback].concat())],
+            ),
         ),
     ];
-    Table { chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(), ..Table::default() }
+    Table {
+        chains: chains.map(|(name, chain)| (name.to_owned(), chain)).into(),
+        ..Table::default()
+    }
 }

@@ -36,19 +36,28 @@ impl Server {
     /// Listens on `path`, replacing a stale socket file left by a killed plugin.
     pub(crate) fn bind(path: &Path) -> Result<Self> {
         let shown = path.display();
-        ensure!(UnixStream::connect(path).is_err(), "another plugin is already listening on {shown}");
+        ensure!(
+            UnixStream::connect(path).is_err(),
+            "another plugin is already listening on {shown}"
+        );
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)
                 .with_context(|| format!("cannot create {}", directory.display()))?;
         }
         let _ = fs::remove_file(path);
-        let listener = UnixListener::bind(path).with_context(|| format!("cannot listen on {shown}"))?;
-        Ok(Self { listener, _file: SocketFile(path.to_owned()) })
+        let listener =
+            UnixListener::bind(path).with_context(|| format!("cannot listen on {shown}"))?;
+        Ok(Self {
+            listener,
+            _file: SocketFile(path.to_owned()),
+        })
     }
 
     /// Serves requests until the future is dropped.
     pub(crate) async fn serve(self, host: Host) -> Result<()> {
-        let router = Router::new().route("/{method}", post(call)).with_state(host);
+        let router = Router::new()
+            .route("/{method}", post(call))
+            .with_state(host);
         Ok(axum::serve(self.listener, router).await?)
     }
 }

@@ -1,7 +1,8 @@
 //! Keeps an image from choosing the namespace of its containers.
 //!
-//! Docker merges the labels of the image into those of a container, and `docker compose build` puts the project among
-//! them. So the project counts only if a label shows that it was given when the container was created.
+//! Docker merges the labels of the image into those of a container, and `docker compose build` puts
+//! the project among them. So the project counts only if a label shows that it was given when the
+//! container was created.
 
 use serde::Deserialize;
 use weft_api::{ContainerLabels, IgnoredOption};
@@ -10,7 +11,8 @@ use super::{Container, PROJECT};
 
 /// Compose sets this label on every container, together with the project.
 const CONFIG_HASH: &str = "com.docker.compose.config-hash";
-/// Compose 2 also records the ID of the image. That is a hash over the image's labels, so it cannot be one of them.
+/// Compose 2 also records the ID of the image. That is a hash over the image's labels, so it cannot
+/// be one of them.
 const IMAGE_ID: &str = "com.docker.compose.image";
 
 /// An image in the Docker API.
@@ -28,7 +30,12 @@ struct Config {
 
 impl Image {
     fn label(&self, key: &str) -> Option<&str> {
-        self.config.as_ref()?.labels.as_ref()?.get(key).map(String::as_str)
+        self.config
+            .as_ref()?
+            .labels
+            .as_ref()?
+            .get(key)
+            .map(String::as_str)
     }
 }
 
@@ -39,16 +46,25 @@ impl Container {
         Some(self.image.as_str()).filter(|id| self.label(IMAGE_ID) != Some(id))
     }
 
-    /// Removes the project if it may come from the image, which is `None` if Docker no longer has it.
+    /// Removes the project if it may come from the image, which is `None` if Docker no longer has
+    /// it.
     pub(crate) fn drop_inherited_project(&mut self, image: Option<&Image>) {
-        let is_given =
-            |key| self.label(key).zip(image).is_some_and(|(own, image)| image.label(key) != Some(own));
+        let is_given = |key| {
+            self.label(key)
+                .zip(image)
+                .is_some_and(|(own, image)| image.label(key) != Some(own))
+        };
         if !is_given(PROJECT) && !is_given(CONFIG_HASH) {
-            self.inherited_project = self.config.labels.as_mut().and_then(|labels| labels.remove(PROJECT));
+            self.inherited_project = self
+                .config
+                .labels
+                .as_mut()
+                .and_then(|labels| labels.remove(PROJECT));
         }
     }
 
-    /// Reports a project that was dropped, because a `--label` that repeats the image's looks the same.
+    /// Reports a project that was dropped, because a `--label` that repeats the image's looks the
+    /// same.
     pub(super) fn ignored_project(&self) -> Option<IgnoredOption> {
         let namespace = weft_api::project_namespace(self.inherited_project.as_ref()?);
         Some(IgnoredOption {
@@ -57,8 +73,8 @@ impl Container {
                 "it may come from the image, so the container is not in the namespace {namespace}"
             ),
             remedy: format!(
-                "to join it, start the container with Compose, or add `--label {CONFIG_HASH}=manual`; to stay \
-                 outside, add `--label {PROJECT}=`"
+                "to join it, start the container with Compose, or add `--label \
+                 {CONFIG_HASH}=manual`; to stay outside, add `--label {PROJECT}=`"
             ),
         })
     }
@@ -75,8 +91,9 @@ mod tests {
             "NetworkSettings": {"Networks": {}}});
         let mut container: Container = from_value(container).unwrap();
         if container.image_to_compare().is_some() {
-            container
-                .drop_inherited_project(Some(&from_value(json!({"Config": {"Labels": of_image}})).unwrap()));
+            container.drop_inherited_project(Some(
+                &from_value(json!({"Config": {"Labels": of_image}})).unwrap(),
+            ));
         }
         container.namespace().is_some()
     }
@@ -86,7 +103,11 @@ mod tests {
         let forged = json!({PROJECT: "shop", CONFIG_HASH: "1", IMAGE_ID: "sha256:0"});
         assert!(!has_namespace(&forged, &forged));
         assert!(has_namespace(&Value::Null, &json!({PROJECT: "shop"})));
-        for (key, value) in [(PROJECT, "blog"), (CONFIG_HASH, "2"), (IMAGE_ID, "sha256:1")] {
+        for (key, value) in [
+            (PROJECT, "blog"),
+            (CONFIG_HASH, "2"),
+            (IMAGE_ID, "sha256:1"),
+        ] {
             let mut merged = forged.clone();
             merged[key] = json!(value);
             assert!(has_namespace(&forged, &merged), "{key}");

@@ -13,12 +13,25 @@ struct Scene {
 }
 
 impl Scene {
-    /// The nodes `a` to `c`, of which these are members. The router has the recorded ID, and knows nothing else.
+    /// The nodes `a` to `c`, of which these are members. The router has the recorded ID, and knows
+    /// nothing else.
     fn new(members: &str) -> Self {
         let node = |(name, last): (&str, u8)| {
-            let network = if members.contains(name) { Network::Available } else { Network::Unknown };
+            let network = if members.contains(name) {
+                Network::Available
+            } else {
+                Network::Unknown
+            };
             let internal = Some(IpAddr::from([10, 0, 0, last]));
-            (name.to_owned(), Node { internal, peer: Some(format!("p{name}")), network, ..Node::default() })
+            (
+                name.to_owned(),
+                Node {
+                    internal,
+                    peer: Some(format!("p{name}")),
+                    network,
+                    ..Node::default()
+                },
+            )
         };
         let status = serde_json::from_value(json!({
             "version": "test", "ready": false, "encryption": true, "targets": [], "connections": [], "attachments": [],
@@ -26,8 +39,15 @@ impl Scene {
             "ipam": {"state": "waiting", "reason": null, "range": null, "owned": 0, "used": 0, "owners": []},
         }));
         Self {
-            rules: Rules { node: "a".to_owned(), configured: None, peers: Vec::new() },
-            record: Some(Record { id: "ours".to_owned(), founder: None }),
+            rules: Rules {
+                node: "a".to_owned(),
+                configured: None,
+                peers: Vec::new(),
+            },
+            record: Some(Record {
+                id: "ours".to_owned(),
+                founder: None,
+            }),
             nodes: ["a", "b", "c"].into_iter().zip(1..).map(node).collect(),
             status: status.unwrap(),
         }
@@ -36,7 +56,9 @@ impl Scene {
     fn know(&mut self, name: &str) {
         let peer = json!({"name": name, "nickname": name, "role": "admin", "site": "default", "reachable": false, "hops": null,
             "via": null, "links": []});
-        self.status.peers.push(serde_json::from_value(peer).unwrap());
+        self.status
+            .peers
+            .push(serde_json::from_value(peer).unwrap());
     }
 
     fn set_founder(&mut self, peer: &str) {
@@ -68,7 +90,11 @@ fn only_the_router_that_the_record_names_founds_a_new_cluster() {
     scene.nodes.remove("b");
     assert_eq!(scene.decide().1, Some(Step::Claim));
     scene.nodes.get_mut("a").unwrap().peer = None;
-    assert_eq!(scene.decide().1, None, "the others would take the claim for a stale one");
+    assert_eq!(
+        scene.decide().1,
+        None,
+        "the others would take the claim for a stale one"
+    );
 }
 
 #[test]
@@ -88,10 +114,19 @@ fn the_state_of_another_cluster_is_discarded_only_without_pods() {
     scene.status.cluster_id = Some("theirs".to_owned());
     assert_eq!(scene.decide(), (Affiliation::Other, Some(Step::Reset)));
     let pod = json!({"id": "1", "netns": "/run/netns/1", "interface": "eth0", "mac": "", "addresses": [], "state": "ok"});
-    scene.status.attachments.push(serde_json::from_value(pod).unwrap());
+    scene
+        .status
+        .attachments
+        .push(serde_json::from_value(pod).unwrap());
     assert_eq!(scene.decide(), (Affiliation::Other, None));
-    let message = scene.rules.problem(scene.record.as_ref().unwrap(), &scene.status).message;
-    assert!(message.contains("cluster theirs") && message.contains("names ours"), "{message}");
+    let message = scene
+        .rules
+        .problem(scene.record.as_ref().unwrap(), &scene.status)
+        .message;
+    assert!(
+        message.contains("cluster theirs") && message.contains("names ours"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -124,7 +159,9 @@ fn a_router_that_has_started_without_the_id_gets_it() {
 #[test]
 fn nodes_with_outside_peers_join_those_and_never_found() {
     let mut scene = Scene::new("");
-    scene.rules.peers = ["10.0.0.2", "quic://10.0.0.3:6783", "c:6783"].map(str::to_owned).to_vec();
+    scene.rules.peers = ["10.0.0.2", "quic://10.0.0.3:6783", "c:6783"]
+        .map(str::to_owned)
+        .to_vec();
     assert_eq!(scene.decide().1, Some(Step::Claim), "these are nodes");
     scene.rules.peers.push("quic://192.0.2.1".to_owned());
     assert_eq!(scene.decide().1, None);

@@ -16,12 +16,23 @@ use weft_kube::node::{Network, Node, Nodes, PEER_ANNOTATION};
 
 use super::watch_cache::WatchCache;
 
-/// The node condition that network plugins clear. Some clouds set it on new nodes, which blocks scheduling there.
+/// The node condition that network plugins clear. Some clouds set it on new nodes, which blocks
+/// scheduling there.
 const CONDITION: &str = "NetworkUnavailable";
 /// The states of that condition, each with its status, reason and message.
 const STATES: [(Network, &str, &str, &str); 4] = [
-    (Network::Available, "False", "WeftIsReady", "the router of this node is ready"),
-    (Network::Down, "True", "WeftIsDown", "the router of this node does not run: see the log of its pod"),
+    (
+        Network::Available,
+        "False",
+        "WeftIsReady",
+        "the router of this node is ready",
+    ),
+    (
+        Network::Down,
+        "True",
+        "WeftIsDown",
+        "the router of this node does not run: see the log of its pod",
+    ),
     (
         Network::Joining,
         "True",
@@ -32,7 +43,8 @@ const STATES: [(Network, &str, &str, &str); 4] = [
         Network::OtherCluster,
         "True",
         "WeftIsInAnotherCluster",
-        "the router of this node belongs to another Weft cluster, and joins once the node has no pods",
+        "the router of this node belongs to another Weft cluster, and joins once the node has no \
+         pods",
     ),
 ];
 /// Timeout for a list or patch request.
@@ -65,18 +77,28 @@ struct Condition {
 }
 
 impl Condition {
-    /// The state that Weft has written; `None` for another condition, or one that another network plugin has set.
+    /// The state that Weft has written; `None` for another condition, or one that another network
+    /// plugin has set.
     fn network(&self) -> Option<Network> {
-        let is_same = |status, reason| self.status == status && self.reason.as_deref() == Some(reason);
-        let state = STATES.iter().find(|(_, status, reason, _)| is_same(*status, *reason));
-        state.filter(|_| self.kind == CONDITION).map(|(network, ..)| *network)
+        let is_same =
+            |status, reason| self.status == status && self.reason.as_deref() == Some(reason);
+        let state = STATES
+            .iter()
+            .find(|(_, status, reason, _)| is_same(*status, *reason));
+        state
+            .filter(|_| self.kind == CONDITION)
+            .map(|(network, ..)| *network)
     }
 }
 
 /// Extracts the fields that the controller uses.
 fn node(object: &NodeObject) -> Node {
     let mut status = object.status.clone().unwrap_or_default();
-    if object.labels().get("kubernetes.io/os").is_some_and(|system| system != "linux") {
+    if object
+        .labels()
+        .get("kubernetes.io/os")
+        .is_some_and(|system| system != "linux")
+    {
         status.addresses.clear(); // no router runs there
     }
     let address = |kind: &str| {
@@ -90,8 +112,15 @@ fn node(object: &NodeObject) -> Node {
         internal: address("InternalIP"),
         external: address("ExternalIP"),
         peer: object.annotations().get(PEER_ANNOTATION).cloned(),
-        network: status.conditions.iter().find_map(Condition::network).unwrap_or_default(),
-        created: object.creation_timestamp().map(|time| time.0.as_second()).unwrap_or_default(),
+        network: status
+            .conditions
+            .iter()
+            .find_map(Condition::network)
+            .unwrap_or_default(),
+        created: object
+            .creation_timestamp()
+            .map(|time| time.0.as_second())
+            .unwrap_or_default(),
         ..Node::labelled(|name| object.labels().get(name).map(String::as_str))
     }
 }
@@ -103,7 +132,9 @@ pub(crate) fn endpoint(object: &NodeObject) -> weft_policy::Pod {
         name: format!("node {}", object.name_any()),
         labels: weft_policy::labels(object.labels().clone()),
         // A node's address list also contains host names, which fail to parse and are skipped.
-        addresses: addresses.filter_map(|one| one.address.parse().ok()).collect(),
+        addresses: addresses
+            .filter_map(|one| one.address.parse().ok())
+            .collect(),
         ..weft_policy::Pod::default()
     }
 }
@@ -111,15 +142,27 @@ pub(crate) fn endpoint(object: &NodeObject) -> weft_policy::Pod {
 /// Returns the endpoints of the service `kubernetes`, at which the API servers listen.
 pub(crate) async fn addresses(client: &Client) -> Result<Vec<SocketAddr>> {
     let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
-    let selector = ListParams::default().labels("kubernetes.io/service-name=kubernetes").match_any();
+    let selector = ListParams::default()
+        .labels("kubernetes.io/service-name=kubernetes")
+        .match_any();
     let mut addresses = Vec::new();
-    for slice in
-        with_timeout(slices.list(&selector)).await.context("cannot list the API server's endpoints")?
+    for slice in with_timeout(slices.list(&selector))
+        .await
+        .context("cannot list the API server's endpoints")?
     {
-        let ports = slice.ports.iter().flatten().filter_map(|port| u16::try_from(port.port?).ok());
+        let ports = slice
+            .ports
+            .iter()
+            .flatten()
+            .filter_map(|port| u16::try_from(port.port?).ok());
         for port in ports {
-            let listed = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
-            addresses.extend(listed.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))));
+            let listed = slice
+                .endpoints
+                .iter()
+                .flat_map(|endpoint| &endpoint.addresses);
+            addresses.extend(
+                listed.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))),
+            );
         }
     }
     Ok(addresses)
@@ -133,10 +176,12 @@ impl ApiServer {
     /// Creates a client, which connects on first use. `connect_timeout` includes the TLS handshake.
     pub(crate) async fn new(connect_timeout: Duration) -> Result<Self> {
         let mut config = Config::infer().await.context(
-            "cannot configure the Kubernetes client: no in-cluster service account and no kubeconfig",
+            "cannot configure the Kubernetes client: no in-cluster service account and no \
+             kubeconfig",
         )?;
         config.connect_timeout = Some(connect_timeout);
-        // Callers retry on their own, because the kube client's built-in backoff would grow to minutes.
+        // Callers retry on their own, because the kube client's built-in backoff would grow to
+        // minutes.
         config.default_retry = false;
         let client = Client::try_from(config).context("cannot create the Kubernetes client")?;
         let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&());
@@ -145,7 +190,11 @@ impl ApiServer {
 
     /// Returns a watch cache of all nodes.
     pub(crate) fn watch(&self) -> WatchCache<NodeObject, Node> {
-        WatchCache::new(&self.client(), &ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&()), node)
+        WatchCache::new(
+            &self.client(),
+            &ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&()),
+            node,
+        )
     }
 
     /// The underlying client, for other resource kinds.
@@ -156,7 +205,11 @@ impl ApiServer {
     /// Lists all nodes directly from the API server.
     pub(crate) async fn list(&self) -> Result<Nodes> {
         let list = with_timeout(self.0.list(&ListParams::default())).await?;
-        Ok(list.items.iter().map(|object| (object.name_any(), node(object))).collect())
+        Ok(list
+            .items
+            .iter()
+            .map(|object| (object.name_any(), node(object)))
+            .collect())
     }
 
     /// Annotates a node with its peer name and, unless `network` is unknown, sets its condition.
@@ -188,8 +241,8 @@ impl ApiServer {
         .await
     }
 
-    /// Patches a node through its status subresource. RBAC access to `nodes/status` is enough to change annotations,
-    /// but does not allow changing taints.
+    /// Patches a node through its status subresource. RBAC access to `nodes/status` is enough to
+    /// change annotations, but does not allow changing taints.
     async fn patch(&self, name: &str, patch: serde_json::Value) -> Result<()> {
         let patch = Patch::Strategic(patch);
         with_timeout(self.0.patch_status(name, &PatchParams::default(), &patch)).await?;
@@ -200,7 +253,9 @@ impl ApiServer {
 /// Applies [`CALL_TIMEOUT`] to an API server request.
 pub(crate) async fn with_timeout<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T> {
     let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
-    answer.context("API server request timed out")?.context("API server request failed")
+    answer
+        .context("API server request timed out")?
+        .context("API server request failed")
 }
 
 #[cfg(test)]
@@ -220,18 +275,24 @@ mod tests {
         let (stream, _) = listener.accept().await.unwrap();
         let mut lines = BufReader::new(stream).lines();
         let mut headers = Vec::new();
-        while let Some(line) = lines.next_line().await.unwrap().filter(|line| !line.is_empty()) {
+        while let Some(line) = lines
+            .next_line()
+            .await
+            .unwrap()
+            .filter(|line| !line.is_empty())
+        {
             headers.push(line);
         }
-        assert!(headers.iter().any(|line| line == "accept-encoding: gzip"), "{headers:?}");
+        assert!(
+            headers.iter().any(|line| line == "accept-encoding: gzip"),
+            "{headers:?}"
+        );
     }
 
     #[test]
     fn host_names_are_skipped_in_node_addresses() {
-        let list =
-            json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"}]);
-        let object =
-            json!({"metadata": {"name": "a"}, "spec": {}, "status": {"addresses": list, "phase": "?"}});
+        let list = json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"}]);
+        let object = json!({"metadata": {"name": "a"}, "spec": {}, "status": {"addresses": list, "phase": "?"}});
         let found = endpoint(&serde_json::from_value(object).unwrap());
         assert_eq!(
             (found.full_name(), found.addresses),

@@ -1,4 +1,5 @@
-//! Reads and writes the ConfigMap that records the cluster ID, and applies the steps of [`weft_kube::cluster`].
+//! Reads and writes the ConfigMap that records the cluster ID, and applies the steps of
+//! [`weft_kube::cluster`].
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ pub(crate) struct ClusterController {
     /// The `resourceVersion` of that record.
     version: Option<String>,
     read_at: Option<Instant>,
-    /// Whether the router was restarted to get the ID. Prevents a loop if it is launched without the saved one.
+    /// Whether the router was restarted to get the ID. Prevents a loop if it is launched without
+    /// the saved one.
     has_restarted: bool,
     error_log: ErrorLog,
 }
@@ -61,18 +63,30 @@ impl ClusterController {
         }
     }
 
-    /// Returns the router's affiliation, and the step that is due. Without the API server, no step is due.
-    pub(crate) async fn check(&mut self, nodes: &Nodes, status: &Status) -> (Affiliation, Option<Step>) {
+    /// Returns the router's affiliation, and the step that is due. Without the API server, no step
+    /// is due.
+    pub(crate) async fn check(
+        &mut self,
+        nodes: &Nodes,
+        status: &Status,
+    ) -> (Affiliation, Option<Step>) {
         let step = self.next_step(nodes, status).await.unwrap_or_else(|error| {
             self.error_log.log(format!("{error:#}"));
             None
         });
-        (self.rules.affiliation(self.record.as_ref(), nodes, status), step)
+        (
+            self.rules.affiliation(self.record.as_ref(), nodes, status),
+            step,
+        )
     }
 
     async fn next_step(&mut self, nodes: &Nodes, status: &Status) -> Result<Option<Step>> {
         let is_recent = self.read_at.is_some_and(|at| at.elapsed() < INTERVAL);
-        let has_step = |this: &Self| this.rules.next_step(this.record.as_ref(), nodes, status).is_some();
+        let has_step = |this: &Self| {
+            this.rules
+                .next_step(this.record.as_ref(), nodes, status)
+                .is_some()
+        };
         if !is_recent || !status.ready || self.record.is_none() || has_step(self) {
             self.read().await?;
         }
@@ -80,11 +94,18 @@ impl ClusterController {
             return Ok(None);
         }
         // The watch may lag, and a step cannot be undone.
-        let step = self.rules.next_step(self.record.as_ref(), &self.api.list().await?, status);
+        let step = self
+            .rules
+            .next_step(self.record.as_ref(), &self.api.list().await?, status);
         Ok(step.filter(|step| *step != Step::Restart || !self.has_restarted))
     }
 
-    pub(crate) async fn apply(&mut self, step: Step, router: &Router, status: &Status) -> Result<()> {
+    pub(crate) async fn apply(
+        &mut self,
+        step: Step,
+        router: &Router,
+        status: &Status,
+    ) -> Result<()> {
         match step {
             Step::Record(id) => self.create(id).await?,
             Step::Restart => {
@@ -101,10 +122,13 @@ impl ClusterController {
                 router.call(Request::Reset { force: true }).await?;
             }
             Step::Claim => {
-                let metadata =
-                    json!({"resourceVersion": self.version, "annotations": {FOUNDER: status.peer.name}});
+                let metadata = json!({"resourceVersion": self.version, "annotations": {FOUNDER: status.peer.name}});
                 let claim = Patch::Merge(json!({"metadata": metadata}));
-                with_timeout(self.config_maps().patch(CONFIG_MAP, &PatchParams::default(), &claim)).await?;
+                with_timeout(
+                    self.config_maps()
+                        .patch(CONFIG_MAP, &PatchParams::default(), &claim),
+                )
+                .await?;
             }
             Step::Found => {
                 tracing::info!("founding the ring, because no node has one");
@@ -117,7 +141,8 @@ impl ClusterController {
     /// Logs and returns why a node of another cluster takes no pods.
     pub(crate) fn problem(&mut self, status: &Status) -> Option<Problem> {
         let problem = self.rules.problem(self.record.as_ref()?, status);
-        self.error_log.log(format!("{}: {}", problem.message, problem.remedy));
+        self.error_log
+            .log(format!("{}: {}", problem.message, problem.remedy));
         Some(problem)
     }
 
@@ -130,10 +155,15 @@ impl ClusterController {
             if self.files.cluster_id()? != *id {
                 self.files.save_cluster_id(id)?;
             }
-            if self.rules.configured.as_ref().is_some_and(|configured| configured != id) {
+            if self
+                .rules
+                .configured
+                .as_ref()
+                .is_some_and(|configured| configured != id)
+            {
                 self.error_log.log(format!(
-                    "WEFT_CLUSTER_ID is ignored, because the ConfigMap {CONFIG_MAP} names {id}: unset it, or delete \
-                     that ConfigMap to move all nodes to the other cluster"
+                    "WEFT_CLUSTER_ID is ignored, because the ConfigMap {CONFIG_MAP} names {id}: \
+                     unset it, or delete that ConfigMap to move all nodes to the other cluster"
                 ));
             }
         }
@@ -149,11 +179,17 @@ impl ClusterController {
             NewId::Random => format!("{:032x}", rand::random::<u128>()),
             NewId::Given(id) => id,
         };
-        // Use `apply` because RBAC can restrict it to one resource name, which is not possible for `create`.
+        // Use `apply` because RBAC can restrict it to one resource name, which is not possible for
+        // `create`.
         let record = Patch::Apply(json!({
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}, "immutable": true, "data": {"id": id},
         }));
-        with_timeout(self.config_maps().patch(CONFIG_MAP, &PatchParams::apply("weft-kube"), &record)).await?;
+        with_timeout(self.config_maps().patch(
+            CONFIG_MAP,
+            &PatchParams::apply("weft-kube"),
+            &record,
+        ))
+        .await?;
         tracing::info!("recorded the cluster ID {id}");
         self.read().await
     }
@@ -166,11 +202,20 @@ impl ClusterController {
 /// Parses a cluster ID into the form that the router shows.
 pub(crate) fn parse_id(text: &str) -> Result<String, &'static str> {
     let is_valid = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_valid.then(|| text.to_ascii_lowercase()).ok_or("a cluster ID has 32 hex digits")
+    is_valid
+        .then(|| text.to_ascii_lowercase())
+        .ok_or("a cluster ID has 32 hex digits")
 }
 
 fn parse(found: &ConfigMap) -> Result<Record> {
-    let id = found.data.as_ref().and_then(|data| parse_id(data.get("id")?).ok());
-    let id = id.with_context(|| format!("the ConfigMap {CONFIG_MAP} has no valid `id`: delete it"))?;
-    Ok(Record { id, founder: found.annotations().get(FOUNDER).cloned() })
+    let id = found
+        .data
+        .as_ref()
+        .and_then(|data| parse_id(data.get("id")?).ok());
+    let id =
+        id.with_context(|| format!("the ConfigMap {CONFIG_MAP} has no valid `id`: delete it"))?;
+    Ok(Record {
+        id,
+        founder: found.annotations().get(FOUNDER).cloned(),
+    })
 }

@@ -1,6 +1,8 @@
-//! Lists and watches `ClusterNetworkPolicy`, whose CRD may be installed, upgraded or removed at any time.
+//! Lists and watches `ClusterNetworkPolicy`, whose CRD may be installed, upgraded or removed at any
+//! time.
 //!
-//! Any version that the API server serves is used. What Weft cannot read in a later one allows nothing, and is reported.
+//! Any version that the API server serves is used. What Weft cannot read in a later one allows
+//! nothing, and is reported.
 
 use std::time::Duration;
 
@@ -27,17 +29,25 @@ type Served = Option<(Api<PolicyObject>, Vec<PolicyObject>)>;
 
 /// Returns all policies; none without the CRD.
 pub(super) async fn list(client: Client) -> kube::Result<Vec<PolicyObject>> {
-    Ok(find(client, ListParams::default()).await?.map(|(_, policies)| policies).unwrap_or_default())
+    Ok(find(client, ListParams::default())
+        .await?
+        .map(|(_, policies)| policies)
+        .unwrap_or_default())
 }
 
 /// Watches the policies. After an error it looks for the version again.
 pub(super) fn events(client: Client) -> Events<PolicyObject> {
-    let versions = stream::repeat(client).then(|client| find(client, ListParams::default().limit(1)));
+    let versions =
+        stream::repeat(client).then(|client| find(client, ListParams::default().limit(1)));
     let events = versions.flat_map(|served| match served {
         Ok(Some((api, _))) => until_error(watch(api, None)),
         Ok(None) => {
-            let pause = tokio::time::sleep(INTERVAL).into_stream().filter_map(|()| ready(None));
-            stream::iter([Ok(Event::Init), Ok(Event::InitDone)]).chain(pause).boxed()
+            let pause = tokio::time::sleep(INTERVAL)
+                .into_stream()
+                .filter_map(|()| ready(None));
+            stream::iter([Ok(Event::Init), Ok(Event::InitDone)])
+                .chain(pause)
+                .boxed()
         }
         Err(error) => stream::iter([Err(Error::InitialListFailed(error))]).boxed(),
     });
@@ -58,18 +68,30 @@ fn until_error(events: Events<PolicyObject>) -> Events<PolicyObject> {
 /// Lists the policies in the best version that is served.
 async fn find(client: Client, params: ListParams) -> kube::Result<Served> {
     // Discovery may lag behind a new CRD, so the known versions are asked for directly.
-    if let Some(served) = first_served(&client, VERSIONS.map(str::to_owned).into(), &params).await? {
+    if let Some(served) = first_served(&client, VERSIONS.map(str::to_owned).into(), &params).await?
+    {
         return Ok(Some(served));
     }
     let request = kube::core::Request::new("/apis").get(GROUP, &GetParams::default());
-    let versions = match client.request::<APIGroup>(request.map_err(kube::Error::BuildRequest)?).await {
+    let versions = match client
+        .request::<APIGroup>(request.map_err(kube::Error::BuildRequest)?)
+        .await
+    {
         Err(error) if is_missing(&error) => return Ok(None),
-        group => group?.versions.into_iter().map(|served| served.version).collect(),
+        group => group?
+            .versions
+            .into_iter()
+            .map(|served| served.version)
+            .collect(),
     };
     first_served(&client, versions, &params).await
 }
 
-async fn first_served(client: &Client, versions: Vec<String>, params: &ListParams) -> kube::Result<Served> {
+async fn first_served(
+    client: &Client,
+    versions: Vec<String>,
+    params: &ListParams,
+) -> kube::Result<Served> {
     for version in versions {
         let kind = GroupVersionKind::gvk(GROUP, &version, "ClusterNetworkPolicy");
         let resource = ApiResource::from_gvk_with_plural(&kind, "clusternetworkpolicies");

@@ -1,5 +1,5 @@
-//! The state files that survive a restart: the router's config, range and cluster ID, and this cluster's peers (one per
-//! line).
+//! The state files that survive a restart: the router's config, range and cluster ID, and this
+//! cluster's peers (one per line).
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -55,7 +55,8 @@ impl Files {
         self.write(SETTINGS, settings)
     }
 
-    /// The saved pod range, which the router uses if `WEFT_RANGE` is unset; empty if none was saved.
+    /// The saved pod range, which the router uses if `WEFT_RANGE` is unset; empty if none was
+    /// saved.
     pub(crate) fn range(&self) -> Result<String> {
         read(&self.0.join(RANGE))
     }
@@ -75,19 +76,34 @@ impl Files {
 
     /// The peers that run or ran on nodes of this cluster.
     pub(crate) fn members(&self) -> Result<BTreeSet<String>> {
-        Ok(read(&self.0.join(MEMBERS))?.lines().map(str::to_owned).collect())
+        Ok(read(&self.0.join(MEMBERS))?
+            .lines()
+            .map(str::to_owned)
+            .collect())
     }
 
     pub(crate) fn save_members(&self, members: &BTreeSet<String>) -> Result<()> {
-        self.write(MEMBERS, &members.iter().flat_map(|member| [member.as_str(), "\n"]).collect::<String>())
+        self.write(
+            MEMBERS,
+            &members
+                .iter()
+                .flat_map(|member| [member.as_str(), "\n"])
+                .collect::<String>(),
+        )
     }
 
     pub(crate) fn snapshot(&self) -> Result<Snapshot> {
-        Ok(Snapshot([(SETTINGS, self.settings()?), (RANGE, self.range()?)]))
+        Ok(Snapshot([
+            (SETTINGS, self.settings()?),
+            (RANGE, self.range()?),
+        ]))
     }
 
     pub(crate) fn restore(&self, snapshot: &Snapshot) -> Result<()> {
-        snapshot.0.iter().try_for_each(|(name, text)| self.write(name, text))
+        snapshot
+            .0
+            .iter()
+            .try_for_each(|(name, text)| self.write(name, text))
     }
 
     /// Replaces a file atomically, because the router may read it at any time.
@@ -123,11 +139,20 @@ mod tests {
     fn what_was_saved_is_read_again() {
         let directory = std::env::temp_dir().join(format!("weft-kube-{}", std::process::id()));
         let files = Files::new(directory.join("kube"));
-        assert_eq!((files.settings().unwrap(), files.members().unwrap()), (String::new(), BTreeSet::new()));
-        let (settings, members) = ("site = \"a\"\n", BTreeSet::from(["p1", "p2"].map(str::to_owned)));
+        assert_eq!(
+            (files.settings().unwrap(), files.members().unwrap()),
+            (String::new(), BTreeSet::new())
+        );
+        let (settings, members) = (
+            "site = \"a\"\n",
+            BTreeSet::from(["p1", "p2"].map(str::to_owned)),
+        );
         files.save_settings(settings).unwrap();
         files.save_members(&members).unwrap();
-        assert_eq!((files.settings().unwrap().as_str(), files.members().unwrap()), (settings, members));
+        assert_eq!(
+            (files.settings().unwrap().as_str(), files.members().unwrap()),
+            (settings, members)
+        );
         remove(&directory).unwrap();
         remove(&directory).unwrap();
         assert!(!directory.exists());

@@ -1,7 +1,7 @@
 //! Decides which of a node's Weft pods runs the router, without the API server.
 //!
-//! The pods share these files beside the router's socket. They may differ in version, so the names are a format. The
-//! kernel releases the locks of a pod that dies.
+//! The pods share these files beside the router's socket. They may differ in version, so the names
+//! are a format. The kernel releases the locks of a pod that dies.
 //!
 //! ```text
 //! router.lock        held by the pod whose router runs
@@ -67,7 +67,12 @@ impl Handover {
             if is_next && let Some(lock) = self.try_lock(ROUTER)? {
                 return Ok(lock);
             }
-            tokio::time::sleep(if place.is_some() { QUICK_POLL } else { SLOW_POLL }).await;
+            tokio::time::sleep(if place.is_some() {
+                QUICK_POLL
+            } else {
+                SLOW_POLL
+            })
+            .await;
         }
     }
 
@@ -98,7 +103,12 @@ impl Handover {
         let path = self.0.join(name);
         let failure = || format!("cannot lock {}", path.display());
         // Any user who can open a file can lock it.
-        let file = File::options().create(true).append(true).mode(0o600).open(&path).with_context(failure)?;
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&path)
+            .with_context(failure)?;
         match file.try_lock() {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Ok(None),

@@ -17,11 +17,15 @@ impl Launcher {
     /// Returns `weft launch` with the settings that are saved now.
     pub(crate) fn command(&self) -> Result<Command> {
         let mut command = Command::new(weft_api::sibling_program("weft")?);
-        command.args(["launch", "--managed", "--config"]).arg(self.files.settings_path());
-        // The file has this node's peers and site. The variables, which are the cluster's, would override them.
+        command
+            .args(["launch", "--managed", "--config"])
+            .arg(self.files.settings_path());
+        // The file has this node's peers and site. The variables, which are the cluster's, would
+        // override them.
         command.env_remove("WEFT_PEERS").env_remove("WEFT_SITE");
         let range = self.range.clone().map_or_else(|| self.files.range(), Ok)?;
-        // Without IPAM there is no ring to found, and no address that two clusters could both allocate.
+        // Without IPAM there is no ring to found, and no address that two clusters could both
+        // allocate.
         let id = self.files.cluster_id()?;
         if !id.is_empty() && range != "none" {
             command.env("WEFT_CLUSTER_ID", id);
@@ -34,10 +38,15 @@ impl Launcher {
 
     /// Fails if the router would refuse its settings or its state. Another router may be running.
     pub(crate) fn check(&self) -> Result<()> {
-        let status = self.command()?.arg("--check").stdout(Stdio::null()).status();
+        let status = self
+            .command()?
+            .arg("--check")
+            .stdout(Stdio::null())
+            .status();
         ensure!(
             status.context("cannot start the router")?.success(),
-            "this pod does not take over the node: correct the settings or the Secret weft, or roll back"
+            "this pod does not take over the node: correct the settings or the Secret weft, or \
+             roll back"
         );
         Ok(())
     }

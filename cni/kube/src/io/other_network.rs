@@ -20,23 +20,40 @@ pub(crate) struct OtherNetwork {
 
 impl OtherNetwork {
     pub(crate) fn new(conf_dir: PathBuf, pods: watch::Receiver<LocalPods>) -> Self {
-        Self { conf_dir, pods, foreign: ForeignPods::default() }
+        Self {
+            conf_dir,
+            pods,
+            foreign: ForeignPods::default(),
+        }
     }
 
     pub(crate) fn problems(&mut self, status: &Status) -> impl Iterator<Item = Problem> + use<> {
         let first = first_configuration(&self.conf_dir);
         let shadowed = first.and_then(|(file, text)| check_configuration(&file, &text));
-        let pods = self.foreign.check(&self.pods.borrow(), &status.attachments, Instant::now().into_std());
+        let pods = self.foreign.check(
+            &self.pods.borrow(),
+            &status.attachments,
+            Instant::now().into_std(),
+        );
         shadowed.into_iter().chain(pods)
     }
 }
 
 /// Returns the name and the text of the file that the runtime uses; `None` if it cannot be read.
 fn first_configuration(directory: &Path) -> Option<(String, String)> {
-    let paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
+    let paths = fs::read_dir(directory)
+        .ok()?
+        .flatten()
+        .map(|entry| entry.path());
     let is_configuration = |path: &PathBuf| {
-        path.is_file() && path.extension().is_some_and(|found| EXTENSIONS.iter().any(|known| found == *known))
+        path.is_file()
+            && path
+                .extension()
+                .is_some_and(|found| EXTENSIONS.iter().any(|known| found == *known))
     };
     let first = paths.filter(is_configuration).min()?;
-    Some((first.file_name()?.to_string_lossy().into_owned(), fs::read_to_string(&first).ok()?))
+    Some((
+        first.file_name()?.to_string_lossy().into_owned(),
+        fs::read_to_string(&first).ok()?,
+    ))
 }

@@ -1,5 +1,5 @@
-//! The directory that only the containers of one pod share. During a rollout a node has two pods, and neither may be
-//! probed through the other's router, or configure it.
+//! The directory that only the containers of one pod share. During a rollout a node has two pods,
+//! and neither may be probed through the other's router, or configure it.
 //!
 //! ```text
 //! probe.sock   answers the readiness probe
@@ -44,7 +44,10 @@ impl PodDirectory {
 
     /// Gives the other containers the router on `socket`.
     pub(crate) fn link_router(&self, socket: &Path) -> Result<()> {
-        self.changed(std::os::unix::fs::symlink(std::path::absolute(socket)?, self.router_socket()))
+        self.changed(std::os::unix::fs::symlink(
+            std::path::absolute(socket)?,
+            self.router_socket(),
+        ))
     }
 
     /// Takes the router away from the other containers.
@@ -60,7 +63,11 @@ impl PodDirectory {
 
     fn mark(&self, name: &str) -> Result<()> {
         let path = self.0.join(name);
-        if path.exists() { Ok(()) } else { self.changed(fs::write(path, "")) }
+        if path.exists() {
+            Ok(())
+        } else {
+            self.changed(fs::write(path, ""))
+        }
     }
 
     fn changed(&self, result: io::Result<()>) -> Result<()> {

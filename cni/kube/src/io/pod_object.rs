@@ -1,6 +1,7 @@
 //! A Pod object with only the fields that `weft-kube` reads.
 //!
-//! `kube::api::Object` parses `managedFields` too, which takes most of the time and memory of a pod.
+//! `kube::api::Object` parses `managedFields` too, which takes most of the time and memory of a
+//! pod.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,12 +22,24 @@ pub(crate) struct PodObject {
 }
 
 impl PodObject {
-    /// Converts the object for the cache; `None` if the pod needs no address. `node` is the name of this node.
+    /// Converts the object for the cache; `None` if the pod needs no address. `node` is the name of
+    /// this node.
     pub(crate) fn read(&self, node: &str) -> Option<Box<CachedPod>> {
         let mut pod = CachedPod::new(self.labels(), &self.spec, &self.status)?;
-        let annotation = self.annotations().get(pods::FIXED_ANNOTATION).map(String::as_str);
-        let is_stateful = self.owner_references().iter().any(|owner| owner.kind == "StatefulSet");
-        pod.fixed = pods::fixed_address(&self.namespace()?, &self.name_any(), annotation, is_stateful);
+        let annotation = self
+            .annotations()
+            .get(pods::FIXED_ANNOTATION)
+            .map(String::as_str);
+        let is_stateful = self
+            .owner_references()
+            .iter()
+            .any(|owner| owner.kind == "StatefulSet");
+        pod.fixed = pods::fixed_address(
+            &self.namespace()?,
+            &self.name_any(),
+            annotation,
+            is_stateful,
+        );
         pod.local_uid = self.uid().filter(|_| *pod.node == *node);
         Some(Box::new(pod))
     }
@@ -45,8 +58,15 @@ fn metadata<'de, D: Deserializer<'de>>(fields: D) -> Result<ObjectMeta, D::Error
         owner_references: Option<Vec<OwnerReference>>,
     }
 
-    let Metadata { name, namespace, uid, resource_version, labels, annotations, owner_references } =
-        Metadata::deserialize(fields)?;
+    let Metadata {
+        name,
+        namespace,
+        uid,
+        resource_version,
+        labels,
+        annotations,
+        owner_references,
+    } = Metadata::deserialize(fields)?;
     Ok(ObjectMeta {
         name,
         namespace,

@@ -1,7 +1,8 @@
-//! Watches network policies and the pods, namespaces and nodes that they select, and pushes them to the router.
+//! Watches network policies and the pods, namespaces and nodes that they select, and pushes them to
+//! the router.
 //!
-//! A push is up to two requests: the fixed and egress addresses of pods, then an update of the policies
-//! ([`weft_kube::policies`]) with the pods that may start ([`weft_kube::confirmation`]).
+//! A push is up to two requests: the fixed and egress addresses of pods, then an update of the
+//! policies ([`weft_kube::policies`]) with the pods that may start ([`weft_kube::confirmation`]).
 //!
 //! The first policy starts a list of all pods ([`weft_kube::scope`]). Nothing is pushed until that
 //! is complete: new pods wait, and no policy is enforced without the peers that it admits.
@@ -45,9 +46,11 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 const RETRY: Duration = Duration::from_secs(2);
 /// How often a pod without a router looks for one.
 const ROUTER_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval of empty updates. A router that has restarted refuses one, and then gets everything.
+/// The interval of empty updates. A router that has restarted refuses one, and then gets
+/// everything.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the router gets the fixed addresses of the pods on other nodes, which keep reservations from expiring.
+/// How often the router gets the fixed addresses of the pods on other nodes, which keep
+/// reservations from expiring.
 const RESERVATION_INTERVAL: Duration = Duration::from_secs(50);
 
 type NamespaceObject = ApiObject<IgnoredAny, IgnoredAny>;
@@ -68,8 +71,8 @@ struct Caches {
     cluster_policies: WatchCache<PolicyObject, Object>,
 }
 
-/// Keeps the local router's policies up to date. No pod may start unless the router `is_ours`. Never returns.
-/// Sends the addresses of this node's pods to `pods_here`.
+/// Keeps the local router's policies up to date. No pod may start unless the router `is_ours`.
+/// Never returns. Sends the addresses of this node's pods to `pods_here`.
 pub(crate) async fn serve(
     client: Client,
     node: String,
@@ -135,7 +138,13 @@ struct Pusher {
 impl Pusher {
     fn new(router: Router) -> Self {
         let updates = Updates::new(rand::random());
-        Self { router, error_log: ErrorLog::default(), updates, addresses: None, next: Instant::now() }
+        Self {
+            router,
+            error_log: ErrorLog::default(),
+            updates,
+            addresses: None,
+            next: Instant::now(),
+        }
     }
 
     fn push_within(&mut self, time: Duration) {
@@ -149,7 +158,9 @@ impl Pusher {
             return self.push_within(ROUTER_INTERVAL);
         }
         let has_failed_before = self.addresses.is_none();
-        let Err(error) = self.send(cluster, scope, confirmed).await else { return self.error_log.clear() };
+        let Err(error) = self.send(cluster, scope, confirmed).await else {
+            return self.error_log.clear();
+        };
         self.start_over();
         if error.code == ErrorCode::NotNow && !has_failed_before {
             // The router has restarted, and a new pod may be waiting.
@@ -173,23 +184,45 @@ impl Pusher {
     ) -> Result<(), ApiError> {
         self.send_addresses(cluster, scope).await?;
         let update = self.updates.poll(cluster, confirmed.clone());
-        self.router.call(Request::UpdatePolicies(Box::new(update))).await.map(drop)
+        self.router
+            .call(Request::UpdatePolicies(Box::new(update)))
+            .await
+            .map(drop)
     }
 
-    /// Sends the fixed and egress addresses, if they are due or those of the local pods have changed.
-    async fn send_addresses(&mut self, cluster: &Cluster<'_>, scope: Scope) -> Result<(), ApiError> {
-        let recent = self.addresses.as_ref().filter(|(at, _)| at.elapsed() < RESERVATION_INTERVAL);
+    /// Sends the fixed and egress addresses, if they are due or those of the local pods have
+    /// changed.
+    async fn send_addresses(
+        &mut self,
+        cluster: &Cluster<'_>,
+        scope: Scope,
+    ) -> Result<(), ApiError> {
+        let recent = self
+            .addresses
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < RESERVATION_INTERVAL);
         if recent.is_some() && self.updates.are_only_remote() {
             return Ok(());
         }
         let only_local = scope == Scope::Node;
-        let local = PodAddresses { only_local, ..local_addresses(&self.updates, cluster) };
+        let local = PodAddresses {
+            only_local,
+            ..local_addresses(&self.updates, cluster)
+        };
         if recent.is_some_and(|(_, sent)| *sent == local) {
             return Ok(());
         }
-        let fixed = cluster.pods.iter().filter_map(|(name, pod)| Some((name, pod.as_ref()?.fixed.clone()?)));
+        let fixed = cluster
+            .pods
+            .iter()
+            .filter_map(|(name, pod)| Some((name, pod.as_ref()?.fixed.clone()?)));
         let fixed = fixed.map(|(name, fixed)| (name.clone(), fixed)).collect();
-        self.router.call(Request::SetPodAddresses(PodAddresses { fixed, ..local.clone() })).await?;
+        self.router
+            .call(Request::SetPodAddresses(PodAddresses {
+                fixed,
+                ..local.clone()
+            }))
+            .await?;
         self.addresses = Some((Instant::now(), local));
         Ok(())
     }
@@ -197,13 +230,21 @@ impl Pusher {
 
 /// Returns the fixed and egress addresses of the pods on our node.
 fn local_addresses(updates: &Updates, cluster: &Cluster<'_>) -> PodAddresses {
-    let fixed =
-        updates.local_pods(cluster).filter_map(|(name, pod)| Some((name.to_owned(), pod.fixed.clone()?)));
-    let mut addresses = PodAddresses { fixed: fixed.collect(), ..PodAddresses::default() };
-    let pods: Vec<_> = updates.local_pods(cluster).map(|(name, pod)| pod.expand(name)).collect();
+    let fixed = updates
+        .local_pods(cluster)
+        .filter_map(|(name, pod)| Some((name.to_owned(), pod.fixed.clone()?)));
+    let mut addresses = PodAddresses {
+        fixed: fixed.collect(),
+        ..PodAddresses::default()
+    };
+    let pods: Vec<_> = updates
+        .local_pods(cluster)
+        .map(|(name, pod)| pod.expand(name))
+        .collect();
     let pods: Vec<_> = pods.iter().collect();
     for (name, namespace) in cluster.namespaces {
-        // The UID of `kube-system` serves as the cluster id: it is created with the cluster and cannot be deleted.
+        // The UID of `kube-system` serves as the cluster id: it is created with the cluster and
+        // cannot be deleted.
         if name == "kube-system" {
             addresses.cluster.clone_from(&namespace.uid);
         }
@@ -216,7 +257,10 @@ fn local_addresses(updates: &Updates, cluster: &Cluster<'_>) -> PodAddresses {
 }
 
 fn status_addresses(updates: &Updates, cluster: &Cluster<'_>) -> LocalPods {
-    updates.local_pods(cluster).map(|(name, pod)| (name.to_owned(), pod.addresses.clone())).collect()
+    updates
+        .local_pods(cluster)
+        .map(|(name, pod)| (name.to_owned(), pod.addresses.clone()))
+        .collect()
 }
 
 fn local_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<LocalPod> {
@@ -240,11 +284,17 @@ impl Caches {
             demand: Demand::default(),
             scope: Scope::Node,
             pods: watch_pods(client, node, Scope::Node),
-            namespaces: WatchCache::new(client, &ApiResource::erase::<v1::Namespace>(&()), read_namespace),
+            namespaces: WatchCache::new(
+                client,
+                &ApiResource::erase::<v1::Namespace>(&()),
+                read_namespace,
+            ),
             nodes: WatchCache::new(client, &ApiResource::erase::<Node>(&()), read_node),
-            policies: WatchCache::new(client, &ApiResource::erase::<NetworkPolicy>(&()), |object| {
-                policy(Kind::NetworkPolicy, object)
-            }),
+            policies: WatchCache::new(
+                client,
+                &ApiResource::erase::<NetworkPolicy>(&()),
+                |object| policy(Kind::NetworkPolicy, object),
+            ),
             cluster_policies: WatchCache::with_events(
                 client,
                 "clusternetworkpolicies",
@@ -256,8 +306,16 @@ impl Caches {
 
     /// Lists the pods again if the features in use need another scope.
     fn update_scope(&mut self, keeps_reservations: bool, updates: &mut Updates) {
-        let has_policies = self.policies.values().chain(self.cluster_policies.values()).next().is_some();
-        let scope = self.demand.update(has_policies || keeps_reservations, Instant::now().into_std());
+        let has_policies = self
+            .policies
+            .values()
+            .chain(self.cluster_policies.values())
+            .next()
+            .is_some();
+        let scope = self.demand.update(
+            has_policies || keeps_reservations,
+            Instant::now().into_std(),
+        );
         if scope == self.scope {
             return;
         }
@@ -273,7 +331,8 @@ impl Caches {
 
     /// Reports the first cache that is stale.
     fn problem(&self) -> Option<Problem> {
-        let effect = "this node enforces its last known network policies, and new pods may have to wait";
+        let effect =
+            "this node enforces its last known network policies, and new pods may have to wait";
         let problems = [
             self.policies.problem(effect),
             self.cluster_policies.problem(effect),
@@ -284,7 +343,8 @@ impl Caches {
         problems.into_iter().flatten().next()
     }
 
-    /// Waits until any of the caches changes, and notes that in `updates`. Returns whether the router needs a push.
+    /// Waits until any of the caches changes, and notes that in `updates`. Returns whether the
+    /// router needs a push.
     async fn changed(&mut self, updates: &mut Updates) -> Result<bool, watcher::Error> {
         let had_pods = self.pods.all.is_some();
         tokio::select! {
@@ -307,8 +367,12 @@ impl Caches {
 
     /// Returns all objects; `None` until every initial list is complete.
     fn cluster(&self) -> Option<Cluster<'_>> {
-        let policies =
-            self.policies.all.as_ref()?.values().chain(self.cluster_policies.all.as_ref()?.values());
+        let policies = self
+            .policies
+            .all
+            .as_ref()?
+            .values()
+            .chain(self.cluster_policies.all.as_ref()?.values());
         Some(Cluster {
             pods: self.pods.all.as_ref()?,
             namespaces: self.namespaces.all.as_ref()?,
@@ -319,19 +383,32 @@ impl Caches {
 
     /// The snapshot of a namespace according to the watch caches.
     fn snapshot(&self, namespace: &str) -> Snapshot {
-        let own = self.policies.values().filter(|policy| policy.namespace == namespace);
-        let object = self.namespaces.all.as_ref().and_then(|all| all.get(namespace));
-        Snapshot::new(object.cloned(), own.chain(self.cluster_policies.values()).cloned())
+        let own = self
+            .policies
+            .values()
+            .filter(|policy| policy.namespace == namespace);
+        let object = self
+            .namespaces
+            .all
+            .as_ref()
+            .and_then(|all| all.get(namespace));
+        Snapshot::new(
+            object.cloned(),
+            own.chain(self.cluster_policies.values()).cloned(),
+        )
     }
 }
 
 fn watch_pods(client: &Client, node: String, scope: Scope) -> PodCache {
     let selector = (scope == Scope::Node).then(|| format!("spec.nodeName={node}"));
     let events = |client| watch_cache::watch(Api::all(client), selector);
-    WatchCache::with_events(client, "pods", events, move |pod: &PodObject| pod.read(&node))
+    WatchCache::with_events(client, "pods", events, move |pod: &PodObject| {
+        pod.read(&node)
+    })
 }
 
-/// Reads a namespace's snapshot from the API server. A list without a `resourceVersion` is a consistent read.
+/// Reads a namespace's snapshot from the API server. A list without a `resourceVersion` is a
+/// consistent read.
 async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
     let namespaces =
         Api::<NamespaceObject>::all_with(client.clone(), &ApiResource::erase::<v1::Namespace>(&()));
@@ -340,14 +417,25 @@ async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
         namespace,
         &ApiResource::erase::<NetworkPolicy>(&()),
     );
-    let (every, named) =
-        (ListParams::default(), ListParams::default().fields(&format!("metadata.name={namespace}")));
+    let (every, named) = (
+        ListParams::default(),
+        ListParams::default().fields(&format!("metadata.name={namespace}")),
+    );
     let cluster_policies = cluster_policies::list(client);
-    let (namespaces, own, cluster) =
-        with_timeout(try_join3(namespaces.list(&named), policies.list(&every), cluster_policies)).await?;
+    let (namespaces, own, cluster) = with_timeout(try_join3(
+        namespaces.list(&named),
+        policies.list(&every),
+        cluster_policies,
+    ))
+    .await?;
     let own = own.iter().map(|object| policy(Kind::NetworkPolicy, object));
-    let cluster = cluster.iter().map(|object| policy(Kind::ClusterNetworkPolicy, object));
-    Ok(Snapshot::new(namespaces.items.first().map(read_namespace), own.chain(cluster)))
+    let cluster = cluster
+        .iter()
+        .map(|object| policy(Kind::ClusterNetworkPolicy, object));
+    Ok(Snapshot::new(
+        namespaces.items.first().map(read_namespace),
+        own.chain(cluster),
+    ))
 }
 
 fn read_node(object: &NodeObject) -> CachedNode {
@@ -362,7 +450,11 @@ fn read_namespace(object: &NamespaceObject) -> Namespace {
     // Kubernetes sets the namespace name label only since 1.21, so add it for older clusters.
     all.insert("kubernetes.io/metadata.name".to_owned(), object.name_any());
     let egress = object.annotations().get(egress::ANNOTATION).cloned();
-    Namespace { uid: object.uid().unwrap_or_default(), labels: labels(all), egress }
+    Namespace {
+        uid: object.uid().unwrap_or_default(),
+        labels: labels(all),
+        egress,
+    }
 }
 
 fn policy(kind: Kind, object: &PolicyObject) -> Object {

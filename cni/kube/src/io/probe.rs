@@ -1,4 +1,5 @@
-//! The readiness probe of the pod. A TCP port would not do, because both pods of a rollout are on the host's network.
+//! The readiness probe of the pod. A TCP port would not do, because both pods of a rollout are on
+//! the host's network.
 
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
@@ -24,8 +25,8 @@ impl Probe {
     /// Starts to answer on `socket`.
     pub(crate) fn serve(socket: &Path) -> Result<Self> {
         let _ = std::fs::remove_file(socket); // An earlier container of this pod may have left it.
-        let listener =
-            UnixListener::bind(socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
+        let listener = UnixListener::bind(socket)
+            .with_context(|| format!("cannot listen on {}", socket.display()))?;
         let (answer, answers) = watch::channel("the pod is starting".to_owned());
         let (event, events) = watch::channel(String::new());
         tokio::spawn(answer_probes(listener, answers, events));
@@ -40,7 +41,8 @@ impl Probe {
         self.answer.send_replace(reason.into());
     }
 
-    /// Fails one probe with this text. The kubelet records that as an event of the pod, which stays ready.
+    /// Fails one probe with this text. The kubelet records that as an event of the pod, which stays
+    /// ready.
     pub(crate) fn record_event(&self, text: String) {
         self.event.send_replace(text);
     }
@@ -59,7 +61,11 @@ async fn answer_probes(
         };
         // Several failures in a row would make the pod unready.
         is_event = !is_event && events.has_changed().unwrap_or(false);
-        let text = if is_event { events.borrow_and_update().clone() } else { answers.borrow().clone() };
+        let text = if is_event {
+            events.borrow_and_update().clone()
+        } else {
+            answers.borrow().clone()
+        };
         let _ = stream.write_all(text.as_bytes()).await; // The kubelet may have ended the probe.
     }
 }
@@ -69,7 +75,9 @@ pub(crate) fn ask(socket: &Path) -> Result<()> {
     let mut stream = UnixStream::connect(socket).context("the container has not started yet")?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).context("`weft-kube launch` does not answer")?;
+    stream
+        .read_to_string(&mut answer)
+        .context("`weft-kube launch` does not answer")?;
     ensure!(answer == READY, answer);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Chooses the pod range before the router's first start, and reports later conflicts with it.
 //!
-//! All nodes must use the same range, but each knows only its own routes. So the first node to choose records the range
-//! in an immutable ConfigMap, and the others read it from there.
+//! All nodes must use the same range, but each knows only its own routes. So the first node to
+//! choose records the range in an immutable ConfigMap, and the others read it from there.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -54,16 +54,23 @@ pub(crate) struct RangeController {
 }
 
 impl RangeController {
-    /// Saves the range for the router's first start on the node `name`. The caller retries on error.
+    /// Saves the range for the router's first start on the node `name`. The caller retries on
+    /// error.
     pub(crate) async fn prepare(&self, name: &str, nodes: &Nodes) -> Result<()> {
-        let is_new = nodes.iter().all(|(other, node)| other == name || node.member().is_none());
+        let is_new = nodes
+            .iter()
+            .all(|(other, node)| other == name || node.member().is_none());
         if let Some(configured) = &self.configured {
-            // A node that joins a running cluster must use the cluster's range, even if that range has a conflict.
+            // A node that joins a running cluster must use the cluster's range, even if that range
+            // has a conflict.
             if is_new
                 && let Ok(range) = configured.parse()
                 && let Some(collision) = self.networks().await?.collision(range)
             {
-                bail!("{}; unset WEFT_RANGE to let Weft choose a free range", collision.message);
+                bail!(
+                    "{}; unset WEFT_RANGE to let Weft choose a free range",
+                    collision.message
+                );
             }
             return Ok(());
         }
@@ -71,8 +78,8 @@ impl RangeController {
             Some(range) => range,
             None if is_new => self.record(&self.choose(nodes).await?.to_string()).await?,
             None => bail!(
-                "waiting for another node to record the pod range in the ConfigMap {CONFIG_MAP}; if all other nodes \
-                 are gone, set WEFT_RANGE"
+                "waiting for another node to record the pod range in the ConfigMap {CONFIG_MAP}; \
+                 if all other nodes are gone, set WEFT_RANGE"
             ),
         };
         tracing::info!("using the pod range {range}");
@@ -80,7 +87,11 @@ impl RangeController {
     }
 
     /// Checks the range in use periodically, while the router is in our cluster. Never returns.
-    pub(crate) async fn serve(self, router: Router, mut is_ours: watch::Receiver<bool>) -> Infallible {
+    pub(crate) async fn serve(
+        self,
+        router: Router,
+        mut is_ours: watch::Receiver<bool>,
+    ) -> Infallible {
         let mut error_log = ErrorLog::default();
         loop {
             // The sender outlives this task.
@@ -95,14 +106,20 @@ impl RangeController {
     }
 
     async fn check(&self, router: &Router) -> Result<()> {
-        let Some(range) = router.status().await?.ipam.range else { return Ok(()) };
+        let Some(range) = router.status().await?.ipam.range else {
+            return Ok(());
+        };
         let text = range.to_string();
         // Save the range, so that it is kept if WEFT_RANGE is removed.
         if self.files.range()? != text {
             self.files.save_range(&text)?;
         }
         let networks = self.networks().await?;
-        let mut problems = Vec::from_iter(networks.collision(range).or(networks.outside_cluster_cidr(range)));
+        let mut problems = Vec::from_iter(
+            networks
+                .collision(range)
+                .or(networks.outside_cluster_cidr(range)),
+        );
         if self.configured.is_none() {
             let recorded = match self.recorded().await? {
                 Some(recorded) => recorded,
@@ -111,36 +128,51 @@ impl RangeController {
             problems.extend(range::differs_from_record(&text, &recorded));
         }
         router.report(Source::Range, problems).await;
-        router.call(Request::SetServiceRanges { ranges: networks.possible() }).await?;
-        router.call(Request::SetApiServers { addresses: api_server::addresses(&self.client).await? }).await?;
+        router
+            .call(Request::SetServiceRanges {
+                ranges: networks.possible(),
+            })
+            .await?;
+        router
+            .call(Request::SetApiServers {
+                addresses: api_server::addresses(&self.client).await?,
+            })
+            .await?;
         Ok(())
     }
 
     async fn choose(&self, nodes: &Nodes) -> Result<Ipv4Net> {
-        let table = std::fs::read_to_string("/proc/net/route").context("cannot read /proc/net/route")?;
+        let table =
+            std::fs::read_to_string("/proc/net/route").context("cannot read /proc/net/route")?;
         let mut taken = range::routes(&table, &self.bridge);
-        for address in nodes.values().flat_map(|node| [node.internal, node.external]) {
+        for address in nodes
+            .values()
+            .flat_map(|node| [node.internal, node.external])
+        {
             if let Some(IpAddr::V4(address)) = address {
                 taken.push(address.into());
             }
         }
         let chosen = self.networks().await?.choose(&taken);
         chosen.context(
-            "every default pod range overlaps the service CIDR, a node address or a route of this node: set \
-             WEFT_RANGE",
+            "every default pod range overlaps the service CIDR, a node address or a route of this \
+             node: set WEFT_RANGE",
         )
     }
 
     async fn recorded(&self) -> Result<Option<String>> {
-        let record =
-            with_timeout(Api::<ConfigMap>::default_namespaced(self.client.clone()).get_opt(CONFIG_MAP))
-                .await?;
+        let record = with_timeout(
+            Api::<ConfigMap>::default_namespaced(self.client.clone()).get_opt(CONFIG_MAP),
+        )
+        .await?;
         Ok(record.and_then(|record| record.data?.remove("range")))
     }
 
-    /// Writes a range to the ConfigMap and returns it. Fails if a different range was recorded first.
+    /// Writes a range to the ConfigMap and returns it. Fails if a different range was recorded
+    /// first.
     async fn record(&self, range: &str) -> Result<String> {
-        // Use `apply` because RBAC can restrict it to one resource name, which is not possible for `create`.
+        // Use `apply` because RBAC can restrict it to one resource name, which is not possible for
+        // `create`.
         let record = Patch::Apply(json!({
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}, "immutable": true, "data": {"range": range},
         }));
@@ -150,20 +182,30 @@ impl RangeController {
     }
 
     async fn networks(&self) -> Result<Networks> {
-        Ok(Networks { services: with_timeout(self.services()).await?, proxy: proxy_range().await? })
+        Ok(Networks {
+            services: with_timeout(self.services()).await?,
+            proxy: proxy_range().await?,
+        })
     }
 
     async fn services(&self) -> kube::Result<ServiceCidr> {
-        let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("networking.k8s.io", "v1", "ServiceCIDR"));
+        let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
+            "networking.k8s.io",
+            "v1",
+            "ServiceCIDR",
+        ));
         let all = Api::<Object<ServiceRanges, IgnoredAny>>::all_with(self.client.clone(), &kind);
         match all.list(&ListParams::default()).await {
             Ok(list) => {
                 let ranges = list.iter().flat_map(|one| &one.spec.cidrs);
-                Ok(ServiceCidr::Ranges(ranges.filter_map(|range| range.parse().ok()).collect()))
+                Ok(ServiceCidr::Ranges(
+                    ranges.filter_map(|range| range.parse().ok()).collect(),
+                ))
             }
             Err(error) if is_missing(&error) => {
-                let service =
-                    Api::<Service>::namespaced(self.client.clone(), "default").get("kubernetes").await?;
+                let service = Api::<Service>::namespaced(self.client.clone(), "default")
+                    .get("kubernetes")
+                    .await?;
                 let first = service.spec.and_then(|spec| spec.cluster_ip?.parse().ok());
                 Ok(first.map_or(ServiceCidr::Ranges(Vec::new()), ServiceCidr::First))
             }
@@ -172,7 +214,8 @@ impl RangeController {
     }
 }
 
-/// Queries the local kube-proxy for its `clusterCIDR`. `None` if that is unset, or if there is no kube-proxy.
+/// Queries the local kube-proxy for its `clusterCIDR`. `None` if that is unset, or if there is no
+/// kube-proxy.
 async fn proxy_range() -> Result<Option<Ipv4Net>> {
     let mut config = Config::new(PROXY.parse()?);
     config.root_cert = Some(Vec::new()); // avoids loading the system's CA certificates, which the image lacks

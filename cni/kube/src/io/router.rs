@@ -26,7 +26,10 @@ pub(crate) struct Router {
 
 impl Router {
     pub(crate) fn new(socket: PathBuf) -> Self {
-        Self { socket, problems: Arc::default() }
+        Self {
+            socket,
+            problems: Arc::default(),
+        }
     }
 
     /// Whether this pod has a router. During a rollout, the node's other pod may have it.
@@ -34,7 +37,8 @@ impl Router {
         self.socket.exists()
     }
 
-    /// Replaces the problems of one task in the router's status. If no router answers, the next report has them too.
+    /// Replaces the problems of one task in the router's status. If no router answers, the next
+    /// report has them too.
     pub(crate) async fn report(&self, source: Source, problems: impl IntoIterator<Item = Problem>) {
         let mut all = self.problems.lock().await;
         all.insert(source, problems.into_iter().collect());
@@ -51,8 +55,8 @@ impl Router {
         Ok(*status)
     }
 
-    /// Asks the router to remove lost peers. Returns one message per removed peer, or none if the router cannot remove
-    /// any yet.
+    /// Asks the router to remove lost peers. Returns one message per removed peer, or none if the
+    /// router cannot remove any yet.
     pub(crate) async fn remove_lost(&self, names: Vec<String>) -> Result<Vec<String>> {
         match self.call(Request::PeerRemoveLost { names }).await {
             Ok(Response::Done(lines)) => Ok(lines),
@@ -70,7 +74,9 @@ impl Router {
         let client = Client::new(&self.socket);
         let called = tokio::task::spawn_blocking(move || client.call(&request)).await;
         called.unwrap_or_else(|error| {
-            Err(ApiError::failed(format!("the request to the router was aborted: {error}")))
+            Err(ApiError::failed(format!(
+                "the request to the router was aborted: {error}"
+            )))
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Reconciles `LoadBalancer` services: writes their VIPs to their status, and sends the recorded VIPs to the router.
+//! Reconciles `LoadBalancer` services: writes their VIPs to their status, and sends the recorded
+//! VIPs to the router.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -22,8 +23,8 @@ use super::watch_cache::{REPORT_INTERVAL, WatchCache};
 
 /// The status condition that marks a service as Weft's and explains a missing address.
 const CONDITION: &str = "weft.dev/Address";
-/// The maximum random delay before a node writes a service's status. The jitter lets most nodes see another node's
-/// write and skip their own.
+/// The maximum random delay before a node writes a service's status. The jitter lets most nodes see
+/// another node's write and skip their own.
 const WRITE_SPREAD: Duration = Duration::from_secs(1);
 /// Retry interval after a failed request.
 const RETRY: Duration = Duration::from_secs(2);
@@ -36,7 +37,8 @@ type ServiceObject = Object<ServiceSpec, ServiceStatus>;
 #[derive(Debug, PartialEq)]
 struct CachedService {
     service: Service,
-    /// The service's `resourceVersion`, which makes a status write fail if the object has changed in the meantime.
+    /// The service's `resourceVersion`, which makes a status write fail if the object has changed
+    /// in the meantime.
     version: Option<String>,
     ports: Vec<(u16, String)>,
     is_local: bool,
@@ -45,12 +47,19 @@ struct CachedService {
 /// The watch caches of services and their endpoints.
 struct Caches {
     services: WatchCache<ServiceObject, Option<CachedService>>,
-    /// For each `EndpointSlice`, the `NAMESPACE/NAME` of its service; `None` if it has no ready pod on this node.
+    /// For each `EndpointSlice`, the `NAMESPACE/NAME` of its service; `None` if it has no ready pod
+    /// on this node.
     slices: WatchCache<EndpointSlice, Option<String>>,
 }
 
-/// Reconciles services and never returns. With an empty pool it only sends the router an empty list.
-pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, router: Router) -> Infallible {
+/// Reconciles services and never returns. With an empty pool it only sends the router an empty
+/// list.
+pub(crate) async fn serve(
+    client: Client,
+    node: String,
+    assigner: Assigner,
+    router: Router,
+) -> Infallible {
     let mut objects = Caches {
         services: WatchCache::new(&client, &kind(), read_service),
         slices: WatchCache::new(&client, &(), move |slice| served_here(slice, &node)),
@@ -59,7 +68,8 @@ pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, rout
     if is_off {
         (objects.services.all, objects.slices.all) = (Some([].into()), Some([].into()));
     }
-    let (mut push_at, mut write_at, mut error_log) = (Instant::now(), Instant::now(), ErrorLog::default());
+    let (mut push_at, mut write_at, mut error_log) =
+        (Instant::now(), Instant::now(), ErrorLog::default());
     let mut report_at = Instant::now();
     loop {
         let changed = tokio::select! {
@@ -105,7 +115,9 @@ fn kind() -> ApiResource {
 
 /// Logs an error, if any, and returns when to run the operation again.
 fn next_time(result: Result<()>, error_log: &mut ErrorLog) -> Instant {
-    let Err(error) = result else { return Instant::now() + RESYNC_INTERVAL };
+    let Err(error) = result else {
+        return Instant::now() + RESYNC_INTERVAL;
+    };
     error_log.log(format!("services: {error:#}"));
     Instant::now() + RETRY
 }
@@ -121,15 +133,23 @@ impl Caches {
                 .filter_map(|(name, known)| Some((name.as_str(), known.as_ref()?)))
         };
         let mut assigned = assigner.assign(all().map(|(name, known)| (name, &known.service)));
-        all().filter_map(|(name, known)| Some((name, known, assigned.remove(name)?))).collect()
+        all()
+            .filter_map(|(name, known)| Some((name, known, assigned.remove(name)?)))
+            .collect()
     }
 
-    /// Returns the VIPs that are both in a service's status and still assigned to that service; `None` until the
-    /// initial lists of services and endpoint slices are complete.
+    /// Returns the VIPs that are both in a service's status and still assigned to that service;
+    /// `None` until the initial lists of services and endpoint slices are complete.
     fn held(&self, assigner: &Assigner) -> Option<Vec<ServiceAddress>> {
         self.services.all.as_ref()?;
-        let served: BTreeSet<&str> =
-            self.slices.all.as_ref()?.values().flatten().map(String::as_str).collect();
+        let served: BTreeSet<&str> = self
+            .slices
+            .all
+            .as_ref()?
+            .values()
+            .flatten()
+            .map(String::as_str)
+            .collect();
         let mut held = Vec::new();
         for (name, known, assignment) in self.assigned(assigner) {
             let kept = assignment
@@ -147,7 +167,8 @@ impl Caches {
         Some(held)
     }
 
-    /// Patches every service whose status differs from its assignment. A rejected patch does not block the others.
+    /// Patches every service whose status differs from its assignment. A rejected patch does not
+    /// block the others.
     async fn write(&self, assigner: &Assigner, client: &Client) -> Result<()> {
         let mut result = Ok(());
         for (name, known, assignment) in self.assigned(assigner) {
@@ -164,8 +185,8 @@ impl Caches {
     }
 }
 
-/// Writes an assignment to a service's status. Returns `false` if the service was changed or deleted concurrently, in
-/// which case the watch delivers the change.
+/// Writes an assignment to a service's status. Returns `false` if the service was changed or
+/// deleted concurrently, in which case the watch delivers the change.
 async fn write_status(
     client: &Client,
     name: &str,
@@ -174,18 +195,29 @@ async fn write_status(
 ) -> kube::Result<bool> {
     let (namespace, name) = name.split_once('/').unwrap_or_default();
     let problem = assignment.problem.unwrap_or_default();
-    let (status, reason) = if problem.is_empty() { ("True", "Assigned") } else { ("False", "NoAddress") };
+    let (status, reason) = if problem.is_empty() {
+        ("True", "Assigned")
+    } else {
+        ("False", "NoAddress")
+    };
     let condition = json!({
         "type": CONDITION, "status": status, "reason": reason, "message": problem,
         "lastTransitionTime": Timestamp::now().to_string(),
     });
-    let ingress: Vec<_> = assignment.addresses.iter().map(|address| json!({"ip": address})).collect();
+    let ingress: Vec<_> = assignment
+        .addresses
+        .iter()
+        .map(|address| json!({"ip": address}))
+        .collect();
     let patch = json!({
         "metadata": {"resourceVersion": known.version},
         "status": {"loadBalancer": {"ingress": ingress}, "conditions": [condition]},
     });
     let api = Api::<ServiceObject>::namespaced_with(client.clone(), namespace, &kind());
-    match api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await {
+    match api
+        .patch_status(name, &PatchParams::default(), &Patch::Strategic(patch))
+        .await
+    {
         Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(false),
         written => written.map(|_| true),
     }
@@ -194,15 +226,32 @@ async fn write_status(
 fn read_service(object: &ServiceObject) -> Option<CachedService> {
     let spec = Some(&object.spec).filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
     let status = object.status.clone().unwrap_or_default();
-    let ingress = status.load_balancer.and_then(|balancer| balancer.ingress).unwrap_or_default();
-    let condition = status.conditions.into_iter().flatten().find(|condition| condition.type_ == CONDITION);
+    let ingress = status
+        .load_balancer
+        .and_then(|balancer| balancer.ingress)
+        .unwrap_or_default();
+    let condition = status
+        .conditions
+        .into_iter()
+        .flatten()
+        .find(|condition| condition.type_ == CONDITION);
     let port = |port: &v1::ServicePort| {
-        Some((u16::try_from(port.port).ok()?, port.protocol.as_deref().unwrap_or("TCP").to_lowercase()))
+        Some((
+            u16::try_from(port.port).ok()?,
+            port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
+        ))
     };
     let service = Service {
-        created: object.creation_timestamp().map_or(0, |time| time.0.as_second()),
+        created: object
+            .creation_timestamp()
+            .map_or(0, |time| time.0.as_second()),
         class: spec.load_balancer_class.clone(),
-        families: spec.ip_families.iter().flatten().map(|family| family == "IPv6").collect(),
+        families: spec
+            .ip_families
+            .iter()
+            .flatten()
+            .map(|family| family == "IPv6")
+            .collect(),
         requested: object
             .annotations()
             .get(ANNOTATION)
@@ -210,7 +259,10 @@ fn read_service(object: &ServiceObject) -> Option<CachedService> {
             .cloned()
             .unwrap_or_default(),
         has: Assignment {
-            addresses: ingress.into_iter().filter_map(|one| one.ip?.parse().ok()).collect(),
+            addresses: ingress
+                .into_iter()
+                .filter_map(|one| one.ip?.parse().ok())
+                .collect(),
             problem: condition.map(|condition| condition.message),
         },
     };
@@ -222,11 +274,22 @@ fn read_service(object: &ServiceObject) -> Option<CachedService> {
     })
 }
 
-/// Returns the service that an `EndpointSlice` belongs to, if the slice has a ready pod on this node.
+/// Returns the service that an `EndpointSlice` belongs to, if the slice has a ready pod on this
+/// node.
 fn served_here(slice: &EndpointSlice, node: &str) -> Option<String> {
-    let mut here = slice.endpoints.iter().filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
+    let mut here = slice
+        .endpoints
+        .iter()
+        .filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
     here.find(|endpoint| {
-        endpoint.conditions.as_ref().is_none_or(|conditions| conditions.ready != Some(false))
+        endpoint
+            .conditions
+            .as_ref()
+            .is_none_or(|conditions| conditions.ready != Some(false))
     })?;
-    Some(format!("{}/{}", slice.namespace()?, slice.labels().get("kubernetes.io/service-name")?))
+    Some(format!(
+        "{}/{}",
+        slice.namespace()?,
+        slice.labels().get("kubernetes.io/service-name")?
+    ))
 }

@@ -1,4 +1,5 @@
-//! `weft-kube launch`: runs the router as a child, restarts it at once, and hands the node from pod to pod.
+//! `weft-kube launch`: runs the router as a child, restarts it at once, and hands the node from pod
+//! to pod.
 //!
 //! ```text
 //!  check the settings ─► Successor ─► on trial ── passes ──► serving ◄──────────────────┐
@@ -7,7 +8,8 @@
 //!                                    LastResort              Standby ───────────────────┘
 //! ```
 //!
-//! A standby stays ready. Kubernetes deletes an old pod that is not, and then goes on to the next node.
+//! A standby stays ready. Kubernetes deletes an old pod that is not, and then goes on to the next
+//! node.
 
 use std::path::PathBuf;
 use std::process::ExitStatus;
@@ -38,7 +40,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 /// How long a deleted pod waits for its replacement. The manifest's grace period is longer.
 const LINGER: Duration = Duration::from_secs(10);
-/// After this many runs in a row that were shorter than [`SHORT_RUN`], each start waits for [`INTERVAL`].
+/// After this many runs in a row that were shorter than [`SHORT_RUN`], each start waits for
+/// [`INTERVAL`].
 const QUICK_RESTARTS: u32 = 10;
 const SHORT_RUN: Duration = Duration::from_secs(10);
 
@@ -56,7 +59,8 @@ struct Run {
 }
 
 impl Run {
-    /// The time until the next check. It grows gradually, because a router finds some problems just after its first answer.
+    /// The time until the next check. It grows gradually, because a router finds some problems just
+    /// after its first answer.
     fn interval(&self) -> Duration {
         match self.last_answer {
             Some(_) => (self.start.elapsed() / 2).clamp(START_INTERVAL, INTERVAL),
@@ -105,9 +109,11 @@ impl Supervisor {
         })
     }
 
-    /// Runs until the pod is deleted. Fails if the router cannot start, so that the kubelet shows why.
+    /// Runs until the pod is deleted. Fails if the router cannot start, so that the kubelet shows
+    /// why.
     pub(crate) async fn run(mut self) -> Result<()> {
-        self.probe.set_unready("waiting for the container `kube` to read the cluster: see its log");
+        self.probe
+            .set_unready("waiting for the container `kube` to read the cluster: see its log");
         tokio::select! {
             saved = self.launcher.files.saved() => saved?,
             _ = self.terminated.recv() => return Ok(()),
@@ -147,8 +153,9 @@ impl Supervisor {
 
     /// There is no second attempt, because each may cost the node's traffic.
     fn give_up(&self, reason: &str) -> Role {
-        let text =
-            format!("this pod has given the node back: {reason}; roll back, or delete this pod to try again");
+        let text = format!(
+            "this pod has given the node back: {reason}; roll back, or delete this pod to try again"
+        );
         tracing::error!("{text}");
         self.probe.set_unready(text);
         Role::LastResort
@@ -159,15 +166,22 @@ impl Supervisor {
         tracing::info!("this pod runs the router of the node");
         self.stop_unsupervised().await;
         match &mut self.trial {
-            Some(trial) => *trial = Trial::new(self.handover.predecessor(), Instant::now().into_std()),
+            Some(trial) => {
+                *trial = Trial::new(self.handover.predecessor(), Instant::now().into_std())
+            }
             None => self.handover.forget_predecessor(),
         }
         self.pod.link_router(&self.socket)?;
         loop {
             let mut command = Command::from(self.launcher.command()?);
-            command.env("WEFT_POD_CRASHES", self.crashes.to_string()).kill_on_drop(true);
+            command
+                .env("WEFT_POD_CRASHES", self.crashes.to_string())
+                .kill_on_drop(true);
             let mut child = command.spawn().context("cannot start the router")?;
-            let mut run = Run { start: Instant::now(), last_answer: None };
+            let mut run = Run {
+                start: Instant::now(),
+                last_answer: None,
+            };
             let exit = tokio::select! {
                 exit = child.wait() => exit?,
                 release = self.watch(&mut run) => {
@@ -184,10 +198,16 @@ impl Supervisor {
             if let Some(release) = self.handle_exit(exit, &run).or_else(|| self.poll_release()) {
                 return Ok(release);
             }
-            self.short_runs =
-                if run.start.elapsed() < SHORT_RUN { self.short_runs.saturating_add(1) } else { 0 };
+            self.short_runs = if run.start.elapsed() < SHORT_RUN {
+                self.short_runs.saturating_add(1)
+            } else {
+                0
+            };
             if self.short_runs > QUICK_RESTARTS {
-                ensure!(run.last_answer.is_some(), "the router does not start ({exit})");
+                ensure!(
+                    run.last_answer.is_some(),
+                    "the router does not start ({exit})"
+                );
                 sleep(INTERVAL).await;
             }
         }
@@ -195,7 +215,9 @@ impl Supervisor {
 
     /// Stops the router of a pod that takes no lock, because it has no pod directory.
     async fn stop_unsupervised(&self) {
-        let Ok(status) = self.status().await else { return };
+        let Ok(status) = self.status().await else {
+            return;
+        };
         self.handover.save_predecessor(&Predecessor::from(&status));
         let client = Client::new(&self.socket).within(TIMEOUT);
         if client.call(&Request::Stop).is_ok() {
@@ -204,31 +226,40 @@ impl Supervisor {
     }
 
     async fn save_predecessor(&self) {
-        let predecessor = self.status().await.as_ref().map(Predecessor::from).unwrap_or_default();
+        let predecessor = self
+            .status()
+            .await
+            .as_ref()
+            .map(Predecessor::from)
+            .unwrap_or_default();
         self.handover.save_predecessor(&predecessor);
     }
 
-    /// Checks the router until this pod must release the node; `None` if the router hangs. Cancel-safe.
+    /// Checks the router until this pod must release the node; `None` if the router hangs.
+    /// Cancel-safe.
     async fn watch(&mut self, run: &mut Run) -> Result<Option<Release>> {
         loop {
             sleep(run.interval()).await;
             let verdict = self.check(run).await?;
-            let release =
-                verdict.and_then(|verdict| self.handle_verdict(verdict)).or_else(|| self.poll_release());
+            let release = verdict
+                .and_then(|verdict| self.handle_verdict(verdict))
+                .or_else(|| self.poll_release());
             if release.is_some() || run.last_answer.unwrap_or(run.start).elapsed() > SILENCE_LIMIT {
                 return Ok(release);
             }
         }
     }
 
-    /// Asks the router for its health. Returns a verdict while it is on trial, and otherwise updates the probe.
+    /// Asks the router for its health. Returns a verdict while it is on trial, and otherwise
+    /// updates the probe.
     async fn check(&mut self, run: &mut Run) -> Result<Option<Verdict>> {
         let answer = timeout(TIMEOUT, self.router.call(Request::Health)).await;
         let Ok(Ok(Response::Done(obstacles))) = answer else {
             return Ok(self.handle_outage("the router does not answer".to_owned()));
         };
         run.last_answer = Some(Instant::now());
-        // The old plugin stays for as long as the old router may return. Otherwise pods do not wait for the trial.
+        // The old plugin stays for as long as the old router may return. Otherwise pods do not wait
+        // for the trial.
         if obstacles.is_empty() && (self.trial.is_none() || !self.handover.has_standby()) {
             self.pod.mark_serving()?;
         }
@@ -240,25 +271,34 @@ impl Supervisor {
             return Ok(None);
         }
         Ok(match self.status().await {
-            Ok(status) => {
-                self.trial.as_mut().map(|trial| trial.handle_status(&status, Instant::now().into_std()))
-            }
+            Ok(status) => self
+                .trial
+                .as_mut()
+                .map(|trial| trial.handle_status(&status, Instant::now().into_std())),
             Err(error) => self.handle_outage(error.to_string()),
         })
     }
 
     async fn status(&self) -> Result<Status> {
-        timeout(TIMEOUT, self.router.status()).await.context("the router does not answer")?
+        timeout(TIMEOUT, self.router.status())
+            .await
+            .context("the router does not answer")?
     }
 
     fn handle_outage(&mut self, reason: String) -> Option<Verdict> {
         self.probe.set_unready(&reason);
-        Some(self.trial.as_mut()?.handle_outage(reason, Instant::now().into_std()))
+        Some(
+            self.trial
+                .as_mut()?
+                .handle_outage(reason, Instant::now().into_std()),
+        )
     }
 
     fn handle_verdict(&mut self, verdict: Verdict) -> Option<Release> {
         match verdict {
-            Verdict::Failed(reason) if self.handover.has_standby() => return Some(Release::Failed(reason)),
+            Verdict::Failed(reason) if self.handover.has_standby() => {
+                return Some(Release::Failed(reason));
+            }
             Verdict::Failed(reason) | Verdict::Pending(reason) => self.probe.set_unready(reason),
             Verdict::Passed => {
                 self.trial = None;
@@ -274,22 +314,34 @@ impl Supervisor {
         let reason = format!("the router has ended ({exit})");
         if !exit.success() {
             self.crashes += 1;
-            let text = format!("{reason}, which is crash {} of this container", self.crashes);
+            let text = format!(
+                "{reason}, which is crash {} of this container",
+                self.crashes
+            );
             tracing::error!("{text}");
             self.probe.record_event(text);
         }
         let verdict = self.handle_outage(reason.clone())?;
         let is_broken = !exit.success() && (run.last_answer.is_none() || self.crashes > 1);
-        self.handle_verdict(if is_broken { Verdict::Failed(reason) } else { verdict })
+        self.handle_verdict(if is_broken {
+            Verdict::Failed(reason)
+        } else {
+            verdict
+        })
     }
 
     /// Returns whether Kubernetes or another pod wants this one to stop its router.
     fn poll_release(&mut self) -> Option<Release> {
         if self.deadline.is_none() && self.terminated.recv().now_or_never().is_some() {
-            tracing::info!("this pod is ending; its router waits up to {LINGER:?} for a replacement");
+            tracing::info!(
+                "this pod is ending; its router waits up to {LINGER:?} for a replacement"
+            );
             self.deadline = Some(Instant::now() + LINGER);
         }
-        if self.deadline.is_some_and(|deadline| deadline <= Instant::now() || self.handover.has_standby()) {
+        if self
+            .deadline
+            .is_some_and(|deadline| deadline <= Instant::now() || self.handover.has_standby())
+        {
             return Some(Release::Terminated);
         }
         self.handover.has_successor().then_some(Release::Replaced)

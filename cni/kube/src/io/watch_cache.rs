@@ -1,5 +1,5 @@
-//! A watch cache of all objects of one kind. It survives expired watches and API server restarts, and knows
-//! its age.
+//! A watch cache of all objects of one kind. It survives expired watches and API server restarts,
+//! and knows its age.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,9 +14,11 @@ use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep_until, timeout};
 use weft_api::{Code, Problem};
 
-/// The timeout of one watch request, in seconds. A connection that died silently is detected shortly after the timeout.
+/// The timeout of one watch request, in seconds. A connection that died silently is detected
+/// shortly after the timeout.
 const WATCH_SECONDS: u32 = 30;
-/// Retry interval after an error. There is no backoff, so that nodes converge quickly even after a long outage.
+/// Retry interval after an error. There is no backoff, so that nodes converge quickly even after a
+/// long outage.
 const RETRY: Duration = Duration::from_secs(2);
 /// The timeout for the header of a response. A pooled connection may have died silently.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,12 +30,14 @@ pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The events of a watch.
 pub(crate) type Events<K> = BoxStream<'static, Result<Event<K>, Error>>;
 
-/// Caches a `T` for each object of kind `K`. The watch only makes progress while [`Self::changed`] is awaited.
+/// Caches a `T` for each object of kind `K`. The watch only makes progress while [`Self::changed`]
+/// is awaited.
 pub(crate) struct WatchCache<K, T> {
-    /// All objects by name, or by `NAMESPACE/NAME` if namespaced. `None` until the initial list is complete.
+    /// All objects by name, or by `NAMESPACE/NAME` if namespaced. `None` until the initial list is
+    /// complete.
     pub(crate) all: Option<BTreeMap<String, T>>,
-    /// The objects received so far from a list request that is still in progress. One that `all` has in the same
-    /// form is `None`, so that a new list does not double the memory.
+    /// The objects received so far from a list request that is still in progress. One that `all`
+    /// has in the same form is `None`, so that a new list does not double the memory.
     listed: BTreeMap<String, Option<T>>,
     events: Events<K>,
     read: Box<dyn Fn(&K) -> T>,
@@ -45,10 +49,21 @@ pub(crate) struct WatchCache<K, T> {
     paused_until: Instant,
 }
 
-impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: PartialEq> WatchCache<K, T> {
+impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: PartialEq>
+    WatchCache<K, T>
+{
     /// Watches a kind in all namespaces. `read` extracts the value to cache from each object.
-    pub(crate) fn new(client: &Client, kind: &K::DynamicType, read: impl Fn(&K) -> T + 'static) -> Self {
-        Self::with_events(client, &K::plural(kind), |client| watch(Api::all_with(client, kind), None), read)
+    pub(crate) fn new(
+        client: &Client,
+        kind: &K::DynamicType,
+        read: impl Fn(&K) -> T + 'static,
+    ) -> Self {
+        Self::with_events(
+            client,
+            &K::plural(kind),
+            |client| watch(Api::all_with(client, kind), None),
+            read,
+        )
     }
 
     /// Follows the events that `events` gets through the client that it is given.
@@ -74,15 +89,20 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
     /// Reports a cache that may have missed changes. `effect` says what that means for the user.
     pub(crate) fn problem(&self, effect: &str) -> Option<Problem> {
         let renewed = *self.renewed.borrow();
-        let age = Some(renewed.elapsed()).filter(|age| *age > MAX_AGE)?.as_secs();
+        let age = Some(renewed.elapsed())
+            .filter(|age| *age > MAX_AGE)?
+            .as_secs();
         let error = self.last_error.as_ref().filter(|(at, _)| *at >= renewed);
         let cause = error.map_or("the API server does not answer", |(_, error)| error);
         Some(Problem::error(
             Code::KubernetesStale,
             &self.resource,
-            format!("weft-kube has been unable to watch {} for {age} s, so {effect}: {cause}", self.resource),
-            "let this node reach the Service `kubernetes`; if the request is forbidden, apply Weft's manifest again; \
-             if it is unauthorized, delete Weft's pod on this node",
+            format!(
+                "weft-kube has been unable to watch {} for {age} s, so {effect}: {cause}",
+                self.resource
+            ),
+            "let this node reach the Service `kubernetes`; if the request is forbidden, apply \
+             Weft's manifest again; if it is unauthorized, delete Weft's pod on this node",
         ))
     }
 
@@ -91,8 +111,8 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
         self.all.iter().flat_map(BTreeMap::values)
     }
 
-    /// Waits until [`Self::all`] has changed, and returns the names of the objects that differ. Cancel-safe. After an
-    /// error, the next call resumes the watch.
+    /// Waits until [`Self::all`] has changed, and returns the names of the objects that differ.
+    /// Cancel-safe. After an error, the next call resumes the watch.
     pub(crate) async fn changed(&mut self) -> Result<Vec<String>, Error> {
         loop {
             sleep_until(self.paused_until).await;
@@ -128,7 +148,10 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
                 }
             }
             Event::Delete(object) => {
-                let removed = self.all.as_mut().and_then(|all| all.remove_entry(&full_name(&object)));
+                let removed = self
+                    .all
+                    .as_mut()
+                    .and_then(|all| all.remove_entry(&full_name(&object)));
                 return Vec::from_iter(removed.map(|(name, _)| name));
             }
         }
@@ -139,7 +162,10 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
     fn compare(&self, object: &K) -> (String, Option<T>) {
         let name = full_name(object);
         let old = self.all.as_ref().and_then(|all| all.get(&name));
-        (name, Some((self.read)(object)).filter(|new| Some(new) != old))
+        (
+            name,
+            Some((self.read)(object)).filter(|new| Some(new) != old),
+        )
     }
 
     /// Replaces the cache by the listed objects. Returns the names of those that have changed.
@@ -163,18 +189,25 @@ pub(crate) fn watch<K: Resource + Clone + Debug + DeserializeOwned + Send + 'sta
     api: Api<K>,
     field_selector: Option<String>,
 ) -> Events<K> {
-    let config = Config { field_selector, ..Config::default() };
+    let config = Config {
+        field_selector,
+        ..Config::default()
+    };
     watcher(api, config.timeout(WATCH_SECONDS)).boxed()
 }
 
-/// Returns a client that notes when a watch is accepted. The events cannot show that: a quiet watch has none.
+/// Returns a client that notes when a watch is accepted. The events cannot show that: a quiet watch
+/// has none.
 fn noting_renewals(client: Client, renewed: Sender<Instant>) -> Client {
     let namespace = client.default_namespace().to_owned();
     let send = move |request: hyper::Request<Body>| {
         let client = client.clone();
         let renewed = renewed.clone();
         async move {
-            let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+            let is_watch = request
+                .uri()
+                .query()
+                .is_some_and(|query| query.contains("watch=true"));
             let response = timeout(RESPONSE_TIMEOUT, client.send(request)).await??;
             if is_watch && response.status().is_success() {
                 renewed.send_replace(Instant::now());
@@ -192,7 +225,10 @@ fn describe(error: &Error) -> String {
     {
         return status.message.clone();
     }
-    anyhow::Chain::new(error).next_back().map(ToString::to_string).unwrap_or_default()
+    anyhow::Chain::new(error)
+        .next_back()
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }
 
 fn full_name(object: &impl Resource) -> String {
@@ -221,7 +257,8 @@ mod tests {
         object
     }
 
-    /// Replays these events, and returns the changed names and the cached UIDs after each reported change.
+    /// Replays these events, and returns the changed names and the cached UIDs after each reported
+    /// change.
     fn changes(events: Vec<Event<Namespace>>) -> Vec<String> {
         let mut watched = WatchCache {
             all: None,
@@ -235,7 +272,14 @@ mod tests {
         };
         let mut changes = Vec::new();
         while let Some(changed) = watched.changed().now_or_never() {
-            changes.push(changed.unwrap().iter().chain(watched.values()).cloned().collect());
+            changes.push(
+                changed
+                    .unwrap()
+                    .iter()
+                    .chain(watched.values())
+                    .cloned()
+                    .collect(),
+            );
         }
         changes
     }

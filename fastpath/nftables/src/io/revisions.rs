@@ -1,7 +1,8 @@
 //! Finds out which tables other processes have changed, so that only these are dumped again.
 //!
-//! Every transaction increments the kernel's ruleset generation. Its notifications name the changed tables, and end
-//! with the new generation. If they do not account for the current generation, every table counts as changed.
+//! Every transaction increments the kernel's ruleset generation. Its notifications name the changed
+//! tables, and end with the new generation. If they do not account for the current generation,
+//! every table counts as changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,7 +31,8 @@ impl SharedRevisions {
     }
 }
 
-/// The revisions of the tables of one session. A revision rises when another process may have changed the table.
+/// The revisions of the tables of one session. A revision rises when another process may have
+/// changed the table.
 pub(crate) struct Revisions {
     notifications: Option<Socket>,
     /// The ruleset generation that the revisions account for.
@@ -53,7 +55,12 @@ impl Revisions {
     /// Subscribes to notifications in the calling thread's network namespace.
     fn open() -> Self {
         let notifications = Socket::subscribe(NOTIFICATION_GROUPS).ok();
-        Self { notifications, generation: None, ruleset: 0, tables: BTreeMap::new() }
+        Self {
+            notifications,
+            generation: None,
+            ruleset: 0,
+            tables: BTreeMap::new(),
+        }
     }
 
     /// Returns the revision of a table as of the last update.
@@ -64,7 +71,8 @@ impl Revisions {
     /// Catches up with the kernel. Since the last update, the session has made `own` transactions.
     pub(crate) fn update(&mut self, socket: &Socket, own: u32) -> io::Result<()> {
         let before = self.generation.take();
-        // In this order, the generation includes every transaction whose notifications are consumed.
+        // In this order, the generation includes every transaction whose notifications are
+        // consumed.
         let notified = self.read_notifications().unwrap_or_default();
         self.generation = Some(generation(socket)?);
         if self.generation == before.map(|before| before.wrapping_add(own)) {
@@ -98,10 +106,14 @@ impl Revisions {
 }
 
 fn generation(socket: &Socket) -> io::Result<u32> {
-    let reply = socket.get(NFT_MSG_GETGEN, |_| {}).map_err(|error| match error.raw_os_error() {
-        // The request has no attributes, so EINVAL means that the kernel does not know nf_tables.
-        Some(libc::EINVAL) => Errno::EOPNOTSUPP.into(),
-        _ => error,
-    })?;
-    decode::generation(&reply).ok_or_else(|| io::Error::other("netlink reply lacks a generation ID"))
+    let reply = socket
+        .get(NFT_MSG_GETGEN, |_| {})
+        .map_err(|error| match error.raw_os_error() {
+            // The request has no attributes, so EINVAL means that the kernel does not know
+            // nf_tables.
+            Some(libc::EINVAL) => Errno::EOPNOTSUPP.into(),
+            _ => error,
+        })?;
+    decode::generation(&reply)
+        .ok_or_else(|| io::Error::other("netlink reply lacks a generation ID"))
 }

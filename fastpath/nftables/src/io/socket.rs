@@ -1,7 +1,7 @@
 //! A blocking nfnetlink socket that runs one request, dump or transaction at a time.
 //!
-//! The kernel processes a request inside `send`, so the reply is already queued when that returns and nothing needs
-//! to be async. The receive timeout is only a safety net.
+//! The kernel processes a request inside `send`, so the reply is already queued when that returns
+//! and nothing needs to be async. The receive timeout is only a safety net.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, connect, getsockname, recv,
-    send, setsockopt, socket, sockopt,
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, connect,
+    getsockname, recv, send, setsockopt, socket, sockopt,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
@@ -23,7 +23,8 @@ use crate::wire::{Attributes, Head, Message, Writer, messages, number};
 const REPLY_TIMEOUT: i64 = 5;
 /// The receive buffer size in bytes, larger than any datagram from the kernel.
 const DATAGRAM: usize = 1 << 16;
-/// The maximum transaction size in bytes. A set of 1,000 addresses takes 40 KiB, and policies can need many large sets.
+/// The maximum transaction size in bytes. A set of 1,000 addresses takes 40 KiB, and policies can
+/// need many large sets.
 const SEND_BUFFER: usize = 64 << 20;
 /// The room for unread notifications, in bytes.
 const NOTIFICATION_BUFFER: usize = 2 << 20;
@@ -64,38 +65,63 @@ impl Socket {
     /// Opens a socket for any nfnetlink subsystem, such as ctnetlink.
     pub(crate) fn open_subsystem(subsystem: u16, family: u8) -> io::Result<Self> {
         let protocol = SockProtocol::NetlinkNetFilter;
-        let descriptor = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
+        let descriptor = socket(
+            AddressFamily::Netlink,
+            SockType::Raw,
+            SockFlag::SOCK_CLOEXEC,
+            protocol,
+        )?;
         connect(descriptor.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::seconds(REPLY_TIMEOUT))?;
-        // Some container runtimes forbid SO_SNDBUFFORCE. Ignore the error: the default buffer suffices for all but
-        // large transactions.
+        setsockopt(
+            &descriptor,
+            sockopt::ReceiveTimeout,
+            &TimeVal::seconds(REPLY_TIMEOUT),
+        )?;
+        // Some container runtimes forbid SO_SNDBUFFORCE. Ignore the error: the default buffer
+        // suffices for all but large transactions.
         let _ = setsockopt(&descriptor, sockopt::SndBufForce, &SEND_BUFFER);
-        Ok(Self { descriptor: descriptor.into(), subsystem, family, next_sequence: Mutex::new(1).into() })
+        Ok(Self {
+            descriptor: descriptor.into(),
+            subsystem,
+            family,
+            next_sequence: Mutex::new(1).into(),
+        })
     }
 
     /// Opens a socket that receives the notifications of the multicast groups in this bitmask.
     pub(crate) fn subscribe(groups: u32) -> io::Result<Self> {
         let socket = Self::open(0)?;
         let own: NetlinkAddr = getsockname(socket.descriptor.as_raw_fd())?;
-        bind(socket.descriptor.as_raw_fd(), &NetlinkAddr::new(own.pid(), groups))?;
+        bind(
+            socket.descriptor.as_raw_fd(),
+            &NetlinkAddr::new(own.pid(), groups),
+        )?;
         // With the default buffer, notifications are merely lost sooner.
-        let _ = setsockopt(&*socket.descriptor, sockopt::RcvBufForce, &NOTIFICATION_BUFFER);
+        let _ = setsockopt(
+            &*socket.descriptor,
+            sockopt::RcvBufForce,
+            &NOTIFICATION_BUFFER,
+        );
         Ok(socket)
     }
 
-    /// Calls `each` with the type and the attributes of every queued notification. Fails if some were lost.
+    /// Calls `each` with the type and the attributes of every queued notification. Fails if some
+    /// were lost.
     pub(crate) fn drain(&self, mut each: impl FnMut(u16, &[u8])) -> io::Result<()> {
         let mut buffer = [0; DATAGRAM / 4];
         let mut result = Ok(());
         for _ in 0..NOTIFICATION_LIMIT {
-            let received =
-                recv(self.descriptor.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC);
+            let received = recv(
+                self.descriptor.as_raw_fd(),
+                &mut buffer,
+                MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC,
+            );
             match received.and_then(|length| buffer.get(..length).ok_or(Errno::EMSGSIZE)) {
-                Ok(datagram) => {
-                    messages(datagram).for_each(|message| each(message.kind & 0xff, message.attributes()))
-                }
+                Ok(datagram) => messages(datagram)
+                    .for_each(|message| each(message.kind & 0xff, message.attributes())),
                 Err(Errno::EAGAIN) => return result,
-                // After an overrun, the kernel drops notifications silently until the queue is empty.
+                // After an overrun, the kernel drops notifications silently until the queue is
+                // empty.
                 Err(errno) => result = Err(errno.into()),
             }
         }
@@ -104,22 +130,37 @@ impl Socket {
 
     /// Returns a handle to the same socket, whose requests are about another address family.
     pub(crate) fn for_family(&self, family: u8) -> Self {
-        Self { family, ..self.clone() }
+        Self {
+            family,
+            ..self.clone()
+        }
     }
 
     /// Requests one object and returns the attributes of the reply.
-    pub(crate) fn get(&self, kind: u16, fill: impl FnOnce(&mut Attributes<'_>)) -> io::Result<Vec<u8>> {
+    pub(crate) fn get(
+        &self,
+        kind: u16,
+        fill: impl FnOnce(&mut Attributes<'_>),
+    ) -> io::Result<Vec<u8>> {
         let mut found = None;
-        self.request(kind, ACK, fill, |reply| found = Some(reply.attributes().to_vec()))?;
+        self.request(kind, ACK, fill, |reply| {
+            found = Some(reply.attributes().to_vec())
+        })?;
         found.ok_or_else(|| io::Error::other("empty netlink reply"))
     }
 
-    /// Waits until no other socket owns a table, and returns whether this one does. Fails after half a second.
-    #[expect(clippy::disallowed_methods, reason = "the kernel sends no event when an owner exits")]
+    /// Waits until no other socket owns a table, and returns whether this one does. Fails after
+    /// half a second.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the kernel sends no event when an owner exits"
+    )]
     pub(crate) fn wait_for_other_owner(&self, table: &str) -> io::Result<bool> {
         let own: NetlinkAddr = getsockname(self.descriptor.as_raw_fd())?;
         for _ in 0..OWNER_CHECKS {
-            let owner = match self.get(NFT_MSG_GETTABLE, |request| request.text(NFTA_TABLE_NAME, table)) {
+            let owner = match self.get(NFT_MSG_GETTABLE, |request| {
+                request.text(NFTA_TABLE_NAME, table)
+            }) {
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => None,
                 found => number(&found?, NFTA_TABLE_OWNER),
             };
@@ -128,11 +169,17 @@ impl Socket {
             }
             std::thread::sleep(OWNER_INTERVAL);
         }
-        Err(io::Error::other("another process owns it; `nft list ruleset` names that process"))
+        Err(io::Error::other(
+            "another process owns it; `nft list ruleset` names that process",
+        ))
     }
 
     /// Sends a request and waits for its ACK.
-    pub(crate) fn command(&self, kind: u16, fill: impl FnOnce(&mut Attributes<'_>)) -> io::Result<()> {
+    pub(crate) fn command(
+        &self,
+        kind: u16,
+        fill: impl FnOnce(&mut Attributes<'_>),
+    ) -> io::Result<()> {
         self.request(kind, ACK, fill, |_| {})
     }
 
@@ -147,9 +194,18 @@ impl Socket {
     }
 
     /// Requests a dump and calls `each` with the address family and the attributes of every entry.
-    pub(crate) fn dump_families(&self, kind: u16, mut each: impl FnMut(u8, &[u8])) -> io::Result<()> {
+    pub(crate) fn dump_families(
+        &self,
+        kind: u16,
+        mut each: impl FnMut(u8, &[u8]),
+    ) -> io::Result<()> {
         let family = |entry: &Message<'_>| entry.payload.first().copied().unwrap_or_default();
-        self.request(kind, DUMP, |_| {}, |entry| each(family(entry), entry.attributes()))
+        self.request(
+            kind,
+            DUMP,
+            |_| {},
+            |entry| each(family(entry), entry.attributes()),
+        )
     }
 
     fn request(
@@ -161,7 +217,15 @@ impl Socket {
     ) -> io::Result<()> {
         let (kind, flags) = (self.subsystem << 8 | kind, flags | REQUEST);
         let mut writer = Writer::default();
-        writer.message(&Head { kind, flags, family: self.family, resource: 0 }, fill);
+        writer.message(
+            &Head {
+                kind,
+                flags,
+                family: self.family,
+                resource: 0,
+            },
+            fill,
+        );
         let mut next_sequence = self.lock();
         let sequence = *next_sequence;
         *next_sequence = writer.renumber(sequence);
@@ -186,12 +250,15 @@ impl Socket {
     /// Sends a batch, which the kernel applies atomically.
     pub(crate) fn transact(&self, batch: Batch<'_>) -> Result<(), Rejection> {
         let (mut writer, labels) = batch.into_parts();
-        let rejected =
-            |at: usize, error| Rejection { label: labels.get(at).cloned().unwrap_or_default(), error };
+        let rejected = |at: usize, error| Rejection {
+            label: labels.get(at).cloned().unwrap_or_default(),
+            error,
+        };
         let mut next_sequence = self.lock();
         let first = *next_sequence;
         *next_sequence = writer.renumber(first);
-        self.send(writer.bytes()).map_err(|error| rejected(0, error))?;
+        self.send(writer.bytes())
+            .map_err(|error| rejected(0, error))?;
         // The ACK of the last message before BATCH_END confirms the whole transaction.
         let last = labels.len().saturating_sub(2);
         let mut failed = 0;
@@ -209,7 +276,9 @@ impl Socket {
     }
 
     fn lock(&self) -> MutexGuard<'_, u32> {
-        self.next_sequence.lock().unwrap_or_else(PoisonError::into_inner)
+        self.next_sequence
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn send(&self, bytes: &[u8]) -> io::Result<()> {
@@ -217,8 +286,12 @@ impl Socket {
         Ok(())
     }
 
-    /// Reads messages until `handle` returns a result. `handle` must skip late replies to earlier requests.
-    fn receive(&self, mut handle: impl FnMut(&Message<'_>) -> Option<io::Result<()>>) -> io::Result<()> {
+    /// Reads messages until `handle` returns a result. `handle` must skip late replies to earlier
+    /// requests.
+    fn receive(
+        &self,
+        mut handle: impl FnMut(&Message<'_>) -> Option<io::Result<()>>,
+    ) -> io::Result<()> {
         let mut buffer = vec![0; DATAGRAM];
         loop {
             let length = match recv(self.descriptor.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
@@ -235,7 +308,8 @@ impl Socket {
     }
 }
 
-/// Returns the result of the request if `message` ends the reply (`NLMSG_ERROR` or `NLMSG_DONE`), or else `None`.
+/// Returns the result of the request if `message` ends the reply (`NLMSG_ERROR` or `NLMSG_DONE`),
+/// or else `None`.
 fn end(message: &Message<'_>) -> Option<io::Result<()>> {
     let kind = i32::from(message.kind);
     match message.status() {

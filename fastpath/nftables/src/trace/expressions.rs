@@ -20,15 +20,24 @@ pub(super) enum Found {
     Element(Vec<u8>),
 }
 
-/// A callback that looks up a key in the named set. The byte slice may be longer than the key; the excess is ignored.
+/// A callback that looks up a key in the named set. The byte slice may be longer than the key; the
+/// excess is ignored.
 pub(super) type LookUp<'a> = &'a dyn Fn(&str, &[Option<u8>]) -> Found;
 
 /// Evaluates a rule's expressions for a packet.
 pub(super) fn effect(expressions: &[u8], packet: &Packet, look_up: LookUp<'_>) -> Effect {
-    let mut machine = Machine { packet, look_up, registers: [None; REGISTERS], effect: Effect::default() };
+    let mut machine = Machine {
+        packet,
+        look_up,
+        registers: [None; REGISTERS],
+        effect: Effect::default(),
+    };
     for (_, expression) in attributes(expressions) {
         let name = text(expression, NFTA_EXPR_NAME).unwrap_or_default();
-        let holds = machine.run(&name, attribute(expression, NFTA_EXPR_DATA).unwrap_or_default());
+        let holds = machine.run(
+            &name,
+            attribute(expression, NFTA_EXPR_DATA).unwrap_or_default(),
+        );
         if !machine.effect.passes(holds) || machine.effect.action.is_some() {
             break;
         }
@@ -51,8 +60,14 @@ impl Machine<'_> {
             "range" => return self.range(data),
             "lookup" => return self.lookup(data),
             "match" => {
-                let (name, revision) = (text(data, NFTA_MATCH_NAME)?, number(data, NFTA_MATCH_REV)?);
-                return extensions::matches(&name, revision, attribute(data, NFTA_MATCH_INFO)?, self.packet);
+                let (name, revision) =
+                    (text(data, NFTA_MATCH_NAME)?, number(data, NFTA_MATCH_REV)?);
+                return extensions::matches(
+                    &name,
+                    revision,
+                    attribute(data, NFTA_MATCH_INFO)?,
+                    self.packet,
+                );
             }
             // A single packet never exceeds a rate limit.
             "limit" => return Some(number(data, NFTA_LIMIT_FLAGS)? & NFT_LIMIT_F_INV == 0),
@@ -60,9 +75,10 @@ impl Machine<'_> {
             "reject" => self.effect.action = Some(Action::Drop),
             "queue" | "synproxy" => self.effect.action = Some(Action::Accept),
             "target" => extensions::target(&text(data, NFTA_TARGET_NAME)?, &mut self.effect),
-            "immediate" => {
-                self.take(number(data, NFTA_IMMEDIATE_DREG)?, attribute(data, NFTA_IMMEDIATE_DATA)?)
-            }
+            "immediate" => self.take(
+                number(data, NFTA_IMMEDIATE_DREG)?,
+                attribute(data, NFTA_IMMEDIATE_DATA)?,
+            ),
             "meta" => self.load(number(data, NFTA_META_DREG), meta(data, self.packet)),
             "ct" => self.load(number(data, NFTA_CT_DREG), ct(data, self.packet)),
             "fib" => self.load(number(data, NFTA_FIB_DREG), route(data, self.packet)),
@@ -84,11 +100,15 @@ impl Machine<'_> {
     fn store(&mut self, register: u32, bytes: Option<Bytes>) {
         let mut bytes = bytes.unwrap_or_else(|| vec![None; REGISTER]);
         bytes.resize(bytes.len().next_multiple_of(4), Some(0));
-        self.registers.iter_mut().skip(position(register)).zip(bytes).for_each(|(slot, byte)| *slot = byte);
+        self.registers
+            .iter_mut()
+            .skip(position(register))
+            .zip(bytes)
+            .for_each(|(slot, byte)| *slot = byte);
     }
 
-    /// Loads packet metadata into `register`. If `register` is `None`, the expression sets metadata instead of loading
-    /// it, and the simulation assumes that it sets a mark.
+    /// Loads packet metadata into `register`. If `register` is `None`, the expression sets metadata
+    /// instead of loading it, and the simulation assumes that it sets a mark.
     fn load(&mut self, register: Option<u32>, field: Option<Bytes>) {
         match register {
             Some(register) => self.store(register, field),
@@ -133,13 +153,25 @@ impl Machine<'_> {
     }
 
     fn bitwise(&self, data: &[u8]) -> Option<Bytes> {
-        let operands = value(data, NFTA_BITWISE_MASK)?.iter().zip(value(data, NFTA_BITWISE_XOR)?);
-        let bytes = self.read(number(data, NFTA_BITWISE_SREG)?).iter().zip(operands);
-        Some(bytes.map(|(byte, (mask, xor))| Some((*byte)? & mask ^ xor)).collect())
+        let operands = value(data, NFTA_BITWISE_MASK)?
+            .iter()
+            .zip(value(data, NFTA_BITWISE_XOR)?);
+        let bytes = self
+            .read(number(data, NFTA_BITWISE_SREG)?)
+            .iter()
+            .zip(operands);
+        Some(
+            bytes
+                .map(|(byte, (mask, xor))| Some((*byte)? & mask ^ xor))
+                .collect(),
+        )
     }
 
     fn lookup(&mut self, data: &[u8]) -> Option<bool> {
-        let found = (self.look_up)(&text(data, NFTA_LOOKUP_SET)?, self.read(number(data, NFTA_LOOKUP_SREG)?));
+        let found = (self.look_up)(
+            &text(data, NFTA_LOOKUP_SET)?,
+            self.read(number(data, NFTA_LOOKUP_SREG)?),
+        );
         let inverted = number(data, NFTA_LOOKUP_FLAGS).unwrap_or_default() & NFT_LOOKUP_F_INV != 0;
         match (&found, number(data, NFTA_LOOKUP_DREG)) {
             (Found::Element(data), Some(register)) => self.take(register, data),
@@ -155,11 +187,15 @@ impl Machine<'_> {
     }
 }
 
-/// Returns the byte offset of a register in the register file. Registers 0 to 4 have 16 bytes each. Registers 8 and
-/// above have 4 bytes each, and overlay registers 1 to 4.
+/// Returns the byte offset of a register in the register file. Registers 0 to 4 have 16 bytes each.
+/// Registers 8 and above have 4 bytes each, and overlay registers 1 to 4.
 fn position(register: u32) -> usize {
     let register = usize::from(u8::try_from(register).unwrap_or(u8::MAX));
-    if register <= 4 { register * REGISTER } else { (register - 4) * 4 }
+    if register <= 4 {
+        register * REGISTER
+    } else {
+        (register - 4) * 4
+    }
 }
 
 fn value(data: &[u8], kind: u16) -> Option<&[u8]> {
@@ -185,7 +221,11 @@ fn meta(data: &[u8], packet: &Packet) -> Option<Bytes> {
     let (input, output) = (packet.input.as_ref(), packet.output.as_ref());
     Some(match number(data, NFTA_META_KEY)?.cast_signed() {
         libc::NFT_META_PROTOCOL => known(&packet.ether_type()),
-        libc::NFT_META_NFPROTO => known(&[if packet.ipv6 { NFPROTO_IPV6 } else { NFPROTO_IPV4 }]),
+        libc::NFT_META_NFPROTO => known(&[if packet.ipv6 {
+            NFPROTO_IPV6
+        } else {
+            NFPROTO_IPV4
+        }]),
         libc::NFT_META_L4PROTO => known(&[packet.transport as u8]),
         libc::NFT_META_MARK if !packet.marked => word(0),
         libc::NFT_META_PKTTYPE if packet.bridge.is_none() => known(&[libc::PACKET_HOST]),
@@ -218,8 +258,12 @@ fn route(data: &[u8], packet: &Packet) -> Option<Bytes> {
     let flags = number(data, NFTA_FIB_FLAGS)?;
     let of_source = flags & NFTA_FIB_F_SADDR != 0;
     match number(data, NFTA_FIB_RESULT)? {
-        NFT_FIB_RESULT_ADDRTYPE => Some(word(packet.address_types()[usize::from(!of_source)].into())),
-        NFT_FIB_RESULT_OIF if of_source && flags & NFTA_FIB_F_IIF != 0 && !packet.has_route_back => {
+        NFT_FIB_RESULT_ADDRTYPE => {
+            Some(word(packet.address_types()[usize::from(!of_source)].into()))
+        }
+        NFT_FIB_RESULT_OIF
+            if of_source && flags & NFTA_FIB_F_IIF != 0 && !packet.has_route_back =>
+        {
             Some(word(0))
         }
         _ => None,
@@ -234,5 +278,10 @@ fn payload(data: &[u8], packet: &Packet) -> Option<Bytes> {
         _ => return None,
     };
     let size = |kind| usize::try_from(number(data, kind)?).ok();
-    Some(header.get(size(NFTA_PAYLOAD_OFFSET)?..)?.get(..size(NFTA_PAYLOAD_LEN)?)?.to_vec())
+    Some(
+        header
+            .get(size(NFTA_PAYLOAD_OFFSET)?..)?
+            .get(..size(NFTA_PAYLOAD_LEN)?)?
+            .to_vec(),
+    )
 }

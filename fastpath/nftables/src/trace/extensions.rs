@@ -1,4 +1,5 @@
-//! Evaluates xtables matches and targets. Their parameters are the C structs in `linux/netfilter/xt_*.h`.
+//! Evaluates xtables matches and targets. Their parameters are the C structs in
+//! `linux/netfilter/xt_*.h`.
 
 use super::{Action, Effect, Packet};
 use crate::uapi::XT_CONNTRACK_DNAT;
@@ -30,7 +31,8 @@ pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -
         ("multiport", 1) => multiport(info, packet),
         ("addrtype", 1) => {
             let side = |side: usize| {
-                let (wanted, inverted) = (u16_at(info, 2 * side)?, u32_at(info, 4)? >> side & 1 == 1);
+                let (wanted, inverted) =
+                    (u16_at(info, 2 * side)?, u32_at(info, 4)? >> side & 1 == 1);
                 Some(wanted == 0 || (wanted >> packet.address_types()[side] & 1 == 1) != inverted)
             };
             Some(side(0)? && side(1)?)
@@ -45,7 +47,8 @@ pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -
         }
         ("physdev", 0) => {
             let [inverted, asked] = *info.get(64..)?.first_chunk()?;
-            (asked == XT_PHYSDEV_OP_BRIDGED).then_some((packet.input == packet.output) != (inverted != 0))
+            (asked == XT_PHYSDEV_OP_BRIDGED)
+                .then_some((packet.input == packet.output) != (inverted != 0))
         }
         ("rpfilter", 0) => {
             let (loose, inverted) = (info.first()? & 1 != 0, info.first()? & 8 != 0);
@@ -58,8 +61,8 @@ pub(super) fn matches(name: &str, revision: u32, info: &[u8], packet: &Packet) -
 fn conntrack(info: &[u8], packet: &Packet) -> Option<bool> {
     let (asked, inverted, states) = (u16_at(info, 146)?, u16_at(info, 148)?, u16_at(info, 150)?);
     let is_translated = packet.translated && states & XT_CONNTRACK_DNAT != 0;
-    let has_state =
-        (is_translated || u32::from(states) & packet.state() != 0) != (inverted & XT_CONNTRACK_STATE != 0);
+    let has_state = (is_translated || u32::from(states) & packet.state() != 0)
+        != (inverted & XT_CONNTRACK_STATE != 0);
     if asked & XT_CONNTRACK_STATE != 0 && !has_state {
         return Some(false);
     }

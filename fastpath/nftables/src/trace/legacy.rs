@@ -1,7 +1,9 @@
-//! Parses and evaluates an iptables-legacy table blob (`linux/netfilter_ipv4/ip_tables.h` and its IPv6 counterpart).
+//! Parses and evaluates an iptables-legacy table blob (`linux/netfilter_ipv4/ip_tables.h` and its
+//! IPv6 counterpart).
 //!
-//! A table is a flat list of entries, and a jump holds the byte offset of its target. A built-in chain ends with its
-//! policy. A user-defined chain starts with an entry whose `ERROR` target holds the chain name.
+//! A table is a flat list of entries, and a jump holds the byte offset of its target. A built-in
+//! chain ends with its policy. A user-defined chain starts with an entry whose `ERROR` target holds
+//! the chain name.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +30,20 @@ struct Layout {
     goto_flag: u8,
 }
 
-const IPV4: Layout = Layout { address_length: 4, flags: 82, target_offset: 88, matches: 112, goto_flag: 2 };
-const IPV6: Layout =
-    Layout { address_length: 16, flags: 131, target_offset: 140, matches: 168, goto_flag: 4 };
+const IPV4: Layout = Layout {
+    address_length: 4,
+    flags: 82,
+    target_offset: 88,
+    matches: 112,
+    goto_flag: 2,
+};
+const IPV6: Layout = Layout {
+    address_length: 16,
+    flags: 131,
+    target_offset: 140,
+    matches: 168,
+    goto_flag: 4,
+};
 /// The size in bytes of an entry's packet and byte counters, which precede its matches.
 const COUNTERS: usize = 16;
 
@@ -48,7 +61,12 @@ impl LegacyTable {
     /// Parses a `struct ipt_getinfo` and the table's entries. `None` if they are malformed.
     pub fn parse(family: Family, info: &[u8], entries: &[u8]) -> Option<Self> {
         let layout = if family == Family::Ipv6 { &IPV6 } else { &IPV4 };
-        let mut table = Self { layout, bases: Vec::new(), chains: BTreeMap::new(), starts: BTreeMap::new() };
+        let mut table = Self {
+            layout,
+            bases: Vec::new(),
+            chains: BTreeMap::new(),
+            starts: BTreeMap::new(),
+        };
         let (name, hooks) = (until_zero(info), u32_at(info, 32)?);
         let position = |at| usize::try_from(u32_at(info, at)?).ok();
         for number in (0..BUILT_IN.len()).filter(|number| hooks >> number & 1 == 1) {
@@ -57,7 +75,11 @@ impl LegacyTable {
             table.starts.insert(start, BUILT_IN[number].to_owned());
             table.bases.push(BaseChain {
                 hook: Hook::ALL[number],
-                priority: if name == "filter" { libc::NF_IP_PRI_FILTER } else { libc::NF_IP_PRI_MANGLE },
+                priority: if name == "filter" {
+                    libc::NF_IP_PRI_FILTER
+                } else {
+                    libc::NF_IP_PRI_MANGLE
+                },
                 family,
                 table: name.clone(),
                 name: BUILT_IN[number].to_owned(),
@@ -69,7 +91,9 @@ impl LegacyTable {
         while at < entries.len() {
             let next = at + usize::from(u16_at(entries, at + layout.target_offset + 2)?);
             let mut entry = entries.get(at..next)?.to_vec();
-            entry.get_mut(layout.matches - COUNTERS..layout.matches)?.fill(0);
+            entry
+                .get_mut(layout.matches - COUNTERS..layout.matches)?
+                .fill(0);
             let (target, data) = table.target(&entry)?;
             if target == "ERROR" {
                 table.starts.insert(next, until_zero(data));
@@ -85,13 +109,19 @@ impl LegacyTable {
     /// The name and parameters of an entry's target.
     fn target<'a>(&self, entry: &'a [u8]) -> Option<(String, &'a [u8])> {
         let target = entry.get(usize::from(u16_at(entry, self.layout.target_offset)?)..)?;
-        Some((until_zero(target.get(2..)?), target.get(EXTENSION_HEADER..)?))
+        Some((
+            until_zero(target.get(2..)?),
+            target.get(EXTENSION_HEADER..)?,
+        ))
     }
 
     /// Evaluates an entry for a packet. `None` if it does not match.
     pub(super) fn effect(&self, entry: &[u8], packet: &Packet) -> Option<Effect> {
         let mut effect = Effect::default();
-        self.conditions(entry, packet)?.into_iter().all(|condition| effect.passes(condition)).then_some(())?;
+        self.conditions(entry, packet)?
+            .into_iter()
+            .all(|condition| effect.passes(condition))
+            .then_some(())?;
         let (target, data) = self.target(entry)?;
         if !target.is_empty() {
             extensions::target(&target, &mut effect);
@@ -102,44 +132,79 @@ impl LegacyTable {
             RETURN => Action::Return,
             ..0 => Action::Accept,
             position => {
-                // A rule without a target "jumps" to the next rule. No chain starts there, so the rule has no effect.
+                // A rule without a target "jumps" to the next rule. No chain starts there, so the
+                // rule has no effect.
                 let chain = self.starts.get(&usize::try_from(position).ok()?)?.clone();
                 let is_goto = entry.get(self.layout.flags)? & self.layout.goto_flag != 0;
-                if is_goto { Action::Goto(chain) } else { Action::Jump(chain) }
+                if is_goto {
+                    Action::Goto(chain)
+                } else {
+                    Action::Jump(chain)
+                }
             }
         });
         Some(effect)
     }
 
     fn conditions(&self, entry: &[u8], packet: &Packet) -> Option<Vec<Option<bool>>> {
-        let Layout { address_length, flags, target_offset, matches, .. } = *self.layout;
+        let Layout {
+            address_length,
+            flags,
+            target_offset,
+            matches,
+            ..
+        } = *self.layout;
         let [flags, inverted] = *entry.get(flags..)?.first_chunk()?;
         let names = 4 * address_length;
         let protocol = u16_at(entry, names + 4 * libc::IFNAMSIZ)?;
         // Each built-in match, with its `IPT_INV_*` bit.
         let built_in = [
             (equals(entry, names, &name_of(packet.input.as_ref())), 0x01),
-            (equals(entry, names + libc::IFNAMSIZ, &name_of(packet.output.as_ref())), 0x02),
+            (
+                equals(
+                    entry,
+                    names + libc::IFNAMSIZ,
+                    &name_of(packet.output.as_ref()),
+                ),
+                0x02,
+            ),
             (equals(entry, 0, &packet.address(packet.source)), 0x08),
-            (equals(entry, address_length, &packet.address(packet.destination)), 0x10),
+            (
+                equals(entry, address_length, &packet.address(packet.destination)),
+                0x10,
+            ),
             (Some(packet.ipv6 || flags & 1 == 0), 0x20), // only for fragments
-            (Some(protocol == 0 || protocol == packet.transport as u16), 0x40),
+            (
+                Some(protocol == 0 || protocol == packet.transport as u16),
+                0x40,
+            ),
         ];
-        let mut conditions = built_in.map(|(holds, bit)| Some(holds? != (inverted & bit != 0))).to_vec();
+        let mut conditions = built_in
+            .map(|(holds, bit)| Some(holds? != (inverted & bit != 0)))
+            .to_vec();
         let mut rest = entry.get(matches..usize::from(u16_at(entry, target_offset)?))?;
         while let Some(length) = u16_at(rest, 0) {
-            let ([_, _, name @ .., revision], info) =
-                rest.split_off(..usize::from(length))?.split_first_chunk::<EXTENSION_HEADER>()?;
-            conditions.push(extensions::matches(&until_zero(name), (*revision).into(), info, packet));
+            let ([_, _, name @ .., revision], info) = rest
+                .split_off(..usize::from(length))?
+                .split_first_chunk::<EXTENSION_HEADER>()?;
+            conditions.push(extensions::matches(
+                &until_zero(name),
+                (*revision).into(),
+                info,
+                packet,
+            ));
         }
         Some(conditions)
     }
 }
 
-/// Compares `found` with the address or interface name at offset `at` of an iptables entry, applying the field's mask.
-/// The mask is stored two field lengths after the field.
+/// Compares `found` with the address or interface name at offset `at` of an iptables entry,
+/// applying the field's mask. The mask is stored two field lengths after the field.
 fn equals(entry: &[u8], at: usize, found: &Bytes) -> Option<bool> {
-    let wanted = entry.get(at..)?.iter().zip(entry.get(at + 2 * found.len()..)?);
+    let wanted = entry
+        .get(at..)?
+        .iter()
+        .zip(entry.get(at + 2 * found.len()..)?);
     for (found, (wanted, mask)) in found.iter().zip(wanted) {
         if *mask != 0 && ((*found)? ^ wanted) & mask != 0 {
             return Some(false);

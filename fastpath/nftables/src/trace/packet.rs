@@ -46,13 +46,15 @@ pub struct Packet {
     pub input: Option<Interface>,
     /// The output interface; `None` for local delivery.
     pub output: Option<Interface>,
-    /// For a bridged packet, the name of the bridge: `bridge` family chains are traced. If `None`, IP chains are.
+    /// For a bridged packet, the name of the bridge: `bridge` family chains are traced. If `None`,
+    /// IP chains are.
     pub bridge: Option<String>,
     /// Whether the packet is the reply to the first packet of the connection.
     pub is_reply: bool,
     /// Whether DNAT was applied to the packet's connection.
     pub translated: bool,
-    /// Whether the packet passes a strict reverse-path check: the route to its source uses the input interface.
+    /// Whether the packet passes a strict reverse-path check: the route to its source uses the
+    /// input interface.
     pub has_route_back: bool,
     /// Whether an earlier rule may have set a mark on the packet.
     pub marked: bool,
@@ -84,13 +86,22 @@ impl Packet {
     }
 
     pub(super) fn ether_type(&self) -> [u8; 2] {
-        if self.ipv6 { [0x86, 0xdd] } else { [0x08, 0x00] }
+        if self.ipv6 {
+            [0x86, 0xdd]
+        } else {
+            [0x08, 0x00]
+        }
     }
 
     /// The address types (`RTN_*`) of the source and the destination.
     pub(super) fn address_types(&self) -> [u8; 2] {
-        [&self.input, &self.output]
-            .map(|side| if side.is_some() { libc::RTN_UNICAST } else { libc::RTN_LOCAL })
+        [&self.input, &self.output].map(|side| {
+            if side.is_some() {
+                libc::RTN_UNICAST
+            } else {
+                libc::RTN_LOCAL
+            }
+        })
     }
 
     pub(super) fn address(&self, address: Option<IpAddr>) -> Bytes {
@@ -109,12 +120,22 @@ impl Packet {
         let (before_addresses, protocol) = if self.ipv6 { (8, 6) } else { (12, 9) };
         let mut start = vec![None; before_addresses];
         start[protocol] = Some(self.transport as u8);
-        [start, self.address(self.source), self.address(self.destination)].concat()
+        [
+            start,
+            self.address(self.source),
+            self.address(self.destination),
+        ]
+        .concat()
     }
 
     pub(super) fn transport_header(&self) -> Bytes {
         let flags = (self.transport == Transport::Tcp).then(|| self.tcp_flags());
-        [known(self.ports.map(u16::to_be_bytes).as_flattened()), vec![None; 9], vec![flags]].concat()
+        [
+            known(self.ports.map(u16::to_be_bytes).as_flattened()),
+            vec![None; 9],
+            vec![flags],
+        ]
+        .concat()
     }
 }
 

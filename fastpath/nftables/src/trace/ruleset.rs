@@ -1,7 +1,8 @@
 //! The filter chains of a host.
 //!
-//! Rulesets can be huge: kube-proxy can create 100,000 rules, and a blocklist set can have 100,000 elements. So a chain
-//! is read only when the simulated packet reaches it, and set elements are queried one at a time.
+//! Rulesets can be huge: kube-proxy can create 100,000 rules, and a blocklist set can have 100,000
+//! elements. So a chain is read only when the simulated packet reaches it, and set elements are
+//! queried one at a time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,17 +30,27 @@ pub struct Ruleset {
 }
 
 impl Ruleset {
-    /// Returns the ruleset generation, which every nftables transaction changes. `None` without nf_tables.
+    /// Returns the ruleset generation, which every nftables transaction changes. `None` without
+    /// nf_tables.
     pub fn generation() -> Option<u32> {
-        decode::generation(&Socket::open(NFPROTO_INET).ok()?.get(NFT_MSG_GETGEN, |_| {}).ok()?)
+        decode::generation(
+            &Socket::open(NFPROTO_INET)
+                .ok()?
+                .get(NFT_MSG_GETGEN, |_| {})
+                .ok()?,
+        )
     }
 
-    /// Finds the base chains of the `legacy` tables and of nftables. `wanted` filters the nftables tables by name.
+    /// Finds the base chains of the `legacy` tables and of nftables. `wanted` filters the nftables
+    /// tables by name.
     ///
     /// # Errors
     /// The kernel rejects a request. The error is `Interrupted` if the ruleset changes mid-dump.
     pub fn read(legacy: Vec<LegacyTable>, wanted: impl Fn(&str) -> bool) -> io::Result<Self> {
-        let mut bases: Vec<BaseChain> = legacy.iter().flat_map(|table| table.bases.clone()).collect();
+        let mut bases: Vec<BaseChain> = legacy
+            .iter()
+            .flat_map(|table| table.bases.clone())
+            .collect();
         let mut sockets = BTreeMap::new();
         if Self::generation().is_some() {
             for family in [Family::Inet, Family::Ipv4, Family::Ipv6, Family::Bridge] {
@@ -50,7 +61,9 @@ impl Ruleset {
                     |_| {},
                     |table| {
                         let is_active = decode::table(table) & NFT_TABLE_F_DORMANT == 0;
-                        tables.extend(text(table, NFTA_TABLE_NAME).filter(|name| is_active && wanted(name)));
+                        tables.extend(
+                            text(table, NFTA_TABLE_NAME).filter(|name| is_active && wanted(name)),
+                        );
                     },
                 )?;
                 if !tables.is_empty() {
@@ -64,7 +77,12 @@ impl Ruleset {
             }
         }
         bases.sort();
-        Ok(Self { sockets, legacy, bases, chains: BTreeMap::new() })
+        Ok(Self {
+            sockets,
+            legacy,
+            bases,
+            chains: BTreeMap::new(),
+        })
     }
 
     /// Whether there is no base chain.
@@ -72,7 +90,8 @@ impl Ruleset {
         self.bases.is_empty()
     }
 
-    /// Returns every base chain on these hooks that drops the packet, even if an earlier chain would drop it first.
+    /// Returns every base chain on these hooks that drops the packet, even if an earlier chain
+    /// would drop it first.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -86,7 +105,15 @@ impl Ruleset {
         bases.retain(|base| hooks.contains(&base.hook) && families.contains(&base.family));
         let (mut packet, mut drops) = (packet.clone(), Vec::new());
         for base in &bases {
-            drops.extend(Walk { rules: self, base, packet: &mut packet, outcomes: BTreeMap::new() }.run()?);
+            drops.extend(
+                Walk {
+                    rules: self,
+                    base,
+                    packet: &mut packet,
+                    outcomes: BTreeMap::new(),
+                }
+                .run()?,
+            );
         }
         Ok(drops)
     }
@@ -98,7 +125,9 @@ impl Ruleset {
     /// Returns the rules of the chain `name`, which is in the same table as the base chain `base`.
     pub(super) fn chain(&mut self, base: &BaseChain, name: &str) -> io::Result<Rules> {
         if let Some(table) = self.legacy_table(base) {
-            return Ok(Arc::new(table.chains.get(name).cloned().unwrap_or_default()));
+            return Ok(Arc::new(
+                table.chains.get(name).cloned().unwrap_or_default(),
+            ));
         }
         let key = (base.family, base.table.clone(), name.to_owned());
         if let Some(rules) = self.chains.get(&key) {
@@ -109,11 +138,16 @@ impl Ruleset {
             request.text(NFTA_RULE_CHAIN, name);
         };
         let mut rules = Vec::new();
-        let socket = self.sockets.get(&base.family).ok_or(io::ErrorKind::NotConnected)?;
+        let socket = self
+            .sockets
+            .get(&base.family)
+            .ok_or(io::ErrorKind::NotConnected)?;
         socket.dump(NFT_MSG_GETRULE, request, |rule| {
             rules.extend(attribute(rule, NFTA_RULE_EXPRESSIONS).map(<[u8]>::to_vec));
         })?;
-        Ok(Arc::clone(self.chains.entry(key).or_insert(Arc::new(rules))))
+        Ok(Arc::clone(
+            self.chains.entry(key).or_insert(Arc::new(rules)),
+        ))
     }
 
     /// Evaluates one rule for a packet. The base chain `base` identifies the rule's table.
@@ -138,24 +172,37 @@ impl Ruleset {
             socket.get(NFT_MSG_GETSETELEM, |request| {
                 request.text(NFTA_SET_ELEM_LIST_TABLE, &base.table);
                 request.text(NFTA_SET_ELEM_LIST_SET, set);
-                request.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| list.nest(NFTA_LIST_ELEM, which));
+                request.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+                    list.nest(NFTA_LIST_ELEM, which)
+                });
             })
         };
-        let reply = match get(&|element| element.nest(NFTA_SET_ELEM_KEY, |it| it.put(NFTA_DATA_VALUE, &key)))
-        {
+        let reply = match get(&|element| {
+            element.nest(NFTA_SET_ELEM_KEY, |it| it.put(NFTA_DATA_VALUE, &key))
+        }) {
             Ok(reply) => Ok(reply),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 get(&|element| element.number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_CATCHALL))
             }
             Err(_) => return None,
         };
-        let Ok(reply) = reply else { return Some(Found::Nothing) };
-        let element = attribute(attribute(&reply, NFTA_SET_ELEM_LIST_ELEMENTS)?, NFTA_LIST_ELEM)?;
-        Some(Found::Element(attribute(element, NFTA_SET_ELEM_DATA).unwrap_or_default().to_vec()))
+        let Ok(reply) = reply else {
+            return Some(Found::Nothing);
+        };
+        let element = attribute(
+            attribute(&reply, NFTA_SET_ELEM_LIST_ELEMENTS)?,
+            NFTA_LIST_ELEM,
+        )?;
+        Some(Found::Element(
+            attribute(element, NFTA_SET_ELEM_DATA)
+                .unwrap_or_default()
+                .to_vec(),
+        ))
     }
 }
 
-/// Decodes a chain message. Returns `None` unless it describes a non-NAT base chain in one of `tables`.
+/// Decodes a chain message. Returns `None` unless it describes a non-NAT base chain in one of
+/// `tables`.
 fn base(family: Family, tables: &[String], message: &[u8]) -> Option<BaseChain> {
     let table = text(message, NFTA_CHAIN_TABLE).filter(|table| tables.contains(table))?;
     let (name, chain) = decode::chain(message, &table)?;

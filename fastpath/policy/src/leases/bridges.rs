@@ -15,28 +15,55 @@ struct NodeAddresses {
     bridge: Vec<(IpAddr, u32)>,
 }
 
-/// Adds the bridge addresses of each peer to the endpoint of its node, and to the IP blocks that match that node.
-pub(super) fn add(policies: &mut Policies, nodes: &[Node], bridges: &BTreeMap<String, Vec<IpAddr>>) {
-    let nodes: BTreeMap<&str, &Node> = nodes.iter().map(|node| (node.name.as_str(), node)).collect();
+/// Adds the bridge addresses of each peer to the endpoint of its node, and to the IP blocks that
+/// match that node.
+pub(super) fn add(
+    policies: &mut Policies,
+    nodes: &[Node],
+    bridges: &BTreeMap<String, Vec<IpAddr>>,
+) {
+    let nodes: BTreeMap<&str, &Node> = nodes
+        .iter()
+        .map(|node| (node.name.as_str(), node))
+        .collect();
     let mut all = Vec::new();
     for at in 0..policies.endpoints.len() {
-        let Some(node) = nodes.get(policies.endpoints[at].name.as_str()) else { continue };
-        let mut found = NodeAddresses { own: policies.endpoints[at].addresses.clone(), bridge: Vec::new() };
+        let Some(node) = nodes.get(policies.endpoints[at].name.as_str()) else {
+            continue;
+        };
+        let mut found = NodeAddresses {
+            own: policies.endpoints[at].addresses.clone(),
+            bridge: Vec::new(),
+        };
         for address in bridges.get(&node.peer).into_iter().flatten() {
             policies.endpoints[at].addresses.insert(*address);
-            found.bridge.push((*address, policies.add_endpoint(node.name.clone(), [*address].into())));
+            found.bridge.push((
+                *address,
+                policies.add_endpoint(node.name.clone(), [*address].into()),
+            ));
         }
         all.push(found);
     }
     extend_blocks(policies, &all);
 }
 
-/// Makes every IP block treat the bridge addresses of a node as it treats the node. Those that it gains form a
-/// group, so that the kernel has them once, however many rules name that block.
-fn extend_blocks(Policies { policies, groups, .. }: &mut Policies, nodes: &[NodeAddresses]) {
+/// Makes every IP block treat the bridge addresses of a node as it treats the node. Those that it
+/// gains form a group, so that the kernel has them once, however many rules name that block.
+fn extend_blocks(
+    Policies {
+        policies, groups, ..
+    }: &mut Policies,
+    nodes: &[NodeAddresses],
+) {
     let mut extended = BTreeMap::new();
     let policies = policies.iter_mut();
-    let rules = policies.flat_map(|policy| policy.ingress.iter_mut().chain(&mut policy.egress).flatten());
+    let rules = policies.flat_map(|policy| {
+        policy
+            .ingress
+            .iter_mut()
+            .chain(&mut policy.egress)
+            .flatten()
+    });
     for peers in rules.filter_map(|rule| rule.peers.as_mut()) {
         let blocks = std::mem::take(&mut peers.blocks);
         let more = extended.entry(blocks);
@@ -48,15 +75,23 @@ fn extend_blocks(Policies { policies, groups, .. }: &mut Policies, nodes: &[Node
 
 /// Returns the peers that replace these blocks, and appends the group that they need to `groups`.
 ///
-/// An exception for one address of a node outweighs a match of another. Otherwise `0.0.0.0/0` except the private ranges
-/// would open the bridge address of every node that has a public address.
-fn with_bridges(blocks: &BTreeSet<Block>, nodes: &[NodeAddresses], groups: &mut Vec<Group>) -> Peers {
+/// An exception for one address of a node outweighs a match of another. Otherwise `0.0.0.0/0`
+/// except the private ranges would open the bridge address of every node that has a public address.
+fn with_bridges(
+    blocks: &BTreeSet<Block>,
+    nodes: &[NodeAddresses],
+    groups: &mut Vec<Group>,
+) -> Peers {
     let mut peers = Peers::default();
     let mut members = BTreeSet::new();
     for block in blocks {
         let mut narrowed = block.clone();
         for node in nodes {
-            let mut inside = node.own.iter().filter(|own| block.net.contains(*own)).peekable();
+            let mut inside = node
+                .own
+                .iter()
+                .filter(|own| block.net.contains(*own))
+                .peekable();
             if inside.peek().is_none() {
                 continue;
             }
@@ -76,7 +111,10 @@ fn with_bridges(blocks: &BTreeSet<Block>, nodes: &[NodeAddresses], groups: &mut 
     if !members.is_empty() {
         let blocks: Vec<String> = blocks.iter().map(ToString::to_string).collect();
         peers.groups.insert(groups.len());
-        groups.push(Group { name: format!("bridges of the nodes in {}", blocks.join(" or ")), members });
+        groups.push(Group {
+            name: format!("bridges of the nodes in {}", blocks.join(" or ")),
+            members,
+        });
     }
     peers
 }

@@ -18,7 +18,8 @@ impl fmt::Display for Invalid {
     }
 }
 
-/// A field of an object. As in Kubernetes, a field that is absent or `null` reads as an empty map, list or string.
+/// A field of an object. As in Kubernetes, a field that is absent or `null` reads as an empty map,
+/// list or string.
 pub(super) struct Field<'a> {
     pub(super) value: &'a Value,
     /// The path from the root, such as `spec.ingress[0].from`.
@@ -27,12 +28,18 @@ pub(super) struct Field<'a> {
 
 impl<'a> Field<'a> {
     pub(super) fn root(value: &'a Value) -> Self {
-        Self { value, path: String::new() }
+        Self {
+            value,
+            path: String::new(),
+        }
     }
 
     pub(super) fn get(&self, name: &str) -> Self {
         let separator = if self.path.is_empty() { "" } else { "." };
-        Self { value: &self.value[name], path: format!("{}{separator}{name}", self.path) }
+        Self {
+            value: &self.value[name],
+            path: format!("{}{separator}{name}", self.path),
+        }
     }
 
     pub(super) fn is_set(&self) -> bool {
@@ -53,27 +60,41 @@ impl<'a> Field<'a> {
     pub(super) fn items(&self) -> Result<Vec<Self>, Invalid> {
         self.ensure(!self.is_set() || self.value.is_array(), "must be a list")?;
         let items = self.value.as_array().into_iter().flatten().enumerate();
-        Ok(items.map(|(at, value)| Self { value, path: format!("{}[{at}]", self.path) }).collect())
+        Ok(items
+            .map(|(at, value)| Self {
+                value,
+                path: format!("{}[{at}]", self.path),
+            })
+            .collect())
     }
 
     pub(super) fn entries(&self) -> Result<Vec<(&'a str, Self)>, Invalid> {
         self.ensure(!self.is_set() || self.value.is_object(), "must be a map")?;
-        let keys = self.value.as_object().into_iter().flat_map(|map| map.keys());
+        let keys = self
+            .value
+            .as_object()
+            .into_iter()
+            .flat_map(|map| map.keys());
         Ok(keys.map(|key| (key.as_str(), self.get(key))).collect())
     }
 
     /// Checks that this is a map without other fields than the `known` ones.
     pub(super) fn has_only(&self, known: &[&str]) -> Result<(), Invalid> {
         match self.entries()?.iter().find(|(key, _)| !known.contains(key)) {
-            Some((_, field)) => {
-                Err(field.invalid(format!("unknown field; expected one of {}", known.join(", "))))
-            }
+            Some((_, field)) => Err(field.invalid(format!(
+                "unknown field; expected one of {}",
+                known.join(", ")
+            ))),
             None => Ok(()),
         }
     }
 
     pub(super) fn ensure(&self, condition: bool, reason: impl fmt::Display) -> Result<(), Invalid> {
-        if condition { Ok(()) } else { Err(self.invalid(reason)) }
+        if condition {
+            Ok(())
+        } else {
+            Err(self.invalid(reason))
+        }
     }
 
     /// Attributes the error of another check to this field.
@@ -82,6 +103,9 @@ impl<'a> Field<'a> {
     }
 
     pub(super) fn invalid(&self, reason: impl fmt::Display) -> Invalid {
-        Invalid { path: self.path.clone(), reason: reason.to_string() }
+        Invalid {
+            path: self.path.clone(),
+            reason: reason.to_string(),
+        }
     }
 }

@@ -9,7 +9,12 @@ fn policy(metadata: &Value, spec: &Value) -> Value {
 }
 
 fn names(documents: &[Value], namespace: Option<&str>) -> Vec<String> {
-    Manifest::read(documents, namespace).unwrap().policies.iter().map(Object::full_name).collect()
+    Manifest::read(documents, namespace)
+        .unwrap()
+        .policies
+        .iter()
+        .map(Object::full_name)
+        .collect()
 }
 
 fn error(documents: &[Value]) -> String {
@@ -18,8 +23,7 @@ fn error(documents: &[Value]) -> String {
 
 #[test]
 fn lists_and_the_fields_of_the_api_server_are_accepted() {
-    let written =
-        json!({"name": "a", "namespace": "shop", "creationTimestamp": null, "uid": "1", "generation": 2});
+    let written = json!({"name": "a", "namespace": "shop", "creationTimestamp": null, "uid": "1", "generation": 2});
     let mut exported = policy(&written, &json!({}));
     exported["status"] = json!({});
     let list = json!({"apiVersion": "v1", "kind": "List", "items": [exported], "metadata": {}});
@@ -30,9 +34,12 @@ fn lists_and_the_fields_of_the_api_server_are_accepted() {
 
 #[test]
 fn other_kinds_are_skipped_with_a_note() {
-    let other =
-        |version: &str, kind: &str| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "x"}});
-    let documents = [other("v1", "Service"), other("v1", "Service"), other("projectcalico.org/v3", KIND)];
+    let other = |version: &str, kind: &str| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "x"}});
+    let documents = [
+        other("v1", "Service"),
+        other("v1", "Service"),
+        other("projectcalico.org/v3", KIND),
+    ];
     let manifest = Manifest::read(&documents, None).unwrap();
     assert_eq!(manifest.policies, []);
     assert_eq!(
@@ -43,9 +50,17 @@ fn other_kinds_are_skipped_with_a_note() {
         ]
     );
     for (version, kind, expected) in [
-        ("extensions/v1beta1", KIND, "apiVersion: change extensions/v1beta1 to networking.k8s.io/v1"),
+        (
+            "extensions/v1beta1",
+            KIND,
+            "apiVersion: change extensions/v1beta1 to networking.k8s.io/v1",
+        ),
         ("v1", KIND, "apiVersion: change v1"),
-        (API_VERSION, "NetworkPolicies", "kind: change NetworkPolicies to NetworkPolicy"),
+        (
+            API_VERSION,
+            "NetworkPolicies",
+            "kind: change NetworkPolicies to NetworkPolicy",
+        ),
         (API_VERSION, "", "document 1: kind: is required"),
     ] {
         let error = error(&[other(version, kind)]);
@@ -55,33 +70,55 @@ fn other_kinds_are_skipped_with_a_note() {
 
 #[test]
 fn the_given_namespace_fills_in_but_does_not_override() {
-    let [bare, own] = [json!({"name": "a"}), json!({"name": "b", "namespace": "shop"})];
+    let [bare, own] = [
+        json!({"name": "a"}),
+        json!({"name": "b", "namespace": "shop"}),
+    ];
     let documents = [policy(&bare, &json!({})), policy(&own, &json!({}))];
     assert_eq!(names(&documents, Some("shop")), ["shop/a", "shop/b"]);
-    let error = Manifest::read(&documents, Some("blog")).unwrap_err().to_string();
-    assert!(error.starts_with("NetworkPolicy b: metadata.namespace: is shop"), "{error}");
+    let error = Manifest::read(&documents, Some("blog"))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with("NetworkPolicy b: metadata.namespace: is shop"),
+        "{error}"
+    );
 }
 
 #[test]
 fn null_means_what_it_means_in_kubernetes() {
     let peer = json!({"podSelector": null, "ipBlock": {"cidr": "10.0.0.0/8", "except": null}});
     let selector = json!({"matchLabels": {"a": null, "values": "b"}, "matchExpressions": null});
-    let spec =
-        json!({"podSelector": selector, "ingress": [null, {"from": [peer], "ports": null}], "egress": null});
+    let spec = json!({"podSelector": selector, "ingress": [null, {"from": [peer], "ports": null}], "egress": null});
     let read = Manifest::read(&[policy(&json!({"name": "a"}), &spec)], None).unwrap();
     let rules = json!([{}, {"from": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]}]);
     let selector = json!({"matchLabels": {"a": "", "values": "b"}});
-    assert_eq!(read.policies[0].spec, json!({"podSelector": selector, "ingress": rules}));
+    assert_eq!(
+        read.policies[0].spec,
+        json!({"podSelector": selector, "ingress": rules})
+    );
 }
 
 #[test]
 fn invalid_metadata_is_rejected() {
     for (metadata, expected) in [
         (json!({}), "document 1: metadata.name: is required"),
-        (json!({"name": "Web"}), "NetworkPolicy Web: metadata.name: use"),
-        (json!({"name": "a", "namespace": "a.b"}), "NetworkPolicy a: metadata.namespace: use"),
-        (json!({"name": "a", "namspace": "b"}), "NetworkPolicy a: metadata.namspace: unknown field"),
-        (json!({"name": "a", "labels": {"v": 1}}), "NetworkPolicy a: metadata.labels.v: must be a string"),
+        (
+            json!({"name": "Web"}),
+            "NetworkPolicy Web: metadata.name: use",
+        ),
+        (
+            json!({"name": "a", "namespace": "a.b"}),
+            "NetworkPolicy a: metadata.namespace: use",
+        ),
+        (
+            json!({"name": "a", "namspace": "b"}),
+            "NetworkPolicy a: metadata.namspace: unknown field",
+        ),
+        (
+            json!({"name": "a", "labels": {"v": 1}}),
+            "NetworkPolicy a: metadata.labels.v: must be a string",
+        ),
     ] {
         let error = error(&[policy(&metadata, &json!({}))]);
         assert!(error.starts_with(expected), "{error}");
@@ -102,37 +139,79 @@ fn an_invalid_spec_is_rejected_with_its_field() {
         (json!({"ingress": {}}), "ingress"),
         (json!({"ingress": [{"to": []}]}), "ingress[0].to"),
         (json!({"policyTypes": ["ingress"]}), "policyTypes[0]"),
-        (json!({"policyTypes": ["Ingress", "Egress", "Egress"]}), "policyTypes"),
+        (
+            json!({"policyTypes": ["Ingress", "Egress", "Egress"]}),
+            "policyTypes",
+        ),
         (json!({"podSelector": {"app": "db"}}), "podSelector.app"),
-        (json!({"podSelector": {"matchLabels": {"a b": "c"}}}), "podSelector.matchLabels"),
-        (json!({"podSelector": {"matchLabels": {"a": "*"}}}), "podSelector.matchLabels.a"),
-        (json!({"podSelector": {"matchLabels": {"a": true}}}), "podSelector.matchLabels.a"),
-        (expression(json!({"key": "a", "operator": "In"})), "podSelector.matchExpressions[0].values"),
+        (
+            json!({"podSelector": {"matchLabels": {"a b": "c"}}}),
+            "podSelector.matchLabels",
+        ),
+        (
+            json!({"podSelector": {"matchLabels": {"a": "*"}}}),
+            "podSelector.matchLabels.a",
+        ),
+        (
+            json!({"podSelector": {"matchLabels": {"a": true}}}),
+            "podSelector.matchLabels.a",
+        ),
+        (
+            expression(json!({"key": "a", "operator": "In"})),
+            "podSelector.matchExpressions[0].values",
+        ),
         (
             expression(json!({"key": "a", "operator": "Exists", "values": ["b"]})),
             "podSelector.matchExpressions[0].values",
         ),
-        (expression(json!({"key": "a", "operator": "in"})), "podSelector.matchExpressions[0].operator"),
-        (expression(json!({"operator": "Exists"})), "podSelector.matchExpressions[0].key"),
+        (
+            expression(json!({"key": "a", "operator": "in"})),
+            "podSelector.matchExpressions[0].operator",
+        ),
+        (
+            expression(json!({"operator": "Exists"})),
+            "podSelector.matchExpressions[0].key",
+        ),
         (peer(json!({"podSelector": null})), "ingress[0].from[0]"),
-        (peer(json!({"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8"}})), "ingress[0].from[0]"),
+        (
+            peer(json!({"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8"}})),
+            "ingress[0].from[0]",
+        ),
         (
             peer(json!({"namespaceSelector": {"matchLabels": {"team": "a"}}})),
             "ingress[0].from[0].namespaceSelector",
         ),
-        (peer(json!({"ipBlock": {"cidr": "10.0.0.1"}})), "ingress[0].from[0].ipBlock.cidr"),
+        (
+            peer(json!({"ipBlock": {"cidr": "10.0.0.1"}})),
+            "ingress[0].from[0].ipBlock.cidr",
+        ),
         (except("10.0.0.0/8"), "ingress[0].from[0].ipBlock.except[0]"),
-        (except("11.0.0.0/16"), "ingress[0].from[0].ipBlock.except[0]"),
+        (
+            except("11.0.0.0/16"),
+            "ingress[0].from[0].ipBlock.except[0]",
+        ),
         (except("fd00::/64"), "ingress[0].from[0].ipBlock.except[0]"),
         (port(json!({"port": 0})), "egress[1].ports[0].port"),
         (port(json!({"port": 65536})), "egress[1].ports[0].port"),
         (port(json!({"port": "53"})), "egress[1].ports[0].port"),
-        (port(json!({"protocol": "tcp"})), "egress[1].ports[0].protocol"),
-        (port(json!({"port": 9, "endPort": 8})), "egress[1].ports[0].endPort"),
-        (port(json!({"port": "http", "endPort": 90})), "egress[1].ports[0].endPort"),
+        (
+            port(json!({"protocol": "tcp"})),
+            "egress[1].ports[0].protocol",
+        ),
+        (
+            port(json!({"port": 9, "endPort": 8})),
+            "egress[1].ports[0].endPort",
+        ),
+        (
+            port(json!({"port": "http", "endPort": 90})),
+            "egress[1].ports[0].endPort",
+        ),
         (port(json!({"endPort": 90})), "egress[1].ports[0].endPort"),
     ] {
         let error = error(&[policy(&json!({"name": "a"}), &spec)]);
-        assert!(error.starts_with(&format!("NetworkPolicy a: spec.{field}: ")), "{spec}: {error}");
+        assert!(
+            error.starts_with(&format!("NetworkPolicy a: spec.{field}: ")),
+            "{spec}: {error}"
+        );
     }
 }

@@ -1,10 +1,11 @@
-//! Resolves `ClusterNetworkPolicy` objects. They have no budget, because only cluster administrators can write them.
+//! Resolves `ClusterNetworkPolicy` objects. They have no budget, because only cluster
+//! administrators can write them.
 //!
-//! Invalid rules fail closed, as the specification requires: an `Accept` rule matches nothing, and any other rule
-//! denies everything.
+//! Invalid rules fail closed, as the specification requires: an `Accept` rule matches nothing, and
+//! any other rule denies everything.
 //!
-//! A pod that the API server does not list, such as one of another cluster, has no labels. A `Deny` rule matches it if
-//! its selectors require none. No other rule does.
+//! A pod that the API server does not list, such as one of another cluster, has no labels. A `Deny`
+//! rule matches it if its selectors require none. No other rule does.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +20,11 @@ use crate::model::{Action, Direction, Peers, Policy, Ports, Protocol, Rule, Tier
 use crate::object::{Kind, Labels, Object};
 use crate::selector::{Groups, Selector, Within, null_as_default};
 
-const NO_NAMES: &str = "domainNames are not enforced, so they allow no traffic; use `networks` instead";
+const NO_NAMES: &str =
+    "domainNames are not enforced, so they allow no traffic; use `networks` instead";
 
-/// The spec of a `ClusterNetworkPolicy`. Each field is parsed separately, so an invalid one cannot hide deny rules.
+/// The spec of a `ClusterNetworkPolicy`. Each field is parsed separately, so an invalid one cannot
+/// hide deny rules.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ClusterPolicy {
@@ -64,7 +67,9 @@ impl ClusterPeer {
         let none = &Labels::new();
         match self {
             Self::Namespaces(namespaces) => namespaces.selects(none),
-            Self::Pods(pods) => pods.namespace_selector.selects(none) && pods.pod_selector.selects(none),
+            Self::Pods(pods) => {
+                pods.namespace_selector.selects(none) && pods.pod_selector.selects(none)
+            }
             Self::Nodes(_) | Self::Networks(_) | Self::DomainNames(_) => false,
         }
     }
@@ -107,9 +112,16 @@ pub(super) fn read_all(
     problems: &mut Vec<String>,
 ) -> Vec<Policy> {
     let mut policies = Vec::new();
-    for object in objects.iter().filter(|object| object.kind == Kind::ClusterNetworkPolicy) {
+    for object in objects
+        .iter()
+        .filter(|object| object.kind == Kind::ClusterNetworkPolicy)
+    {
         let mut found = Vec::new();
-        policies.push(read(&mut Reader { object, groups, problems: &mut found }));
+        policies.push(read(&mut Reader {
+            object,
+            groups,
+            problems: &mut found,
+        }));
         problems.append(&mut found);
     }
     policies.sort_by(|(one, a), (other, b)| (one, &a.name).cmp(&(other, &b.name)));
@@ -119,8 +131,14 @@ pub(super) fn read_all(
 /// Parses one `ClusterNetworkPolicy`, and returns its priority and the resolved policy.
 fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     let spec: ClusterPolicy = reader.part("spec", &reader.object.spec).unwrap_or_default();
-    spec.unknown.keys().for_each(|field| reader.problem(format!("spec: unknown field `{field}`")));
-    let tier = if spec.tier == "Baseline" { Tier::Baseline } else { Tier::Admin };
+    spec.unknown
+        .keys()
+        .for_each(|field| reader.problem(format!("spec: unknown field `{field}`")));
+    let tier = if spec.tier == "Baseline" {
+        Tier::Baseline
+    } else {
+        Tier::Admin
+    };
     let known_tier = spec.tier == "Baseline" || spec.tier == "Admin";
     if !known_tier {
         reader.problem(format!("tier: unknown tier {}", spec.tier));
@@ -130,10 +148,15 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     let subject = subject.and_then(|subject| selected_pods(reader, &subject));
     let all = Selector::default();
     let selects = subject.unwrap_or_else(|| reader.groups.pods(&Within::Selected(&all), &all));
-    let understood = spec.unknown.is_empty() && known_tier && priority.is_some() && subject.is_some();
+    let understood =
+        spec.unknown.is_empty() && known_tier && priority.is_some() && subject.is_some();
     let mut rules = |direction, rules: &Value| -> Option<Vec<Rule>> {
         let Some(rules) = reader.part::<Option<Vec<Value>>>("rules", rules) else {
-            return Some(vec![Rule { action: Action::Deny, peers: None, ports: None }]);
+            return Some(vec![Rule {
+                action: Action::Deny,
+                peers: None,
+                ports: None,
+            }]);
         };
         let read = |(at, rule)| cluster_rule(reader, direction, at, rule);
         let mut rules: Vec<Rule> = (1..).zip(rules.iter().flatten()).map(read).collect();
@@ -145,17 +168,26 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     let egress = rules(Direction::Egress, &spec.egress);
     (
         priority.flatten().unwrap_or_default(),
-        Policy { name: reader.object.full_name(), tier, selects, ingress, egress },
+        Policy {
+            name: reader.object.full_name(),
+            tier,
+            selects,
+            ingress,
+            egress,
+        },
     )
 }
 
-/// Returns the index of the group of pods that `peer` selects, or `None` if it is not a pod or namespace selector.
+/// Returns the index of the group of pods that `peer` selects, or `None` if it is not a pod or
+/// namespace selector.
 fn selected_pods(reader: &mut Reader<'_, '_>, peer: &ClusterPeer) -> Option<usize> {
     let all = &Selector::default();
     let (namespaces, pods) = match peer {
         ClusterPeer::Namespaces(selector) => (selector, all),
         ClusterPeer::Pods(pods) => (&pods.namespace_selector, &pods.pod_selector),
-        ClusterPeer::Nodes(_) | ClusterPeer::Networks(_) | ClusterPeer::DomainNames(_) => return None,
+        ClusterPeer::Nodes(_) | ClusterPeer::Networks(_) | ClusterPeer::DomainNames(_) => {
+            return None;
+        }
     };
     Some(reader.groups.pods(&Within::Selected(namespaces), pods))
 }
@@ -171,7 +203,9 @@ fn cluster_rule(reader: &mut Reader<'_, '_>, direction: Direction, at: u32, valu
         if !right {
             reader.problem(format!("{part}: {WRONG_END}"));
         }
-        let has_names = others.iter().any(|peer| matches!(peer, ClusterPeer::DomainNames(_)));
+        let has_names = others
+            .iter()
+            .any(|peer| matches!(peer, ClusterPeer::DomainNames(_)));
         if has_names {
             reader.problem(format!("{part}: {NO_NAMES}"));
         }
@@ -181,7 +215,15 @@ fn cluster_rule(reader: &mut Reader<'_, '_>, direction: Direction, at: u32, valu
     let Some((action, others, protocols)) = read else {
         let accepts = value.get("action").and_then(Value::as_str) == Some("Accept");
         let peers = accepts.then(Peers::default);
-        return Rule { action: if accepts { Action::Accept } else { Action::Deny }, peers, ports: None };
+        return Rule {
+            action: if accepts {
+                Action::Accept
+            } else {
+                Action::Deny
+            },
+            peers,
+            ports: None,
+        };
     };
     let mut peers = Peers::default();
     for peer in &others {
@@ -196,13 +238,23 @@ fn cluster_rule(reader: &mut Reader<'_, '_>, direction: Direction, at: u32, valu
                 peers.groups.insert(reader.groups.nodes(nodes));
             }
             ClusterPeer::Networks(nets) => {
-                peers.blocks.extend(nets.iter().map(|net| Block { net: *net, except: Vec::new() }));
+                peers.blocks.extend(nets.iter().map(|net| Block {
+                    net: *net,
+                    except: Vec::new(),
+                }));
             }
             ClusterPeer::DomainNames(_) => {} // not enforced, so they match nothing
         }
     }
-    let ports = protocols.iter().flat_map(|ports| cluster_ports(reader, ports)).collect();
-    Rule { action, peers: Some(peers), ports: (!protocols.is_empty()).then_some(ports) }
+    let ports = protocols
+        .iter()
+        .flat_map(|ports| cluster_ports(reader, ports))
+        .collect();
+    Rule {
+        action,
+        peers: Some(peers),
+        ports: (!protocols.is_empty()).then_some(ports),
+    }
 }
 
 fn cluster_ports(reader: &mut Reader<'_, '_>, ports: &ClusterPorts) -> Vec<Ports> {
@@ -216,5 +268,10 @@ fn cluster_ports(reader: &mut Reader<'_, '_>, ports: &ClusterPorts) -> Vec<Ports
         Numbers::Number(port) => (*port, *port),
         Numbers::Range { start, end } => (*start, *end),
     };
-    vec![Ports { protocol, first, last, at: None }]
+    vec![Ports {
+        protocol,
+        first,
+        last,
+        at: None,
+    }]
 }

@@ -1,4 +1,5 @@
-//! Builds the commands that allow a blocked flow, in the syntax of the firewall that owns the chain.
+//! Builds the commands that allow a blocked flow, in the syntax of the firewall that owns the
+//! chain.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use weft_problem::Command;
 use super::{Flow, Purpose, protocol};
 use crate::names::{BridgeName, GROUP};
 
-/// The match conditions of the suggested accept rule, which allow no more traffic than the flow needs.
+/// The match conditions of the suggested accept rule, which allow no more traffic than the flow
+/// needs.
 struct AcceptRule<'a> {
     /// The bridge to match, or `None` for traffic between routers.
     bridge: Option<&'a BridgeName>,
@@ -31,7 +33,8 @@ pub(super) fn chain(Dropped { base, chain, .. }: &Dropped) -> String {
     }
 }
 
-/// Returns the commands that allow `flow` through the base chain that dropped it; none if `nft` cannot name the chain.
+/// Returns the commands that allow `flow` through the base chain that dropped it; none if `nft`
+/// cannot name the chain.
 pub(super) fn commands(
     bridge: &BridgeName,
     flow: &Flow,
@@ -39,10 +42,16 @@ pub(super) fn commands(
 ) -> Vec<Command> {
     let rule = AcceptRule::new(bridge, flow, base);
     // A ufw or firewalld command helps only if the packet reaches the chains that the tool manages.
-    if visited.iter().any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-")) {
+    if visited
+        .iter()
+        .any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-"))
+    {
         return vec![rule.ufw(base.hook)];
     }
-    if visited.iter().any(|chain| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES")) {
+    if visited
+        .iter()
+        .any(|chain| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES"))
+    {
         if rule.inward {
             return rule.firewalld(visited);
         }
@@ -61,7 +70,8 @@ fn firewalld_policy(bridge: &BridgeName) -> Vec<Command> {
     // The package has this zone and this policy, and firewalld refuses to create them twice.
     let create = |kind, name: &str| {
         format!(
-            "firewall-cmd --permanent --info-{kind}={name} || firewall-cmd --permanent --new-{kind}={name}"
+            "firewall-cmd --permanent --info-{kind}={name} || firewall-cmd --permanent \
+             --new-{kind}={name}"
         )
     };
     let policy = format!("to-{bridge}");
@@ -75,14 +85,17 @@ fn firewalld_policy(bridge: &BridgeName) -> Vec<Command> {
         "--reload".to_owned(),
         format!("--zone={bridge} --change-interface={bridge}"),
     ];
-    let scripts = scripts.iter().map(|script| Command::local(["sh", "-c", script]));
-    let calls =
-        options.iter().map(|options| Command::local(["firewall-cmd"].into_iter().chain(options.split(' '))));
+    let scripts = scripts
+        .iter()
+        .map(|script| Command::local(["sh", "-c", script]));
+    let calls = options
+        .iter()
+        .map(|options| Command::local(["firewall-cmd"].into_iter().chain(options.split(' '))));
     scripts.chain(calls).collect()
 }
 
-/// Returns the name of the iptables binary that manages a chain, if any. Advice for an iptables chain must not use
-/// `nft`, because `nft` can add rules that iptables cannot parse.
+/// Returns the name of the iptables binary that manages a chain, if any. Advice for an iptables
+/// chain must not use `nft`, because `nft` can add rules that iptables cannot parse.
 fn iptables_binary(base: &BaseChain) -> Option<String> {
     let binary = match base.family {
         Family::Ipv4 => "iptables",
@@ -90,30 +103,63 @@ fn iptables_binary(base: &BaseChain) -> Option<String> {
         Family::Inet | Family::Bridge | Family::Device | Family::Arp => return None,
     };
     let is_built_in = ["filter", "mangle", "raw", "security"].contains(&base.table.as_str())
-        && ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"].contains(&base.name.as_str());
+        && ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"]
+            .contains(&base.name.as_str());
     is_built_in.then(|| format!("{binary}-{}", if base.legacy { "legacy" } else { "nft" }))
 }
 
 impl<'a> AcceptRule<'a> {
     fn new(bridge: &'a BridgeName, Flow { purpose, packet }: &Flow, base: &BaseChain) -> Self {
         let inward = matches!(base.hook, Hook::Prerouting | Hook::Input | Hook::Forward);
-        let all =
-            Self { bridge: Some(bridge), inward, only_replies: false, only_translated: false, port: None };
+        let all = Self {
+            bridge: Some(bridge),
+            inward,
+            only_replies: false,
+            only_translated: false,
+            port: None,
+        };
         let port = Some((protocol(packet.transport), packet.ports[1]));
         match (purpose, base.hook) {
             _ if base.family == Family::Bridge => all, // ARP has to pass too.
-            (Purpose::Routers, _) => Self { bridge: None, port, ..all },
+            (Purpose::Routers, _) => Self {
+                bridge: None,
+                port,
+                ..all
+            },
             (Purpose::Dns, Hook::Input) => Self { port, ..all },
-            (Purpose::Host, Hook::Input) => Self { only_replies: true, ..all },
-            (Purpose::External, _) if packet.is_reply => Self { inward: false, only_replies: true, ..all },
-            (Purpose::Published, _) => Self { inward: false, only_translated: true, ..all },
-            (Purpose::Subnets, _) => Self { inward: false, ..all },
+            (Purpose::Host, Hook::Input) => Self {
+                only_replies: true,
+                ..all
+            },
+            (Purpose::External, _) if packet.is_reply => Self {
+                inward: false,
+                only_replies: true,
+                ..all
+            },
+            (Purpose::Published, _) => Self {
+                inward: false,
+                only_translated: true,
+                ..all
+            },
+            (Purpose::Subnets, _) => Self {
+                inward: false,
+                ..all
+            },
             _ => all,
         }
     }
 
-    fn nft(&self, BaseChain { family, table, name, .. }: &BaseChain) -> Option<Command> {
-        // Other programs have chosen these names, and `nft` would parse them as part of root's command.
+    fn nft(
+        &self,
+        BaseChain {
+            family,
+            table,
+            name,
+            ..
+        }: &BaseChain,
+    ) -> Option<Command> {
+        // Other programs have chosen these names, and `nft` would parse them as part of root's
+        // command.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
         if !table.chars().chain(name.chars()).all(is_plain) {
             return None;
@@ -121,31 +167,55 @@ impl<'a> AcceptRule<'a> {
         let side = if self.inward { "iif" } else { "oif" };
         let mut words = vec![format!("insert rule {family} {table} {name}")];
         words.extend(self.bridge.map(|bridge| match *family == Family::Bridge {
-            // In the bridge family the interface is a bridge port. Match on the port's link group, because some kernels
-            // cannot match on the bridge's name.
+            // In the bridge family the interface is a bridge port. Match on the port's link group,
+            // because some kernels cannot match on the bridge's name.
             true => format!("{side}group {GROUP}"),
             false => format!("{side}name \"{bridge}\""),
         }));
-        words.extend(self.only_replies.then(|| "ct state established,related".to_owned()));
+        words.extend(
+            self.only_replies
+                .then(|| "ct state established,related".to_owned()),
+        );
         words.extend(self.only_translated.then(|| "ct status dnat".to_owned()));
-        words.extend(self.port.map(|(protocol, port)| format!("{protocol} dport {port}")));
-        Some(Command::local(["nft", &format!("{} accept", words.join(" "))]))
+        words.extend(
+            self.port
+                .map(|(protocol, port)| format!("{protocol} dport {port}")),
+        );
+        Some(Command::local([
+            "nft",
+            &format!("{} accept", words.join(" ")),
+        ]))
     }
 
     fn iptables(&self, binary: &str, BaseChain { table, name, .. }: &BaseChain) -> Command {
         let mut words = vec![binary.to_owned()];
         words.extend((table != "filter").then(|| format!("-t {table}")));
         words.push(format!("-I {name}"));
-        words.extend(self.bridge.map(|bridge| format!("{} {bridge}", if self.inward { "-i" } else { "-o" })));
-        words.extend(self.only_replies.then(|| "-m conntrack --ctstate RELATED,ESTABLISHED".to_owned()));
-        words.extend(self.only_translated.then(|| "-m conntrack --ctstate DNAT".to_owned()));
-        words.extend(self.port.map(|(protocol, port)| format!("-p {protocol} --dport {port}")));
+        words.extend(
+            self.bridge
+                .map(|bridge| format!("{} {bridge}", if self.inward { "-i" } else { "-o" })),
+        );
+        words.extend(
+            self.only_replies
+                .then(|| "-m conntrack --ctstate RELATED,ESTABLISHED".to_owned()),
+        );
+        words.extend(
+            self.only_translated
+                .then(|| "-m conntrack --ctstate DNAT".to_owned()),
+        );
+        words.extend(
+            self.port
+                .map(|(protocol, port)| format!("-p {protocol} --dport {port}")),
+        );
         Command::local(words.join(" ").split(' ').chain(["-j", "ACCEPT"]))
     }
 
     fn ufw(&self, hook: Hook) -> Command {
         let route = if hook == Hook::Forward { "route " } else { "" };
-        let start = format!("ufw {route}prepend allow {}", if self.inward { "in" } else { "out" });
+        let start = format!(
+            "ufw {route}prepend allow {}",
+            if self.inward { "in" } else { "out" }
+        );
         let mut words = vec![start];
         words.extend(self.bridge.map(|bridge| format!("on {bridge}")));
         words.extend(self.port.map(|(_, port)| format!("to any port {port}")));
@@ -155,16 +225,37 @@ impl<'a> AcceptRule<'a> {
     fn firewalld(&self, visited: &BTreeSet<String>) -> Vec<Command> {
         let mut options = Vec::new();
         if let Some(bridge) = self.bridge {
-            options.extend(["--zone=trusted".to_owned(), format!("--change-interface={bridge}")]);
+            options.extend([
+                "--zone=trusted".to_owned(),
+                format!("--change-interface={bridge}"),
+            ]);
         } else {
-            // The packet's zone need not be the default one. Its other chains add a suffix, so they sort later.
-            let mut zones = visited.iter().filter_map(|chain| chain.strip_prefix("filter_IN_"));
-            options
-                .extend(zones.find(|zone| !zone.starts_with("policy_")).map(|zone| format!("--zone={zone}")));
-            options.extend(self.port.map(|(protocol, port)| format!("--add-port={port}/{protocol}")));
+            // The packet's zone need not be the default one. Its other chains add a suffix, so they
+            // sort later.
+            let mut zones = visited
+                .iter()
+                .filter_map(|chain| chain.strip_prefix("filter_IN_"));
+            options.extend(
+                zones
+                    .find(|zone| !zone.starts_with("policy_"))
+                    .map(|zone| format!("--zone={zone}")),
+            );
+            options.extend(
+                self.port
+                    .map(|(protocol, port)| format!("--add-port={port}/{protocol}")),
+            );
         }
-        let command =
-            |start: &[&str]| Command::local(start.iter().copied().chain(options.iter().map(String::as_str)));
-        vec![command(&["firewall-cmd"]), command(&["firewall-cmd", "--permanent"])]
+        let command = |start: &[&str]| {
+            Command::local(
+                start
+                    .iter()
+                    .copied()
+                    .chain(options.iter().map(String::as_str)),
+            )
+        };
+        vec![
+            command(&["firewall-cmd"]),
+            command(&["firewall-cmd", "--permanent"]),
+        ]
     }
 }

@@ -1,4 +1,5 @@
-//! Builds a sample flow for each kind of traffic that Weft needs, as netfilter would see its packets.
+//! Builds a sample flow for each kind of traffic that Weft needs, as netfilter would see its
+//! packets.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,7 +9,8 @@ use weft_nftables::trace::{Hook, Interface, Packet, Transport};
 use super::{NeededTraffic, Purpose};
 use crate::names::GROUP;
 
-/// The TCP/UDP port numbers of the sample flows. Firewalls are unlikely to have specific rules for these ports.
+/// The TCP/UDP port numbers of the sample flows. Firewalls are unlikely to have specific rules for
+/// these ports.
 const CLIENT_PORT: u16 = 49_153;
 const SERVER_PORT: u16 = 49_152;
 const DNS_PORT: u16 = 53;
@@ -39,14 +41,19 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// Returns the netfilter hooks to trace the packet through. Hooks at which NAT may have rewritten the packet's
-    /// addresses are omitted.
+    /// Returns the netfilter hooks to trace the packet through. Hooks at which NAT may have
+    /// rewritten the packet's addresses are omitted.
     pub(super) fn hooks(&self) -> &'static [Hook] {
         match (&self.packet.input, &self.packet.output) {
             (None, _) => &[Hook::Output, Hook::Postrouting],
             (_, None) => &[Hook::Prerouting, Hook::Input],
-            // Trace only the forward hook: at prerouting and postrouting, NAT may give the packet other addresses.
-            _ if matches!(self.purpose, Purpose::External | Purpose::Published | Purpose::Subnets) => {
+            // Trace only the forward hook: at prerouting and postrouting, NAT may give the packet
+            // other addresses.
+            _ if matches!(
+                self.purpose,
+                Purpose::External | Purpose::Published | Purpose::Subnets
+            ) =>
+            {
                 &[Hook::Forward]
             }
             _ => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
@@ -54,8 +61,8 @@ impl Flow {
     }
 }
 
-/// One end of a connection: its IP address, if known, and the interface that leads to it. The interface is `None` if
-/// the endpoint is this host.
+/// One end of a connection: its IP address, if known, and the interface that leads to it. The
+/// interface is `None` if the endpoint is this host.
 type End<'a> = (Option<IpAddr>, Option<&'a Interface>);
 
 fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet {
@@ -78,7 +85,11 @@ fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet
 /// Returns a sample flow for each kind of traffic that the host's firewalls must allow.
 pub(crate) fn flows(needs: &NeededTraffic, host: &HostView<'_>) -> Vec<Flow> {
     let mut flows = Vec::new();
-    for (purpose, packet) in needs.networks.iter().flat_map(|network| of_containers(needs, host, *network)) {
+    for (purpose, packet) in needs
+        .networks
+        .iter()
+        .flat_map(|network| of_containers(needs, host, *network))
+    {
         if matches!(purpose, Purpose::Published | Purpose::Subnets) {
             // No reply flow is needed: the replies are checked as outbound container traffic.
             flows.push(Flow { purpose, packet });
@@ -88,59 +99,125 @@ pub(crate) fn flows(needs: &NeededTraffic, host: &HostView<'_>) -> Vec<Flow> {
         if purpose != Purpose::External {
             seen.push(on_bridge(needs, &packet));
         }
-        if purpose != Purpose::Containers || needs.netfilter || host.netfilter[usize::from(packet.ipv6)] {
+        if purpose != Purpose::Containers
+            || needs.netfilter
+            || host.netfilter[usize::from(packet.ipv6)]
+        {
             seen.push(packet);
         }
         let both_ways = seen.into_iter().flat_map(|packet| [packet.reply(), packet]);
         flows.extend(both_ways.map(|packet| Flow { purpose, packet }));
     }
-    for (transport, used) in
-        [(Transport::Tcp, needs.mesh), (Transport::Udp, needs.sleeve), (Transport::Udp, needs.vxlan)]
-    {
+    for (transport, used) in [
+        (Transport::Tcp, needs.mesh),
+        (Transport::Udp, needs.sleeve),
+        (Transport::Udp, needs.vxlan),
+    ] {
         let Some((port, peer)) = used else { continue };
-        let Some(route) = (host.route)(peer) else { continue };
-        let (here, there) = ((Some(route.source), None), (Some(peer), Some(&route.interface)));
-        let both_ways = [packet(here, there, transport, port), packet(there, here, transport, port)];
-        flows.extend(both_ways.map(|packet| Flow { purpose: Purpose::Routers, packet }));
+        let Some(route) = (host.route)(peer) else {
+            continue;
+        };
+        let (here, there) = (
+            (Some(route.source), None),
+            (Some(peer), Some(&route.interface)),
+        );
+        let both_ways = [
+            packet(here, there, transport, port),
+            packet(there, here, transport, port),
+        ];
+        flows.extend(both_ways.map(|packet| Flow {
+            purpose: Purpose::Routers,
+            packet,
+        }));
     }
     flows
 }
 
 /// Returns the first packet of each kind of connection that containers in `network` need.
-fn of_containers(needs: &NeededTraffic, host: &HostView<'_>, network: IpNet) -> Vec<(Purpose, Packet)> {
-    // Use the last addresses of the network as sample containers: they are the least likely to have specific firewall
-    // rules.
+fn of_containers(
+    needs: &NeededTraffic,
+    host: &HostView<'_>,
+    network: IpNet,
+) -> Vec<(Purpose, Packet)> {
+    // Use the last addresses of the network as sample containers: they are the least likely to have
+    // specific firewall rules.
     let mut last = network.hosts().rev();
-    let (one, other) = ((last.next(), Some(&host.bridge)), (last.next(), Some(&host.bridge)));
+    let (one, other) = (
+        (last.next(), Some(&host.bridge)),
+        (last.next(), Some(&host.bridge)),
+    );
     let is_ipv4 = network.addr().is_ipv4();
-    let mut packets = vec![(Purpose::Containers, packet(one, other, Transport::Tcp, SERVER_PORT))];
+    let mut packets = vec![(
+        Purpose::Containers,
+        packet(one, other, Transport::Tcp, SERVER_PORT),
+    )];
     if is_ipv4 && needs.name_server.is_some() {
         for transport in [Transport::Udp, Transport::Tcp] {
-            packets.push((Purpose::Dns, packet(one, (needs.name_server, None), transport, DNS_PORT)));
+            packets.push((
+                Purpose::Dns,
+                packet(one, (needs.name_server, None), transport, DNS_PORT),
+            ));
         }
     }
-    let Some(own) = needs.addresses.iter().map(IpNet::addr).find(|own| network.contains(own)) else {
-        packets.iter_mut().for_each(|(_, packet)| packet.has_route_back = false);
+    let Some(own) = needs
+        .addresses
+        .iter()
+        .map(IpNet::addr)
+        .find(|own| network.contains(own))
+    else {
+        packets
+            .iter_mut()
+            .for_each(|(_, packet)| packet.has_route_back = false);
         return packets;
     };
-    packets.push((Purpose::Host, packet((Some(own), None), one, Transport::Tcp, SERVER_PORT)));
-    let subnets = needs.subnets.iter().filter(|subnet| subnet.addr().is_ipv4() == is_ipv4);
+    packets.push((
+        Purpose::Host,
+        packet((Some(own), None), one, Transport::Tcp, SERVER_PORT),
+    ));
+    let subnets = needs
+        .subnets
+        .iter()
+        .filter(|subnet| subnet.addr().is_ipv4() == is_ipv4);
     for address in subnets.filter_map(|subnet| subnet.hosts().next_back()) {
-        let Some(route) = (host.route)(address).filter(|route| route.source != address) else { continue };
+        let Some(route) = (host.route)(address).filter(|route| route.source != address) else {
+            continue;
+        };
         let machine = (Some(address), Some(&route.interface));
-        packets.push((Purpose::External, packet(one, machine, Transport::Tcp, HTTPS_PORT)));
-        packets.push((Purpose::Subnets, packet(machine, one, Transport::Tcp, HTTPS_PORT)));
+        packets.push((
+            Purpose::External,
+            packet(one, machine, Transport::Tcp, HTTPS_PORT),
+        ));
+        packets.push((
+            Purpose::Subnets,
+            packet(machine, one, Transport::Tcp, HTTPS_PORT),
+        ));
     }
     if let Some(route) =
         (host.route)(if is_ipv4 { FAR_IPV4 } else { FAR_IPV6 }).filter(|_| !needs.is_confined)
     {
         packets.push((
             Purpose::External,
-            packet(one, (None, Some(&route.interface)), Transport::Tcp, HTTPS_PORT),
+            packet(
+                one,
+                (None, Some(&route.interface)),
+                Transport::Tcp,
+                HTTPS_PORT,
+            ),
         ));
         if needs.published {
-            let inward = packet((None, Some(&route.interface)), one, Transport::Tcp, HTTPS_PORT);
-            packets.push((Purpose::Published, Packet { translated: true, ..inward }));
+            let inward = packet(
+                (None, Some(&route.interface)),
+                one,
+                Transport::Tcp,
+                HTTPS_PORT,
+            );
+            packets.push((
+                Purpose::Published,
+                Packet {
+                    translated: true,
+                    ..inward
+                },
+            ));
         }
     }
     packets
@@ -148,8 +225,11 @@ fn of_containers(needs: &NeededTraffic, host: &HostView<'_>, network: IpNet) -> 
 
 /// Returns the packet as bridge-family tables see it, on the host veth of a hypothetical container.
 fn on_bridge(needs: &NeededTraffic, packet: &Packet) -> Packet {
-    let port =
-        |_: &Interface| Interface { name: "wv00000000000".to_owned(), index: u32::MAX, group: Some(GROUP) };
+    let port = |_: &Interface| Interface {
+        name: "wv00000000000".to_owned(),
+        index: u32::MAX,
+        group: Some(GROUP),
+    };
     Packet {
         input: packet.input.as_ref().map(port),
         output: packet.output.as_ref().map(port),

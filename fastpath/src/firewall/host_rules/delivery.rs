@@ -1,8 +1,9 @@
 //! Keeps flooded unicast frames from reaching the wrong containers.
 //!
-//! A bridge floods unknown unicast to all ports. That happens when a container has exited and others still send to
-//! it, and when an FDB entry has aged out or was flushed. Flooding must stay enabled, because it finds a container
-//! that has been silent, or that moved while a router was down. So the copies are dropped at the other ports:
+//! A bridge floods unknown unicast to all ports. That happens when a container has exited and
+//! others still send to it, and when an FDB entry has aged out or was flushed. Flooding must stay
+//! enabled, because it finds a container that has been silent, or that moved while a router was
+//! down. So the copies are dropped at the other ports:
 //!
 //! ```text
 //!   set unchecked      { type ifname }                                         the ports without a spoof check
@@ -22,14 +23,16 @@
 //!   }
 //! ```
 //!
-//! A container without a spoof check may have silent machines behind it, with any MAC address. It therefore still
-//! receives unknown unicast, except for the MAC addresses that Weft assigns to containers.
+//! A container without a spoof check may have silent machines behind it, with any MAC address. It
+//! therefore still receives unknown unicast, except for the MAC addresses that Weft assigns to
+//! containers.
 //!
-//! Reports of IGMPv1, IGMPv2 and MLDv1 are kept from containers with a spoof check (RFC 4541, section 2.1.1). A member
-//! that hears such a report suppresses its own, so its router would take it for gone.
+//! Reports of IGMPv1, IGMPv2 and MLDv1 are kept from containers with a spoof check (RFC 4541,
+//! section 2.1.1). A member that hears such a report suppresses its own, so its router would take
+//! it for gone.
 //!
-//! Setting the port flag `flood off` instead would require a static FDB entry for each container, and would cut off
-//! silent machines behind a container.
+//! Setting the port flag `flood off` instead would require a static FDB entry for each container,
+//! and would cut off silent machines behind a container.
 
 use std::collections::BTreeMap;
 
@@ -48,36 +51,58 @@ const UNCHECKED: &str = "unchecked";
 pub(super) const UNCHECKED_MACS: &str = "unchecked_macs";
 const TAKEN_OVER: &str = "taken_over";
 
-/// The timeout of the `taken_over` set, in seconds. After a port sends from another container's MAC address, it
-/// receives frames for that address for this long. Continued use refreshes the timeout every five minutes.
+/// The timeout of the `taken_over` set, in seconds. After a port sends from another container's MAC
+/// address, it receives frames for that address for this long. Continued use refreshes the timeout
+/// every five minutes.
 const TAKEN_OVER_TIMEOUT: u64 = 900;
 
 /// The comment of the rules for flooded unicast frames that are addressed to a different container.
 const FOR_ANOTHER: &str = "unicast for another container";
 
-/// Returns the nftables sets for containers without a spoof check. `unchecked` maps each host veth to its container's
-/// MAC address.
+/// Returns the nftables sets for containers without a spoof check. `unchecked` maps each host veth
+/// to its container's MAC address.
 pub(super) fn sets(unchecked: &BTreeMap<String, MacAddr>) -> [(String, Set); 3] {
     let ports = unchecked.keys().cloned().map(Element::Interface);
-    let macs = unchecked.iter().map(|(port, mac)| Element::InterfaceMac(port.clone(), mac.octets()));
+    let macs = unchecked
+        .iter()
+        .map(|(port, mac)| Element::InterfaceMac(port.clone(), mac.octets()));
     [
-        (UNCHECKED.to_owned(), Set::new(Key::Interface, ports.collect())),
-        (UNCHECKED_MACS.to_owned(), Set::new(Key::InterfaceMac, macs.collect())),
-        (TAKEN_OVER.to_owned(), Set::dynamic(Key::InterfaceMac, TAKEN_OVER_TIMEOUT, Set::GROWING)),
+        (
+            UNCHECKED.to_owned(),
+            Set::new(Key::Interface, ports.collect()),
+        ),
+        (
+            UNCHECKED_MACS.to_owned(),
+            Set::new(Key::InterfaceMac, macs.collect()),
+        ),
+        (
+            TAKEN_OVER.to_owned(),
+            Set::dynamic(Key::InterfaceMac, TAKEN_OVER_TIMEOUT, Set::GROWING),
+        ),
     ]
 }
 
-/// Returns the rule that adds a frame's input port and source MAC address to the `taken_over` set. It applies to ports
-/// without a spoof check, and only to MAC addresses that Weft assigns to containers.
+/// Returns the rule that adds a frame's input port and source MAC address to the `taken_over` set.
+/// It applies to ports without a spoof check, and only to MAC addresses that Weft assigns to
+/// containers.
 pub(super) fn remember_sender() -> Rule {
-    let remember = concat([IIFNAME, ETHER_SADDR], Expression::UpdateSet(TAKEN_OVER.to_owned()));
-    rule("record taken-over MAC address", [given_by_weft(ETHER_SADDR), remember].concat())
+    let remember = concat(
+        [IIFNAME, ETHER_SADDR],
+        Expression::UpdateSet(TAKEN_OVER.to_owned()),
+    );
+    rule(
+        "record taken-over MAC address",
+        [given_by_weft(ETHER_SADDR), remember].concat(),
+    )
 }
 
 /// Returns the rule that jumps to [`chain`] for frames that leave by a local port.
 pub(super) fn dispatch() -> Rule {
     let to_container = Expression::Is(HOST_VETH_PREFIX.into());
-    rule("to a local port", vec![OIFNAME, to_container, Expression::Jump(CHAIN.to_owned())])
+    rule(
+        "to a local port",
+        vec![OIFNAME, to_container, Expression::Jump(CHAIN.to_owned())],
+    )
 }
 
 /// Returns the name and the rules of the chain that filters frames leaving by a local port.
@@ -85,7 +110,10 @@ pub(super) fn chain() -> (String, Chain) {
     let receiver_in = |set: &str| concat([OIFNAME, ETHER_DADDR], within(set));
     let report = |protocol, kind| {
         let is_report = is_message(protocol, kind);
-        suppress("report of another group member", [is_report, OIFNAME.within(anti_spoofing::PORTS)].concat())
+        suppress(
+            "report of another group member",
+            [is_report, OIFNAME.within(anti_spoofing::PORTS)].concat(),
+        )
     };
     let rules = vec![
         accept("own address", receiver_in(anti_spoofing::MACS)),
@@ -96,7 +124,10 @@ pub(super) fn chain() -> (String, Chain) {
         suppress(FOR_ANOTHER, OIFNAME.within(anti_spoofing::PORTS)),
         accept("own address", receiver_in(UNCHECKED_MACS)),
         accept("taken-over MAC address", receiver_in(TAKEN_OVER)),
-        suppress(FOR_ANOTHER, [given_by_weft(ETHER_DADDR), OIFNAME.within(UNCHECKED)].concat()),
+        suppress(
+            FOR_ANOTHER,
+            [given_by_weft(ETHER_DADDR), OIFNAME.within(UNCHECKED)].concat(),
+        ),
     ];
     (CHAIN.to_owned(), Chain { base: None, rules })
 }

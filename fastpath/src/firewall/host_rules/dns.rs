@@ -1,5 +1,5 @@
-//! Restricts the DNS server to local containers. Queries are rate-limited per bridge port, so that one container cannot
-//! fill the server's receive queue.
+//! Restricts the DNS server to local containers. Queries are rate-limited per bridge port, so that
+//! one container cannot fill the server's receive queue.
 //!
 //! ```text
 //!   set dns_clients { type ifname; flags dynamic,timeout }        ports that send to the DNS server
@@ -10,8 +10,8 @@
 //!   }
 //! ```
 //!
-//! Network policies are known only on a container's own host, so an isolated container must not query the DNS server of
-//! another host. The rules also match behind a VLAN tag.
+//! Network policies are known only on a container's own host, so an isolated container must not
+//! query the DNS server of another host. The rules also match behind a VLAN tag.
 
 use std::net::Ipv4Addr;
 
@@ -31,12 +31,27 @@ const BURST: u32 = 2_000;
 
 /// Returns the rules for the `input` chain.
 pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr, per_second: u32) -> [Rule; 2] {
-    let limit = Limit { packets: per_second.into(), seconds: 1, burst: BURST };
-    let from_port =
-        |condition| [META_PROTOCOL.is(IPV4), IP_DADDR.is(name_server), vec![IIFNAME, condition]].concat();
+    let limit = Limit {
+        packets: per_second.into(),
+        seconds: 1,
+        burst: BURST,
+    };
+    let from_port = |condition| {
+        [
+            META_PROTOCOL.is(IPV4),
+            IP_DADDR.is(name_server),
+            vec![IIFNAME, condition],
+        ]
+        .concat()
+    };
     [
-        Blame::InputPort.drop(DropReason::RemoteDnsQuery, from_port(Expression::Is(bridge.uplinks()))),
-        Blame::InputPort
-            .drop(DropReason::DnsLimit, from_port(Expression::OverRate(CLIENTS.to_owned(), limit))),
+        Blame::InputPort.drop(
+            DropReason::RemoteDnsQuery,
+            from_port(Expression::Is(bridge.uplinks())),
+        ),
+        Blame::InputPort.drop(
+            DropReason::DnsLimit,
+            from_port(Expression::OverRate(CLIENTS.to_owned(), limit)),
+        ),
     ]
 }

@@ -1,23 +1,26 @@
 //! The rules that let container traffic through a FORWARD chain that drops by default.
 //!
-//! Docker sets the policy of that chain to DROP, and some firewalls end it with a REJECT. Three kinds of container
-//! traffic traverse it: bridged frames when `br_netfilter` is on (in and out by the bridge), outbound packets (in by
-//! the bridge), and their replies (out by the bridge). The rules are:
+//! Docker sets the policy of that chain to DROP, and some firewalls end it with a REJECT. Three
+//! kinds of container traffic traverse it: bridged frames when `br_netfilter` is on (in and out by
+//! the bridge), outbound packets (in by the bridge), and their replies (out by the bridge). The
+//! rules are:
 //!
 //! ```text
 //! -i <bridge> -j ACCEPT                                                  the first two
 //! -o <bridge> -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT  the replies, and published ports
 //! ```
 //!
-//! A host that announces subnets has a plain `-o <bridge>` as its second rule, because their machines open connections.
-//! `vxlan::filter::inbound` still drops those of all others.
+//! A host that announces subnets has a plain `-o <bridge>` as its second rule, because their
+//! machines open connections. `vxlan::filter::inbound` still drops those of all others.
 //!
-//! Both rules go after those of other programs, but before an unconditional drop, so existing restrictions stay in
-//! effect: kube-proxy rejects connections to services without endpoints in this chain, and some policy engines keep
-//! all their rules in it. When another program appends rules later, ours are moved behind them.
+//! Both rules go after those of other programs, but before an unconditional drop, so existing
+//! restrictions stay in effect: kube-proxy rejects connections to services without endpoints in
+//! this chain, and some policy engines keep all their rules in it. When another program appends
+//! rules later, ours are moved behind them.
 //!
-//! No rules are added if the chain is missing, or is empty with policy ACCEPT. Our rules are recognised by a tag in
-//! their comment. The IPv6 chains get the same rules if containers have IPv6 addresses.
+//! No rules are added if the chain is missing, or is empty with policy ACCEPT. Our rules are
+//! recognised by a tag in their comment. The IPv6 chains get the same rules if containers have IPv6
+//! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -89,7 +92,8 @@ pub enum Locator {
 /// The classification of an existing rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuleKind {
-    /// A rule tagged with this bridge's name. Holds the accept rule that it matches, or `None` if it matches neither.
+    /// A rule tagged with this bridge's name. Holds the accept rule that it matches, or `None` if
+    /// it matches neither.
     Ours(Option<Accept>),
     /// A rule tagged with the name of another Weft bridge.
     OtherBridge,
@@ -117,7 +121,8 @@ pub enum ForwardChange {
         backend: ForwardBackend,
         /// The rule.
         accept: Accept,
-        /// The existing rule in front of which the new rule is inserted. With `None`, the new rule is appended.
+        /// The existing rule in front of which the new rule is inserted. With `None`, the new rule
+        /// is appended.
         before: Option<Locator>,
     },
     /// Removes a rule with our tag.
@@ -132,8 +137,12 @@ pub enum ForwardChange {
 impl fmt::Display for ForwardChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Insert { backend, accept, .. } => write!(f, "FORWARD chain of {backend}: accept {accept}"),
-            Self::Remove { backend, .. } => write!(f, "FORWARD chain of {backend}: remove a Weft rule"),
+            Self::Insert {
+                backend, accept, ..
+            } => write!(f, "FORWARD chain of {backend}: accept {accept}"),
+            Self::Remove { backend, .. } => {
+                write!(f, "FORWARD chain of {backend}: remove a Weft rule")
+            }
         }
     }
 }
@@ -154,7 +163,8 @@ impl Accept {
     pub(super) const USUAL: [Self; 2] = [Self::FromBridge, Self::Replies];
     const OF_ANNOUNCER: [Self; 2] = [Self::FromBridge, Self::ToBridge];
 
-    /// Returns the rule for nftables. Unless the chain [`is_native`](Self::is_native), `iptables-nft` can parse it too.
+    /// Returns the rule for nftables. Unless the chain [`is_native`](Self::is_native),
+    /// `iptables-nft` can parse it too.
     pub(crate) fn rule(self, bridge: &BridgeName, is_native: bool) -> Rule {
         // Include the trailing NUL, so that the whole name is compared and not a prefix.
         let name = Expression::Is([bridge.as_str().as_bytes(), &[0]].concat());
@@ -167,18 +177,30 @@ impl Accept {
                 Expression::Masked(KNOWN_STATUS.to_ne_bytes().into()),
                 Expression::IsNot(vec![0; 4]),
             ],
-            Self::Replies => vec![Expression::Meta(Meta::InterfaceOut), name, Expression::Established],
+            Self::Replies => vec![
+                Expression::Meta(Meta::InterfaceOut),
+                name,
+                Expression::Established,
+            ],
             Self::ToBridge => vec![Expression::Meta(Meta::InterfaceOut), name],
         };
         expressions.extend([Expression::Counter, Expression::Accept]);
-        Rule { expressions: expressions.into(), comment: mark(bridge).into() }
+        Rule {
+            expressions: expressions.into(),
+            comment: mark(bridge).into(),
+        }
     }
 
-    /// Whether a chain with these rules has a `ct` match of another program, which iptables does not write. The host
-    /// may then lack iptables, without which `nft` cannot save a match of iptables.
+    /// Whether a chain with these rules has a `ct` match of another program, which iptables does
+    /// not write. The host may then lack iptables, without which `nft` cannot save a match of
+    /// iptables.
     pub(crate) fn is_native(rules: &[(u64, Rule)]) -> bool {
-        let foreign = rules.iter().filter(|(_, rule)| !rule.comment.starts_with(MARK));
-        foreign.flat_map(|(_, rule)| rule.expressions.iter()).any(|part| matches!(part, Expression::Ct(_)))
+        let foreign = rules
+            .iter()
+            .filter(|(_, rule)| !rule.comment.starts_with(MARK));
+        foreign
+            .flat_map(|(_, rule)| rule.expressions.iter())
+            .any(|part| matches!(part, Expression::Ct(_)))
     }
 
     /// Returns the rule as `iptables -S` prints it.
@@ -188,7 +210,14 @@ impl Accept {
             Self::FromBridge => vec!["-i", bridge.as_str()],
             Self::ToBridge => vec!["-o", bridge.as_str()],
             Self::Replies => {
-                vec!["-o", bridge.as_str(), "-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED,DNAT"]
+                vec![
+                    "-o",
+                    bridge.as_str(),
+                    "-m",
+                    "conntrack",
+                    "--ctstate",
+                    "RELATED,ESTABLISHED,DNAT",
+                ]
             }
         };
         let end = ["-m", "comment", "--comment", &mark, "-j", "ACCEPT"];
@@ -196,7 +225,8 @@ impl Accept {
     }
 }
 
-/// `ct status expected,confirmed,dnat`: the connection is related to another, was accepted before, or is DNATed.
+/// `ct status expected,confirmed,dnat`: the connection is related to another, was accepted before,
+/// or is DNATed.
 const KNOWN_STATUS: u32 = 1 | 1 << 3 | 1 << 5;
 
 /// The tag in the comment of our rules. The name of the bridge follows it.
@@ -207,8 +237,8 @@ fn mark(bridge: &BridgeName) -> String {
 }
 
 impl RuleKind {
-    /// Classifies an existing rule by its comment. `accept` is the Weft accept rule that the existing rule matches, if
-    /// any.
+    /// Classifies an existing rule by its comment. `accept` is the Weft accept rule that the
+    /// existing rule matches, if any.
     pub(crate) fn new(
         bridge: &BridgeName,
         comment: &str,
@@ -238,30 +268,53 @@ impl ForwardChain {
     }
 }
 
-/// Plans the changes to the existing FORWARD chains. The result is empty if they are already in the desired state.
+/// Plans the changes to the existing FORWARD chains. The result is empty if they are already in the
+/// desired state.
 pub(crate) fn plan_forward(
     rules: &HostRules,
     found: &BTreeMap<ForwardBackend, ForwardChain>,
 ) -> Vec<ForwardChange> {
     let mut changes = Vec::new();
-    let wanted = if rules.subnets.own.is_empty() { Accept::USUAL } else { Accept::OF_ANNOUNCER };
+    let wanted = if rules.subnets.own.is_empty() {
+        Accept::USUAL
+    } else {
+        Accept::OF_ANNOUNCER
+    };
     for (&backend, chain) in found {
-        let mut missing: BTreeSet<Accept> =
-            if rules.forwards(backend) && chain.matters() { wanted.into() } else { BTreeSet::new() };
+        let mut missing: BTreeSet<Accept> = if rules.forwards(backend) && chain.matters() {
+            wanted.into()
+        } else {
+            BTreeSet::new()
+        };
         let rules = &chain.rules;
-        let end =
-            rules.iter().position(|(_, found)| *found == RuleKind::DropsEverything).unwrap_or(rules.len());
-        // Our rules belong after the last foreign rule, but before the first unconditional drop (`end`).
-        let begin = rules[..end].iter().rposition(|(_, found)| found.is_foreign()).map_or(0, |last| last + 1);
+        let end = rules
+            .iter()
+            .position(|(_, found)| *found == RuleKind::DropsEverything)
+            .unwrap_or(rules.len());
+        // Our rules belong after the last foreign rule, but before the first unconditional drop
+        // (`end`).
+        let begin = rules[..end]
+            .iter()
+            .rposition(|(_, found)| found.is_foreign())
+            .map_or(0, |last| last + 1);
         for (index, (at, found)) in rules.iter().enumerate() {
-            let RuleKind::Ours(accept) = found else { continue };
+            let RuleKind::Ours(accept) = found else {
+                continue;
+            };
             let is_right = (begin..end).contains(&index);
             if !(is_right && accept.is_some_and(|accept| missing.remove(&accept))) {
-                changes.push(ForwardChange::Remove { backend, at: at.clone() });
+                changes.push(ForwardChange::Remove {
+                    backend,
+                    at: at.clone(),
+                });
             }
         }
         let before = rules.get(end).map(|(at, _)| at);
-        let insert = |accept| ForwardChange::Insert { backend, accept, before: before.cloned() };
+        let insert = |accept| ForwardChange::Insert {
+            backend,
+            accept,
+            before: before.cloned(),
+        };
         changes.extend(missing.into_iter().map(insert));
     }
     changes

@@ -1,9 +1,10 @@
 //! Anti-spoofing on Docker's gateway bridge.
 //!
-//! The ports that the router has found get the checks of `anti_spoofing`, in the `bridge` table for secondary interfaces.
+//! The ports that the router has found get the checks of `anti_spoofing`, in the `bridge` table for
+//! secondary interfaces.
 //!
-//! Docker starts a container whether or not the router has found its port. Until then the port may use any address but
-//! those of the checked ports and of the bridge:
+//! Docker starts a container whether or not the router has found its port. Until then the port may
+//! use any address but those of the checked ports and of the bridge:
 //!
 //! ```text
 //! table bridge weftunknown-<bridge> {
@@ -16,11 +17,13 @@
 //! }
 //! ```
 //!
-//! The last rule makes a new container's first packets wait in its own kernel, where they would otherwise be dropped for
-//! lack of a permit. The router announces the gateway when it grants the permit.
+//! The last rule makes a new container's first packets wait in its own kernel, where they would
+//! otherwise be dropped for lack of a permit. The router announces the gateway when it grants the
+//! permit.
 //!
-//! These rules cannot name the bridge, so they also see the containers of other Docker networks. Those use none of these
-//! addresses while the sets are current. The kernel therefore deletes the table when the router exits.
+//! These rules cannot name the bridge, so they also see the containers of other Docker networks.
+//! Those use none of these addresses while the sets are current. The kernel therefore deletes the
+//! table when the router exits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,10 +32,13 @@ use ipnet::IpNet;
 use weft_nftables::builder::{IpVersion, accept, goto, is, is_message, rule};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
-    ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP_SADDR, IP6_SADDR, META_PROTOCOL, NDP_TARGET,
+    ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP_SADDR, IP6_SADDR, META_PROTOCOL,
+    NDP_TARGET,
 };
 use weft_nftables::protocol::ICMPV6;
-use weft_nftables::{Chain, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
+use weft_nftables::{
+    Chain, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
+};
 use weft_problem::DropReason;
 
 use super::anti_spoofing::{self, ADVERTISEMENT, SpoofCheck};
@@ -53,11 +59,15 @@ const GATEWAY: &str = "gateway";
 
 /// Adds the spoof checks of these ports to the table for secondary interfaces.
 pub(super) fn add_checks(mut table: Table, checks: &BTreeMap<String, SpoofCheck>) -> Table {
-    let mut rules =
-        vec![accept("Weft's own port", vec![Expression::Meta(Meta::GroupIn), is(&GROUP.to_ne_bytes())])];
+    let mut rules = vec![accept(
+        "Weft's own port",
+        vec![Expression::Meta(Meta::GroupIn), is(&GROUP.to_ne_bytes())],
+    )];
     if !checks.is_empty() {
         rules.extend(anti_spoofing::ingress_rules());
-        table.chains.extend(anti_spoofing::chains_without_dhcp_filter());
+        table
+            .chains
+            .extend(anti_spoofing::chains_without_dhcp_filter());
         table.sets.extend(anti_spoofing::sets(checks));
     }
     if let Some(chain) = table.chains.get_mut("prerouting") {
@@ -67,7 +77,11 @@ pub(super) fn add_checks(mut table: Table, checks: &BTreeMap<String, SpoofCheck>
 }
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
-    TableId { family: Family::Bridge, name: table_name(UNKNOWN, bridge), what: WHAT }
+    TableId {
+        family: Family::Bridge,
+        name: table_name(UNKNOWN, bridge),
+        what: WHAT,
+    }
 }
 
 /// Returns the changes that reconcile the table for the ports without one of these `checks`.
@@ -77,34 +91,69 @@ pub(crate) fn plan(
     needs_permits: bool,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
-    let wanted = (needs_permits || !checks.is_empty()).then(|| table(checks, bridge, needs_permits));
+    let wanted =
+        (needs_permits || !checks.is_empty()).then(|| table(checks, bridge, needs_permits));
     let summary = format!("{} ports are known", checks.len());
-    Table::plan_parts(wanted.as_ref().map(|table| (table, summary.as_str())), found, WHAT)
+    Table::plan_parts(
+        wanted.as_ref().map(|table| (table, summary.as_str())),
+        found,
+        WHAT,
+    )
 }
 
-fn table(checks: &BTreeMap<String, SpoofCheck>, bridge: &GatewayBridge, needs_permits: bool) -> Table {
+fn table(
+    checks: &BTreeMap<String, SpoofCheck>,
+    bridge: &GatewayBridge,
+    needs_permits: bool,
+) -> Table {
     let gateways = || bridge.subnets.iter().map(IpNet::addr);
     // A container's Weft address is worth taking here only for its permit.
-    let is_worth =
-        |address: &IpAddr| needs_permits || bridge.subnets.iter().any(|subnet| subnet.contains(address));
-    let own = checks.values().flat_map(|check| &check.addresses).copied().filter(is_worth);
+    let is_worth = |address: &IpAddr| {
+        needs_permits || bridge.subnets.iter().any(|subnet| subnet.contains(address))
+    };
+    let own = checks
+        .values()
+        .flat_map(|check| &check.addresses)
+        .copied()
+        .filter(is_worth);
     let taken: BTreeSet<IpAddr> = own.chain(gateways()).collect();
-    let macs = checks.values().map(|check| Element::Mac(check.mac.octets()));
+    let macs = checks
+        .values()
+        .map(|check| Element::Mac(check.mac.octets()));
     let held = gateways().filter(|address| needs_permits && address.is_ipv4());
     let mut sets = BTreeMap::from([
         (
             KNOWN.to_owned(),
-            Set::new(Key::Interface, checks.keys().cloned().map(Element::Interface).collect()),
+            Set::new(
+                Key::Interface,
+                checks.keys().cloned().map(Element::Interface).collect(),
+            ),
         ),
         (TAKEN.to_owned(), Set::new(Key::Mac, macs.collect())),
-        (GATEWAY.to_owned(), Set::new(IpVersion::V4.key(), held.map(Element::Address).collect())),
+        (
+            GATEWAY.to_owned(),
+            Set::new(IpVersion::V4.key(), held.map(Element::Address).collect()),
+        ),
     ]);
     for ip in IpVersion::ALL {
-        let own = taken.iter().copied().filter(|address| IpVersion::of(*address) == ip);
-        sets.insert(ip.name(TAKEN), Set::new(ip.key(), own.map(Element::Address).collect()));
+        let own = taken
+            .iter()
+            .copied()
+            .filter(|address| IpVersion::of(*address) == ip);
+        sets.insert(
+            ip.name(TAKEN),
+            Set::new(ip.key(), own.map(Element::Address).collect()),
+        );
     }
-    let targets = taken.iter().copied().filter(IpAddr::is_ipv6).map(Element::Address);
-    sets.insert(TAKEN_TARGETS.to_owned(), Set::new(Key::NdpTarget, targets.collect()));
+    let targets = taken
+        .iter()
+        .copied()
+        .filter(IpAddr::is_ipv6)
+        .map(Element::Address);
+    sets.insert(
+        TAKEN_TARGETS.to_owned(),
+        Set::new(Key::NdpTarget, targets.collect()),
+    );
     let is_unknown = vec![
         IIFNAME,
         is(DOCKER_VETH.as_bytes()),
@@ -112,26 +161,55 @@ fn table(checks: &BTreeMap<String, SpoofCheck>, bridge: &GatewayBridge, needs_pe
         Expression::NotIn(KNOWN.to_owned()),
         goto(UNKNOWN),
     ];
-    let advertised = Blame::InputPort.drop(DropReason::SpoofedNdp, NDP_TARGET.within(TAKEN_TARGETS));
+    let advertised =
+        Blame::InputPort.drop(DropReason::SpoofedNdp, NDP_TARGET.within(TAKEN_TARGETS));
     let chains = [
-        ("prerouting".to_owned(), pipeline::UNKNOWN_PORTS.with(vec![rule("unknown port", is_unknown)])),
-        (UNKNOWN.to_owned(), Chain { base: None, rules: unknown() }),
-        (ADVERTISED.to_owned(), Chain { base: None, rules: vec![advertised] }),
+        (
+            "prerouting".to_owned(),
+            pipeline::UNKNOWN_PORTS.with(vec![rule("unknown port", is_unknown)]),
+        ),
+        (
+            UNKNOWN.to_owned(),
+            Chain {
+                base: None,
+                rules: unknown(),
+            },
+        ),
+        (
+            ADVERTISED.to_owned(),
+            Chain {
+                base: None,
+                rules: vec![advertised],
+            },
+        ),
     ];
-    with_counters(Table { flags: 0, chains: chains.into(), sets })
+    with_counters(Table {
+        flags: 0,
+        chains: chains.into(),
+        sets,
+    })
 }
 
 fn unknown() -> Vec<Rule> {
     // A VLAN tag would hide `ETHER_TYPE`.
     let is_taken = |why, kind: u16, address: Field, ip: IpVersion| {
-        Blame::InputPort.drop(why, [META_PROTOCOL.is(kind), address.within(&ip.name(TAKEN))].concat())
+        Blame::InputPort.drop(
+            why,
+            [META_PROTOCOL.is(kind), address.within(&ip.name(TAKEN))].concat(),
+        )
     };
     vec![
         Blame::InputPort.drop(DropReason::SpoofedMac, ETHER_SADDR.within(TAKEN)),
         is_taken(DropReason::SpoofedIpv4, IPV4, IP_SADDR, IpVersion::V4),
         is_taken(DropReason::SpoofedArp, ARP, ARP_SADDR_IP, IpVersion::V4),
         is_taken(DropReason::SpoofedIpv6, IPV6, IP6_SADDR, IpVersion::V6),
-        rule("neighbour advertisement", [is_message(ICMPV6, ADVERTISEMENT), vec![goto(ADVERTISED)]].concat()),
-        drop(DropReason::AwaitingPermit, [META_PROTOCOL.is(ARP), ARP_DADDR_IP.within(GATEWAY)].concat()),
+        rule(
+            "neighbour advertisement",
+            [is_message(ICMPV6, ADVERTISEMENT), vec![goto(ADVERTISED)]].concat(),
+        ),
+        drop(
+            DropReason::AwaitingPermit,
+            [META_PROTOCOL.is(ARP), ARP_DADDR_IP.within(GATEWAY)].concat(),
+        ),
     ]
 }

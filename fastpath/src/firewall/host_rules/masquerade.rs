@@ -1,5 +1,5 @@
-//! Masquerade (SNAT): container traffic to external networks gets the host's address, and host traffic to containers
-//! gets the host's address on the bridge.
+//! Masquerade (SNAT): container traffic to external networks gets the host's address, and host
+//! traffic to containers gets the host's address on the bridge.
 //!
 //! ```text
 //! table ip weft-<bridge> {
@@ -12,18 +12,20 @@
 //! }
 //! ```
 //!
-//! Packets between containers keep their source address, also across hosts. So do packets that leave by the bridge
-//! for another network on it, and multicast, which needs no reply. Packets to this host do not traverse this hook.
-//! Source ports are fully random: sequential ones can be guessed, and when two CPUs pick the same port at once, the
-//! first packet of one connection is lost.
+//! Packets between containers keep their source address, also across hosts. So do packets that
+//! leave by the bridge for another network on it, and multicast, which needs no reply. Packets to
+//! this host do not traverse this hook. Source ports are fully random: sequential ones can be
+//! guessed, and when two CPUs pick the same port at once, the first packet of one connection is
+//! lost.
 //!
-//! The second rule is for a host process that connects to a service. Its source address is taken from another
-//! interface before kube-proxy DNATs the service to a container. The reply would bypass the mesh, unencrypted, and a
-//! host with strict `rp_filter` would drop it. The third rule does the same for clients that this host DNATs to a
-//! container on another host, as a load balancer does. Packets that are only routed to a container keep their source.
+//! The second rule is for a host process that connects to a service. Its source address is taken
+//! from another interface before kube-proxy DNATs the service to a container. The reply would
+//! bypass the mesh, unencrypted, and a host with strict `rp_filter` would drop it. The third rule
+//! does the same for clients that this host DNATs to a container on another host, as a load
+//! balancer does. Packets that are only routed to a container keep their source.
 //!
-//! IPv6 has the same rules in the table `ip6 weft-<bridge>`. Neighbour discovery traverses this hook too, but the
-//! kernel does not translate untracked packets.
+//! IPv6 has the same rules in the table `ip6 weft-<bridge>`. Neighbour discovery traverses this
+//! hook too, but the kernel does not translate untracked packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,15 +46,16 @@ const HERE: &str = "here";
 pub struct Masquerade {
     /// The container address range. It determines the IP version of the table.
     pub range: IpNet,
-    /// Former address ranges that containers of this host still use. Their traffic to external networks is also
-    /// masqueraded.
+    /// Former address ranges that containers of this host still use. Their traffic to external
+    /// networks is also masqueraded.
     pub earlier: BTreeSet<IpNet>,
     /// Whether traffic from containers to external networks is masqueraded.
     pub outward: bool,
-    /// Whether packets that take a subnet route must be exempted, because only their announcer may masquerade them.
+    /// Whether packets that take a subnet route must be exempted, because only their announcer may
+    /// masquerade them.
     pub has_subnet_routes: bool,
-    /// The addresses of the containers on this host. DNATed connections to these addresses are not masqueraded, so the
-    /// containers see the real client address.
+    /// The addresses of the containers on this host. DNATed connections to these addresses are not
+    /// masqueraded, so the containers see the real client address.
     pub here: BTreeSet<IpAddr>,
 }
 
@@ -63,7 +66,8 @@ impl fmt::Display for Masquerade {
 }
 
 impl Masquerade {
-    /// Returns settings that masquerade both outbound and inbound traffic, with no local containers listed.
+    /// Returns settings that masquerade both outbound and inbound traffic, with no local containers
+    /// listed.
     pub fn new(range: IpNet) -> Self {
         Self {
             range,
@@ -98,21 +102,35 @@ impl Masquerade {
         let inward = [
             outside(version.source(), self.range),
             inside(version.destination(), self.range),
-            vec![Expression::Meta(Meta::InterfaceOut), Expression::Is(name.clone())],
+            vec![
+                Expression::Meta(Meta::InterfaceOut),
+                Expression::Is(name.clone()),
+            ],
         ]
         .concat();
-        let from_host = vec![Expression::SourceType, Expression::this_host(), Expression::Masquerade];
-        let elsewhere =
-            vec![version.destination(), Expression::NotIn(HERE.to_owned()), Expression::Masquerade];
+        let from_host = vec![
+            Expression::SourceType,
+            Expression::this_host(),
+            Expression::Masquerade,
+        ];
+        let elsewhere = vec![
+            version.destination(),
+            Expression::NotIn(HERE.to_owned()),
+            Expression::Masquerade,
+        ];
         let mut rules = Vec::new();
         if self.has_subnet_routes {
-            rules.push(accept("to a routed subnet", has_mark(route_marks_of(bridge))));
+            rules.push(accept(
+                "to a routed subnet",
+                has_mark(route_marks_of(bridge)),
+            ));
         }
         if self.outward {
             let ranges = [&self.range].into_iter().chain(&self.earlier);
-            rules.extend(
-                ranges.map(|range| rule("containers to external networks", outward(*range).concat())),
-            );
+            rules
+                .extend(ranges.map(|range| {
+                    rule("containers to external networks", outward(*range).concat())
+                }));
         } else {
             // The server would reply on its Weft interface, past the DNAT.
             rules.push(rule(
@@ -120,12 +138,29 @@ impl Masquerade {
                 [is_dnat(), outward(self.range).concat()].concat(),
             ));
         }
-        rules.push(rule("this host to containers", [inward.clone(), from_host].concat()));
-        rules.push(rule("DNATed clients to remote containers", [inward, is_dnat(), elsewhere].concat()));
-        let base = if version == IpVersion::V4 { pipeline::MASQUERADE4 } else { pipeline::MASQUERADE6 };
+        rules.push(rule(
+            "this host to containers",
+            [inward.clone(), from_host].concat(),
+        ));
+        rules.push(rule(
+            "DNATed clients to remote containers",
+            [inward, is_dnat(), elsewhere].concat(),
+        ));
+        let base = if version == IpVersion::V4 {
+            pipeline::MASQUERADE4
+        } else {
+            pipeline::MASQUERADE6
+        };
         let chain = base.with(rules);
-        let key = if self.range.addr().is_ipv4() { Key::Ipv4 } else { Key::Ipv6 };
-        let here = Set::new(key, self.here.iter().copied().map(Element::Address).collect());
+        let key = if self.range.addr().is_ipv4() {
+            Key::Ipv4
+        } else {
+            Key::Ipv6
+        };
+        let here = Set::new(
+            key,
+            self.here.iter().copied().map(Element::Address).collect(),
+        );
         Table {
             chains: BTreeMap::from([("postrouting".to_owned(), chain)]),
             sets: BTreeMap::from([(HERE.to_owned(), here)]),

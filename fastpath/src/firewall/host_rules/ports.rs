@@ -1,4 +1,5 @@
-//! The bridge-family table for local ports: limits for every port, and anti-spoofing for individual containers.
+//! The bridge-family table for local ports: limits for every port, and anti-spoofing for individual
+//! containers.
 //!
 //! ```text
 //! table bridge weft-<bridge> {
@@ -27,20 +28,23 @@
 //! }
 //! ```
 //!
-//! **VXLAN devices.** A container that sent from the MAC address of a VXLAN device would take over its FDB entry and
-//! black-hole probes. A container that sent to such an address could forge probe replies.
+//! **VXLAN devices.** A container that sent from the MAC address of a VXLAN device would take over
+//! its FDB entry and black-hole probes. A container that sent to such an address could forge probe
+//! replies.
 //!
-//! **MAC addresses.** The router announces every MAC address that the bridge learns, and the kernel has no per-port
-//! learning limit. So each port has a token bucket: a new address takes one token, and the bucket refills in five
-//! minutes, which is also the FDB ageing time. A port therefore never has more than twice the configured number of
-//! addresses.
+//! **MAC addresses.** The router announces every MAC address that the bridge learns, and the kernel
+//! has no per-port learning limit. So each port has a token bucket: a new address takes one token,
+//! and the bucket refills in five minutes, which is also the FDB ageing time. A port therefore
+//! never has more than twice the configured number of addresses.
 
 use weft_nftables::builder::{accept, rule, within};
 use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, concat};
 use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
 
-use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks};
+use super::{
+    HostRules, LocalPorts, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks,
+};
 use crate::MacAddr;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
@@ -55,20 +59,31 @@ const AGEING_MINUTES: u32 = 5;
 
 /// Builds the nftables table.
 pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
-    let mut rules = wanted.local_ports.map(|_| every_port(bridge)).unwrap_or_default();
+    let mut rules = wanted
+        .local_ports
+        .map(|_| every_port(bridge))
+        .unwrap_or_default();
     rules.extend(anti_spoofing::ingress_rules());
     let mut sets = anti_spoofing::sets(&wanted.spoof_checks);
     sets.extend([uplinks::set(&wanted.local_addresses)]);
     let mut input = Vec::new();
     sets.extend(delivery::sets(&wanted.unchecked));
     let mut chains = anti_spoofing::chains();
-    if let Some(LocalPorts { limits, name_server, mtu }) = wanted.local_ports {
+    if let Some(LocalPorts {
+        limits,
+        name_server,
+        mtu,
+    }) = wanted.local_ports
+    {
         chains.extend(flood::chains(limits, mtu));
         sets.extend(flood::sets());
         rules.extend(senders(limits));
         let ports = |timeout| Set::dynamic(Key::Interface, timeout, Set::GROWING);
         sets.insert(NEWCOMERS.to_owned(), ports(2 * AGEING));
-        sets.insert(SENDERS.to_owned(), Set::dynamic(Key::InterfaceMac, AGEING, Set::GROWING));
+        sets.insert(
+            SENDERS.to_owned(),
+            Set::dynamic(Key::InterfaceMac, AGEING, Set::GROWING),
+        );
         if let Some(name_server) = name_server {
             input.extend(dns::rules(bridge, name_server, limits.dns));
             sets.insert(dns::CLIENTS.to_owned(), ports(flood::RATE_TIMEOUT));
@@ -82,20 +97,30 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     chains.insert("prerouting".to_owned(), pipeline::PORTS_IN.with(rules));
     chains.insert("input".to_owned(), pipeline::PORTS_TO_HOST.with(input));
     chains.insert("postrouting".to_owned(), pipeline::PORTS_OUT.with(leaving));
-    with_counters(Table { flags: 0, chains, sets })
+    with_counters(Table {
+        flags: 0,
+        chains,
+        sets,
+    })
 }
 
 /// Returns the rules for every local port, with or without a spoof check.
 fn every_port(bridge: &BridgeName) -> Vec<Rule> {
     let uplink = vec![IIFNAME, Expression::Is(bridge.uplinks())];
-    let group = vec![Expression::Meta(Meta::GroupIn), Expression::IsNot(GROUP.to_ne_bytes().to_vec())];
+    let group = vec![
+        Expression::Meta(Meta::GroupIn),
+        Expression::IsNot(GROUP.to_ne_bytes().to_vec()),
+    ];
     let device = |mac: Field| mac.starts_with(&MacAddr::VXLAN_PREFIX);
     let other_port = vec![IIFNAME, Expression::IsNot(HOST_VETH_PREFIX.into())];
     let [to_container, to_bridge] = anti_spoofing::shortcuts();
     // The IP stack forwards no frame of another type.
     let for_this_host = Expression::Meta(Meta::PacketType).is([libc::PACKET_HOST]);
     vec![
-        rule("from another host", [for_this_host, uplink.clone(), set_mark(MARK_FROM_OVERLAY)].concat()),
+        rule(
+            "from another host",
+            [for_this_host, uplink.clone(), set_mark(MARK_FROM_OVERLAY)].concat(),
+        ),
         accept("not a container port", other_port),
         to_container,
         to_bridge,
@@ -107,17 +132,24 @@ fn every_port(bridge: &BridgeName) -> Vec<Rule> {
     ]
 }
 
-/// Returns the rules that limit how many source MAC addresses a port may use. They apply only to ports without a spoof
-/// check.
+/// Returns the rules that limit how many source MAC addresses a port may use. They apply only to
+/// ports without a spoof check.
 fn senders(limits: PortLimits) -> [Rule; 4] {
     let sender = |operation| concat([IIFNAME, ETHER_SADDR], operation);
     let packets = limits.macs.div_ceil(AGEING_MINUTES).into();
-    let limit = Limit { packets, seconds: 60, burst: limits.macs };
+    let limit = Limit {
+        packets,
+        seconds: 60,
+        burst: limits.macs,
+    };
     let above = vec![IIFNAME, Expression::OverRate(NEWCOMERS.to_owned(), limit)];
     [
         accept("own MAC address", sender(within(delivery::UNCHECKED_MACS))),
         accept("known MAC address", sender(within(SENDERS))),
         Blame::InputPort.drop(DropReason::MacLimit, above),
-        rule("new MAC address", sender(Expression::UpdateSet(SENDERS.to_owned()))),
+        rule(
+            "new MAC address",
+            sender(Expression::UpdateSet(SENDERS.to_owned())),
+        ),
     ]
 }

@@ -13,7 +13,10 @@ use crate::policy::Enforcement;
 
 fn spoof_check(last: u8) -> SpoofCheck {
     let address = Ipv4Addr::new(10, 32, 0, last);
-    SpoofCheck { mac: MacAddr::from_ip(address), addresses: BTreeSet::from([address.into()]) }
+    SpoofCheck {
+        mac: MacAddr::from_ip(address),
+        addresses: BTreeSet::from([address.into()]),
+    }
 }
 
 fn desired_state() -> HostRules {
@@ -52,18 +55,29 @@ enum PolicyChange {
     Forward(ForwardChange),
 }
 
-fn plan_policy(bridge: &BridgeName, desired: &HostRules, actual: &PolicyState) -> Vec<PolicyChange> {
+fn plan_policy(
+    bridge: &BridgeName,
+    desired: &HostRules,
+    actual: &PolicyState,
+) -> Vec<PolicyChange> {
     let mut changes = Vec::new();
     for table in tables(bridge, None, desired, &Enforcement::default(), None) {
         let what = table.id.what;
-        let found = actual.tables.get(what).and_then(|state| state.table.as_ref());
+        let found = actual
+            .tables
+            .get(what)
+            .and_then(|state| state.table.as_ref());
         changes.extend(
             (table.plan)(found, &crate::subnets::routing::HostRouting::default())
                 .into_iter()
                 .map(|change| PolicyChange::Table(what, change)),
         );
     }
-    changes.extend(plan_forward(desired, &actual.forward).into_iter().map(PolicyChange::Forward));
+    changes.extend(
+        plan_forward(desired, &actual.forward)
+            .into_iter()
+            .map(PolicyChange::Forward),
+    );
     changes
 }
 
@@ -72,25 +86,41 @@ fn lines(desired: &HostRules, actual: &PolicyState) -> Vec<String> {
         PolicyChange::Table(_, change) => change.to_string(),
         PolicyChange::Forward(change) => change.to_string(),
     };
-    plan_policy(&BridgeName::default(), desired, actual).iter().map(line).collect()
+    plan_policy(&BridgeName::default(), desired, actual)
+        .iter()
+        .map(line)
+        .collect()
 }
 
 /// Applies these changes to the model.
 fn run(actual: &mut PolicyState, changes: &[PolicyChange]) {
     for change in changes {
         match change {
-            PolicyChange::Table(what, change) => actual.tables.entry(what).or_default().after(change),
-            PolicyChange::Forward(ForwardChange::Insert { backend, accept, before }) => {
+            PolicyChange::Table(what, change) => {
+                actual.tables.entry(what).or_default().after(change)
+            }
+            PolicyChange::Forward(ForwardChange::Insert {
+                backend,
+                accept,
+                before,
+            }) => {
                 let rules = &mut actual.forward.get_mut(backend).unwrap().rules;
-                let position =
-                    |before| rules.iter().position(|(at, _)| at == before).expect("the rule exists");
+                let position = |before| {
+                    rules
+                        .iter()
+                        .position(|(at, _)| at == before)
+                        .expect("the rule exists")
+                };
                 let position = before.as_ref().map_or(rules.len(), position);
                 let at = Locator::Handle(1000 + rules.len() as u64);
                 rules.insert(position, (at, RuleKind::Ours(Some(*accept))));
             }
             PolicyChange::Forward(ForwardChange::Remove { backend, at }) => {
                 let rules = &mut actual.forward.get_mut(backend).unwrap().rules;
-                let found = rules.iter().position(|(rule, _)| rule == at).expect("the rule exists");
+                let found = rules
+                    .iter()
+                    .position(|(rule, _)| rule == at)
+                    .expect("the rule exists");
                 rules.remove(found);
             }
         }
@@ -100,7 +130,13 @@ fn run(actual: &mut PolicyState, changes: &[PolicyChange]) {
 #[test]
 fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
     let mut actual = PolicyState::default();
-    actual.forward.insert(ForwardBackend::Legacy, ForwardChain { drops: true, ..ForwardChain::default() });
+    actual.forward.insert(
+        ForwardBackend::Legacy,
+        ForwardChain {
+            drops: true,
+            ..ForwardChain::default()
+        },
+    );
     assert_eq!(
         lines(&desired_state(), &actual),
         [
@@ -126,16 +162,27 @@ fn from_nothing_all_is_made_and_to_nothing_all_is_removed() {
             "FORWARD chain of iptables-legacy: remove a Weft rule",
         ]
     );
-    assert_eq!(lines(&HostRules::default(), &PolicyState::default()), Vec::<String>::new());
+    assert_eq!(
+        lines(&HostRules::default(), &PolicyState::default()),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
 fn another_port_adds_set_elements_and_no_rule() {
     let mut actual = PolicyState::default();
-    run(&mut actual, &plan_policy(&BridgeName::default(), &desired_state(), &PolicyState::default()));
+    run(
+        &mut actual,
+        &plan_policy(
+            &BridgeName::default(),
+            &desired_state(),
+            &PolicyState::default(),
+        ),
+    );
     let mut more = desired_state();
     more.spoof_checks.insert("wv02".to_owned(), spoof_check(2));
-    more.spoof_checks.insert("a-name-too-long-for-any".to_owned(), spoof_check(3));
+    more.spoof_checks
+        .insert("a-name-too-long-for-any".to_owned(), spoof_check(3));
     assert_eq!(
         lines(&more, &actual),
         [
@@ -153,9 +200,25 @@ fn another_port_adds_set_elements_and_no_rule() {
 #[test]
 fn anti_spoofing_rules_need_a_port_but_then_stay_until_nothing_is_wanted() {
     let mut actual = PolicyState::default();
-    let none = HostRules { spoof_checks: BTreeMap::new(), ..desired_state() };
-    assert_eq!(lines(&none, &actual).iter().filter(|line| line.contains("port rules")).count(), 0);
-    run(&mut actual, &plan_policy(&BridgeName::default(), &desired_state(), &PolicyState::default()));
+    let none = HostRules {
+        spoof_checks: BTreeMap::new(),
+        ..desired_state()
+    };
+    assert_eq!(
+        lines(&none, &actual)
+            .iter()
+            .filter(|line| line.contains("port rules"))
+            .count(),
+        0
+    );
+    run(
+        &mut actual,
+        &plan_policy(
+            &BridgeName::default(),
+            &desired_state(),
+            &PolicyState::default(),
+        ),
+    );
     assert_eq!(
         lines(&none, &actual),
         [
@@ -176,45 +239,79 @@ fn anti_spoofing_rules_need_a_port_but_then_stay_until_nothing_is_wanted() {
 
 #[test]
 fn limits_for_all_ports_need_no_spoof_check() {
-    let limits = HostRules { local_ports: Some(LocalPorts::default()), ..HostRules::default() };
+    let limits = HostRules {
+        local_ports: Some(LocalPorts::default()),
+        ..HostRules::default()
+    };
     let mut actual = PolicyState::default();
     let changes = plan_policy(&BridgeName::default(), &limits, &actual);
-    assert_eq!(lines(&limits, &actual), ["create the port rules: 0 ports with a spoof check"]);
+    assert_eq!(
+        lines(&limits, &actual),
+        ["create the port rules: 0 ports with a spoof check"]
+    );
     run(&mut actual, &changes);
     assert_eq!(lines(&limits, &actual), Vec::<String>::new());
     let fewer = HostRules {
         local_ports: Some(LocalPorts {
-            limits: PortLimits { macs: 1, ..PortLimits::default() },
+            limits: PortLimits {
+                macs: 1,
+                ..PortLimits::default()
+            },
             ..LocalPorts::default()
         }),
         ..HostRules::default()
     };
-    assert_eq!(lines(&fewer, &actual), ["replace the port rules: chain prerouting differs"]);
-    assert_eq!(lines(&HostRules::default(), &actual), ["delete the port rules"]);
+    assert_eq!(
+        lines(&fewer, &actual),
+        ["replace the port rules: chain prerouting differs"]
+    );
+    assert_eq!(
+        lines(&HostRules::default(), &actual),
+        ["delete the port rules"]
+    );
 }
 
 #[test]
 fn each_local_address_is_one_set_element() {
     let local = |last: &[u8]| HostRules {
-        local_addresses: last.iter().map(|last| Ipv4Addr::new(10, 32, 0, *last)).collect(),
+        local_addresses: last
+            .iter()
+            .map(|last| Ipv4Addr::new(10, 32, 0, *last))
+            .collect(),
         ..HostRules::default()
     };
     let mut actual = PolicyState::default();
-    assert_eq!(lines(&local(&[1]), &actual), ["create the port rules: 0 ports with a spoof check"]);
+    assert_eq!(
+        lines(&local(&[1]), &actual),
+        ["create the port rules: 0 ports with a spoof check"]
+    );
     let changes = plan_policy(&BridgeName::default(), &local(&[1]), &actual);
     run(&mut actual, &changes);
     assert_eq!(lines(&local(&[1]), &actual), Vec::<String>::new());
     assert_eq!(
         lines(&local(&[2]), &actual),
-        ["port rules: remove from local: 10.32.0.1", "port rules: add to local: 10.32.0.2"]
+        [
+            "port rules: remove from local: 10.32.0.1",
+            "port rules: add to local: 10.32.0.2"
+        ]
     );
-    assert_eq!(lines(&HostRules::default(), &actual), ["delete the port rules"]);
+    assert_eq!(
+        lines(&HostRules::default(), &actual),
+        ["delete the port rules"]
+    );
 }
 
 #[test]
 fn another_range_or_bridge_is_another_masquerade() {
     let mut actual = PolicyState::default();
-    run(&mut actual, &plan_policy(&BridgeName::default(), &desired_state(), &PolicyState::default()));
+    run(
+        &mut actual,
+        &plan_policy(
+            &BridgeName::default(),
+            &desired_state(),
+            &PolicyState::default(),
+        ),
+    );
     let mut other = desired_state();
     other.masquerade = Some(Masquerade::new("10.64.0.0/12".parse().unwrap()));
     assert_eq!(
@@ -238,39 +335,73 @@ fn another_range_or_bridge_is_another_masquerade() {
 
 fn chain(drops: bool, rules: &[RuleKind]) -> ForwardChain {
     let rules = (0..).map(Locator::Handle).zip(rules.iter().copied());
-    ForwardChain { drops, rules: rules.collect() }
+    ForwardChain {
+        drops,
+        rules: rules.collect(),
+    }
 }
 
 #[test]
 fn a_chain_that_drops_nothing_gets_nothing_and_one_that_became_so_is_cleared() {
     use RuleKind::{Foreign, OtherBridge, Ours};
     let count = |drops, rules: &[RuleKind]| {
-        plan_forward(&desired_state(), &BTreeMap::from([(ForwardBackend::Nftables, chain(drops, rules))]))
-            .len()
+        plan_forward(
+            &desired_state(),
+            &BTreeMap::from([(ForwardBackend::Nftables, chain(drops, rules))]),
+        )
+        .len()
     };
-    assert_eq!([count(false, &[]), count(true, &[]), count(false, &[Foreign])], [0, 2, 2]);
+    assert_eq!(
+        [
+            count(false, &[]),
+            count(true, &[]),
+            count(false, &[Foreign])
+        ],
+        [0, 2, 2]
+    );
     assert_eq!(count(false, &[OtherBridge]), 0);
-    assert_eq!(count(false, &[Ours(Some(Accept::FromBridge)), Ours(None)]), 2);
+    assert_eq!(
+        count(false, &[Ours(Some(Accept::FromBridge)), Ours(None)]),
+        2
+    );
 }
 
 #[test]
 fn our_rules_come_after_those_of_others_and_before_one_that_drops_everything() {
     use RuleKind::{DropsEverything, Foreign, OtherBridge, Ours};
     let [first, second] = Accept::USUAL.map(|accept| Ours(Some(accept)));
-    let desired_state = HostRules { forward: true, ..HostRules::default() };
+    let desired_state = HostRules {
+        forward: true,
+        ..HostRules::default()
+    };
     for (rules, expected) in [
         (vec![Foreign], vec![Foreign, first, second]),
-        (vec![Foreign, DropsEverything, Foreign], vec![Foreign, first, second, DropsEverything, Foreign]),
+        (
+            vec![Foreign, DropsEverything, Foreign],
+            vec![Foreign, first, second, DropsEverything, Foreign],
+        ),
         (vec![first, second, Foreign], vec![Foreign, first, second]),
-        (vec![Foreign, DropsEverything, first, second], vec![Foreign, first, second, DropsEverything]),
-        (vec![first, second, OtherBridge], vec![first, second, OtherBridge]),
+        (
+            vec![Foreign, DropsEverything, first, second],
+            vec![Foreign, first, second, DropsEverything],
+        ),
+        (
+            vec![first, second, OtherBridge],
+            vec![first, second, OtherBridge],
+        ),
     ] {
         let forward = BTreeMap::from([(ForwardBackend::Nftables, chain(true, &rules))]);
-        let mut actual = PolicyState { forward, ..PolicyState::default() };
+        let mut actual = PolicyState {
+            forward,
+            ..PolicyState::default()
+        };
         let changes = plan_policy(&BridgeName::default(), &desired_state, &actual);
         run(&mut actual, &changes);
-        let found: Vec<RuleKind> =
-            actual.forward[&ForwardBackend::Nftables].rules.iter().map(|(_, found)| *found).collect();
+        let found: Vec<RuleKind> = actual.forward[&ForwardBackend::Nftables]
+            .rules
+            .iter()
+            .map(|(_, found)| *found)
+            .collect();
         assert_eq!(found, expected, "{rules:?}");
     }
 }

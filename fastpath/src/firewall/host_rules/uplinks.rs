@@ -70,18 +70,26 @@ const SOLICITED_NODE: [u8; 13] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff];
 
 /// Returns the set of local addresses, with its name.
 pub(super) fn set(addresses: &BTreeSet<Ipv4Addr>) -> (String, Set) {
-    let pairs = addresses.iter().map(|address| Element::Ipv4Pair(*address, *address));
+    let pairs = addresses
+        .iter()
+        .map(|address| Element::Ipv4Pair(*address, *address));
     (LOCAL.to_owned(), Set::new(Key::Ipv4Pair, pairs.collect()))
 }
 
 /// Returns the rules for the `postrouting` chain.
 pub(super) fn dispatch(bridge: &BridgeName) -> Vec<Rule> {
-    let mut rules = vec![accept("unicast", ETHER_DADDR.has_bits([1, 0, 0, 0, 0, 0], [0; 6]))];
+    let mut rules = vec![accept(
+        "unicast",
+        ETHER_DADDR.has_bits([1, 0, 0, 0, 0, 0], [0; 6]),
+    )];
     // Match whole interface names. The prefix `weft-` would also match the uplinks of a bridge
     // `weft-2`, which may belong to another cluster with the same addresses.
     for uplink in UplinkPort::ALL {
         let leaves = OIFNAME.is(bridge.uplink(uplink).as_str());
-        rules.push(rule("to other hosts", [leaves, vec![goto(TO_UPLINK)]].concat()));
+        rules.push(rule(
+            "to other hosts",
+            [leaves, vec![goto(TO_UPLINK)]].concat(),
+        ));
     }
     rules
 }
@@ -95,7 +103,10 @@ fn to_uplink() -> Vec<Rule> {
     let arp = |conditions| [ETHER_TYPE.is(ARP), conditions].concat();
     let jump = vec![Expression::Jump(ANNOUNCEMENTS.to_owned())];
     vec![
-        rule("container with a spoof check", [ETHER_SADDR.within(PINNED), jump].concat()),
+        rule(
+            "container with a spoof check",
+            [ETHER_SADDR.within(PINNED), jump].concat(),
+        ),
         accept("not ARP", ETHER_TYPE.is_not(ARP)),
         accept("not an ARP request", arp(ARP_OPERATION.is_not(REQUEST))),
         accept("address probe", arp(ARP_SADDR_IP.is(Ipv4Addr::UNSPECIFIED))),
@@ -108,8 +119,11 @@ fn to_uplink() -> Vec<Rule> {
 }
 
 fn announcements() -> Vec<Rule> {
-    let is_dad =
-        [is_message(ICMPV6, SOLICITATION), META_PROTOCOL.is(IPV6), IP6_SADDR.is(Ipv6Addr::UNSPECIFIED)];
+    let is_dad = [
+        is_message(ICMPV6, SOLICITATION),
+        META_PROTOCOL.is(IPV6),
+        IP6_SADDR.is(Ipv6Addr::UNSPECIFIED),
+    ];
     // Linux lists the newest group first, so a report with an application's group does not match.
     let joins = [
         is_message(ICMPV6, REPORT_V2),
@@ -119,11 +133,18 @@ fn announcements() -> Vec<Rule> {
     vec![
         suppress("gratuitous ARP", is_gratuitous()),
         suppress("duplicate address detection", is_dad.concat()),
-        suppress("router solicitation", is_message(ICMPV6, ROUTER_SOLICITATION)),
+        suppress(
+            "router solicitation",
+            is_message(ICMPV6, ROUTER_SOLICITATION),
+        ),
         suppress("joins a solicited-node group", joins.concat()),
     ]
 }
 
 fn is_gratuitous() -> Vec<Expression> {
-    [ETHER_TYPE.is(ARP), concat([ARP_SADDR_IP, ARP_DADDR_IP], within(LOCAL))].concat()
+    [
+        ETHER_TYPE.is(ARP),
+        concat([ARP_SADDR_IP, ARP_DADDR_IP], within(LOCAL)),
+    ]
+    .concat()
 }

@@ -1,4 +1,5 @@
-//! Deletes conntrack entries that a change to containers, published ports, VIPs or subnet routes has made stale.
+//! Deletes conntrack entries that a change to containers, published ports, VIPs or subnet routes
+//! has made stale.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,8 +24,8 @@ pub struct ConntrackCleaner {
     kernel: Option<Arc<Conntrack>>,
     /// The NAT state at the last cleanup.
     settled: Nat,
-    /// The VIP state at the last cleanup, or `None` before the first one. The first cleanup keeps the conntrack entries
-    /// that the router's previous run left for VIPs.
+    /// The VIP state at the last cleanup, or `None` before the first one. The first cleanup keeps
+    /// the conntrack entries that the router's previous run left for VIPs.
     settled_vips: Option<DesiredVips>,
     /// Whether the nftables table for published ports has had additions since the last cleanup.
     rewritten: bool,
@@ -49,22 +50,33 @@ impl ConntrackCleaner {
         }
     }
 
-    /// Whether any table other than `own_table` can perform DNAT. Returns true if that cannot be determined.
+    /// Whether any table other than `own_table` can perform DNAT. Returns true if that cannot be
+    /// determined.
     pub(super) fn others_translate(&self, own_table: &str) -> bool {
-        [legacy::IPV4, legacy::IPV6].iter().flat_map(legacy::Tables::loaded).any(|name| name == "nat")
-            || self.kernel.as_ref().is_some_and(|kernel| kernel.others_translate(own_table).unwrap_or(true))
-    }
-
-    /// Records changes to the nftables table for published ports, so that the next cleanup takes them into account.
-    pub(super) fn table_changed(&mut self, changes: &[TableChange]) {
-        self.rewritten |= changes
+        [legacy::IPV4, legacy::IPV6]
             .iter()
-            .any(|change| !matches!(change, TableChange::Remove { .. } | TableChange::Delete { .. }));
+            .flat_map(legacy::Tables::loaded)
+            .any(|name| name == "nat")
+            || self
+                .kernel
+                .as_ref()
+                .is_some_and(|kernel| kernel.others_translate(own_table).unwrap_or(true))
     }
 
-    /// Records that network policies have enabled conntrack, so that the next cleanup deletes all conntrack entries of
-    /// containers. Tracking starts just before the policy rules take effect, and an entry created in that window may
-    /// have client and server swapped.
+    /// Records changes to the nftables table for published ports, so that the next cleanup takes
+    /// them into account.
+    pub(super) fn table_changed(&mut self, changes: &[TableChange]) {
+        self.rewritten |= changes.iter().any(|change| {
+            !matches!(
+                change,
+                TableChange::Remove { .. } | TableChange::Delete { .. }
+            )
+        });
+    }
+
+    /// Records that network policies have enabled conntrack, so that the next cleanup deletes all
+    /// conntrack entries of containers. Tracking starts just before the policy rules take effect,
+    /// and an entry created in that window may have client and server swapped.
     pub(super) fn policies_began_tracking(&mut self) {
         self.began_tracking = true;
     }
@@ -73,13 +85,20 @@ impl ConntrackCleaner {
         self.lacked_subnet_rules = true;
     }
 
-    /// Deletes the conntrack entries that have become stale since the last call. Call it after writing the nftables
-    /// tables.
+    /// Deletes the conntrack entries that have become stale since the last call. Call it after
+    /// writing the nftables tables.
     ///
     /// # Errors
-    /// Fails if the kernel rejects the request. The deletion is not retried, because the address may be reused by then.
-    pub async fn delete_stale(&mut self, rules: &HostRules, routing: &HostRouting) -> Result<(), Error> {
-        let HostRules { nat, vips, subnets, .. } = rules;
+    /// Fails if the kernel rejects the request. The deletion is not retried, because the address
+    /// may be reused by then.
+    pub async fn delete_stale(
+        &mut self,
+        rules: &HostRules,
+        routing: &HostRouting,
+    ) -> Result<(), Error> {
+        let HostRules {
+            nat, vips, subnets, ..
+        } = rules;
         let mut stale = Stale::between(&self.settled, nat, std::mem::take(&mut self.rewritten));
         if std::mem::take(&mut self.began_tracking) {
             stale.get_or_insert_default().add_all_containers(nat);
@@ -88,23 +107,36 @@ impl ConntrackCleaner {
             self.settled = nat.clone();
         }
         let mut vip_change = None;
-        if self.settled_vips.as_ref().is_none_or(|before| vips.may_invalidate(before)) {
-            vip_change = self.settled_vips.replace(vips.clone()).map(|before| (before, vips.clone()));
+        if self
+            .settled_vips
+            .as_ref()
+            .is_none_or(|before| vips.may_invalidate(before))
+        {
+            vip_change = self
+                .settled_vips
+                .replace(vips.clone())
+                .map(|before| (before, vips.clone()));
             stale = stale.or(vip_change.as_ref().map(|_| Stale::default()));
         }
         let routes = Bypassing::new(subnets, routing);
-        let lacked_rules = std::mem::take(&mut self.lacked_subnet_rules) && !subnets.routes.is_empty();
+        let lacked_rules =
+            std::mem::take(&mut self.lacked_subnet_rules) && !subnets.routes.is_empty();
         let mut route_change = None;
         if lacked_rules || routes != self.settled_routes {
             self.settled_routes = routes.clone();
             route_change = Some(subnets.clone());
             stale.get_or_insert_default();
         }
-        let (Some(stale), Some(kernel)) = (stale.filter(|_| has_entries()), self.kernel.clone()) else {
+        let (Some(stale), Some(kernel)) = (stale.filter(|_| has_entries()), self.kernel.clone())
+        else {
             return Ok(());
         };
         let failed = |error: io::Error| {
-            Error::kernel("stale conntrack entries (module nf_conntrack_netlink)", "delete", &error)
+            Error::kernel(
+                "stale conntrack entries (module nf_conntrack_netlink)",
+                "delete",
+                &error,
+            )
         };
         let host = if lacked_rules || stale.needs_host_addresses() {
             host_addresses().map_err(failed)?
@@ -119,14 +151,17 @@ impl ConntrackCleaner {
                 || lacked_rules && routes.predates_table(flow) && !host.contains(&flow.server.ip())
         };
         let deleting = tokio::task::spawn_blocking(move || kernel.delete(is_stale));
-        let count = deleting.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
+        let count = deleting
+            .await
+            .map_err(|error| failed(error.into()))?
+            .map_err(failed)?;
         tracing::debug!(count, "deleted stale conntrack entries");
         Ok(())
     }
 }
 
-/// Whether the conntrack table has any entries. This check avoids dumping the table, which takes milliseconds even when
-/// it is empty.
+/// Whether the conntrack table has any entries. This check avoids dumping the table, which takes
+/// milliseconds even when it is empty.
 pub(super) fn has_entries() -> bool {
     std::fs::read_to_string(ENTRY_COUNT).is_ok_and(|count| count.trim() != "0")
 }
@@ -135,7 +170,11 @@ fn host_addresses() -> io::Result<BTreeSet<IpAddr>> {
     let mut found = BTreeSet::new();
     for address in nix::ifaddrs::getifaddrs()?.filter_map(|interface| interface.address) {
         found.extend(address.as_sockaddr_in().map(|ipv4| IpAddr::from(ipv4.ip())));
-        found.extend(address.as_sockaddr_in6().map(|ipv6| IpAddr::from(ipv6.ip())));
+        found.extend(
+            address
+                .as_sockaddr_in6()
+                .map(|ipv6| IpAddr::from(ipv6.ip())),
+        );
     }
     Ok(found)
 }

@@ -1,4 +1,5 @@
-//! Reads the firewall rules of other programs, and the routes and sysctls that determine which packets they see.
+//! Reads the firewall rules of other programs, and the routes and sysctls that determine which
+//! packets they see.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -16,18 +17,18 @@ use crate::firewall::diagnosis::{HostView, NeededTraffic, Route, diagnose, flows
 use crate::io::sys;
 use crate::names::{GROUP, is_table_of};
 
-/// The socket option `IPT_SO_GET_INFO`, and the size of its reply (`struct ipt_getinfo`). The reply's last field is the
-/// total size of the table's rules.
+/// The socket option `IPT_SO_GET_INFO`, and the size of its reply (`struct ipt_getinfo`). The
+/// reply's last field is the total size of the table's rules.
 const GET_INFO: i32 = 64;
 const INFO: usize = 84;
-/// `IPT_SO_GET_ENTRIES`. Its buffer (`struct ipt_get_entries`) holds the table name, the total size of the entries, and
-/// then the entries.
+/// `IPT_SO_GET_ENTRIES`. Its buffer (`struct ipt_get_entries`) holds the table name, the total size
+/// of the entries, and then the entries.
 const GET_ENTRIES: i32 = 65;
 const NAME: usize = 32;
 const BEFORE_ENTRIES: usize = 40;
 
-/// A snapshot of the firewall state in the calling thread's network namespace. It is cheap to read, and two snapshots
-/// differ if a firewall has changed in between.
+/// A snapshot of the firewall state in the calling thread's network namespace. It is cheap to read,
+/// and two snapshots differ if a firewall has changed in between.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherFirewalls {
     generation: Option<u32>,
@@ -39,7 +40,8 @@ impl OtherFirewalls {
     /// Takes a snapshot of the firewall state.
     ///
     /// # Errors
-    /// Fails if the kernel rejects a request, or an iptables-legacy table is replaced during the read.
+    /// Fails if the kernel rejects a request, or an iptables-legacy table is replaced during the
+    /// read.
     pub fn read() -> io::Result<Self> {
         let read = |path: String| std::fs::read_to_string(path).unwrap_or_default();
         let mut legacy = Vec::new();
@@ -48,9 +50,18 @@ impl OtherFirewalls {
                 legacy.push(legacy_table(family, name)?);
             }
         }
-        let is_on =
-            |prefix| read(format!("/proc/sys/net/bridge/bridge-nf-call-{prefix}tables")).trim() == "1";
-        Ok(Self { generation: Ruleset::generation(), legacy, netfilter: ["ip", "ip6"].map(is_on) })
+        let is_on = |prefix| {
+            read(format!(
+                "/proc/sys/net/bridge/bridge-nf-call-{prefix}tables"
+            ))
+            .trim()
+                == "1"
+        };
+        Ok(Self {
+            generation: Ruleset::generation(),
+            legacy,
+            netfilter: ["ip", "ip6"].map(is_on),
+        })
     }
 
     /// Whether firewalld has a table in the namespace of the calling thread.
@@ -58,38 +69,64 @@ impl OtherFirewalls {
         Ruleset::read(Vec::new(), |table| table == "firewalld").is_ok_and(|rules| !rules.is_empty())
     }
 
-    /// Returns a problem for each chain that drops required traffic. No packet is sent and no rule is changed.
+    /// Returns a problem for each chain that drops required traffic. No packet is sent and no rule
+    /// is changed.
     ///
     /// # Errors
     /// Fails if the kernel rejects a request, or the ruleset changes during the read.
     pub fn diagnose(&self, needs: &NeededTraffic) -> io::Result<Vec<Problem>> {
         let name = needs.bridge.to_string();
-        let mut rules = Ruleset::read(self.legacy.clone(), |table| !is_table_of(table, &needs.bridge))?;
+        let mut rules = Ruleset::read(self.legacy.clone(), |table| {
+            !is_table_of(table, &needs.bridge)
+        })?;
         if rules.is_empty() {
             return Ok(Vec::new());
         }
         let addresses: Vec<InterfaceAddress> = getifaddrs()?.collect();
-        let bridge = Interface { index: if_nametoindex(name.as_str())?, name, group: Some(GROUP) };
-        let host = HostView { bridge, netfilter: self.netfilter, route: &|to| route(&addresses, to) };
-        diagnose(needs, &flows(needs, &host), |packet, hooks| rules.trace(packet, hooks))
+        let bridge = Interface {
+            index: if_nametoindex(name.as_str())?,
+            name,
+            group: Some(GROUP),
+        };
+        let host = HostView {
+            bridge,
+            netfilter: self.netfilter,
+            route: &|to| route(&addresses, to),
+        };
+        diagnose(needs, &flows(needs, &host), |packet, hooks| {
+            rules.trace(packet, hooks)
+        })
     }
 }
 
-/// Returns the source address that the kernel selects for destination `to`, and the interface that has that address.
+/// Returns the source address that the kernel selects for destination `to`, and the interface that
+/// has that address.
 fn route(addresses: &[InterfaceAddress], to: IpAddr) -> Option<Route> {
-    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((to, 1)).ok()?;
     let source = socket.local_addr().ok()?.ip();
     let owner = addresses.iter().find(|one| {
         one.address.is_some_and(|address| {
-            address.as_sockaddr_in().is_some_and(|address| address.ip() == source)
-                || address.as_sockaddr_in6().is_some_and(|address| address.ip() == source)
+            address
+                .as_sockaddr_in()
+                .is_some_and(|address| address.ip() == source)
+                || address
+                    .as_sockaddr_in6()
+                    .is_some_and(|address| address.ip() == source)
         })
     })?;
     let name = owner.interface_name.split(':').next()?; // Strip the address label (`eth0:1`).
     Some(Route {
-        interface: Interface { index: if_nametoindex(name).ok()?, name: name.to_owned(), group: None },
+        interface: Interface {
+            index: if_nametoindex(name).ok()?,
+            name: name.to_owned(),
+            group: None,
+        },
         source,
     })
 }
@@ -99,14 +136,21 @@ fn legacy_table(family: Family, name: &str) -> io::Result<LegacyTable> {
         true => (AddressFamily::Inet6, libc::IPPROTO_IPV6),
         false => (AddressFamily::Inet, libc::IPPROTO_IP),
     };
-    let socket = socket(domain, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)?;
+    let socket = socket(
+        domain,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::Raw,
+    )?;
     let mut info = name.as_bytes().to_vec();
     info.resize(INFO, 0);
     sys::query_option(socket.as_fd(), level, GET_INFO, &mut info)?;
     let length: [u8; 4] = info.last_chunk().copied().unwrap_or_default();
     let mut entries = [&info[..NAME], &length].concat();
-    entries
-        .resize(BEFORE_ENTRIES + usize::try_from(u32::from_ne_bytes(length)).map_err(io::Error::other)?, 0);
+    entries.resize(
+        BEFORE_ENTRIES + usize::try_from(u32::from_ne_bytes(length)).map_err(io::Error::other)?,
+        0,
+    );
     sys::query_option(socket.as_fd(), level, GET_ENTRIES, &mut entries)?;
     LegacyTable::parse(family, &info, &entries[BEFORE_ENTRIES..])
         .ok_or_else(|| io::Error::other(format!("cannot parse iptables-legacy table {name}")))

@@ -7,8 +7,8 @@ use weft_nftables::{Family, ForeignChain, FoundChain};
 use super::legacy;
 use crate::error::Error;
 use crate::firewall::host_rules::{
-    Accept, ForwardBackend, ForwardChain, ForwardChange, HostRules, Locator, RuleKind, forward_chain,
-    plan_forward,
+    Accept, ForwardBackend, ForwardChain, ForwardChange, HostRules, Locator, RuleKind,
+    forward_chain, plan_forward,
 };
 use crate::io::ROUNDS;
 use crate::names::BridgeName;
@@ -18,7 +18,8 @@ use crate::names::BridgeName;
 pub struct ForwardReport {
     /// The changes that were made, in order.
     pub changes: Vec<ForwardChange>,
-    /// The errors of the chains that failed to converge. All other chains are in their desired state.
+    /// The errors of the chains that failed to converge. All other chains are in their desired
+    /// state.
     pub unmet: Vec<Error>,
 }
 
@@ -31,7 +32,11 @@ pub struct ForwardChains {
 
 impl ForwardChains {
     pub(super) fn open(bridge: BridgeName) -> Self {
-        Self { bridge, forward: forward_chain(Family::Ipv4), forward6: forward_chain(Family::Ipv6) }
+        Self {
+            bridge,
+            forward: forward_chain(Family::Ipv4),
+            forward6: forward_chain(Family::Ipv6),
+        }
     }
 
     /// Returns the changes that converging the FORWARD chains would make, without applying them.
@@ -60,14 +65,20 @@ impl ForwardChains {
         desired: &HostRules,
         report: &mut ForwardReport,
     ) -> Result<(), Error> {
-        let mut open = Error::NotConverged { rounds: ROUNDS, first: format!("FORWARD chain of {backend}") };
+        let mut open = Error::NotConverged {
+            rounds: ROUNDS,
+            first: format!("FORWARD chain of {backend}"),
+        };
         for _ in 0..ROUNDS {
             let found = match self.chain(backend).await {
-                // The iptables binary is missing, so Weft cannot have added rules that now need removing.
+                // The iptables binary is missing, so Weft cannot have added rules that now need
+                // removing.
                 Err(Error::Refused { .. }) if !desired.forwards(backend) => return Ok(()),
                 found => found?,
             };
-            let found = found.map(|chain| BTreeMap::from([(backend, chain)])).unwrap_or_default();
+            let found = found
+                .map(|chain| BTreeMap::from([(backend, chain)]))
+                .unwrap_or_default();
             let changes = plan_forward(desired, &found);
             if changes.is_empty() {
                 return Ok(());
@@ -102,7 +113,9 @@ impl ForwardChains {
     async fn chain(&self, backend: ForwardBackend) -> Result<Option<ForwardChain>, Error> {
         match backend {
             ForwardBackend::Nftables => Ok(self.forward.read()?.map(|found| self.classify(found))),
-            ForwardBackend::Nftables6 => Ok(self.forward6.read()?.map(|found| self.classify(found))),
+            ForwardBackend::Nftables6 => {
+                Ok(self.forward6.read()?.map(|found| self.classify(found)))
+            }
             ForwardBackend::Legacy => legacy::IPV4.chain(&self.bridge).await,
             ForwardBackend::Legacy6 => legacy::IPV6.chain(&self.bridge).await,
         }
@@ -112,11 +125,16 @@ impl ForwardChains {
     fn classify(&self, found: FoundChain) -> ForwardChain {
         let is_native = Accept::is_native(&found.rules);
         let rules = found.rules.into_iter().map(|(handle, rule)| {
-            let accept = Accept::ALL.into_iter().find(|accept| accept.rule(&self.bridge, is_native) == rule);
+            let accept = Accept::ALL
+                .into_iter()
+                .find(|accept| accept.rule(&self.bridge, is_native) == rule);
             let found = RuleKind::new(&self.bridge, &rule.comment, accept, rule.drops_everything());
             (Locator::Handle(handle), found)
         });
-        ForwardChain { drops: found.drops, rules: rules.collect() }
+        ForwardChain {
+            drops: found.drops,
+            rules: rules.collect(),
+        }
     }
 
     async fn write(&self, backend: ForwardBackend, changes: &[ForwardChange]) -> Result<(), Error> {
@@ -129,7 +147,9 @@ impl ForwardChains {
     }
 
     fn write_nftables(&self, chain: &ForeignChain, changes: &[ForwardChange]) -> Result<(), Error> {
-        let is_native = chain.read()?.is_some_and(|found| Accept::is_native(&found.rules));
+        let is_native = chain
+            .read()?
+            .is_some_and(|found| Accept::is_native(&found.rules));
         let (mut remove, mut insert, mut end) = (Vec::new(), Vec::new(), None);
         for change in changes {
             match change {
@@ -139,9 +159,15 @@ impl ForwardChains {
                         end = Some(*handle);
                     }
                 }
-                ForwardChange::Remove { at: Locator::Handle(handle), .. } => remove.push(*handle),
+                ForwardChange::Remove {
+                    at: Locator::Handle(handle),
+                    ..
+                } => remove.push(*handle),
                 // nftables rules are always identified by handle.
-                ForwardChange::Remove { at: Locator::Words(_), .. } => {}
+                ForwardChange::Remove {
+                    at: Locator::Words(_),
+                    ..
+                } => {}
             }
         }
         Ok(chain.write(&remove, &insert, end)?)

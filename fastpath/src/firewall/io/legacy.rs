@@ -1,8 +1,8 @@
 //! The FORWARD chain of `iptables-legacy`, on hosts that use those tables.
 //!
-//! The legacy interface replaces a whole table at a time, in a binary format that only `iptables` can write. So this is
-//! the only module that runs an external command, and only if the kernel lists the table as loaded. The legacy
-//! interface sends no change notifications.
+//! The legacy interface replaces a whole table at a time, in a binary format that only `iptables`
+//! can write. So this is the only module that runs an external command, and only if the kernel
+//! lists the table as loaded. The legacy interface sends no change notifications.
 
 use std::io;
 use std::path::Path;
@@ -20,34 +20,52 @@ use crate::names::BridgeName;
 pub(super) struct Tables {
     /// The prefix of the kernel's names for these tables.
     prefix: &'static str,
-    /// The iptables binaries to try, in order. The plain name comes last, because it may be the nftables variant.
+    /// The iptables binaries to try, in order. The plain name comes last, because it may be the
+    /// nftables variant.
     binaries: [&'static str; 2],
 }
 
 /// The tables for IPv4.
-pub(super) const IPV4: Tables = Tables { prefix: "ip", binaries: ["iptables-legacy", "iptables"] };
+pub(super) const IPV4: Tables = Tables {
+    prefix: "ip",
+    binaries: ["iptables-legacy", "iptables"],
+};
 /// The tables for IPv6.
-pub(super) const IPV6: Tables = Tables { prefix: "ip6", binaries: ["ip6tables-legacy", "ip6tables"] };
+pub(super) const IPV6: Tables = Tables {
+    prefix: "ip6",
+    binaries: ["ip6tables-legacy", "ip6tables"],
+};
 
 /// The search path for the binary. A service's own `PATH` may lack the `sbin` directories.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// `LOCK` is how long iptables may wait for the xtables lock, in seconds. `COMMAND_TIMEOUT` limits the whole command.
+/// `LOCK` is how long iptables may wait for the xtables lock, in seconds. `COMMAND_TIMEOUT` limits
+/// the whole command.
 const LOCK: &str = "3";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Tables {
-    /// Returns the names of the tables that are loaded in the namespace of the calling thread. Only these may be
-    /// queried, because a query creates the table.
+    /// Returns the names of the tables that are loaded in the namespace of the calling thread. Only
+    /// these may be queried, because a query creates the table.
     pub(super) fn loaded(&self) -> Vec<String> {
         let prefix = self.prefix;
         match std::fs::read_to_string(format!("/proc/thread-self/net/{prefix}_tables_names")) {
-            // Only root can read that list. The kernel loads a table's module when the table is first used.
+            // Only root can read that list. The kernel loads a table's module when the table is
+            // first used.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let has_module =
-                    |name: &&str| Path::new(&format!("/sys/module/{prefix}table_{name}/initstate")).exists();
-                ["raw", "mangle", "nat", "filter"].into_iter().filter(has_module).map(str::to_owned).collect()
+                let has_module = |name: &&str| {
+                    Path::new(&format!("/sys/module/{prefix}table_{name}/initstate")).exists()
+                };
+                ["raw", "mangle", "nat", "filter"]
+                    .into_iter()
+                    .filter(has_module)
+                    .map(str::to_owned)
+                    .collect()
             }
-            names => names.unwrap_or_default().lines().map(str::to_owned).collect(),
+            names => names
+                .unwrap_or_default()
+                .lines()
+                .map(str::to_owned)
+                .collect(),
         }
     }
 
@@ -60,25 +78,34 @@ impl Tables {
     }
 
     /// Applies the changes, running one iptables command per change.
-    pub(super) async fn write(&self, bridge: &BridgeName, changes: &[ForwardChange]) -> Result<(), Error> {
+    pub(super) async fn write(
+        &self,
+        bridge: &BridgeName,
+        changes: &[ForwardChange],
+    ) -> Result<(), Error> {
         for change in changes {
             let (verb, words) = match change {
-                ForwardChange::Insert { accept, before, .. } => {
-                    (self.insert_arguments(before.as_ref()).await?, accept.words(bridge))
-                }
-                ForwardChange::Remove { at: Locator::Words(words), .. } => {
-                    (words_of("-D FORWARD"), words.clone())
-                }
+                ForwardChange::Insert { accept, before, .. } => (
+                    self.insert_arguments(before.as_ref()).await?,
+                    accept.words(bridge),
+                ),
+                ForwardChange::Remove {
+                    at: Locator::Words(words),
+                    ..
+                } => (words_of("-D FORWARD"), words.clone()),
                 // Legacy rules have no handles.
-                ForwardChange::Remove { at: Locator::Handle(_), .. } => continue,
+                ForwardChange::Remove {
+                    at: Locator::Handle(_),
+                    ..
+                } => continue,
             };
             self.iptables("write", &[verb, words].concat()).await?;
         }
         Ok(())
     }
 
-    /// Returns the iptables arguments that insert a rule ahead of the rule `before`, or append it if there is no such
-    /// rule.
+    /// Returns the iptables arguments that insert a rule ahead of the rule `before`, or append it
+    /// if there is no such rule.
     async fn insert_arguments(&self, before: Option<&Locator>) -> Result<Vec<String>, Error> {
         let number = match before {
             Some(Locator::Words(words)) => {
@@ -87,7 +114,11 @@ impl Tables {
             }
             Some(Locator::Handle(_)) | None => None,
         };
-        Ok(words_of(&number.map_or("-A FORWARD".to_owned(), |number| format!("-I FORWARD {number}"))))
+        Ok(words_of(
+            &number.map_or("-A FORWARD".to_owned(), |number| {
+                format!("-I FORWARD {number}")
+            }),
+        ))
     }
 
     async fn list(&self) -> Result<String, Error> {
@@ -95,7 +126,11 @@ impl Tables {
     }
 
     /// Runs iptables in the namespace of the calling thread and returns its output.
-    async fn iptables(&self, operation: &'static str, arguments: &[String]) -> Result<String, Error> {
+    async fn iptables(
+        &self,
+        operation: &'static str,
+        arguments: &[String],
+    ) -> Result<String, Error> {
         let [name, _] = self.binaries;
         let object = format!("FORWARD chain of {name}");
         for binary in self.binaries {
@@ -113,49 +148,83 @@ impl Tables {
                 (false, _, stderr) => Err(failed(&io::Error::other(stderr.trim().to_owned()))),
             };
         }
-        Err(Error::refused(object, format!("the chain is in use, but {name} is not installed")))
+        Err(Error::refused(
+            object,
+            format!("the chain is in use, but {name} is not installed"),
+        ))
     }
 }
 
 fn words_of(line: &str) -> Vec<String> {
-    line.split_whitespace().map(|word| word.trim_matches('"').to_owned()).collect()
+    line.split_whitespace()
+        .map(|word| word.trim_matches('"').to_owned())
+        .collect()
 }
 
 /// Splits the output of `iptables -S FORWARD` into rules, without the leading `-A FORWARD`.
 fn rules(shown: &str) -> impl Iterator<Item = Vec<String>> {
-    shown.lines().filter_map(|line| line.strip_prefix("-A FORWARD ")).map(words_of)
+    shown
+        .lines()
+        .filter_map(|line| line.strip_prefix("-A FORWARD "))
+        .map(words_of)
 }
 
 /// Parses the output of `iptables -S FORWARD` and classifies its rules.
 fn classify(shown: &str, bridge: &BridgeName) -> ForwardChain {
-    let policy = shown.lines().find_map(|line| line.strip_prefix("-P FORWARD "));
+    let policy = shown
+        .lines()
+        .find_map(|line| line.strip_prefix("-P FORWARD "));
     let rules = rules(shown).map(|rule| {
-        let comment = rule.windows(2).find(|pair| pair[0] == "--comment").map_or("", |pair| pair[1].as_str());
-        let accept = Accept::ALL.into_iter().find(|accept| accept.words(bridge) == rule);
+        let comment = rule
+            .windows(2)
+            .find(|pair| pair[0] == "--comment")
+            .map_or("", |pair| pair[1].as_str());
+        let accept = Accept::ALL
+            .into_iter()
+            .find(|accept| accept.words(bridge) == rule);
         let found = RuleKind::new(bridge, comment, accept, drops_everything(&rule));
         (Locator::Words(rule), found)
     });
-    ForwardChain { drops: policy.is_some_and(|policy| policy != "ACCEPT"), rules: rules.collect() }
+    ForwardChain {
+        drops: policy.is_some_and(|policy| policy != "ACCEPT"),
+        rules: rules.collect(),
+    }
 }
 
 /// Whether a rule drops or rejects without any condition.
 fn drops_everything(rule: &[String]) -> bool {
-    let action = rule.iter().position(|word| word == "-j").unwrap_or(rule.len());
+    let action = rule
+        .iter()
+        .position(|word| word == "-j")
+        .unwrap_or(rule.len());
     let (conditions, action) = rule.split_at(action);
     let comment = words_of("-m comment --comment");
-    let conditions = conditions.strip_prefix(comment.as_slice()).unwrap_or(conditions);
+    let conditions = conditions
+        .strip_prefix(comment.as_slice())
+        .unwrap_or(conditions);
     let has_condition = conditions.iter().any(|word| word.starts_with('-'));
-    !has_condition && action.get(1).is_some_and(|action| action == "DROP" || action == "REJECT")
+    !has_condition
+        && action
+            .get(1)
+            .is_some_and(|action| action == "DROP" || action == "REJECT")
 }
 
 /// Runs a command to completion. Returns whether it succeeded, its stdout and its stderr.
 async fn run(binary: &str, arguments: &[String]) -> io::Result<(bool, String, String)> {
     let mut command = Command::new(binary);
-    command.args(arguments).env("PATH", PATH).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .args(arguments)
+        .env("PATH", PATH)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     let ended = timeout(COMMAND_TIMEOUT, command.output()).await;
     let output = ended.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok((output.status.success(), text(&output.stdout), text(&output.stderr)))
+    Ok((
+        output.status.success(),
+        text(&output.stdout),
+        text(&output.stderr),
+    ))
 }
 
 #[cfg(test)]
@@ -165,14 +234,16 @@ mod tests {
     #[test]
     fn what_iptables_lists_is_read_and_ours_are_known_by_their_mark() {
         let shown = "-P FORWARD DROP\n\
-            -A FORWARD -i weft -m comment --comment \"weft/weft\" -j ACCEPT\n\
-            -A FORWARD -o weft -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment weft/weft -j ACCEPT\n\
-            -A FORWARD -m comment --comment \"weft/weft\" -j ACCEPT\n\
-            -A FORWARD -m comment --comment \"weft/other\" -j ACCEPT\n\
-            -A FORWARD -i weft -j ACCEPT\n\
-            -A FORWARD -m socket -j DROP\n\
-            -A FORWARD -m comment --comment \"the last word\" -j REJECT --reject-with icmp-host-prohibited\n\
-            -A FORWARD -j DROP\n";
+                     -A FORWARD -i weft -m comment --comment \"weft/weft\" -j ACCEPT\n\
+                     -A FORWARD -o weft -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment \
+                     --comment weft/weft -j ACCEPT\n\
+                     -A FORWARD -m comment --comment \"weft/weft\" -j ACCEPT\n\
+                     -A FORWARD -m comment --comment \"weft/other\" -j ACCEPT\n\
+                     -A FORWARD -i weft -j ACCEPT\n\
+                     -A FORWARD -m socket -j DROP\n\
+                     -A FORWARD -m comment --comment \"the last word\" -j REJECT --reject-with \
+                     icmp-host-prohibited\n\
+                     -A FORWARD -j DROP\n";
         let chain = classify(shown, &BridgeName::default());
         let found: Vec<RuleKind> = chain.rules.iter().map(|(_, found)| *found).collect();
         let expected = [
@@ -187,7 +258,13 @@ mod tests {
         ];
         assert!(chain.drops);
         assert_eq!(found, expected);
-        assert_eq!(classify("-P FORWARD ACCEPT\n", &BridgeName::default()), ForwardChain::default());
-        assert_eq!(classify("", &BridgeName::default()), ForwardChain::default());
+        assert_eq!(
+            classify("-P FORWARD ACCEPT\n", &BridgeName::default()),
+            ForwardChain::default()
+        );
+        assert_eq!(
+            classify("", &BridgeName::default()),
+            ForwardChain::default()
+        );
     }
 }

@@ -10,7 +10,11 @@ use crate::firewall::saved::begins_our_table;
 use crate::names::BridgeName;
 
 /// The files that distributions load at boot, and the directories that those include.
-const FILES: [&str; 3] = ["/etc/nftables.conf", "/etc/nftables.nft", "/etc/sysconfig/nftables.conf"];
+const FILES: [&str; 3] = [
+    "/etc/nftables.conf",
+    "/etc/nftables.nft",
+    "/etc/sysconfig/nftables.conf",
+];
 const DIRECTORIES: [&str; 2] = ["/etc/nftables", "/etc/nftables.d"];
 
 /// The saved ruleset. A file that the router may not read counts as empty.
@@ -25,14 +29,25 @@ pub(super) struct SavedRuleset {
 impl SavedRuleset {
     /// Reads the files again if one was modified. Returns whether `copies` has changed.
     pub(super) fn update(&mut self, bridge: &BridgeName) -> bool {
-        let included = DIRECTORIES.into_iter().flat_map(fs::read_dir).flatten().flatten();
-        let paths = included.map(|entry| entry.path()).chain(FILES.map(PathBuf::from));
+        let included = DIRECTORIES
+            .into_iter()
+            .flat_map(fs::read_dir)
+            .flatten()
+            .flatten();
+        let paths = included
+            .map(|entry| entry.path())
+            .chain(FILES.map(PathBuf::from));
         let versions = paths.filter_map(|path| version(&path)).collect();
         if self.versions == versions {
             return false;
         }
         self.versions = versions;
-        let copies = self.versions.keys().filter(|path| has_our_table(path, bridge)).cloned().collect();
+        let copies = self
+            .versions
+            .keys()
+            .filter(|path| has_our_table(path, bridge))
+            .cloned()
+            .collect();
         std::mem::replace(&mut self.copies, copies) != self.copies
     }
 }
@@ -40,11 +55,16 @@ impl SavedRuleset {
 fn version(path: &Path) -> Option<(PathBuf, (SystemTime, u64))> {
     let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     // The remedy would replace a symbolic link by a file.
-    Some((fs::canonicalize(path).ok()?, (metadata.modified().ok()?, metadata.len())))
+    Some((
+        fs::canonicalize(path).ok()?,
+        (metadata.modified().ok()?, metadata.len()),
+    ))
 }
 
 fn has_our_table(path: &Path, bridge: &BridgeName) -> bool {
-    let Ok(file) = File::open(path) else { return false };
+    let Ok(file) = File::open(path) else {
+        return false;
+    };
     let mut lines = BufReader::new(file).split(b'\n').map_while(Result::ok);
     lines.any(|line| begins_our_table(&String::from_utf8_lossy(&line), bridge))
 }

@@ -20,11 +20,18 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
     let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
     query.header.address_family = AddressFamily::Unspec;
     // Filter while streaming: a host that runs BGP may have a million routes.
-    let matters =
-        |route: &RouteMessage| ready(destination(route).is_some_and(|net| needs.is_affected_by(net)));
-    let messages =
-        all("routes", "list", || kernel.handle.route().get(query.clone()).execute().try_filter(matters))
-            .await?;
+    let matters = |route: &RouteMessage| {
+        ready(destination(route).is_some_and(|net| needs.is_affected_by(net)))
+    };
+    let messages = all("routes", "list", || {
+        kernel
+            .handle
+            .route()
+            .get(query.clone())
+            .execute()
+            .try_filter(matters)
+    })
+    .await?;
     let route = |message: &RouteMessage| {
         Some(HostRoute {
             destination: destination(message)?,
@@ -32,5 +39,9 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
             is_main: message.header.table == RouteHeader::RT_TABLE_MAIN,
         })
     };
-    Ok(messages.iter().filter(|message| !ranges::is_ours(message, &needs.bridge)).filter_map(route).collect())
+    Ok(messages
+        .iter()
+        .filter(|message| !ranges::is_ours(message, &needs.bridge))
+        .filter_map(route)
+        .collect())
 }

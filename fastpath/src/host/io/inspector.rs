@@ -1,8 +1,8 @@
 //! Detects which link types the kernel supports, and the MTU that containers can use.
 //!
-//! To test a link type, the inspector requests a link with an invalid name. The kernel returns `EOPNOTSUPP` for an
-//! unknown type and `EINVAL` for a known one, and creates nothing in either case. (It does load the module, as it
-//! would for the first real request.)
+//! To test a link type, the inspector requests a link with an invalid name. The kernel returns
+//! `EOPNOTSUPP` for an unknown type and `EINVAL` for a known one, and creates nothing in either
+//! case. (It does load the module, as it would for the first real request.)
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,41 +35,64 @@ pub struct Inspector<'a> {
 }
 
 impl Inspector<'_> {
-    /// Detects the supported link types, and lists Weft interfaces that are not in `desired` as leftovers. If `desired`
-    /// is `None`, all Weft interfaces are leftovers.
+    /// Detects the supported link types, and lists Weft interfaces that are not in `desired` as
+    /// leftovers. If `desired` is `None`, all Weft interfaces are leftovers.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn support(&self, desired: Option<&Desired>) -> Result<Support, Error> {
-        let wanted: BTreeSet<String> =
-            desired.map(Desired::links).into_iter().flatten().map(|(name, _)| name).collect();
+        let wanted: BTreeSet<String> = desired
+            .map(Desired::links)
+            .into_iter()
+            .flatten()
+            .map(|(name, _)| name)
+            .collect();
         Ok(Support {
             bridge: self.knows(InfoKind::Bridge).await?,
             veth: self.knows(InfoKind::Veth).await?,
             vxlan: self.knows(InfoKind::Vxlan).await?,
-            leftovers: observe::links(self.kernel, self.bridge).await?.actual.leftovers(self.bridge, &wanted),
+            leftovers: observe::links(self.kernel, self.bridge)
+                .await?
+                .actual
+                .leftovers(self.bridge, &wanted),
         })
     }
 
-    /// Returns the MTU in bytes that each link has inside its container. The kernel reads a link by the ID of its
-    /// namespace (nsid), but changes it only for a socket in that namespace, which the router does not keep.
+    /// Returns the MTU in bytes that each link has inside its container. The kernel reads a link by
+    /// the ID of its namespace (nsid), but changes it only for a socket in that namespace, which
+    /// the router does not keep.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out. Containers that have just exited are skipped.
     pub async fn inner_mtus(&self) -> Result<BTreeMap<PortId, u32>, Error> {
         let (host, mut mtus) = (observe::interfaces(self.kernel).await?, BTreeMap::new());
         for (name, link) in host.actual.links {
-            if let Owner::Ours(Mark { bridge, role: Role::Container(port) }) = link.owner
+            if let Owner::Ours(Mark {
+                bridge,
+                role: Role::Container(port),
+            }) = link.owner
                 && bridge == *self.bridge
-                && let Some(&Seen { below: Some(index), namespace: Some(namespace), .. }) =
-                    host.seen.get(&name)
+                && let Some(&Seen {
+                    below: Some(index),
+                    namespace: Some(namespace),
+                    ..
+                }) = host.seen.get(&name)
             {
                 let request = || {
                     let mut request = self.kernel.handle.link().get().match_index(index);
-                    request.message_mut().attributes.push(LinkAttribute::IfNetnsId(namespace));
+                    request
+                        .message_mut()
+                        .attributes
+                        .push(LinkAttribute::IfNetnsId(namespace));
                     request.execute()
                 };
-                match all(&format!("container link {port}"), "read the MTU of", request).await {
+                match all(
+                    &format!("container link {port}"),
+                    "read the MTU of",
+                    request,
+                )
+                .await
+                {
                     Err(error) if error.is(&[libc::ENODEV, libc::EINVAL]) => {}
                     found => mtus.extend(found?.first().and_then(mtu_of).map(|mtu| (port, mtu))),
                 }
@@ -80,13 +103,18 @@ impl Inspector<'_> {
 
     async fn knows(&self, kind: InfoKind) -> Result<bool, Error> {
         let name = kind.to_string();
-        let mut request = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind.clone()).name(IMPOSSIBLE);
+        let mut request =
+            LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind.clone()).name(IMPOSSIBLE);
         if kind == InfoKind::Veth {
             let peer = LinkUnspec::new_with_name(IMPOSSIBLE).build();
             request = request.set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
         }
-        match ask(&name, "test kernel support for", self.kernel.handle.link().add(request.build()).execute())
-            .await
+        match ask(
+            &name,
+            "test kernel support for",
+            self.kernel.handle.link().add(request.build()).execute(),
+        )
+        .await
         {
             Err(error) if error.is(&[libc::EOPNOTSUPP]) => Ok(false),
             Err(error) if error.is(&[libc::EINVAL]) => Ok(true),
@@ -95,9 +123,9 @@ impl Inspector<'_> {
         }
     }
 
-    /// Returns the largest container MTU, in bytes, that VXLAN can carry to all addresses in `towards` without
-    /// fragmentation. If `towards` has no usable address, the calculation uses the MTU of the default route (IPv4
-    /// first, then IPv6), or 1500 if there is no default route.
+    /// Returns the largest container MTU, in bytes, that VXLAN can carry to all addresses in
+    /// `towards` without fragmentation. If `towards` has no usable address, the calculation uses
+    /// the MTU of the default route (IPv4 first, then IPv6), or 1500 if there is no default route.
     ///
     /// # Errors
     /// Fails if a netlink request times out. Addresses that are local or have no route are ignored.
@@ -111,22 +139,28 @@ impl Inspector<'_> {
             }
         }
         if smallest.is_none() {
-            smallest = self.default_mtu().await?.map(|(mtu, underlay)| inside(mtu, underlay));
+            smallest = self
+                .default_mtu()
+                .await?
+                .map(|(mtu, underlay)| inside(mtu, underlay));
         }
         Ok(smallest.unwrap_or_else(|| inside(ETHERNET_MTU, Underlay::V4)))
     }
 
     async fn path_mtu(&self, towards: IpAddr) -> Result<Option<u32>, Error> {
         match routes::look_up(self.kernel, towards).await? {
-            // A local address is routed over loopback, whose MTU of 65,536 says nothing about the network.
+            // A local address is routed over loopback, whose MTU of 65,536 says nothing about the
+            // network.
             Some(route) if route.header.kind != RouteType::Local => self.route_mtu(&route).await,
             Some(_) | None => Ok(None),
         }
     }
 
     async fn default_mtu(&self) -> Result<Option<(u32, Underlay)>, Error> {
-        for (family, underlay) in [(AddressFamily::Inet, Underlay::V4), (AddressFamily::Inet6, Underlay::V6)]
-        {
+        for (family, underlay) in [
+            (AddressFamily::Inet, Underlay::V4),
+            (AddressFamily::Inet6, Underlay::V6),
+        ] {
             for route in routes::dump(self.kernel, family).await? {
                 if routes::is_default(&route)
                     && let Some(mtu) = self.route_mtu(&route).await?
@@ -140,14 +174,21 @@ impl Inspector<'_> {
 
     /// Returns the smaller of the route's MTU metric and the MTU of its interface.
     async fn route_mtu(&self, route: &RouteMessage) -> Result<Option<u32>, Error> {
-        let own = route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Metrics(metrics) => metrics.iter().find_map(|metric| match metric {
-                RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
+        let own = route
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                RouteAttribute::Metrics(metrics) => {
+                    metrics.iter().find_map(|metric| match metric {
+                        RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
+                        _ => None,
+                    })
+                }
                 _ => None,
-            }),
-            _ => None,
-        });
-        let Some(index) = routes::interface(route) else { return Ok(own) };
+            });
+        let Some(index) = routes::interface(route) else {
+            return Ok(own);
+        };
         let device = self.kernel.link_at(index).await?.as_ref().and_then(mtu_of);
         Ok(match (own, device) {
             (Some(own), Some(device)) => Some(own.min(device)),

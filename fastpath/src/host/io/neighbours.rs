@@ -8,8 +8,8 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 
 use crate::host::capacity::Reading;
 
-/// Reads the size limit and the overflow counter of a neighbour table. Only the first message of the netlink dump is
-/// read, because the rest holds per-interface parameters.
+/// Reads the size limit and the overflow counter of a neighbour table. Only the first message of
+/// the netlink dump is read, because the rest holds per-interface parameters.
 pub(super) fn read_table(family: AddressFamily) -> Option<Reading> {
     let mut query = NeighbourTableMessage::default();
     query.header.family = family;
@@ -24,7 +24,8 @@ pub(super) fn read_table(family: AddressFamily) -> Option<Reading> {
     let mut reply = Vec::with_capacity(4096);
     socket.recv(&mut reply, libc::MSG_DONTWAIT).ok()?;
     let reply = NetlinkMessage::deserialize(&reply).ok()?;
-    let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbourTable(table)) = reply.payload else {
+    let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbourTable(table)) = reply.payload
+    else {
         return None;
     };
     let (mut limit, mut overflows) = (None, None);
@@ -35,7 +36,10 @@ pub(super) fn read_table(family: AddressFamily) -> Option<Reading> {
             overflows = Some(counted.table_fulls);
         }
     }
-    Some(Reading { limit: limit?, overflows: overflows? })
+    Some(Reading {
+        limit: limit?,
+        overflows: overflows?,
+    })
 }
 
 #[cfg(test)]

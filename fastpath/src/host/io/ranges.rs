@@ -15,7 +15,9 @@ use std::net::Ipv4Addr;
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::RouteMessageBuilder;
 
@@ -39,14 +41,25 @@ pub(super) fn is_ours(route: &RouteMessage, bridge: &BridgeName) -> bool {
 pub(super) async fn add(kernel: &Kernel, needs: &Needs) -> Result<(), Error> {
     let metric = route_marks_of(&needs.bridge);
     for range in &needs.ranges {
-        create(kernel, *range, route(*range, RouteType::Unreachable, metric + 1)).await?;
+        create(
+            kernel,
+            *range,
+            route(*range, RouteType::Unreachable, metric + 1),
+        )
+        .await?;
     }
-    let Some(name_server) = needs.name_server else { return Ok(()) };
-    let Ok(bridge) = sys::index(kernel.socket()?, needs.bridge.as_str()) else { return Ok(()) };
+    let Some(name_server) = needs.name_server else {
+        return Ok(());
+    };
+    let Ok(bridge) = sys::index(kernel.socket()?, needs.bridge.as_str()) else {
+        return Ok(());
+    };
     for range in needs.ranges.iter().filter(|range| range.addr().is_ipv4()) {
         let mut route = route(*range, RouteType::Unicast, metric);
         route.attributes.push(RouteAttribute::Oif(bridge));
-        route.attributes.push(RouteAttribute::PrefSource(name_server.into()));
+        route
+            .attributes
+            .push(RouteAttribute::PrefSource(name_server.into()));
         create(kernel, *range, route).await?;
     }
     Ok(())
@@ -61,9 +74,19 @@ pub(super) async fn retain(
     let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
     query.header.address_family = AddressFamily::Unspec;
     let is_obsolete = |route: &RouteMessage| {
-        ready(is_ours(route, bridge) && destination(route).is_some_and(|range| !ranges.contains(&range)))
+        ready(
+            is_ours(route, bridge)
+                && destination(route).is_some_and(|range| !ranges.contains(&range)),
+        )
     };
-    let dump = || kernel.handle.route().get(query.clone()).execute().try_filter(is_obsolete);
+    let dump = || {
+        kernel
+            .handle
+            .route()
+            .get(query.clone())
+            .execute()
+            .try_filter(is_obsolete)
+    };
     for route in all("routes", "list", dump).await? {
         let request = kernel.send(RouteNetlinkMessage::DelRoute(route), NLM_F_ACK);
         ask("route of a container range", "remove", request).await?;
@@ -79,13 +102,18 @@ fn route(range: IpNet, kind: RouteType, metric: u32) -> RouteMessage {
     // systemd-networkd deletes the routes of every other protocol.
     route.header.protocol = RouteProtocol::Kernel;
     route.header.kind = kind;
-    route.attributes.push(RouteAttribute::Destination(range.network().into()));
+    route
+        .attributes
+        .push(RouteAttribute::Destination(range.network().into()));
     route.attributes.push(RouteAttribute::Priority(metric));
     route
 }
 
 async fn create(kernel: &Kernel, range: IpNet, route: RouteMessage) -> Result<(), Error> {
-    let request = kernel.send(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK);
+    let request = kernel.send(
+        RouteNetlinkMessage::NewRoute(route),
+        NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK,
+    );
     match ask(&format!("route to {range}"), "add", request).await {
         Err(error) if !error.is(&[libc::EEXIST]) => Err(error),
         Ok(_) | Err(_) => Ok(()),

@@ -45,20 +45,35 @@ impl Inspector<'_> {
     /// Fails if a netlink request fails or times out.
     pub async fn underlay(&self) -> Result<Vec<UnderlayAddress>, Error> {
         let mut by_link: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
-        for message in all("addresses", "list", || self.kernel.handle.address().get().execute()).await? {
+        for message in all("addresses", "list", || {
+            self.kernel.handle.address().get().execute()
+        })
+        .await?
+        {
             if message.header.scope == AddressScope::Universe && vip_mark(&message).is_none() {
-                by_link.entry(message.header.index).or_default().extend(address_of(&message));
+                by_link
+                    .entry(message.header.index)
+                    .or_default()
+                    .extend(address_of(&message));
             }
         }
         let mut found: Vec<UnderlayAddress> = Vec::new();
         for (index, mut addresses) in by_link {
-            let Some(link) = self.kernel.link_at(index).await?.filter(leads_outside) else { continue };
+            let Some(link) = self.kernel.link_at(index).await?.filter(leads_outside) else {
+                continue;
+            };
             // A further address in a network is often a VIP, which may move to another host.
             addresses.sort_by_key(IpNet::prefix_len);
             let first = found.len();
             for address in addresses {
-                if found[first..].iter().all(|known| !known.address.contains(&address)) {
-                    found.push(UnderlayAddress { address, is_tunnel: is_tunnel(&link) });
+                if found[first..]
+                    .iter()
+                    .all(|known| !known.address.contains(&address))
+                {
+                    found.push(UnderlayAddress {
+                        address,
+                        is_tunnel: is_tunnel(&link),
+                    });
                 }
             }
         }
@@ -81,7 +96,9 @@ fn is_tunnel(link: &LinkMessage) -> bool {
         link.header.link_layer_type,
         LinkLayerType::Ether | LinkLayerType::Infiniband | LinkLayerType::Ppp
     );
-    !is_physical || is_named(link, &ETHERNET_TUNNELS) || mtu_of(link).is_some_and(|mtu| mtu <= TUNNEL_MTU)
+    !is_physical
+        || is_named(link, &ETHERNET_TUNNELS)
+        || mtu_of(link).is_some_and(|mtu| mtu <= TUNNEL_MTU)
 }
 
 fn is_named(link: &LinkMessage, prefixes: &[&str]) -> bool {

@@ -1,11 +1,14 @@
-//! Reports the MAC addresses that the bridge learns on local ports, so that the router can announce them.
+//! Reports the MAC addresses that the bridge learns on local ports, so that the router can announce
+//! them.
 //!
-//! Besides the container itself, a port may have nested bridges, virtual machines or macvlan interfaces behind it. The
-//! bridge learns their addresses from their frames, and removes the FDB entries after five idle minutes or when the
-//! port is deleted. It sends a netlink notification for each change.
+//! Besides the container itself, a port may have nested bridges, virtual machines or macvlan
+//! interfaces behind it. The bridge learns their addresses from their frames, and removes the FDB
+//! entries after five idle minutes or when the port is deleted. It sends a netlink notification for
+//! each change.
 //!
-//! A socket filter drops the notifications for the thousands of FDB entries that the router writes itself. The filter
-//! matches on the ifindex of the uplinks, so it is reinstalled when an uplink has been recreated.
+//! A socket filter drops the notifications for the thousands of FDB entries that the router writes
+//! itself. The filter matches on the ifindex of the uplinks, so it is reinstalled when an uplink
+//! has been recreated.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -42,7 +45,8 @@ pub enum AddressChange {
         /// The address.
         mac: MacAddr,
     },
-    /// Notifications were lost. Resynchronise with [`KernelEntries::learned`](crate::KernelEntries::learned).
+    /// Notifications were lost. Resynchronise with
+    /// [`KernelEntries::learned`](crate::KernelEntries::learned).
     Lost,
 }
 
@@ -66,8 +70,17 @@ impl AddressMonitor {
         let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(opening)?;
         let (kernel, bridge) = (fastpath.kernel.clone(), fastpath.bridge.clone());
         filter(&socket, &kernel, &bridge)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, RTMGRP_NEIGH)).map_err(opening)?;
-        Ok(Self { socket, kernel, bridge, buffer: Vec::with_capacity(8192), changes: VecDeque::new() })
+        socket
+            .socket_mut()
+            .bind(&SocketAddr::new(0, RTMGRP_NEIGH))
+            .map_err(opening)?;
+        Ok(Self {
+            socket,
+            kernel,
+            bridge,
+            buffer: Vec::with_capacity(8192),
+            changes: VecDeque::new(),
+        })
     }
 
     /// Waits for the next change. Cancel-safe.
@@ -93,9 +106,13 @@ impl AddressMonitor {
         let datagram = std::mem::take(&mut self.buffer);
         let mut rest = datagram.as_slice();
         while let Ok(buffer) = NetlinkBuffer::new_checked(&rest) {
-            let length = usize::try_from(buffer.length()).unwrap_or(rest.len()).next_multiple_of(4);
-            if let Ok(NetlinkMessage { payload: NetlinkPayload::InnerMessage(message), .. }) =
-                NetlinkMessage::<RouteNetlinkMessage>::parse(&buffer)
+            let length = usize::try_from(buffer.length())
+                .unwrap_or(rest.len())
+                .next_multiple_of(4);
+            if let Ok(NetlinkMessage {
+                payload: NetlinkPayload::InnerMessage(message),
+                ..
+            }) = NetlinkMessage::<RouteNetlinkMessage>::parse(&buffer)
             {
                 self.handle_message(&message)?;
             }
@@ -111,14 +128,21 @@ impl AddressMonitor {
             RouteNetlinkMessage::DelNeighbour(entry) => (entry, false),
             _ => return Ok(()),
         };
-        let Some(mac) = mac(entry).filter(|_| self.is_ours(entry)) else { return Ok(()) };
+        let Some(mac) = mac(entry).filter(|_| self.is_ours(entry)) else {
+            return Ok(());
+        };
         if !is_new {
             self.changes.push_back(AddressChange::Forgotten { mac });
             return Ok(());
         }
         // If the port is already gone, a deletion notification follows.
-        let Ok(port) = sys::name(self.kernel.socket()?, entry.header.ifindex) else { return Ok(()) };
-        if UplinkPort::ALL.iter().any(|uplink| self.bridge.uplink(*uplink) == port) {
+        let Ok(port) = sys::name(self.kernel.socket()?, entry.header.ifindex) else {
+            return Ok(());
+        };
+        if UplinkPort::ALL
+            .iter()
+            .any(|uplink| self.bridge.uplink(*uplink) == port)
+        {
             return filter(&self.socket, &self.kernel, &self.bridge);
         }
         self.changes.push_back(AddressChange::Learned { mac, port });
@@ -127,23 +151,34 @@ impl AddressMonitor {
 
     /// Whether an FDB entry belongs to our bridge.
     fn is_ours(&self, entry: &NeighbourMessage) -> bool {
-        let bridge = entry.attributes.iter().find_map(|attribute| match attribute {
-            NeighbourAttribute::Controller(index) => Some(*index),
-            _ => None,
-        });
-        let Ok(socket) = self.kernel.socket() else { return false };
-        bridge.is_some_and(|index| sys::name(socket, index).is_ok_and(|name| name == self.bridge.as_str()))
+        let bridge = entry
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                NeighbourAttribute::Controller(index) => Some(*index),
+                _ => None,
+            });
+        let Ok(socket) = self.kernel.socket() else {
+            return false;
+        };
+        bridge.is_some_and(|index| {
+            sys::name(socket, index).is_ok_and(|name| name == self.bridge.as_str())
+        })
     }
 }
 
 pub(super) fn mac(entry: &NeighbourMessage) -> Option<MacAddr> {
-    entry.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::LinkLayerAddress(octets) => MacAddr::from_slice(octets),
-        _ => None,
-    })
+    entry
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(octets) => MacAddr::from_slice(octets),
+            _ => None,
+        })
 }
 
-/// Installs the socket filter that passes only notifications about addresses learned on local ports.
+/// Installs the socket filter that passes only notifications about addresses learned on local
+/// ports.
 fn filter(socket: &TokioSocket, kernel: &Kernel, bridge: &BridgeName) -> Result<(), Error> {
     let index = |port: UplinkPort| sys::index(kernel.socket().ok()?, &bridge.uplink(port)).ok();
     let uplinks: Vec<u32> = UplinkPort::ALL.into_iter().filter_map(index).collect();
@@ -151,10 +186,11 @@ fn filter(socket: &TokioSocket, kernel: &Kernel, bridge: &BridgeName) -> Result<
         .map_err(|error| Error::kernel("FDB monitor", "filter", &error))
 }
 
-/// Returns a BPF program that accepts notifications about dynamic bridge FDB entries, unless the entry is on one of
-/// `interfaces`.
+/// Returns a BPF program that accepts notifications about dynamic bridge FDB entries, unless the
+/// entry is on one of `interfaces`.
 ///
-/// `struct ndmsg` follows the 16-byte netlink header. It has the family at offset 0, the ifindex at 4 and the state at
+/// `struct ndmsg` follows the 16-byte netlink header. It has the family at offset 0, the ifindex at
+/// 4 and the state at
 /// 8. BPF loads are big-endian, while netlink uses host byte order.
 fn learned_elsewhere(interfaces: &[u32]) -> Vec<libc::sock_filter> {
     /// `NUD_NOARP` and `NUD_PERMANENT`.
@@ -171,7 +207,12 @@ fn learned_elsewhere(interfaces: &[u32]) -> Vec<libc::sock_filter> {
         step(WORD_AT, 0, 0, 20),
     ];
     for interface in interfaces {
-        program.push(step(EQUAL, 0, 1, u32::from_be_bytes(interface.to_ne_bytes())));
+        program.push(step(
+            EQUAL,
+            0,
+            1,
+            u32::from_be_bytes(interface.to_ne_bytes()),
+        ));
         program.push(step(RETURN, 0, 0, 0));
     }
     program.push(step(RETURN, 0, 0, u32::MAX));

@@ -1,7 +1,8 @@
 //! Listens for netlink notifications, so that the reconciler notices changes by other programs.
 //!
-//! A notification only says which part of the state to observe again. So when notifications are lost (`ENOBUFS`), the
-//! reconciler simply observes everything. The only queue is the kernel's socket buffer.
+//! A notification only says which part of the state to observe again. So when notifications are
+//! lost (`ENOBUFS`), the reconciler simply observes everything. The only queue is the kernel's
+//! socket buffer.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -27,14 +28,16 @@ use crate::io::{routes, sys};
 use crate::link::io::fdb::{NEIGHBOUR_MARK, ip};
 use crate::vip::io::vip_mark;
 
-/// How long notifications are coalesced before they are reported. Attaching one container causes a dozen notifications.
+/// How long notifications are coalesced before they are reported. Attaching one container causes a
+/// dozen notifications.
 const COLLECT: Duration = Duration::from_millis(100);
 /// The maximum number of messages that are read before other tasks may run.
 const BATCH: usize = 4096;
 /// The room for unread notifications in bytes: enough for the removal of some hundred containers.
 const RECEIVE_BUFFER: usize = 1 << 20;
 
-/// The type of the notification that an nftables table was deleted (`NFT_MSG_DELTABLE` of `NFNL_SUBSYS_NFTABLES`).
+/// The type of the notification that an nftables table was deleted (`NFT_MSG_DELTABLE` of
+/// `NFNL_SUBSYS_NFTABLES`).
 const TABLE_DELETED: u16 = 0x0a02;
 
 /// The rtnetlink multicast groups that the monitor joins.
@@ -76,23 +79,27 @@ pub enum KernelNotification {
 pub struct Monitor {
     socket: TokioSocket,
     buffer: Vec<u8>,
-    /// When to report the pending notifications. The deadline is stored here so that it survives cancellation of
-    /// [`Self::changed`].
+    /// When to report the pending notifications. The deadline is stored here so that it survives
+    /// cancellation of [`Self::changed`].
     due: Option<Instant>,
     notifications: BTreeSet<KernelNotification>,
     /// The function that parses a netlink message into a notification.
     read: fn(&[u8]) -> Option<KernelNotification>,
-    /// Whether the deletion of an nftables table is reported at once, because a filter may be missing.
+    /// Whether the deletion of an nftables table is reported at once, because a filter may be
+    /// missing.
     watches_tables: bool,
 }
 
 impl Monitor {
-    /// Subscribes to changes of links, addresses, routes and FDB entries in the namespace of the calling thread.
+    /// Subscribes to changes of links, addresses, routes and FDB entries in the namespace of the
+    /// calling thread.
     ///
     /// # Errors
     /// Fails if a netlink socket cannot be opened.
     pub fn of_links() -> Result<Self, Error> {
-        let groups = ROUTE_GROUPS.iter().fold(0, |mask, group| mask | 1 << (group - 1));
+        let groups = ROUTE_GROUPS
+            .iter()
+            .fold(0, |mask, group| mask | 1 << (group - 1));
         let monitor = Self::listen(NETLINK_ROUTE, groups, read_route_message)?;
         sys::filter(&monitor.socket, &without_new_entries()).map_err(|error| failed(&error))?;
         Ok(monitor)
@@ -103,9 +110,13 @@ impl Monitor {
     /// # Errors
     /// Fails if a netfilter netlink socket cannot be opened.
     pub fn of_firewall() -> Result<Self, Error> {
-        let monitor =
-            Self::listen(NETLINK_NETFILTER, NOTIFICATION_GROUPS, |_| Some(KernelNotification::Firewall))?;
-        Ok(Self { watches_tables: true, ..monitor })
+        let monitor = Self::listen(NETLINK_NETFILTER, NOTIFICATION_GROUPS, |_| {
+            Some(KernelNotification::Firewall)
+        })?;
+        Ok(Self {
+            watches_tables: true,
+            ..monitor
+        })
     }
 
     fn listen(
@@ -115,7 +126,10 @@ impl Monitor {
     ) -> Result<Self, Error> {
         let opening = |error: io::Error| Error::kernel("netlink monitor", "open", &error);
         let mut socket = TokioSocket::new(protocol).map_err(opening)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, groups)).map_err(opening)?;
+        socket
+            .socket_mut()
+            .bind(&SocketAddr::new(0, groups))
+            .map_err(opening)?;
         // With the default buffer, notifications are merely lost sooner.
         let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
         Ok(Self {
@@ -128,7 +142,8 @@ impl Monitor {
         })
     }
 
-    /// Waits for notifications, and returns all that have arrived since the previous result. Cancel-safe.
+    /// Waits for notifications, and returns all that have arrived since the previous result.
+    /// Cancel-safe.
     ///
     /// # Errors
     /// Fails if the socket is broken. The caller should open a new monitor and observe everything.
@@ -142,8 +157,12 @@ impl Monitor {
         };
         if self.watches_tables {
             // If notifications were lost, a deletion may be among them.
-            while !deletes_table(&self.buffer) && !self.notifications.contains(&KernelNotification::Lost) {
-                let Ok(received) = timeout_at(due, self.receive()).await else { break };
+            while !deletes_table(&self.buffer)
+                && !self.notifications.contains(&KernelNotification::Lost)
+            {
+                let Ok(received) = timeout_at(due, self.receive()).await else {
+                    break;
+                };
                 received?;
             }
         } else {
@@ -151,9 +170,13 @@ impl Monitor {
         }
         for _ in 0..BATCH {
             self.buffer.clear();
-            // Read the socket directly. Through tokio, the cooperative budget would run out after a few dozen reads,
-            // and the socket would appear to be empty.
-            match self.socket.socket_ref().recv(&mut self.buffer, libc::MSG_DONTWAIT) {
+            // Read the socket directly. Through tokio, the cooperative budget would run out after a
+            // few dozen reads, and the socket would appear to be empty.
+            match self
+                .socket
+                .socket_ref()
+                .recv(&mut self.buffer, libc::MSG_DONTWAIT)
+            {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 received => self.note(received.map(drop))?,
             }
@@ -168,8 +191,8 @@ impl Monitor {
         self.note(received)
     }
 
-    /// Handles the result of one socket read. Records the received notification, or `Lost` if the kernel has dropped
-    /// notifications.
+    /// Handles the result of one socket read. Records the received notification, or `Lost` if the
+    /// kernel has dropped notifications.
     fn note(&mut self, received: io::Result<()>) -> Result<(), Error> {
         match received {
             Ok(()) => self.notifications.extend((self.read)(&self.buffer)),
@@ -186,7 +209,9 @@ fn deletes_table(mut datagram: &[u8]) -> bool {
         if message.message_type() == TABLE_DELETED {
             return true;
         }
-        datagram = datagram.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
+        datagram = datagram
+            .get((message.length() as usize).next_multiple_of(4)..)
+            .unwrap_or_default();
     }
     false
 }
@@ -197,27 +222,32 @@ fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
         Ok(libc::RTM_NEWROUTE | libc::RTM_DELROUTE | libc::RTM_DELNEIGH | libc::RTM_NEWADDR) => {}
         Ok(_) | Err(_) => return Some(KernelNotification::Links),
     }
-    let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(bytes).ok()?.payload else {
+    let NetlinkPayload::InnerMessage(message) = NetlinkMessage::deserialize(bytes).ok()?.payload
+    else {
         return None;
     };
     match message {
         RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route) => {
             routes::destination(&route).map(KernelNotification::Route)
         }
-        // Ignore address notifications for VIPs, because every refresh of a VIP's lifetime causes one.
-        RouteNetlinkMessage::NewAddress(address) => {
-            vip_mark(&address).is_none().then_some(KernelNotification::Links)
-        }
+        // Ignore address notifications for VIPs, because every refresh of a VIP's lifetime causes
+        // one.
+        RouteNetlinkMessage::NewAddress(address) => vip_mark(&address)
+            .is_none()
+            .then_some(KernelNotification::Links),
         RouteNetlinkMessage::DelNeighbour(entry) => removed(&entry),
         _ => None,
     }
 }
 
 fn removed(entry: &NeighbourMessage) -> Option<KernelNotification> {
-    let destination = entry.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::Destination(address) => ip(address),
-        _ => None,
-    });
+    let destination = entry
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::Destination(address) => ip(address),
+            _ => None,
+        });
     if entry.header.family == AddressFamily::Bridge {
         let mac = addresses::mac(entry)?;
         return Some(match destination {
@@ -225,12 +255,16 @@ fn removed(entry: &NeighbourMessage) -> Option<KernelNotification> {
             None => KernelNotification::EntryRemoved(mac),
         });
     }
-    let is_ours = entry.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
-    destination.filter(|_| is_ours).map(KernelNotification::NeighbourRemoved)
+    let is_ours = entry
+        .attributes
+        .contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
+    destination
+        .filter(|_| is_ours)
+        .map(KernelNotification::NeighbourRemoved)
 }
 
-/// Returns a BPF program that drops `RTM_NEWNEIGH` notifications, because the router's own writes cause thousands of
-/// them. `nlmsg_type` is at offset 4.
+/// Returns a BPF program that drops `RTM_NEWNEIGH` notifications, because the router's own writes
+/// cause thousands of them. `nlmsg_type` is at offset 4.
 fn without_new_entries() -> [libc::sock_filter; 4] {
     let new_entry = u32::from(u16::from_be_bytes(libc::RTM_NEWNEIGH.to_ne_bytes()));
     [
@@ -241,9 +275,12 @@ fn without_new_entries() -> [libc::sock_filter; 4] {
     ]
 }
 
-/// Whether a receive error means only that notifications were lost. The socket remains usable after such an error.
+/// Whether a receive error means only that notifications were lost. The socket remains usable after
+/// such an error.
 pub(super) fn was_lost(error: &io::Error) -> bool {
-    error.raw_os_error().is_some_and(|errno| TEMPORARY.contains(&errno))
+    error
+        .raw_os_error()
+        .is_some_and(|errno| TEMPORARY.contains(&errno))
 }
 
 fn failed(error: &io::Error) -> Error {

@@ -25,8 +25,8 @@ use crate::names::GROUP;
 use crate::vxlan::PROBE_ADDRESS;
 use crate::vxlan::io::device;
 
-/// The maximum number of learned FDB entries, so that containers cannot exhaust the host's memory with invented MAC
-/// addresses. Kernels before Linux 6.7 ignore it.
+/// The maximum number of learned FDB entries, so that containers cannot exhaust the host's memory
+/// with invented MAC addresses. Kernels before Linux 6.7 ignore it.
 const LEARNED_LIMIT: u32 = 65_536;
 
 /// `IPV4_DEVCONF_RP_FILTER`.
@@ -40,17 +40,32 @@ pub(super) const ARP_NOTIFY: u16 = 22;
 pub(crate) async fn apply(kernel: &Kernel, change: &Change) -> Result<(), Error> {
     let object = change.link();
     let failed = |error: io::Error| Error::kernel(object, change.operation(), &error);
-    let done = if let Change::Set { flag: Flag::Offloads, link, on } = change {
+    let done = if let Change::Set {
+        flag: Flag::Offloads,
+        link,
+        on,
+    } = change
+    {
         offload::write(kernel.socket()?, link, *on).map_err(failed)
-    } else if let Change::Set { flag: Flag::RouterAdvertisements, link, on } = change {
+    } else if let Change::Set {
+        flag: Flag::RouterAdvertisements,
+        link,
+        on,
+    } = change
+    {
         accept_advertisements(link, *on).map_err(failed)
     } else {
-        if let Change::Set { flag: Flag::Netfilter, on: true, .. } = change {
+        if let Change::Set {
+            flag: Flag::Netfilter,
+            on: true,
+            ..
+        } = change
+        {
             check_bridge_netfilter()?;
         }
         if let Change::SetMac { link, .. } = change {
-            // Enable unsolicited neighbour advertisements. Without them, IPv6 neighbours keep using the old MAC address
-            // for up to half a minute.
+            // Enable unsolicited neighbour advertisements. Without them, IPv6 neighbours keep using
+            // the old MAC address for up to half a minute.
             let _ = settings::write(kernel, &format!("net/ipv6/conf/{link}/ndisc_notify"), 1).await;
         }
         request(kernel, change).await
@@ -69,10 +84,18 @@ fn already(change: &Change) -> &'static [i32] {
         }
         Change::Delete { .. } | Change::Leave { .. } => &[libc::ENODEV],
         Change::RemoveAddress { .. } => &[libc::EADDRNOTAVAIL, libc::ENODEV],
-        Change::Set { flag: Flag::AddressGeneration, on: false, .. } => &[libc::EAFNOSUPPORT],
-        Change::Set { flag: Flag::RouterAdvertisements, on: false, .. } => &[libc::ENOENT],
-        // `EEXIST` is not tolerated for a VXLAN device, because it may also mean that another device has the same VNI
-        // and UDP port.
+        Change::Set {
+            flag: Flag::AddressGeneration,
+            on: false,
+            ..
+        } => &[libc::EAFNOSUPPORT],
+        Change::Set {
+            flag: Flag::RouterAdvertisements,
+            on: false,
+            ..
+        } => &[libc::ENOENT],
+        // `EEXIST` is not tolerated for a VXLAN device, because it may also mean that another
+        // device has the same VNI and UDP port.
         Change::CreateVxlan { .. }
         | Change::UpdateVxlan { .. }
         | Change::Set { .. }
@@ -87,23 +110,37 @@ fn already(change: &Change) -> &'static [i32] {
 async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
     let (link, operation) = (change.link(), change.operation());
     let create = |message| ask(link, operation, kernel.handle.link().add(message).execute());
-    let set = |message| ask(link, operation, kernel.handle.link().change(message).execute());
+    let set = |message| {
+        ask(
+            link,
+            operation,
+            kernel.handle.link().change(message).execute(),
+        )
+    };
     match change {
         Change::CreateBridge { mac, .. } => create(bridge(link, *mac)).await,
-        Change::CreatePair { peer, .. } => create(pair(link, named(peer).link_group(GROUP).build())).await,
-        Change::CreateVxlan { underlay, settings, mac, .. } => {
-            match create(device::create(link, *underlay, settings, *mac)).await {
-                Err(error) if error.is(&[libc::EEXIST]) && kernel.link(link).await?.is_none() => {
-                    let found = format!(
-                        "another VXLAN device with VNI {} on UDP port {}",
-                        settings.vni, settings.port
-                    );
-                    Err(Error::Conflict { object: "the network".to_owned(), found })
-                }
-                Err(error) if error.is(&[libc::EEXIST]) => Ok(()),
-                done => done,
-            }
+        Change::CreatePair { peer, .. } => {
+            create(pair(link, named(peer).link_group(GROUP).build())).await
         }
+        Change::CreateVxlan {
+            underlay,
+            settings,
+            mac,
+            ..
+        } => match create(device::create(link, *underlay, settings, *mac)).await {
+            Err(error) if error.is(&[libc::EEXIST]) && kernel.link(link).await?.is_none() => {
+                let found = format!(
+                    "another VXLAN device with VNI {} on UDP port {}",
+                    settings.vni, settings.port
+                );
+                Err(Error::Conflict {
+                    object: "the network".to_owned(),
+                    found,
+                })
+            }
+            Err(error) if error.is(&[libc::EEXIST]) => Ok(()),
+            done => done,
+        },
         Change::Delete { .. } => removal::one(kernel, link).await,
         Change::AddAddress { address, .. } => {
             add_address(kernel, link, index(kernel, link, change).await?, *address).await
@@ -120,7 +157,9 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
         Change::SetMac { to, .. } => set(named(link).address(to.octets().to_vec()).build()).await,
         Change::SetMtu { to, .. } => set(named(link).mtu(*to).build()).await,
         Change::Set { flag, on, .. } => set(flag_message(link, *flag, *on)).await,
-        Change::UpdateVxlan { underlay, to, .. } => set(device::change(link, *underlay, to).build()).await,
+        Change::UpdateVxlan { underlay, to, .. } => {
+            set(device::change(link, *underlay, to).build()).await
+        }
     }
 }
 
@@ -133,19 +172,29 @@ fn flag_message(name: &str, flag: Flag, on: bool) -> LinkMessage {
         Flag::SpanningTree => bridge().stp_state(BridgeStpState::Disabled).build(),
         Flag::MulticastSnooping => bridge().mcast_snooping(on).build(),
         Flag::LinkLocalLearning => bridge().no_linklocal_learn(!on).build(),
-        Flag::LldpToPort => bridge().group_fwd_mask(if on { 0 } else { LLDP_GROUP }).build(),
+        Flag::LldpToPort => bridge()
+            .group_fwd_mask(if on { 0 } else { LLDP_GROUP })
+            .build(),
         Flag::Netfilter => bridge().nf_call_iptables(on).nf_call_ip6tables(on).build(),
-        Flag::AddressGeneration => named(name).append_extra_attribute(address_generation(on)).build(),
+        Flag::AddressGeneration => named(name)
+            .append_extra_attribute(address_generation(on))
+            .build(),
         Flag::IgnoreIpv4 => {
             let filter = devconf(RP_FILTER, u32::from(on));
             named(name).arp(!on).append_extra_attribute(filter).build()
         }
-        Flag::StrictSources => named(name).append_extra_attribute(devconf(RP_FILTER, u32::from(on))).build(),
-        Flag::RoutesLoopback => {
-            named(name).append_extra_attribute(devconf(ROUTE_LOCALNET, u32::from(on))).build()
-        }
+        Flag::StrictSources => named(name)
+            .append_extra_attribute(devconf(RP_FILTER, u32::from(on)))
+            .build(),
+        Flag::RoutesLoopback => named(name)
+            .append_extra_attribute(devconf(ROUTE_LOCALNET, u32::from(on)))
+            .build(),
         Flag::Learning => bridge_port(name).learning(on).build(),
-        Flag::Flood => bridge_port(name).flood(on).mcast_flood(on).bcast_flood(on).build(),
+        Flag::Flood => bridge_port(name)
+            .flood(on)
+            .mcast_flood(on)
+            .bcast_flood(on)
+            .build(),
         Flag::Isolated => bridge_port(name).isolated(on).build(),
         Flag::Hairpin => bridge_port(name).hairpin(on).build(),
         Flag::ArpProxy => bridge_port(name).proxy_arp_wifi(on).build(),
@@ -157,11 +206,13 @@ fn flag_message(name: &str, flag: Flag, on: bool) -> LinkMessage {
 
 /// Starts a message that configures the bridge port with this name.
 pub(super) fn bridge_port(name: &str) -> LinkMessageBuilder<LinkBridgePort> {
-    LinkMessageBuilder::<LinkBridgePort>::default().name(name).set_port_kind(InfoPortKind::Bridge)
+    LinkMessageBuilder::<LinkBridgePort>::default()
+        .name(name)
+        .set_port_kind(InfoPortKind::Bridge)
 }
 
-/// Returns the message that creates a bridge. The message omits the MTU, which is set in a later request: an MTU given
-/// at creation would be overridden by the kernel to match the bridge's ports.
+/// Returns the message that creates a bridge. The message omits the MTU, which is set in a later
+/// request: an MTU given at creation would be overridden by the kernel to match the bridge's ports.
 fn bridge(name: &str, mac: MacAddr) -> LinkMessage {
     LinkMessageBuilder::<LinkBridge>::new(name)
         .link_group(GROUP)
@@ -185,23 +236,33 @@ pub(super) fn pair(name: &str, peer: LinkMessage) -> LinkMessage {
 
 /// Returns the attribute that sets the IPv6 `addr_gen_mode`.
 pub(super) fn address_generation(on: bool) -> LinkAttribute {
-    let mode = if on { In6AddrGenMode::Eui64 } else { In6AddrGenMode::None };
-    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(mode)])])
+    let mode = if on {
+        In6AddrGenMode::Eui64
+    } else {
+        In6AddrGenMode::None
+    };
+    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(
+        mode,
+    )])])
 }
 
-/// Returns the message that adds an IP address and marks it as Weft's. Send it with `NLM_F_REPLACE`, so that an address
-/// that already exists also gets the mark.
+/// Returns the message that adds an IP address and marks it as Weft's. Send it with
+/// `NLM_F_REPLACE`, so that an address that already exists also gets the mark.
 pub(super) fn marked_address(index: u32, address: IpNet) -> AddressMessage {
     let mut message = plain_address(index, address);
-    message.attributes.push(AddressAttribute::Protocol(ADDRESS_MARK));
+    message
+        .attributes
+        .push(AddressAttribute::Protocol(ADDRESS_MARK));
     if matches!(address.addr(), IpAddr::V4(four) if four == PROBE_ADDRESS || four.is_link_local()) {
-        // Use link scope: every host has the same probe and link-local addresses, so the kernel must never select one
-        // as a source address.
+        // Use link scope: every host has the same probe and link-local addresses, so the kernel
+        // must never select one as a source address.
         message.header.scope = AddressScope::Link;
     }
     if address.addr().is_ipv6() {
         // IPAM guarantees that our addresses are unique, so skip duplicate address detection.
-        message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+        message
+            .attributes
+            .push(AddressAttribute::Flags(AddressFlags::Nodad));
     }
     message
 }
@@ -209,16 +270,19 @@ pub(super) fn marked_address(index: u32, address: IpNet) -> AddressMessage {
 /// Returns the message that identifies an address of an interface.
 pub(crate) fn plain_address(index: u32, address: IpNet) -> AddressMessage {
     match address.addr() {
-        IpAddr::V4(v4) => {
-            AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(v4, address.prefix_len()).build()
-        }
-        IpAddr::V6(v6) => {
-            AddressMessageBuilder::<Ipv6Addr>::new().index(index).address(v6, address.prefix_len()).build()
-        }
+        IpAddr::V4(v4) => AddressMessageBuilder::<Ipv4Addr>::new()
+            .index(index)
+            .address(v4, address.prefix_len())
+            .build(),
+        IpAddr::V6(v6) => AddressMessageBuilder::<Ipv6Addr>::new()
+            .index(index)
+            .address(v6, address.prefix_len())
+            .build(),
     }
 }
 
-/// Adds a clearer cause to an `EACCES` error from adding an IPv6 address: IPv6 is disabled on the interface.
+/// Adds a clearer cause to an `EACCES` error from adding an IPv6 address: IPv6 is disabled on the
+/// interface.
 pub(super) fn explain_address(error: Error) -> Error {
     if error.is(&[libc::EACCES]) {
         error.because("IPv6 is disabled on this interface (disable_ipv6)")
@@ -228,9 +292,19 @@ pub(super) fn explain_address(error: Error) -> Error {
 }
 
 async fn add_address(kernel: &Kernel, link: &str, index: u32, address: IpNet) -> Result<(), Error> {
-    let mut request = kernel.handle.address().add(index, address.addr(), address.prefix_len()).replace();
+    let mut request = kernel
+        .handle
+        .address()
+        .add(index, address.addr(), address.prefix_len())
+        .replace();
     *request.message_mut() = marked_address(index, address);
-    ask(&format!("address {address} on {link}"), "add", request.execute()).await.map_err(explain_address)
+    ask(
+        &format!("address {address} on {link}"),
+        "add",
+        request.execute(),
+    )
+    .await
+    .map_err(explain_address)
 }
 
 /// Removes an address.
@@ -240,18 +314,35 @@ pub(crate) async fn remove_address(
     index: u32,
     address: IpNet,
 ) -> Result<(), Error> {
-    let request = kernel.handle.address().del(plain_address(index, address)).execute();
+    let request = kernel
+        .handle
+        .address()
+        .del(plain_address(index, address))
+        .execute();
     ask(&format!("address {address} on {link}"), "remove", request).await
 }
 
-/// Looks up the ifindex of the interface `name`. A missing interface is reported as a failure of `change`.
+/// Looks up the ifindex of the interface `name`. A missing interface is reported as a failure of
+/// `change`.
 async fn index(kernel: &Kernel, name: &str, change: &Change) -> Result<u32, Error> {
-    let gone =
-        || Error::kernel(change.link(), change.operation(), &io::Error::from_raw_os_error(libc::ENODEV));
-    kernel.link(name).await?.map(|link| link.header.index).ok_or_else(gone)
+    let gone = || {
+        Error::kernel(
+            change.link(),
+            change.operation(),
+            &io::Error::from_raw_os_error(libc::ENODEV),
+        )
+    };
+    kernel
+        .link(name)
+        .await?
+        .map(|link| link.header.index)
+        .ok_or_else(gone)
 }
 
 /// Sets `accept_ra` through `/proc/sys`, because netlink cannot write it.
 fn accept_advertisements(link: &str, on: bool) -> io::Result<()> {
-    std::fs::write(format!("/proc/sys/net/ipv6/conf/{link}/accept_ra"), if on { "1" } else { "0" })
+    std::fs::write(
+        format!("/proc/sys/net/ipv6/conf/{link}/accept_ra"),
+        if on { "1" } else { "0" },
+    )
 }

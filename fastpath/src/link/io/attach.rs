@@ -9,18 +9,21 @@
 //! 5  wait until the bridge port is forwarding, then send gratuitous ARP
 //! ```
 //!
-//! If one of the steps 3 to 5 fails, or the future is dropped, the new pair is deleted. A link that existed before is
-//! never deleted because of a failure, but the changes to its host veth are rolled back.
+//! If one of the steps 3 to 5 fails, or the future is dropped, the new pair is deleted. A link that
+//! existed before is never deleted because of a failure, but the changes to its host veth are
+//! rolled back.
 //!
-//! The container's end is configured through a netlink socket in the container's namespace. That needs no `setns`, so
-//! `CAP_NET_ADMIN` is enough. The exceptions are the sysctls `accept_ra=0` and, for a container with IPv6 addresses,
-//! `disable_ipv6=0`. A thread enters the namespace to write them; if that is not permitted, the attach still succeeds.
+//! The container's end is configured through a netlink socket in the container's namespace. That
+//! needs no `setns`, so `CAP_NET_ADMIN` is enough. The exceptions are the sysctls `accept_ra=0`
+//! and, for a container with IPv6 addresses, `disable_ipv6=0`. A thread enters the namespace to
+//! write them; if that is not permitted, the attach still succeeds.
 //!
-//! **Gratuitous ARP without a packet socket.** Setting the broadcast address of an interface with `arp_notify`, even to
-//! its current value, makes the kernel announce all its IPv4 addresses. Both settings go over netlink. (A packet socket
-//! would have to be opened in the container, which needs `setns` and thus `CAP_SYS_ADMIN`. A frame sent on the host
-//! veth goes *to* the container, and one sent on the bridge would make it learn the wrong port.) `arp_notify` stays on,
-//! so the container also announces itself whenever its link comes up again.
+//! **Gratuitous ARP without a packet socket.** Setting the broadcast address of an interface with
+//! `arp_notify`, even to its current value, makes the kernel announce all its IPv4 addresses. Both
+//! settings go over netlink. (A packet socket would have to be opened in the container, which needs
+//! `setns` and thus `CAP_SYS_ADMIN`. A frame sent on the host veth goes *to* the container, and one
+//! sent on the bridge would make it learn the wrong port.) `arp_notify` stays on, so the container
+//! also announces itself whenever its link comes up again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -59,21 +62,30 @@ use crate::names::{BridgeName, Mark, PortId, Role};
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
 /// The timeout for the thread that enters the container's namespace.
 const ENTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The backoff at which polling for a bridge port's forwarding state gives up. The total wait is about one second.
+/// The backoff at which polling for a bridge port's forwarding state gives up. The total wait is
+/// about one second.
 const MAX_BACKOFF: Duration = Duration::from_millis(600);
 
 const NAME_IS_TAKEN: &str =
     "the container already has an interface with that name; choose another name with --ifname";
 
-/// The attributes that give each end of a veth pair a single queue. By default the kernel allocates a queue per CPU and
-/// then frees all but one (`veth_init_queues`), which takes longer than the rest of the attach.
-const ONE_QUEUE: [LinkAttribute; 2] = [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
+/// The attributes that give each end of a veth pair a single queue. By default the kernel allocates
+/// a queue per CPU and then frees all but one (`veth_init_queues`), which takes longer than the
+/// rest of the attach.
+const ONE_QUEUE: [LinkAttribute; 2] =
+    [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
 
-/// The multicast and broadcast routes. Without them, a container that has no default route could not send multicast or
-/// broadcast packets.
+/// The multicast and broadcast routes. Without them, a container that has no default route could
+/// not send multicast or broadcast packets.
 const GROUP_ROUTES: [(&str, Ipv4Net); 2] = [
-    ("multicast route", Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4)),
-    ("broadcast route", Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32)),
+    (
+        "multicast route",
+        Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4),
+    ),
+    (
+        "broadcast route",
+        Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32),
+    ),
 ];
 
 /// The host's side of an attachment: the bridge, and the netlink sockets of its namespace.
@@ -93,8 +105,14 @@ pub(crate) async fn attach(
 ) -> Result<Option<i32>, Error> {
     let port = link.port()?;
     verify(host.kernel, namespace, netlink.as_fd())?;
-    let mut pair =
-        Pair { host, link, host_veth: host.bridge.host_veth(&port), port, namespace, done: Vec::new() };
+    let mut pair = Pair {
+        host,
+        link,
+        host_veth: host.bridge.host_veth(&port),
+        port,
+        namespace,
+        done: Vec::new(),
+    };
     let made = pair.take_steps(netlink).await;
     let done = pair.into_changes();
     if made.is_err() {
@@ -117,8 +135,8 @@ struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    /// Creates or reuses the veth pair, configures the container's end and sends gratuitous ARP (steps 2 to 5 in the
-    /// module documentation). Returns the host veth.
+    /// Creates or reuses the veth pair, configures the container's end and sends gratuitous ARP
+    /// (steps 2 to 5 in the module documentation). Returns the host veth.
     async fn take_steps(&mut self, netlink: OwnedFd) -> Result<LinkMessage, Error> {
         let host = self.host;
         let inside = Kernel::through(&netlink)?;
@@ -130,24 +148,51 @@ impl Pair<'_> {
         }
         self.configure_inside(&inside, netlink, created).await?;
         let host_veth = &self.host_veth;
-        let gone = || Error::kernel(host_veth, "look up", &io::Error::from_raw_os_error(libc::ENODEV));
-        let port = wait_until_forwarding(host.kernel, host_veth).await?.ok_or_else(gone)?;
+        let gone = || {
+            Error::kernel(
+                host_veth,
+                "look up",
+                &io::Error::from_raw_os_error(libc::ENODEV),
+            )
+        };
+        let port = wait_until_forwarding(host.kernel, host_veth)
+            .await?
+            .ok_or_else(gone)?;
         announce(&inside, self.link).await?;
         tokio::spawn(announce_again(inside, self.link.clone()));
-        tracing::debug!(host_veth, ifindex = port.header.index, created, "attached a container");
+        tracing::debug!(
+            host_veth,
+            ifindex = port.header.index,
+            created,
+            "attached a container"
+        );
         Ok(port)
     }
 
-    /// Reuses an existing veth pair to this container, and converges its host veth. Returns whether a pair was reused.
-    /// A pair that leads to another namespace is deleted, because it was left by an earlier container with the same ID.
-    /// Fails if a foreign interface has the name of the host veth.
+    /// Reuses an existing veth pair to this container, and converges its host veth. Returns whether
+    /// a pair was reused. A pair that leads to another namespace is deleted, because it was left by
+    /// an earlier container with the same ID. Fails if a foreign interface has the name of the host
+    /// veth.
     async fn reuse_existing(&mut self, before: &Observed, inside: &Kernel) -> Result<bool, Error> {
         let (host, link, host_veth) = (self.host, self.link, &self.host_veth);
-        let Some(near) = before.seen.get(host_veth) else { return Ok(false) };
-        let port = ContainerPort { mtu: link.mtu, up: true, hairpin: link.hairpin };
-        let wanted = Link { mac: link.host_mac(), ..port.link(host.bridge, &self.port) };
+        let Some(near) = before.seen.get(host_veth) else {
+            return Ok(false);
+        };
+        let port = ContainerPort {
+            mtu: link.mtu,
+            up: true,
+            hairpin: link.hairpin,
+        };
+        let wanted = Link {
+            mac: link.host_mac(),
+            ..port.link(host.bridge, &self.port)
+        };
         let changes = plan::refine(host_veth, &wanted, &before.actual)?;
-        let far = inside.link(&link.ifname).await?.filter(observe::is_veth).map(|far| observe::seen(&far));
+        let far = inside
+            .link(&link.ifname)
+            .await?
+            .filter(observe::is_veth)
+            .map(|far| observe::seen(&far));
         let is_paired = far.is_some_and(|far| {
             near.namespace.is_some()
                 && far.namespace.is_some()
@@ -155,7 +200,13 @@ impl Pair<'_> {
                 && far.below == Some(near.index)
         });
         if !is_paired {
-            apply(host.kernel, &Change::Delete { link: host_veth.clone() }).await?;
+            apply(
+                host.kernel,
+                &Change::Delete {
+                    link: host_veth.clone(),
+                },
+            )
+            .await?;
             return Ok(false);
         }
         for change in changes {
@@ -168,25 +219,48 @@ impl Pair<'_> {
     /// Creates the veth pair, and configures the host veth to match [`ContainerPort::link`].
     async fn make(&mut self, bridge_index: u32) -> Result<(), Error> {
         let (link, host_veth) = (self.link, self.host_veth.as_str());
-        let mark = Mark { bridge: self.host.bridge.clone(), role: Role::Container(self.port.clone()) };
-        let no_addresses = named(host_veth).append_extra_attribute(apply::address_generation(false)).build();
+        let mark = Mark {
+            bridge: self.host.bridge.clone(),
+            role: Role::Container(self.port.clone()),
+        };
+        let no_addresses = named(host_veth)
+            .append_extra_attribute(apply::address_generation(false))
+            .build();
         let port = apply::bridge_port(host_veth)
             .alias(mark.dated(link.leased_at))
             .hairpin(link.hairpin)
             .up()
             .build();
-        let both = format!("veth pair {host_veth} (host) and {} (container)", link.ifname);
+        let both = format!(
+            "veth pair {host_veth} (host) and {} (container)",
+            link.ifname
+        );
         let steps = vec![
-            Step::new(both, "create", (NewLink(self.new_pair(bridge_index)), NLM_F_CREATE | NLM_F_EXCL)),
-            Step::new(host_veth, "set up", (NewLink(no_addresses), 0)).tolerating(libc::EAFNOSUPPORT),
+            Step::new(
+                both,
+                "create",
+                (
+                    NewLink(self.new_pair(bridge_index)),
+                    NLM_F_CREATE | NLM_F_EXCL,
+                ),
+            ),
+            Step::new(host_veth, "set up", (NewLink(no_addresses), 0))
+                .tolerating(libc::EAFNOSUPPORT),
             Step::new(host_veth, "set up", (NewLink(port), 0)),
         ];
-        self.done.push(Change::CreatePair { link: host_veth.to_owned(), peer: link.ifname.clone() });
+        self.done.push(Change::CreatePair {
+            link: host_veth.to_owned(),
+            peer: link.ifname.clone(),
+        });
         match self.host.batches.execute(steps).await {
-            // The host veth's name is known to be free, so `EEXIST` refers to the interface name in the container.
+            // The host veth's name is known to be free, so `EEXIST` refers to the interface name in
+            // the container.
             Err(error) if error.is(&[libc::EEXIST]) => {
                 self.done.pop();
-                Err(Error::refused(format!("interface `{}`", link.ifname), NAME_IS_TAKEN))
+                Err(Error::refused(
+                    format!("interface `{}`", link.ifname),
+                    NAME_IS_TAKEN,
+                ))
             }
             made => made,
         }
@@ -195,31 +269,55 @@ impl Pair<'_> {
     /// Returns the message that creates the veth pair.
     fn new_pair(&self, bridge_index: u32) -> LinkMessage {
         let link = self.link;
-        let far = named(&link.ifname).address(link.mac.octets().to_vec()).mtu(link.mtu);
+        let far = named(&link.ifname)
+            .address(link.mac.octets().to_vec())
+            .mtu(link.mtu);
         let mut far = far.setns_by_fd(self.namespace.as_raw_fd()).build();
         far.attributes.extend(ONE_QUEUE);
         let mut near = apply::pair(&self.host_veth, far);
         near.attributes.extend(ONE_QUEUE);
-        // Attach the veth to the bridge at creation. If the router crashes before it sets the alias, bridge membership
-        // still shows which router owns the link.
-        near.attributes.extend([LinkAttribute::Mtu(link.mtu), LinkAttribute::Controller(bridge_index)]);
-        near.attributes.extend(link.host_mac().map(|mac| LinkAttribute::Address(mac.octets().to_vec())));
+        // Attach the veth to the bridge at creation. If the router crashes before it sets the
+        // alias, bridge membership still shows which router owns the link.
+        near.attributes.extend([
+            LinkAttribute::Mtu(link.mtu),
+            LinkAttribute::Controller(bridge_index),
+        ]);
+        near.attributes.extend(
+            link.host_mac()
+                .map(|mac| LinkAttribute::Address(mac.octets().to_vec())),
+        );
         near
     }
 
-    /// Configures the container's end of the veth pair in one netlink batch. `new` means that the link was just
-    /// created, so it has no old addresses to remove.
-    async fn configure_inside(&self, inside: &Kernel, netlink: OwnedFd, new: bool) -> Result<(), Error> {
+    /// Configures the container's end of the veth pair in one netlink batch. `new` means that the
+    /// link was just created, so it has no old addresses to remove.
+    async fn configure_inside(
+        &self,
+        inside: &Kernel,
+        netlink: OwnedFd,
+        new: bool,
+    ) -> Result<(), Error> {
         let (link, name) = (self.link, self.link.ifname.as_str());
         let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
         let index = sys::index(netlink.as_fd(), name).map_err(failed)?;
-        // The IPv6 sysctls must be set before the interface is up. A failure to set them is not fatal.
-        let (_, routes) = tokio::join!(set_up_ipv6(link, self.namespace), route_steps(inside, link, index));
+        // The IPv6 sysctls must be set before the interface is up. A failure to set them is not
+        // fatal.
+        let (_, routes) = tokio::join!(
+            set_up_ipv6(link, self.namespace),
+            route_steps(inside, link, index)
+        );
 
-        let settings = named(name).address(link.mac.octets().to_vec()).mtu(link.mtu);
-        let settings = settings.append_extra_attribute(devconf(ARP_NOTIFY, 1)).build();
-        let mut steps =
-            vec![Step::new(inner(name), "set the MAC address and the MTU of", (NewLink(settings), 0))];
+        let settings = named(name)
+            .address(link.mac.octets().to_vec())
+            .mtu(link.mtu);
+        let settings = settings
+            .append_extra_attribute(devconf(ARP_NOTIFY, 1))
+            .build();
+        let mut steps = vec![Step::new(
+            inner(name),
+            "set the MAC address and the MTU of",
+            (NewLink(settings), 0),
+        )];
         let mut found = BTreeSet::new();
         if !new {
             found = marked(inside, index).await?;
@@ -228,10 +326,15 @@ impl Pair<'_> {
         steps.extend(address_steps(link, index, &found));
         steps.extend([set_up(name), set_up("lo")]);
         steps.extend(routes?);
-        Batches::through(netlink).map_err(failed)?.execute(steps).await.map_err(apply::explain_address)
+        Batches::through(netlink)
+            .map_err(failed)?
+            .execute(steps)
+            .await
+            .map_err(apply::explain_address)
     }
 
-    /// Returns the changes made so far, and disables the rollback on drop. The caller must keep or undo the changes.
+    /// Returns the changes made so far, and disables the rollback on drop. The caller must keep or
+    /// undo the changes.
     fn into_changes(mut self) -> Vec<Change> {
         std::mem::take(&mut self.done)
     }
@@ -240,14 +343,23 @@ impl Pair<'_> {
 /// Rolls back in a background task if the attach was cancelled.
 impl Drop for Pair<'_> {
     fn drop(&mut self) {
-        if let (false, Ok(runtime)) = (self.done.is_empty(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(undo(self.host.kernel.clone(), std::mem::take(&mut self.done)));
+        if let (false, Ok(runtime)) = (self.done.is_empty(), tokio::runtime::Handle::try_current())
+        {
+            runtime.spawn(undo(
+                self.host.kernel.clone(),
+                std::mem::take(&mut self.done),
+            ));
         }
     }
 }
 
-/// Checks that `netlink` is a route netlink socket in this namespace, and that the namespace is not the host's.
-fn verify(kernel: &Kernel, namespace: BorrowedFd<'_>, netlink: BorrowedFd<'_>) -> Result<(), Error> {
+/// Checks that `netlink` is a route netlink socket in this namespace, and that the namespace is not
+/// the host's.
+fn verify(
+    kernel: &Kernel,
+    namespace: BorrowedFd<'_>,
+    netlink: BorrowedFd<'_>,
+) -> Result<(), Error> {
     if !sys::is_route_netlink(netlink) {
         return Err(Error::refused(
             "container's netlink socket",
@@ -256,7 +368,9 @@ fn verify(kernel: &Kernel, namespace: BorrowedFd<'_>, netlink: BorrowedFd<'_>) -
     }
     let failed = |error: io::Error| Error::kernel("container's namespace", "look up", &error);
     let identity = |descriptor: BorrowedFd<'_>| {
-        fstat(descriptor).map(|stat| (stat.st_dev, stat.st_ino)).map_err(|errno| failed(errno.into()))
+        fstat(descriptor)
+            .map(|stat| (stat.st_dev, stat.st_ino))
+            .map_err(|errno| failed(errno.into()))
     };
     let theirs = identity(namespace)?;
     if identity(sys::namespace_of(netlink).map_err(failed)?.as_fd())? != theirs {
@@ -264,7 +378,10 @@ fn verify(kernel: &Kernel, namespace: BorrowedFd<'_>, netlink: BorrowedFd<'_>) -
         return Err(Error::refused("container's netlink socket", cause));
     }
     if identity(sys::namespace_of(kernel.socket()?).map_err(failed)?.as_fd())? == theirs {
-        return Err(Error::refused("container's namespace", "it is the host's own network namespace"));
+        return Err(Error::refused(
+            "container's namespace",
+            "it is the host's own network namespace",
+        ));
     }
     Ok(())
 }
@@ -274,17 +391,24 @@ fn bridge_index(observed: &Observed, bridge: &BridgeName) -> Result<u32, Error> 
         Some(link) if link.kind == Kind::Bridge && link.owner.is_of(bridge) => {
             Ok(observed.seen[bridge.as_str()].index)
         }
-        Some(link) => {
-            Err(Error::Conflict { object: format!("interface {bridge}"), found: link.kind.to_string() })
-        }
-        None => Err(Error::refused(format!("bridge {bridge}"), "it does not exist (yet)")),
+        Some(link) => Err(Error::Conflict {
+            object: format!("interface {bridge}"),
+            found: link.kind.to_string(),
+        }),
+        None => Err(Error::refused(
+            format!("bridge {bridge}"),
+            "it does not exist (yet)",
+        )),
     }
 }
 
-/// Waits until a bridge port is in the forwarding state, and returns its link message, or `None` if it does not exist.
-/// The port enters that state when the kernel notices that both ends are up, usually within a millisecond. Frames sent
-/// before then are lost, including gratuitous ARP.
-pub(crate) async fn wait_until_forwarding(kernel: &Kernel, port: &str) -> Result<Option<LinkMessage>, Error> {
+/// Waits until a bridge port is in the forwarding state, and returns its link message, or `None` if
+/// it does not exist. The port enters that state when the kernel notices that both ends are up,
+/// usually within a millisecond. Frames sent before then are lost, including gratuitous ARP.
+pub(crate) async fn wait_until_forwarding(
+    kernel: &Kernel,
+    port: &str,
+) -> Result<Option<LinkMessage>, Error> {
     let mut pause = Duration::from_millis(1);
     loop {
         let link = kernel.link(port).await?;
@@ -296,13 +420,22 @@ pub(crate) async fn wait_until_forwarding(kernel: &Kernel, port: &str) -> Result
     }
 }
 
-/// Returns the steps that remove stale addresses of an earlier attachment. Foreign addresses are kept.
+/// Returns the steps that remove stale addresses of an earlier attachment. Foreign addresses are
+/// kept.
 fn old_address_steps(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
     let remove = |address: &IpNet| {
         let object = format!("address {address} on {}", inner(&link.ifname));
-        Step::new(object, "remove", (DelAddress(apply::plain_address(index, *address)), 0))
+        Step::new(
+            object,
+            "remove",
+            (DelAddress(apply::plain_address(index, *address)), 0),
+        )
     };
-    found.iter().filter(|address| !link.addresses.contains(address)).map(remove).collect()
+    found
+        .iter()
+        .filter(|address| !link.addresses.contains(address))
+        .map(remove)
+        .collect()
 }
 
 /// Returns the steps that add the missing addresses.
@@ -312,23 +445,46 @@ fn address_steps(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> V
         let message = NewAddress(apply::marked_address(index, *address));
         Step::new(object, "add", (message, NLM_F_CREATE | NLM_F_REPLACE))
     };
-    link.addresses.iter().filter(|address| !found.contains(address)).map(add).collect()
+    link.addresses
+        .iter()
+        .filter(|address| !found.contains(address))
+        .map(add)
+        .collect()
 }
 
 fn set_up(name: &str) -> Step {
-    Step::new(inner(name), "set up", (NewLink(named(name).up().build()), 0))
+    Step::new(
+        inner(name),
+        "set up",
+        (NewLink(named(name).up().build()), 0),
+    )
 }
 
 /// Returns the steps that add all routes, the default ones last.
-async fn route_steps(inside: &Kernel, link: &ContainerLink, index: u32) -> Result<Vec<Step>, Error> {
+async fn route_steps(
+    inside: &Kernel,
+    link: &ContainerLink,
+    index: u32,
+) -> Result<Vec<Step>, Error> {
     let mut steps = Vec::new();
-    if link.addresses.iter().any(|address| address.addr().is_ipv4()) {
+    if link
+        .addresses
+        .iter()
+        .any(|address| address.addr().is_ipv4())
+    {
         for (what, net) in GROUP_ROUTES {
-            steps.push(add_route(what, index, (net.into(), None), NLM_F_EXCL).tolerating(libc::EEXIST));
+            steps.push(
+                add_route(what, index, (net.into(), None), NLM_F_EXCL).tolerating(libc::EEXIST),
+            );
         }
     }
     for &(net, by) in &link.routes {
-        steps.push(add_route(&format!("route to {net}"), index, (net, by), NLM_F_REPLACE));
+        steps.push(add_route(
+            &format!("route to {net}"),
+            index,
+            (net, by),
+            NLM_F_REPLACE,
+        ));
     }
     for &(net, by) in &link.default_routes {
         if !has_other_default(inside, net, index).await? {
@@ -338,15 +494,26 @@ async fn route_steps(inside: &Kernel, link: &ContainerLink, index: u32) -> Resul
     Ok(steps)
 }
 
-/// Whether the container has a default route in the family of `net` on an interface other than `index`.
+/// Whether the container has a default route in the family of `net` on an interface other than
+/// `index`.
 async fn has_other_default(inside: &Kernel, net: IpNet, index: u32) -> Result<bool, Error> {
-    let family = if net.addr().is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let family = if net.addr().is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
     let found = routes::dump(inside, family).await?;
-    Ok(found.iter().any(|route| routes::is_default(route) && routes::interface(route) != Some(index)))
+    Ok(found
+        .iter()
+        .any(|route| routes::is_default(route) && routes::interface(route) != Some(index)))
 }
 
 fn add_route(what: &str, index: u32, (net, by): ContainerRoute, flags: u16) -> Step {
-    Step::new(inner(what), "add", (NewRoute(route_to(index, net, by)), NLM_F_CREATE | flags))
+    Step::new(
+        inner(what),
+        "add",
+        (NewRoute(route_to(index, net, by)), NLM_F_CREATE | flags),
+    )
 }
 
 /// Builds a route. A gateway of the other address family is ignored, which makes the route on-link.
@@ -355,23 +522,44 @@ fn route_to(index: u32, net: IpNet, by: Option<IpAddr>) -> RouteMessage {
         IpNet::V4(net) => {
             let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
             let route = route.destination_prefix(net.network(), net.prefix_len());
-            if let Some(IpAddr::V4(by)) = by { route.gateway(by) } else { route.scope(RouteScope::Link) }
-                .build()
+            if let Some(IpAddr::V4(by)) = by {
+                route.gateway(by)
+            } else {
+                route.scope(RouteScope::Link)
+            }
+            .build()
         }
         IpNet::V6(net) => {
             let route = RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index);
             let route = route.destination_prefix(net.network(), net.prefix_len());
-            if let Some(IpAddr::V6(by)) = by { route.gateway(by) } else { route }.build()
+            if let Some(IpAddr::V6(by)) = by {
+                route.gateway(by)
+            } else {
+                route
+            }
+            .build()
         }
     }
 }
 
-/// Triggers gratuitous ARP by setting the broadcast address to its current value. Setting the MAC address would
-/// trigger it too, but could overwrite a concurrent change by a process in the container.
+/// Triggers gratuitous ARP by setting the broadcast address to its current value. Setting the MAC
+/// address would trigger it too, but could overwrite a concurrent change by a process in the
+/// container.
 async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
-    let same = named(&link.ifname).append_extra_attribute(LinkAttribute::Broadcast(vec![0xff; 6])).build();
-    let request = inside.handle.link().add(same).set_flags(NLM_F_REQUEST | NLM_F_ACK);
-    ask(&inner(&link.ifname), "send gratuitous ARP from", request.execute()).await?;
+    let same = named(&link.ifname)
+        .append_extra_attribute(LinkAttribute::Broadcast(vec![0xff; 6]))
+        .build();
+    let request = inside
+        .handle
+        .link()
+        .add(same)
+        .set_flags(NLM_F_REQUEST | NLM_F_ACK);
+    ask(
+        &inner(&link.ifname),
+        "send gratuitous ARP from",
+        request.execute(),
+    )
+    .await?;
     // The request has also flushed the neighbour entries of the interface.
     if let Err(error) = exempt_next_hops(inside, link).await {
         tracing::debug!(id = link.id, %error, "the container's next hops count against gc_thresh3");
@@ -379,37 +567,60 @@ async fn announce(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
     Ok(())
 }
 
-/// Creates the container's neighbour entries for its gateways and the DNS server. `NTF_EXT_LEARNED` exempts them from
-/// `gc_thresh3`, which all namespaces share. Unlike permanent entries, they still follow ARP and NDP.
+/// Creates the container's neighbour entries for its gateways and the DNS server. `NTF_EXT_LEARNED`
+/// exempts them from `gc_thresh3`, which all namespaces share. Unlike permanent entries, they still
+/// follow ARP and NDP.
 async fn exempt_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), Error> {
-    let Some(interface) = inside.link(&link.ifname).await? else { return Ok(()) };
-    let next_hop =
-        |(net, by): &ContainerRoute| by.or((net.prefix_len() == net.max_prefix_len()).then(|| net.addr()));
-    let hops: BTreeSet<IpAddr> =
-        link.routes.iter().chain(&link.default_routes).filter_map(next_hop).collect();
+    let Some(interface) = inside.link(&link.ifname).await? else {
+        return Ok(());
+    };
+    let next_hop = |(net, by): &ContainerRoute| {
+        by.or((net.prefix_len() == net.max_prefix_len()).then(|| net.addr()))
+    };
+    let hops: BTreeSet<IpAddr> = link
+        .routes
+        .iter()
+        .chain(&link.default_routes)
+        .filter_map(next_hop)
+        .collect();
     for hop in hops {
-        let entry = inside.handle.neighbours().add(interface.header.index, hop).replace();
-        let entry = entry.state(NeighbourState::None).flags(NeighbourFlags::ExtLearned);
+        let entry = inside
+            .handle
+            .neighbours()
+            .add(interface.header.index, hop)
+            .replace();
+        let entry = entry
+            .state(NeighbourState::None)
+            .flags(NeighbourFlags::ExtLearned);
         ask(&inner(&format!("neighbour {hop}")), "add", entry.execute()).await?;
     }
     Ok(())
 }
 
-/// Waits until no packet of the container is queued for ARP or NDP, because [`announce`] would discard it. Returns
-/// `false` if that takes longer than the kernel needs to give up on a neighbour.
+/// Waits until no packet of the container is queued for ARP or NDP, because [`announce`] would
+/// discard it. Returns `false` if that takes longer than the kernel needs to give up on a
+/// neighbour.
 async fn wait_for_resolution(inside: &Kernel) -> bool {
     const ATTEMPTS: usize = 5;
     for _ in 0..ATTEMPTS {
         tokio::time::sleep(REPEAT_AFTER).await;
-        let entries = all(&inner("neighbours"), "list", || inside.handle.neighbours().get().execute()).await;
-        if entries.iter().flatten().all(|entry| entry.header.state != NeighbourState::Incomplete) {
+        let entries = all(&inner("neighbours"), "list", || {
+            inside.handle.neighbours().get().execute()
+        })
+        .await;
+        if entries
+            .iter()
+            .flatten()
+            .all(|entry| entry.header.state != NeighbourState::Incomplete)
+        {
             return true;
         }
     }
     false
 }
 
-/// Repeats the gratuitous ARP after a delay, unless the container has exited or changed its MAC address by then.
+/// Repeats the gratuitous ARP after a delay, unless the container has exited or changed its MAC
+/// address by then.
 async fn announce_again(inside: Kernel, link: ContainerLink) {
     if wait_for_resolution(&inside).await
         && matches!(inside.link(&link.ifname).await, Ok(Some(found)) if mac_of(&found) == Some(link.mac))
@@ -419,22 +630,31 @@ async fn announce_again(inside: Kernel, link: ContainerLink) {
     }
 }
 
-/// Makes the container ignore router advertisements, because any other container could send them. Also enables IPv6 if
-/// the container gets IPv6 addresses, because some runtimes disable it.
+/// Makes the container ignore router advertisements, because any other container could send them.
+/// Also enables IPv6 if the container gets IPv6 addresses, because some runtimes disable it.
 async fn set_up_ipv6(link: &ContainerLink, namespace: BorrowedFd<'_>) -> io::Result<()> {
     let namespace = namespace.try_clone_to_owned()?;
-    let used = link.addresses.iter().any(|address| address.addr().is_ipv6());
-    let settings: &[&str] = if used { &["accept_ra", "disable_ipv6"] } else { &["accept_ra"] };
+    let used = link
+        .addresses
+        .iter()
+        .any(|address| address.addr().is_ipv6());
+    let settings: &[&str] = if used {
+        &["accept_ra", "disable_ipv6"]
+    } else {
+        &["accept_ra"]
+    };
     let file = |setting| format!("/proc/sys/net/ipv6/conf/{}/{setting}", link.ifname);
     let files: Vec<String> = settings.iter().map(file).collect();
     let (sender, receiver) = oneshot::channel();
     let thread = thread::Builder::new().name("weft-inside".to_owned());
     thread.spawn(move || drop(sender.send(clear_inside(&namespace, &files))))?;
-    tokio::time::timeout(ENTER_TIMEOUT, receiver).await?.map_err(io::Error::other)?
+    tokio::time::timeout(ENTER_TIMEOUT, receiver)
+        .await?
+        .map_err(io::Error::other)?
 }
 
-/// Enters `namespace` and writes 0 to the sysctl `files`. Must run on a dedicated thread, because the thread never
-/// leaves the namespace.
+/// Enters `namespace` and writes 0 to the sysctl `files`. Must run on a dedicated thread, because
+/// the thread never leaves the namespace.
 fn clear_inside(namespace: &OwnedFd, files: &[String]) -> io::Result<()> {
     caps::raise(None, CapSet::Effective, Capability::CAP_SYS_ADMIN)
         .map_err(|error| io::Error::new(io::ErrorKind::PermissionDenied, error))?;

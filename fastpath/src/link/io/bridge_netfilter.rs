@@ -1,4 +1,5 @@
-//! Loads the module `br_netfilter`, without which network policies and kube-proxy see no packets between containers.
+//! Loads the module `br_netfilter`, without which network policies and kube-proxy see no packets
+//! between containers.
 
 use std::path::Path;
 use std::sync::Once;
@@ -16,8 +17,9 @@ pub fn check_bridge_netfilter() -> Result<(), Error> {
     if load() {
         return Ok(());
     }
-    let cause = "bridged packets bypass the firewall, because the kernel module br_netfilter is not loaded: \
-                 run `modprobe br_netfilter`, and add it to /etc/modules-load.d to load it at boot";
+    let cause = "bridged packets bypass the firewall, because the kernel module br_netfilter is \
+                 not loaded: run `modprobe br_netfilter`, and add it to /etc/modules-load.d to \
+                 load it at boot";
     Err(Error::refused("policies and services", cause))
 }
 
@@ -36,9 +38,9 @@ fn request() {
         return tracing::warn!(%error, "cannot request the module br_netfilter");
     }
     tracing::info!("requested loading of the kernel module br_netfilter");
-    // By default `br_netfilter` passes the packets of all bridges to netfilter, which may cut off virtual machines on
-    // other bridges. Turn that off; our bridge enables it with a per-bridge option. Write errors are ignored: in a pod
-    // these sysctls are read-only.
+    // By default `br_netfilter` passes the packets of all bridges to netfilter, which may cut off
+    // virtual machines on other bridges. Turn that off; our bridge enables it with a per-bridge
+    // option. Write errors are ignored: in a pod these sysctls are read-only.
     for tables in ["iptables", "ip6tables", "arptables"] {
         let _ = std::fs::write(format!("{SETTINGS}/bridge-nf-call-{tables}"), "0");
     }

@@ -1,8 +1,8 @@
-//! Reads, writes and refreshes FDB and neighbour entries over netlink. `link::fdb` decides which entries are needed,
-//! and in which order they change.
+//! Reads, writes and refreshes FDB and neighbour entries over netlink. `link::fdb` decides which
+//! entries are needed, and in which order they change.
 //!
-//! The time for an FDB dump grows with the square of its size. So single entries are looked up, and a [`Dump`] has its
-//! own thread.
+//! The time for an FDB dump grows with the square of its size. So single entries are looked up, and
+//! a [`Dump`] has its own thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,13 +44,15 @@ struct Row {
 pub struct Dump(oneshot::Receiver<Result<Fdb, Error>>);
 
 impl Dump {
-    /// Waits for the entries. Those that changed during the dump may be missing or outdated. Cancel-safe, but a dump
-    /// has only one result.
+    /// Waits for the entries. Those that changed during the dump may be missing or outdated.
+    /// Cancel-safe, but a dump has only one result.
     ///
     /// # Errors
     /// Fails if a netlink request fails.
     pub async fn finish(&mut self) -> Result<Fdb, Error> {
-        (&mut self.0).await.map_err(|error| Error::kernel("FDB entries", "list", &io::Error::other(error)))?
+        (&mut self.0)
+            .await
+            .map_err(|error| Error::kernel("FDB entries", "list", &io::Error::other(error)))?
     }
 }
 
@@ -66,32 +68,52 @@ impl KernelEntries {
     pub const REFRESH_INTERVAL: Duration = Duration::from_secs(100);
 
     pub(crate) fn open(bridge: BridgeName, kernel: Kernel) -> Result<Self, Error> {
-        let batches = Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?;
-        Ok(Self { bridge, kernel, batches })
+        let batches =
+            Batches::open().map_err(|error| Error::kernel("netlink socket", "open", &error))?;
+        Ok(Self {
+            bridge,
+            kernel,
+            batches,
+        })
     }
 
     /// Applies the writes and then the removals, continuing after failures.
     ///
     /// # Errors
-    /// Fails for the first entry that the kernel rejected, or whose port does not exist. The caller should then call
-    /// [`Fastpath::converge`](crate::Fastpath::converge), which also creates the IPv6 VXLAN device when it is needed.
+    /// Fails for the first entry that the kernel rejected, or whose port does not exist. The caller
+    /// should then call [`Fastpath::converge`](crate::Fastpath::converge), which also creates the
+    /// IPv6 VXLAN device when it is needed.
     pub async fn write(&self, changes: &EntryChanges) -> Result<(), Error> {
         let indices = self.indices()?;
-        let writes = changes.writes.iter().filter_map(|entry| write_request(entry, &indices, false));
-        let removals = changes.removals.iter().filter_map(|entry| remove_request(entry, &indices));
+        let writes = changes
+            .writes
+            .iter()
+            .filter_map(|entry| write_request(entry, &indices, false));
+        let removals = changes
+            .removals
+            .iter()
+            .filter_map(|entry| remove_request(entry, &indices));
         self.send(writes.chain(removals).collect()).await?;
-        match changes.writes.iter().filter_map(Entry::port).find(|port| !indices.ports.contains_key(port)) {
-            Some(port) => Err(Error::refused(self.bridge.uplink(port), "it does not exist (yet)")),
+        match changes
+            .writes
+            .iter()
+            .filter_map(Entry::port)
+            .find(|port| !indices.ports.contains_key(port))
+        {
+            Some(port) => Err(Error::refused(
+                self.bridge.uplink(port),
+                "it does not exist (yet)",
+            )),
             None => Ok(()),
         }
     }
 
-    /// Refreshes the dynamic FDB entries before they age out. Bridge entries that differ from `wanted` are left
-    /// unchanged, because the address may just have moved to a local port.
+    /// Refreshes the dynamic FDB entries before they age out. Bridge entries that differ from
+    /// `wanted` are left unchanged, because the address may just have moved to a local port.
     ///
     /// # Errors
-    /// Fails if a netlink request times out, or if the kernel rejects an entry. The error names the first rejected
-    /// entry.
+    /// Fails if a netlink request times out, or if the kernel rejects an entry. The error names the
+    /// first rejected entry.
     pub async fn refresh(&self, wanted: &Fdb) -> Result<(), Error> {
         let indices = self.indices()?;
         let found = self.look_up(wanted.ports.keys().copied(), &indices).await?;
@@ -100,17 +122,25 @@ impl KernelEntries {
             Entry::Host { .. } | Entry::Flood { .. } | Entry::Neighbour { .. } => true,
         };
         let existing = wanted.entries().filter(Entry::ages).filter(is_in_place);
-        self.send(existing.filter_map(|entry| write_request(&entry, &indices, true)).collect()).await
+        self.send(
+            existing
+                .filter_map(|entry| write_request(&entry, &indices, true))
+                .collect(),
+        )
+        .await
     }
 
-    /// Returns the ifindex of the port for each of these addresses that has a dynamic entry in the bridge FDB.
+    /// Returns the ifindex of the port for each of these addresses that has a dynamic entry in the
+    /// bridge FDB.
     async fn look_up(
         &self,
         macs: impl Iterator<Item = MacAddr>,
         indices: &Indices,
     ) -> Result<BTreeMap<MacAddr, u32>, Error> {
         let mut found = BTreeMap::new();
-        let Some(bridge) = indices.bridge else { return Ok(found) };
+        let Some(bridge) = indices.bridge else {
+            return Ok(found);
+        };
         let request = |mac: MacAddr| {
             let mut message = NeighbourMessage::default();
             message.header.family = AddressFamily::Bridge;
@@ -122,25 +152,42 @@ impl KernelEntries {
         };
         let note = |reply| {
             if let RouteNetlinkMessage::NewNeighbour(message) = reply
-                && let Some(Row { mac, dynamic: true, .. }) = row(&message, 0)
+                && let Some(Row {
+                    mac, dynamic: true, ..
+                }) = row(&message, 0)
             {
                 found.insert(mac, message.header.ifindex);
             }
         };
         let failed = |error: &io::Error| Error::kernel("FDB entries", "look up", error);
-        let refused =
-            self.batches.ask(macs.map(request).collect(), note).await.map_err(|error| failed(&error))?;
-        match refused.iter().find(|(_, error)| error.raw_os_error() != Some(libc::ENOENT)) {
+        let refused = self
+            .batches
+            .ask(macs.map(request).collect(), note)
+            .await
+            .map_err(|error| failed(&error))?;
+        match refused
+            .iter()
+            .find(|(_, error)| error.raw_os_error() != Some(libc::ENOENT))
+        {
             Some((_, error)) => Err(failed(error)),
             None => Ok(found),
         }
     }
 
-    /// Drops the writes that would take an address from the local port on which the bridge has learned it.
+    /// Drops the writes that would take an address from the local port on which the bridge has
+    /// learned it.
     pub(crate) async fn spare_learned(&self, writes: &mut Vec<Entry>) -> Result<(), Error> {
-        let mac = |entry: &Entry| if let Entry::Port { mac, .. } = entry { Some(*mac) } else { None };
+        let mac = |entry: &Entry| {
+            if let Entry::Port { mac, .. } = entry {
+                Some(*mac)
+            } else {
+                None
+            }
+        };
         let indices = self.indices()?;
-        let mut learned = self.look_up(writes.iter().filter_map(mac), &indices).await?;
+        let mut learned = self
+            .look_up(writes.iter().filter_map(mac), &indices)
+            .await?;
         learned.retain(|_, port| indices.ports.values().all(|uplink| uplink != port));
         writes.retain(|entry| mac(entry).is_none_or(|mac| !learned.contains_key(&mac)));
         Ok(())
@@ -170,21 +217,34 @@ impl KernelEntries {
         learned(&self.bridge, &observed)
     }
 
-    /// Removes the ARP entries that the host itself has resolved to one of `macs` on the bridge. Proxy ARP uses them
-    /// like ours, however stale they are, and the kernel verifies an entry only when the host sends to it.
+    /// Removes the ARP entries that the host itself has resolved to one of `macs` on the bridge.
+    /// Proxy ARP uses them like ours, however stale they are, and the kernel verifies an entry only
+    /// when the host sends to it.
     ///
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn forget_resolved(&self, macs: &BTreeSet<MacAddr>) -> Result<(), Error> {
         let indices = self.indices()?;
-        let Some(bridge) = indices.bridge else { return Ok(()) };
+        let Some(bridge) = indices.bridge else {
+            return Ok(());
+        };
         let is_dynamic = |entry: &NeighbourMessage| {
-            !matches!(entry.header.state, NeighbourState::Permanent | NeighbourState::Noarp)
+            !matches!(
+                entry.header.state,
+                NeighbourState::Permanent | NeighbourState::Noarp
+            )
         };
         let mut resolved = neighbours(&self.bridge, bridge, is_dynamic)?;
         resolved.retain(|address, mac| address.is_ipv4() && macs.contains(mac));
-        let entries = resolved.into_iter().map(|(address, mac)| Entry::Neighbour { address, mac });
-        self.send(entries.filter_map(|entry| remove_request(&entry, &indices)).collect()).await
+        let entries = resolved
+            .into_iter()
+            .map(|(address, mac)| Entry::Neighbour { address, mac });
+        self.send(
+            entries
+                .filter_map(|entry| remove_request(&entry, &indices))
+                .collect(),
+        )
+        .await
     }
 
     async fn send(&self, requests: Vec<(Entry, Request)>) -> Result<(), Error> {
@@ -199,8 +259,13 @@ impl KernelEntries {
         let socket = self.kernel.socket()?;
         let index = |name: &str| sys::index(socket, name).ok();
         let ports = UplinkPort::ALL.into_iter();
-        let ports = ports.filter_map(|port| Some((port, index(&self.bridge.uplink(port))?))).collect();
-        Ok(Indices { bridge: index(self.bridge.as_str()), ports })
+        let ports = ports
+            .filter_map(|port| Some((port, index(&self.bridge.uplink(port))?)))
+            .collect();
+        Ok(Indices {
+            bridge: index(self.bridge.as_str()),
+            ports,
+        })
     }
 }
 
@@ -210,11 +275,14 @@ struct Indices {
     ports: BTreeMap<UplinkPort, u32>,
 }
 
-/// Returns an error that names the first rejected entry, if any. `refused` holds indices into `entries`.
+/// Returns an error that names the first rejected entry, if any. `refused` holds indices into
+/// `entries`.
 fn check_failures(entries: &[Entry], mut refused: Vec<(usize, io::Error)>) -> Result<(), Error> {
     // Removing an entry that does not exist is not a failure.
     refused.retain(|(_, error)| error.raw_os_error() != Some(libc::ENOENT));
-    let Some((at, error)) = refused.first() else { return Ok(()) };
+    let Some((at, error)) = refused.first() else {
+        return Ok(());
+    };
     let object = match (entries.get(*at), refused.len() - 1) {
         (Some(entry), 0) => format!("entry ({entry})"),
         (Some(entry), more) => format!("entry ({entry}) and {more} more"),
@@ -223,15 +291,21 @@ fn check_failures(entries: &[Entry], mut refused: Vec<(usize, io::Error)>) -> Re
     let error = Error::kernel(object, "write", error);
     let ages = entries.get(*at).is_some_and(Entry::ages);
     // The kernel accepts dynamic entries only on ports in the forwarding state.
-    Err(if ages && error.is(&[libc::EPERM]) { error.because("the bridge port is not up") } else { error })
+    Err(if ages && error.is(&[libc::EPERM]) {
+        error.because("the bridge port is not up")
+    } else {
+        error
+    })
 }
 
-/// Returns the request that writes an entry, or `None` if its interface does not exist. Set `again` to refresh an
-/// existing entry: this adds `NTF_USE`, without which the kernel does not reset the age of a bridge FDB entry.
+/// Returns the request that writes an entry, or `None` if its interface does not exist. Set `again`
+/// to refresh an existing entry: this adds `NTF_USE`, without which the kernel does not reset the
+/// age of a bridge FDB entry.
 fn write_request(entry: &Entry, indices: &Indices, again: bool) -> Option<(Entry, Request)> {
     let mut message = message(entry, indices)?;
     message.header.state = match entry {
-        // In a bridge FDB, "permanent" means a local address of the host, and `NUD_NOARP` means static.
+        // In a bridge FDB, "permanent" means a local address of the host, and `NUD_NOARP` means
+        // static.
         Entry::Port { .. } if !entry.ages() => NeighbourState::Noarp,
         _ if entry.ages() => NeighbourState::Reachable,
         _ => NeighbourState::Permanent,
@@ -239,13 +313,29 @@ fn write_request(entry: &Entry, indices: &Indices, again: bool) -> Option<(Entry
     if again {
         message.header.flags |= NeighbourFlags::Use;
     }
-    let how = if matches!(entry, Entry::Flood { .. }) { NLM_F_APPEND } else { NLM_F_REPLACE };
-    Some((*entry, (RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | how)))
+    let how = if matches!(entry, Entry::Flood { .. }) {
+        NLM_F_APPEND
+    } else {
+        NLM_F_REPLACE
+    };
+    Some((
+        *entry,
+        (
+            RouteNetlinkMessage::NewNeighbour(message),
+            NLM_F_CREATE | how,
+        ),
+    ))
 }
 
 /// The request that removes an entry; None if its interface does not exist.
 fn remove_request(entry: &Entry, indices: &Indices) -> Option<(Entry, Request)> {
-    Some((*entry, (RouteNetlinkMessage::DelNeighbour(message(entry, indices)?), 0)))
+    Some((
+        *entry,
+        (
+            RouteNetlinkMessage::DelNeighbour(message(entry, indices)?),
+            0,
+        ),
+    ))
 }
 
 /// Returns the netlink message that identifies an entry, for writing or removing it.
@@ -263,53 +353,89 @@ fn message(entry: &Entry, indices: &Indices) -> Option<NeighbourMessage> {
     };
     let link = |mac: MacAddr| LinkLayerAddress(mac.octets().to_vec());
     message.attributes = match *entry {
-        Entry::Host { mac, to, .. } => vec![link(mac), Destination(to.ip().into()), Port(to.port())],
-        Entry::Flood { to } => vec![link(MacAddr::ZERO), Destination(to.ip().into()), Port(to.port())],
+        Entry::Host { mac, to, .. } => {
+            vec![link(mac), Destination(to.ip().into()), Port(to.port())]
+        }
+        Entry::Flood { to } => vec![
+            link(MacAddr::ZERO),
+            Destination(to.ip().into()),
+            Port(to.port()),
+        ],
         Entry::Port { mac, .. } => vec![link(mac)],
         Entry::Neighbour { address, mac } => {
-            vec![Destination(address.into()), link(mac), Protocol(NEIGHBOUR_MARK)]
+            vec![
+                Destination(address.into()),
+                link(mac),
+                Protocol(NEIGHBOUR_MARK),
+            ]
         }
     };
     Some(message)
 }
 
 fn family_of(address: IpAddr) -> AddressFamily {
-    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
+    if address.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    }
 }
 
 /// Reads the FDB entries of the uplinks and the neighbour entries of the bridge.
 pub(super) fn read(bridge: &BridgeName, observed: &Observed) -> Result<Fdb, Error> {
     let mut fdb = Fdb::default();
-    let Some(ours) = observed.seen.get(bridge.as_str()) else { return Ok(fdb) };
+    let Some(ours) = observed.seen.get(bridge.as_str()) else {
+        return Ok(fdb);
+    };
     for port in UplinkPort::ALL {
         let name = bridge.uplink(port);
-        let Some((link, index)) = port_of(observed, bridge, &name) else { continue };
+        let Some((link, index)) = port_of(observed, bridge, &name) else {
+            continue;
+        };
         let vxlan_port = match &link.kind {
             Kind::Vxlan(settings) => settings.port,
             Kind::Bridge | Kind::Veth { .. } | Kind::Other(_) => 0,
         };
         if link.owner.is_of(bridge) {
             let rows = table(&name, index, vxlan_port)?;
-            // A port learns for a moment when it joins the bridge. Such an entry does not count as a static one.
-            let is_learned = |row: &&Row| row.dynamic && row.host.is_none() && !row.entry(port).ages();
-            rows.iter().filter(|row| !is_learned(row)).for_each(|row| fdb.insert(row.entry(port)));
+            // A port learns for a moment when it joins the bridge. Such an entry does not count as
+            // a static one.
+            let is_learned =
+                |row: &&Row| row.dynamic && row.host.is_none() && !row.entry(port).ages();
+            rows.iter()
+                .filter(|row| !is_learned(row))
+                .for_each(|row| fdb.insert(row.entry(port)));
         }
     }
-    let is_marked =
-        |entry: &NeighbourMessage| entry.attributes.contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK));
+    let is_marked = |entry: &NeighbourMessage| {
+        entry
+            .attributes
+            .contains(&NeighbourAttribute::Protocol(NEIGHBOUR_MARK))
+    };
     fdb.neighbours = neighbours(bridge, ours.index, is_marked)?;
     Ok(fdb)
 }
 
-/// Reads the MAC addresses that the bridge has learned on local ports, and the port name of each. The kernel walks the
-/// whole FDB once per port, and one walk takes half a millisecond with 20,000 entries.
-pub(super) fn learned(bridge: &BridgeName, observed: &Observed) -> Result<BTreeMap<MacAddr, String>, Error> {
+/// Reads the MAC addresses that the bridge has learned on local ports, and the port name of each.
+/// The kernel walks the whole FDB once per port, and one walk takes half a millisecond with 20,000
+/// entries.
+pub(super) fn learned(
+    bridge: &BridgeName,
+    observed: &Observed,
+) -> Result<BTreeMap<MacAddr, String>, Error> {
     let uplinks = UplinkPort::ALL.map(|port| bridge.uplink(port));
     let mut learned = BTreeMap::new();
-    for name in observed.actual.links.keys().filter(|name| !uplinks.contains(name)) {
+    for name in observed
+        .actual
+        .links
+        .keys()
+        .filter(|name| !uplinks.contains(name))
+    {
         if let Some((_, index)) = port_of(observed, bridge, name) {
             let rows = table(name, index, 0)?;
-            let dynamic = rows.into_iter().filter(|row| row.dynamic && row.host.is_none());
+            let dynamic = rows
+                .into_iter()
+                .filter(|row| row.dynamic && row.host.is_none());
             learned.extend(dynamic.map(|row| (row.mac, name.clone())));
         }
     }
@@ -319,16 +445,25 @@ pub(super) fn learned(bridge: &BridgeName, observed: &Observed) -> Result<BTreeM
 /// Returns the interface `name` and its ifindex, if it is a port of our bridge.
 fn port_of<'a>(observed: &'a Observed, bridge: &BridgeName, name: &str) -> Option<(&'a Link, u32)> {
     let link = observed.actual.links.get(name)?;
-    (link.bridge.as_deref() == Some(bridge.as_str())).then_some((link, observed.seen.get(name)?.index))
+    (link.bridge.as_deref() == Some(bridge.as_str()))
+        .then_some((link, observed.seen.get(name)?.index))
 }
 
 impl Row {
-    /// Converts the dumped FDB row into an `Entry`. `port` is the uplink that the row was read from.
+    /// Converts the dumped FDB row into an `Entry`. `port` is the uplink that the row was read
+    /// from.
     fn entry(&self, port: UplinkPort) -> Entry {
         match self.host {
-            None => Entry::Port { mac: self.mac, port },
+            None => Entry::Port {
+                mac: self.mac,
+                port,
+            },
             Some(to) if self.mac == MacAddr::ZERO => Entry::Flood { to },
-            Some(to) => Entry::Host { underlay: Underlay::of(to.ip()), mac: self.mac, to },
+            Some(to) => Entry::Host {
+                underlay: Underlay::of(to.ip()),
+                mac: self.mac,
+                to,
+            },
         }
     }
 }
@@ -338,9 +473,12 @@ fn table(name: &str, index: u32, vxlan_port: u16) -> Result<Vec<Row>, Error> {
     let mut filter = NeighbourMessage::default();
     filter.header.family = AddressFamily::Bridge;
     filter.header.ifindex = index;
-    // Older kernels filter an FDB dump by port only if the request parses as the legacy `ifinfomsg`. Pad the request
-    // with an empty attribute to make it do so. The ifindex has the same offset in both formats.
-    filter.attributes.push(NeighbourAttribute::Other(DefaultNla::new(0, Vec::new())));
+    // Older kernels filter an FDB dump by port only if the request parses as the legacy
+    // `ifinfomsg`. Pad the request with an empty attribute to make it do so. The ifindex has the
+    // same offset in both formats.
+    filter
+        .attributes
+        .push(NeighbourAttribute::Other(DefaultNla::new(0, Vec::new())));
     let mut rows = Vec::new();
     let note = |reply| {
         if let RouteNetlinkMessage::NewNeighbour(message) = reply
@@ -354,8 +492,8 @@ fn table(name: &str, index: u32, vxlan_port: u16) -> Result<Vec<Row>, Error> {
     Ok(rows)
 }
 
-/// Parses one FDB entry. Returns `None` for local addresses of the host, and for kinds that Weft never writes: entries
-/// with their own VNI, output interface or VLAN.
+/// Parses one FDB entry. Returns `None` for local addresses of the host, and for kinds that Weft
+/// never writes: entries with their own VNI, output interface or VLAN.
 fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
     let (mut mac, mut address, mut port) = (None, None, vxlan_port);
     for attribute in &message.attributes {
@@ -363,7 +501,9 @@ fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
             NeighbourAttribute::LinkLayerAddress(octets) => mac = MacAddr::from_slice(octets),
             NeighbourAttribute::Destination(found) => address = ip(found),
             NeighbourAttribute::Port(other) => port = *other,
-            NeighbourAttribute::Vlan(_) | NeighbourAttribute::Vni(_) | NeighbourAttribute::IfIndex(_) => {
+            NeighbourAttribute::Vlan(_)
+            | NeighbourAttribute::Vni(_)
+            | NeighbourAttribute::IfIndex(_) => {
                 return None;
             }
             _ => {}
@@ -375,18 +515,31 @@ fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
     if !of_device && is(NeighbourState::Permanent) {
         return None;
     }
-    let host = if of_device { Some(SocketAddr::new(address?, port)) } else { None };
-    Some(Row { mac: mac?, host, dynamic: !is(NeighbourState::Permanent) && !is(NeighbourState::Noarp) })
+    let host = if of_device {
+        Some(SocketAddr::new(address?, port))
+    } else {
+        None
+    };
+    Some(Row {
+        mac: mac?,
+        host,
+        dynamic: !is(NeighbourState::Permanent) && !is(NeighbourState::Noarp),
+    })
 }
 
-/// Parses `NDA_DST` by its length, because `netlink-packet-route` leaves it raw in `AF_BRIDGE` messages.
+/// Parses `NDA_DST` by its length, because `netlink-packet-route` leaves it raw in `AF_BRIDGE`
+/// messages.
 pub(crate) fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
         NeighbourAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
         NeighbourAddress::Other(octets) => match octets.len() {
-            4 => <[u8; 4]>::try_from(octets.as_slice()).ok().map(|octets| Ipv4Addr::from(octets).into()),
-            _ => <[u8; 16]>::try_from(octets.as_slice()).ok().map(|octets| Ipv6Addr::from(octets).into()),
+            4 => <[u8; 4]>::try_from(octets.as_slice())
+                .ok()
+                .map(|octets| Ipv4Addr::from(octets).into()),
+            _ => <[u8; 16]>::try_from(octets.as_slice())
+                .ok()
+                .map(|octets| Ipv6Addr::from(octets).into()),
         },
         _ => None,
     }
@@ -401,7 +554,9 @@ fn neighbours(
     let mut filter = NeighbourMessage::default();
     filter.attributes.push(NeighbourAttribute::IfIndex(index));
     let entry = |reply| {
-        let RouteNetlinkMessage::NewNeighbour(message) = reply else { return None };
+        let RouteNetlinkMessage::NewNeighbour(message) = reply else {
+            return None;
+        };
         let (mut address, mut mac) = (None, None);
         for attribute in &message.attributes {
             match attribute {
@@ -413,7 +568,9 @@ fn neighbours(
         (chosen(&message) && message.header.ifindex == index).then_some((address?, mac?))
     };
     let mut found = Vec::new();
-    batch::dump(RouteNetlinkMessage::GetNeighbour(filter), |reply| found.extend(entry(reply)))
-        .map_err(|error| Error::kernel(format!("neighbours of {bridge}"), "list", &error))?;
+    batch::dump(RouteNetlinkMessage::GetNeighbour(filter), |reply| {
+        found.extend(entry(reply))
+    })
+    .map_err(|error| Error::kernel(format!("neighbours of {bridge}"), "list", &error))?;
     Ok(found.into_iter().collect())
 }

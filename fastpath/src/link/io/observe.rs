@@ -1,14 +1,16 @@
-//! Reads the actual state: all interfaces in the namespace, and the addresses, offloads and FDB entries of Weft's own
-//! interfaces.
+//! Reads the actual state: all interfaces in the namespace, and the addresses, offloads and FDB
+//! entries of Weft's own interfaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressProtocol};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressMessage, AddressProtocol,
+};
 use netlink_packet_route::link::{
-    AfSpecInet, AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgePortState, BridgeStpState,
-    In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, LinkAttribute, LinkFlags,
-    LinkInfo, LinkMessage,
+    AfSpecInet, AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgePortState,
+    BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData,
+    LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 
 use super::{fdb, offload};
@@ -23,8 +25,8 @@ use crate::names::{BridgeName, GROUP, Mark};
 use crate::vxlan::VxlanSettings;
 use crate::vxlan::io::device;
 
-/// The `IFA_PROTO` value that marks an IP address as Weft's. It avoids the values of the kernel (1 to 3) and of routing
-/// daemons.
+/// The `IFA_PROTO` value that marks an IP address as Weft's. It avoids the values of the kernel (1
+/// to 3) and of routing daemons.
 pub(super) const ADDRESS_MARK: AddressProtocol = AddressProtocol::Other(b'w');
 /// The bit of 01:80:c2:00:00:0e in a bridge's `group_fwd_mask`.
 pub(super) const LLDP_GROUP: u16 = 1 << 0x0e;
@@ -44,7 +46,8 @@ pub(crate) struct Seen {
     pub(crate) index: u32,
     /// The ifindex of the veth peer or of the lower device (`IFLA_LINK`).
     pub(crate) below: Option<u32>,
-    /// The namespace ID (nsid) of the veth peer or lower device, if that device is in another namespace.
+    /// The namespace ID (nsid) of the veth peer or lower device, if that device is in another
+    /// namespace.
     pub(crate) namespace: Option<i32>,
     /// Whether the interface has carrier (`IFF_LOWER_UP`).
     pub(crate) carrier: bool,
@@ -52,8 +55,8 @@ pub(crate) struct Seen {
     pub(crate) leased_at: Option<u64>,
 }
 
-/// Reads the full actual state. If every MAC address in `wanted` already has an FDB entry on an uplink, the addresses
-/// learned on local ports are not needed and are not read.
+/// Reads the full actual state. If every MAC address in `wanted` already has an FDB entry on an
+/// uplink, the addresses learned on local ports are not needed and are not read.
 pub(crate) async fn observe(
     kernel: &Kernel,
     bridge: &BridgeName,
@@ -71,7 +74,12 @@ pub(crate) async fn observe(
 
 /// Reads all interfaces, without their addresses and offloads.
 pub(crate) async fn interfaces(kernel: &Kernel) -> Result<Observed, Error> {
-    Ok(read(&all("interfaces", "list", || kernel.handle.link().get().execute()).await?))
+    Ok(read(
+        &all("interfaces", "list", || {
+            kernel.handle.link().get().execute()
+        })
+        .await?,
+    ))
 }
 
 /// Reads everything except FDB and neighbour entries, of which there may be thousands.
@@ -83,7 +91,11 @@ pub(crate) async fn links(kernel: &Kernel, bridge: &BridgeName) -> Result<Observ
         link.addresses = marked(kernel, seen.index).await?;
     }
     let port = bridge.sleeve_port();
-    if let Some(link) = observed.actual.links.get_mut(&port).filter(|link| link.owner != Owner::Foreign)
+    if let Some(link) = observed
+        .actual
+        .links
+        .get_mut(&port)
+        .filter(|link| link.owner != Owner::Foreign)
         && let Some(on) = offload::read(kernel.socket()?, &port)
     {
         link.flags.insert(Flag::Offloads, on);
@@ -91,28 +103,40 @@ pub(crate) async fn links(kernel: &Kernel, bridge: &BridgeName) -> Result<Observ
     Ok(observed)
 }
 
-/// Reads only the bridge and the interface `name`. This keeps an attach fast, because dumping hundreds of interfaces
-/// takes longer than creating one.
-pub(crate) async fn pair(kernel: &Kernel, bridge: &BridgeName, name: &str) -> Result<Observed, Error> {
+/// Reads only the bridge and the interface `name`. This keeps an attach fast, because dumping
+/// hundreds of interfaces takes longer than creating one.
+pub(crate) async fn pair(
+    kernel: &Kernel,
+    bridge: &BridgeName,
+    name: &str,
+) -> Result<Observed, Error> {
     let (bridge, link) = tokio::try_join!(kernel.link(bridge.as_str()), kernel.link(name))?;
     let controller = link.as_ref().and_then(controller_of);
-    let other =
-        match controller.filter(|index| bridge.as_ref().map(|found| found.header.index) != Some(*index)) {
-            Some(index) => kernel.link_at(index).await?,
-            None => None,
-        };
+    let other = match controller
+        .filter(|index| bridge.as_ref().map(|found| found.header.index) != Some(*index))
+    {
+        Some(index) => kernel.link_at(index).await?,
+        None => None,
+    };
     let messages: Vec<LinkMessage> = [bridge, other, link].into_iter().flatten().collect();
     Ok(read(&messages))
 }
 
 /// Parses link messages.
 fn read(messages: &[LinkMessage]) -> Observed {
-    let names: BTreeMap<u32, String> =
-        messages.iter().filter_map(|message| Some((message.header.index, name_of(message)?))).collect();
+    let names: BTreeMap<u32, String> = messages
+        .iter()
+        .filter_map(|message| Some((message.header.index, name_of(message)?)))
+        .collect();
 
-    let mut observed = Observed { actual: Actual::default(), seen: BTreeMap::new() };
+    let mut observed = Observed {
+        actual: Actual::default(),
+        seen: BTreeMap::new(),
+    };
     for message in messages {
-        let Some(name) = name_of(message) else { continue };
+        let Some(name) = name_of(message) else {
+            continue;
+        };
         observed.seen.insert(name.clone(), seen(message));
         observed.actual.links.insert(name, link_of(message, &names));
     }
@@ -121,31 +145,50 @@ fn read(messages: &[LinkMessage]) -> Observed {
 
 /// The index of the bridge that an interface is a port of.
 pub(super) fn controller_of(message: &LinkMessage) -> Option<u32> {
-    message.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Controller(index) => Some(*index),
-        _ => None,
-    })
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Controller(index) => Some(*index),
+            _ => None,
+        })
 }
 
 /// Reads the IP addresses that Weft has added to an interface.
 pub(super) async fn marked(kernel: &Kernel, index: u32) -> Result<BTreeSet<IpNet>, Error> {
-    let dump = || kernel.handle.address().get().set_link_index_filter(index).execute();
+    let dump = || {
+        kernel
+            .handle
+            .address()
+            .get()
+            .set_link_index_filter(index)
+            .execute()
+    };
     let messages = all("addresses", "list", dump).await?;
-    Ok(messages.iter().filter(|message| is_our_address(message)).filter_map(address_of).collect())
+    Ok(messages
+        .iter()
+        .filter(|message| is_our_address(message))
+        .filter_map(address_of)
+        .collect())
 }
 
-/// Whether Weft added this IP address, according to its `IFA_PROTO` mark. Kernels without `IFA_PROTO` have no marks, so
-/// every address counts as Weft's, except kernel-generated IPv6 link-local addresses (those without `IFA_F_NODAD`).
+/// Whether Weft added this IP address, according to its `IFA_PROTO` mark. Kernels without
+/// `IFA_PROTO` have no marks, so every address counts as Weft's, except kernel-generated IPv6
+/// link-local addresses (those without `IFA_F_NODAD`).
 pub(crate) fn is_our_address(message: &AddressMessage) -> bool {
     let unmarked = !release().is_some_and(|release| release.marks_addresses());
     match address_of(message) {
-        Some(IpNet::V6(net)) if unmarked && net.addr().is_unicast_link_local() => is_unchecked(message),
+        Some(IpNet::V6(net)) if unmarked && net.addr().is_unicast_link_local() => {
+            is_unchecked(message)
+        }
         _ => unmarked || is_marked(message),
     }
 }
 
 fn is_marked(message: &AddressMessage) -> bool {
-    message.attributes.contains(&AddressAttribute::Protocol(ADDRESS_MARK))
+    message
+        .attributes
+        .contains(&AddressAttribute::Protocol(ADDRESS_MARK))
 }
 
 /// Whether duplicate address detection is disabled for an address.
@@ -159,41 +202,56 @@ fn is_unchecked(message: &AddressMessage) -> bool {
 
 /// Extracts the IP address and prefix length from a netlink address message.
 pub(crate) fn address_of(message: &AddressMessage) -> Option<IpNet> {
-    let local = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Local(address) => Some(*address),
-        _ => None,
-    });
-    let address = local.or_else(|| {
-        message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::Address(address) => Some(*address),
+    let local = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            AddressAttribute::Local(address) => Some(*address),
             _ => None,
-        })
+        });
+    let address = local.or_else(|| {
+        message
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                AddressAttribute::Address(address) => Some(*address),
+                _ => None,
+            })
     })?;
     IpNet::new(address, message.header.prefix_len).ok()
 }
 
 /// Extracts the interface name from a netlink link message.
 pub(crate) fn name_of(message: &LinkMessage) -> Option<String> {
-    message.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::IfName(name) => Some(name.clone()),
-        _ => None,
-    })
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::IfName(name) => Some(name.clone()),
+            _ => None,
+        })
 }
 
 /// The Ethernet address in a link message.
 pub(crate) fn mac_of(message: &LinkMessage) -> Option<MacAddr> {
-    message.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Address(octets) => MacAddr::from_slice(octets),
-        _ => None,
-    })
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Address(octets) => MacAddr::from_slice(octets),
+            _ => None,
+        })
 }
 
 /// The MTU in a link message.
 pub(crate) fn mtu_of(message: &LinkMessage) -> Option<u32> {
-    message.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Mtu(mtu) => Some(*mtu),
-        _ => None,
-    })
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Mtu(mtu) => Some(*mtu),
+            _ => None,
+        })
 }
 
 /// Whether a link message describes a veth.
@@ -213,8 +271,13 @@ pub(super) fn is_forwarding(message: &LinkMessage) -> bool {
 /// Extracts the read-only properties from a link message.
 pub(super) fn seen(message: &LinkMessage) -> Seen {
     let carrier = message.header.flags.contains(LinkFlags::LowerUp);
-    let mut seen =
-        Seen { index: message.header.index, below: None, namespace: None, carrier, leased_at: None };
+    let mut seen = Seen {
+        index: message.header.index,
+        below: None,
+        namespace: None,
+        carrier,
+        leased_at: None,
+    };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Link(index) => seen.below = Some(*index),
@@ -234,10 +297,13 @@ fn kind_of(message: &LinkMessage) -> Option<&InfoKind> {
 }
 
 fn info_of(message: &LinkMessage) -> &[LinkInfo] {
-    let info = message.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::LinkInfo(info) => Some(info.as_slice()),
-        _ => None,
-    });
+    let info = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::LinkInfo(info) => Some(info.as_slice()),
+            _ => None,
+        });
     info.unwrap_or_default()
 }
 
@@ -247,7 +313,9 @@ fn link_of(message: &LinkMessage, names: &BTreeMap<u32, String>) -> Link {
         Some(InfoKind::Bridge) => Kind::Bridge,
         Some(InfoKind::Veth) => {
             let here = other_end.below.filter(|_| other_end.namespace.is_none());
-            Kind::Veth { peer: here.and_then(|index| names.get(&index).cloned()) }
+            Kind::Veth {
+                peer: here.and_then(|index| names.get(&index).cloned()),
+            }
         }
         Some(InfoKind::Vxlan) => Kind::Vxlan(vxlan_settings(message)),
         Some(other) => Kind::Other(other.to_string()),
@@ -256,9 +324,13 @@ fn link_of(message: &LinkMessage, names: &BTreeMap<u32, String>) -> Link {
     let mut link = Link::new(kind, owner_of(message));
     link.mac = mac_of(message);
     link.mtu = mtu_of(message).unwrap_or(link.mtu);
-    link.flags.insert(Flag::Up, message.header.flags.contains(LinkFlags::Up));
+    link.flags
+        .insert(Flag::Up, message.header.flags.contains(LinkFlags::Up));
     // Default both IPv6 flags to off: if IPv6 is disabled, the message has no IPv6 attributes.
-    link.flags.extend([(Flag::AddressGeneration, false), (Flag::RouterAdvertisements, false)]);
+    link.flags.extend([
+        (Flag::AddressGeneration, false),
+        (Flag::RouterAdvertisements, false),
+    ]);
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Group(group) => {
@@ -313,15 +385,20 @@ fn read_families(link: &mut Link, message: &LinkMessage, families: &[AfSpecUnspe
                     _ => false,
                 });
                 let routes_loopback = |option: &AfSpecInet| matches!(option, AfSpecInet::DevConf(conf) if conf.route_localnet != 0);
-                link.flags.insert(Flag::RoutesLoopback, options.iter().any(routes_loopback));
+                link.flags
+                    .insert(Flag::RoutesLoopback, options.iter().any(routes_loopback));
                 let silent = message.header.flags.contains(LinkFlags::Noarp);
-                link.flags.extend([(Flag::IgnoreIpv4, strict && silent), (Flag::StrictSources, strict)]);
+                link.flags.extend([
+                    (Flag::IgnoreIpv4, strict && silent),
+                    (Flag::StrictSources, strict),
+                ]);
             }
             AfSpecUnspec::Inet6(options) => {
                 for option in options {
                     match option {
                         AfSpecInet6::AddrGenMode(mode) => {
-                            link.flags.insert(Flag::AddressGeneration, *mode != In6AddrGenMode::None);
+                            link.flags
+                                .insert(Flag::AddressGeneration, *mode != In6AddrGenMode::None);
                         }
                         AfSpecInet6::DevConf(conf) => {
                             let believed = conf.accept_ra != 0 && conf.disable_ipv6 == 0;
@@ -337,12 +414,19 @@ fn read_families(link: &mut Link, message: &LinkMessage, families: &[AfSpecUnspe
 }
 
 fn read_bridge(link: &mut Link, options: &[InfoBridge]) {
-    let netfilter = [InfoBridge::NfCallIpTables(true), InfoBridge::NfCallIp6Tables(true)];
-    link.flags.insert(Flag::Netfilter, netfilter.iter().all(|option| options.contains(option)));
+    let netfilter = [
+        InfoBridge::NfCallIpTables(true),
+        InfoBridge::NfCallIp6Tables(true),
+    ];
+    link.flags.insert(
+        Flag::Netfilter,
+        netfilter.iter().all(|option| options.contains(option)),
+    );
     for option in options {
         match option {
             InfoBridge::StpState(state) => {
-                link.flags.insert(Flag::SpanningTree, *state != BridgeStpState::Disabled);
+                link.flags
+                    .insert(Flag::SpanningTree, *state != BridgeStpState::Disabled);
             }
             InfoBridge::MulticastSnooping(on) => {
                 link.flags.insert(Flag::MulticastSnooping, *on);
@@ -351,7 +435,9 @@ fn read_bridge(link: &mut Link, options: &[InfoBridge]) {
                 link.flags.insert(Flag::LldpToPort, mask & LLDP_GROUP == 0);
             }
             InfoBridge::MultiBoolOpt(options) => {
-                let refused = options.value.contains(BridgeBooleanOptionFlags::NoLinkLocalLearn);
+                let refused = options
+                    .value
+                    .contains(BridgeBooleanOptionFlags::NoLinkLocalLearn);
                 link.flags.insert(Flag::LinkLocalLearning, !refused);
             }
             _ => {}

@@ -1,18 +1,21 @@
 //! Reads and sets the transmit offloads (checksum and segmentation) of a device.
 //!
-//! Only the sleeve port is changed. Containers keep their offloads, because they would otherwise lose two thirds of
-//! their throughput, even on one host. Features are set by name, because the legacy per-offload ioctls do not cover
-//! the newer ones (UDP, SCTP, tunnels).
+//! Only the sleeve port is changed. Containers keep their offloads, because they would otherwise
+//! lose two thirds of their throughput, even on one host. Features are set by name, because the
+//! legacy per-offload ioctls do not cover the newer ones (UDP, SCTP, tunnels).
 
 use std::io;
 use std::os::fd::BorrowedFd;
 
 use crate::io::sys;
 
-/// The offloads that Weft enables on the sleeve port. The list is limited to what a virtio-net header can describe on
-/// every supported kernel, because the receiving host may run an older kernel. The kernel does the rest in software:
-/// - The header cannot describe SCTP GSO, or UDP GSO before Linux 6.2, so reading these frames fails.
-/// - It describes tunnelled TCP as plain TCP, and SCTP's CRC as an Internet checksum, which corrupts the packets.
+/// The offloads that Weft enables on the sleeve port. The list is limited to what a virtio-net
+/// header can describe on every supported kernel, because the receiving host may run an older
+/// kernel. The kernel does the rest in software:
+/// - The header cannot describe SCTP GSO, or UDP GSO before Linux 6.2, so reading these frames
+///   fails.
+/// - It describes tunnelled TCP as plain TCP, and SCTP's CRC as an Internet checksum, which
+///   corrupts the packets.
 const DESCRIBED: [&str; 5] = [
     "tx-checksum-ip-generic",
     "tx-tcp-segmentation",
@@ -30,18 +33,31 @@ fn is_offload(name: &str) -> bool {
 
 /// Returns the index and the desired value of each offload that the device can change.
 fn wanted(names: &[String], features: &sys::Features, on: bool) -> Vec<(usize, bool)> {
-    let offloads =
-        names.iter().enumerate().filter(|(at, name)| is_offload(name) && features.available.get(*at));
-    offloads.map(|(at, name)| (at, on && DESCRIBED.contains(&name.as_str()))).collect()
+    let offloads = names
+        .iter()
+        .enumerate()
+        .filter(|(at, name)| is_offload(name) && features.available.get(*at));
+    offloads
+        .map(|(at, name)| (at, on && DESCRIBED.contains(&name.as_str())))
+        .collect()
 }
 
-/// Reads the offload state of a device. Returns `Some(true)` if exactly the [`DESCRIBED`] offloads are on, and
-/// `Some(false)` if all offloads are off. Returns `None` for any other combination, or on error.
+/// Reads the offload state of a device. Returns `Some(true)` if exactly the [`DESCRIBED`] offloads
+/// are on, and `Some(false)` if all offloads are off. Returns `None` for any other combination, or
+/// on error.
 pub(super) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
     let names = sys::feature_names(socket, device).ok()?;
     let features = sys::features(socket, device, names.len()).ok()?;
-    let is_right = |(at, on)| if on { features.requested.get(at) } else { !features.active.get(at) };
-    [false, true].into_iter().find(|on| wanted(&names, &features, *on).into_iter().all(is_right))
+    let is_right = |(at, on)| {
+        if on {
+            features.requested.get(at)
+        } else {
+            !features.active.get(at)
+        }
+    };
+    [false, true]
+        .into_iter()
+        .find(|on| wanted(&names, &features, *on).into_iter().all(is_right))
 }
 
 /// Enables or disables the [`DESCRIBED`] offloads, and disables all others.
@@ -57,10 +73,21 @@ mod tests {
 
     #[test]
     fn only_transmit_checksum_and_segmentation_features_are_offloads() {
-        for name in ["tx-checksum-ip-generic", "tx-tcp6-segmentation", "tx-udp-segmentation", "tx-gso-list"] {
+        for name in [
+            "tx-checksum-ip-generic",
+            "tx-tcp6-segmentation",
+            "tx-udp-segmentation",
+            "tx-gso-list",
+        ] {
             assert!(is_offload(name), "{name}");
         }
-        for name in ["tx-scatter-gather", "rx-checksum", "tx-vlan-hw-insert", "rx-gro", "highdma"] {
+        for name in [
+            "tx-scatter-gather",
+            "rx-checksum",
+            "tx-vlan-hw-insert",
+            "rx-gro",
+            "highdma",
+        ] {
             assert!(!is_offload(name), "{name}");
         }
     }

@@ -41,23 +41,37 @@ fn satisfied(found: &Link, wanted: &Link) -> bool {
         && (!matches!(wanted.kind, Kind::Vxlan(_)) || found.kind == wanted.kind)
         && (wanted.mac.is_none() || wanted.mac == found.mac)
         && (wanted.bridge.is_none() || wanted.bridge == found.bridge)
-        && wanted.flags.iter().all(|(flag, on)| found.flags.get(flag) == Some(on))
+        && wanted
+            .flags
+            .iter()
+            .all(|(flag, on)| found.flags.get(flag) == Some(on))
 }
 
-/// Returns the desired container links that do not exist, because their namespace is gone or the host has rebooted.
+/// Returns the desired container links that do not exist, because their namespace is gone or the
+/// host has rebooted.
 fn missing(desired: &Desired, actual: &Actual) -> BTreeSet<PortId> {
     let exists = |id: &PortId| {
         let name = desired.bridge.host_veth(id);
-        let Some(port) = desired.ports.get(id) else { return false };
-        actual.links.contains_key(&name) && check(&name, &port.link(&desired.bridge, id), actual).is_ok()
+        let Some(port) = desired.ports.get(id) else {
+            return false;
+        };
+        actual.links.contains_key(&name)
+            && check(&name, &port.link(&desired.bridge, id), actual).is_ok()
     };
-    desired.ports.keys().filter(|id| !exists(id)).cloned().collect()
+    desired
+        .ports
+        .keys()
+        .filter(|id| !exists(id))
+        .cloned()
+        .collect()
 }
 
 #[test]
 fn from_nothing_the_bridge_comes_first_and_up_comes_last() {
     let mut desired = desired_state();
-    desired.addresses.insert("10.32.0.1/12".parse::<IpNet>().unwrap());
+    desired
+        .addresses
+        .insert("10.32.0.1/12".parse::<IpNet>().unwrap());
     let changes = plan(&desired, &Actual::default()).unwrap();
     assert_eq!(
         changes.lines(),
@@ -93,7 +107,14 @@ fn from_nothing_the_bridge_comes_first_and_up_comes_last() {
 /// Returns a converged state with one attached container.
 fn converged() -> (Desired, Actual) {
     let mut desired = desired_state();
-    desired.ports.insert(port("c1"), ContainerPort { mtu: 1450, up: true, hairpin: true });
+    desired.ports.insert(
+        port("c1"),
+        ContainerPort {
+            mtu: 1450,
+            up: true,
+            hairpin: true,
+        },
+    );
     let mut actual = Actual::default();
     for (name, link) in desired.links() {
         actual.links.insert(name, link);
@@ -111,7 +132,9 @@ fn what_is_right_is_not_touched() {
 #[test]
 fn when_the_bridge_is_deleted_its_ports_are_joined_again_and_nothing_else() {
     let (desired, mut actual) = converged();
-    actual.after(&Change::Delete { link: "weft".into() });
+    actual.after(&Change::Delete {
+        link: "weft".into(),
+    });
     let changes = plan(&desired, &actual).unwrap();
     let host_veth = desired.bridge.host_veth(&port("c1"));
     let on_ports: Vec<String> = changes
@@ -135,7 +158,9 @@ fn when_the_bridge_is_deleted_its_ports_are_joined_again_and_nothing_else() {
 #[test]
 fn a_foreign_bridge_of_that_name_is_an_error_and_nothing_is_planned() {
     let mut actual = Actual::default();
-    actual.links.insert("weft".into(), Link::new(Kind::Bridge, Owner::Foreign));
+    actual
+        .links
+        .insert("weft".into(), Link::new(Kind::Bridge, Owner::Foreign));
     let error = plan(&desired_state(), &actual).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -147,7 +172,10 @@ fn a_foreign_bridge_of_that_name_is_an_error_and_nothing_is_planned() {
 fn an_unfinished_veth_pair_is_completed_and_a_broken_one_is_recreated() {
     let desired = desired_state();
     let mut actual = Actual::default();
-    actual.after(&Change::CreatePair { link: "weft-io".into(), peer: "weft-sl".into() });
+    actual.after(&Change::CreatePair {
+        link: "weft-io".into(),
+        peer: "weft-sl".into(),
+    });
     let changes = plan(&desired, &actual).unwrap();
     assert!(
         !changes
@@ -159,9 +187,14 @@ fn an_unfinished_veth_pair_is_completed_and_a_broken_one_is_recreated() {
     let (desired, mut actual) = converged();
     let capture = actual.links.remove("weft-io").unwrap();
     actual.links.insert("renamed".into(), capture);
-    actual.links.get_mut("weft-sl").unwrap().kind = Kind::Veth { peer: Some("renamed".into()) };
+    actual.links.get_mut("weft-sl").unwrap().kind = Kind::Veth {
+        peer: Some("renamed".into()),
+    };
     let changes = plan(&desired, &actual).unwrap();
-    assert_eq!(changes.lines()[..2], ["delete weft-sl", "create veth pair weft-io and weft-sl"]);
+    assert_eq!(
+        changes.lines()[..2],
+        ["delete weft-sl", "create veth pair weft-io and weft-sl"]
+    );
 }
 
 #[test]
@@ -174,24 +207,51 @@ fn a_sleeve_that_is_not_wanted_goes() {
 #[test]
 fn a_container_link_that_is_gone_is_missing_and_one_of_another_id_is_left_alone() {
     let (mut desired, mut actual) = converged();
-    actual.after(&Change::Delete { link: desired.bridge.host_veth(&port("c1")) });
+    actual.after(&Change::Delete {
+        link: desired.bridge.host_veth(&port("c1")),
+    });
     assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
     assert_eq!(missing(&desired, &actual), BTreeSet::from([port("c1")]));
 
-    desired.ports.insert(port("c2"), ContainerPort { mtu: 1450, up: true, hairpin: true });
-    let mark = Mark { bridge: desired.bridge.clone(), role: Role::Container(port("other")) };
+    desired.ports.insert(
+        port("c2"),
+        ContainerPort {
+            mtu: 1450,
+            up: true,
+            hairpin: true,
+        },
+    );
+    let mark = Mark {
+        bridge: desired.bridge.clone(),
+        role: Role::Container(port("other")),
+    };
     let clash = Link::new(Kind::Veth { peer: None }, Owner::Ours(mark));
-    actual.links.insert(desired.bridge.host_veth(&port("c2")), clash);
+    actual
+        .links
+        .insert(desired.bridge.host_veth(&port("c2")), clash);
     assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
-    assert_eq!(missing(&desired, &actual), BTreeSet::from([port("c1"), port("c2")]));
+    assert_eq!(
+        missing(&desired, &actual),
+        BTreeSet::from([port("c1"), port("c2")])
+    );
 }
 
 #[test]
 fn a_port_in_conflict_is_taken_down_and_kept_down() {
     let (mut desired, mut actual) = converged();
-    desired.ports.insert(port("c1"), ContainerPort { mtu: 1450, up: false, hairpin: true });
+    desired.ports.insert(
+        port("c1"),
+        ContainerPort {
+            mtu: 1450,
+            up: false,
+            hairpin: true,
+        },
+    );
     let changes = plan(&desired, &actual).unwrap();
-    assert_eq!(changes.lines(), [format!("{}: down", desired.bridge.host_veth(&port("c1")))]);
+    assert_eq!(
+        changes.lines(),
+        [format!("{}: down", desired.bridge.host_veth(&port("c1")))]
+    );
     run(&mut actual, &changes);
     assert_eq!(plan(&desired, &actual), Ok(Plan::default()));
 }
@@ -199,16 +259,33 @@ fn a_port_in_conflict_is_taken_down_and_kept_down() {
 #[test]
 fn reset_removes_ports_first_and_leaves_other_routers_alone() {
     let (desired, mut actual) = converged();
-    let other = Mark { bridge: "weave".parse().unwrap(), role: Role::Bridge };
-    actual.links.insert("weave".into(), Link::new(Kind::Bridge, Owner::Ours(other)));
-    actual.links.insert("eth0".into(), Link::new(Kind::Other(String::new()), Owner::Foreign));
+    let other = Mark {
+        bridge: "weave".parse().unwrap(),
+        role: Role::Bridge,
+    };
+    actual
+        .links
+        .insert("weave".into(), Link::new(Kind::Bridge, Owner::Ours(other)));
+    actual.links.insert(
+        "eth0".into(),
+        Link::new(Kind::Other(String::new()), Owner::Foreign),
+    );
     let host_veth = desired.bridge.host_veth(&port("c1"));
     assert_eq!(
         actual.ours(&desired.bridge),
-        [host_veth.clone(), "weft-io".into(), "weft-sl".into(), "weft".into()]
+        [
+            host_veth.clone(),
+            "weft-io".into(),
+            "weft-sl".into(),
+            "weft".into()
+        ]
     );
-    let wanted =
-        desired.links().into_iter().map(|(name, _)| name).filter(|name| *name != host_veth).collect();
+    let wanted = desired
+        .links()
+        .into_iter()
+        .map(|(name, _)| name)
+        .filter(|name| *name != host_veth)
+        .collect();
     assert_eq!(actual.leftovers(&desired.bridge, &wanted), [host_veth]);
 }
 
@@ -217,8 +294,15 @@ fn remote(name: u8, address: &str, uplink: Option<Uplink>) -> (RemoteId, Remote)
     let endpoint = Ipv4Addr::new(10, 32, 0, name);
     let endpoints = BTreeMap::from([(MacAddr::from_ip(endpoint), Vec::from([endpoint.into()]))]);
     let address = address.parse().unwrap();
-    let remote =
-        Remote { address, port: 6784, source: None, allows_fastpath: true, uplink, native: None, endpoints };
+    let remote = Remote {
+        address,
+        port: 6784,
+        source: None,
+        allows_fastpath: true,
+        uplink,
+        native: None,
+        endpoints,
+    };
     (RemoteId(u64::from(name) << 32), remote)
 }
 
@@ -243,12 +327,18 @@ fn any_flags() -> impl Strategy<Value = BTreeMap<Flag, bool>> {
         Flag::ArpProxy,
         Flag::Up,
     ];
-    proptest::collection::btree_map(proptest::sample::select(flags.to_vec()), any::<bool>(), 0..12)
+    proptest::collection::btree_map(
+        proptest::sample::select(flags.to_vec()),
+        any::<bool>(),
+        0..12,
+    )
 }
 
 fn any_addresses() -> impl Strategy<Value = BTreeSet<IpNet>> {
-    let some: Vec<IpNet> =
-        ["10.32.0.1/12", "10.32.0.2/12", "fd00::1/64"].iter().map(|text| text.parse().unwrap()).collect();
+    let some: Vec<IpNet> = ["10.32.0.1/12", "10.32.0.2/12", "fd00::1/64"]
+        .iter()
+        .map(|text| text.parse().unwrap())
+        .collect();
     proptest::sample::subsequence(some, 0..=3).prop_map(|list| list.into_iter().collect())
 }
 
@@ -279,15 +369,17 @@ fn any_remotes() -> impl Strategy<Value = BTreeMap<RemoteId, Remote>> {
 }
 
 fn any_settings() -> impl Strategy<Value = VxlanSettings> {
-    (7u32..9, 6784u16..6786, any::<[bool; 5]>(), 63u8..65).prop_map(|(vni, port, flags, ttl)| VxlanSettings {
-        vni,
-        port,
-        source_ports: if flags[0] { (512, 1023) } else { (0, 0) },
-        local: flags[1].then(|| "192.0.2.9".parse().unwrap()),
-        ttl,
-        unfragmented: flags[2],
-        learning: flags[3],
-        checksum: flags[4],
+    (7u32..9, 6784u16..6786, any::<[bool; 5]>(), 63u8..65).prop_map(|(vni, port, flags, ttl)| {
+        VxlanSettings {
+            vni,
+            port,
+            source_ports: if flags[0] { (512, 1023) } else { (0, 0) },
+            local: flags[1].then(|| "192.0.2.9".parse().unwrap()),
+            ttl,
+            unfragmented: flags[2],
+            learning: flags[3],
+            checksum: flags[4],
+        }
     })
 }
 
@@ -336,23 +428,40 @@ prop_compose! {
     }
 }
 
-/// Generates a kernel state in which each of our interfaces is absent, foreign, unmarked, or ours but misconfigured.
+/// Generates a kernel state in which each of our interfaces is absent, foreign, unmarked, or ours
+/// but misconfigured.
 fn any_actual() -> impl Strategy<Value = Actual> {
     let links = proptest::collection::vec(any_link(), 9);
     (links, any_remotes(), proptest::option::of(0u8..5)).prop_map(|(links, remotes, learned)| {
         let all = Desired {
             ports: IDS
                 .iter()
-                .map(|id| (port(id), ContainerPort { mtu: 1450, up: true, hairpin: true }))
+                .map(|id| {
+                    (
+                        port(id),
+                        ContainerPort {
+                            mtu: 1450,
+                            up: true,
+                            hairpin: true,
+                        },
+                    )
+                })
                 .collect(),
             ..desired_state()
         };
         let vxlan = Vxlan::new(6784, 7, MacAddr::vxlan_of(7));
         let remotes_here = [remote(1, HOSTS[3], Some(Uplink::Fastpath))].into();
-        let all = Desired { vxlan: Some(vxlan), remotes: remotes_here, ..all };
+        let all = Desired {
+            vxlan: Some(vxlan),
+            remotes: remotes_here,
+            ..all
+        };
         let mut actual = Actual::default();
         let mut names = all.links();
-        names.push(("eth0".to_owned(), Link::new(Kind::Other(String::new()), Owner::Foreign)));
+        names.push((
+            "eth0".to_owned(),
+            Link::new(Kind::Other(String::new()), Owner::Foreign),
+        ));
         for ((name, wanted), (start, mut link)) in names.into_iter().zip(links) {
             link.owner = match start {
                 Start::Absent => continue,
@@ -371,19 +480,26 @@ fn any_actual() -> impl Strategy<Value = Actual> {
         actual.fdb = Fdb::of(remotes.iter().map(|(id, remote)| (*id, remote)), None);
         if let Some(last) = learned {
             let mac = MacAddr::from_ip(Ipv4Addr::new(10, 32, 0, last));
-            actual.learned.insert(mac, all.bridge.host_veth(&port("c1")));
+            actual
+                .learned
+                .insert(mac, all.bridge.host_veth(&port("c1")));
         }
         enforce_invariants(&mut actual);
         actual
     })
 }
 
-/// Enforces the invariants of a real kernel: veth peers refer to each other or are in another namespace; no interface
-/// is a port of a missing bridge; neither end of our pair is foreign; entries exist only on our own bridge ports; and
-/// each MAC address is behind one port.
+/// Enforces the invariants of a real kernel: veth peers refer to each other or are in another
+/// namespace; no interface is a port of a missing bridge; neither end of our pair is foreign;
+/// entries exist only on our own bridge ports; and each MAC address is behind one port.
 fn enforce_invariants(actual: &mut Actual) {
     let names: BTreeSet<String> = actual.links.keys().cloned().collect();
-    let foreign = |name: &str| actual.links.get(name).is_some_and(|link| link.owner == Owner::Foreign);
+    let foreign = |name: &str| {
+        actual
+            .links
+            .get(name)
+            .is_some_and(|link| link.owner == Owner::Foreign)
+    };
     let torn = foreign("weft-sl") || foreign("weft-io");
     for link in actual.links.values_mut() {
         if let Kind::Veth { peer } = &mut link.kind {
@@ -396,12 +512,23 @@ fn enforce_invariants(actual: &mut Actual) {
         let link = actual.links.get(name)?;
         (link.owner.is_of(&bridge) && link.bridge.as_deref() == Some("weft")).then_some(())
     };
-    let ours = actual.links.get("weft").is_some_and(|link| link.owner.is_of(&bridge));
-    let ports: Vec<UplinkPort> =
-        UplinkPort::ALL.into_iter().filter(|port| joined(&bridge.uplink(*port)).is_some()).collect();
-    let local: BTreeSet<String> =
-        actual.learned.values().filter(|port| joined(port).is_some()).cloned().collect();
-    actual.learned.retain(|_, port| ours && local.contains(port));
+    let ours = actual
+        .links
+        .get("weft")
+        .is_some_and(|link| link.owner.is_of(&bridge));
+    let ports: Vec<UplinkPort> = UplinkPort::ALL
+        .into_iter()
+        .filter(|port| joined(&bridge.uplink(*port)).is_some())
+        .collect();
+    let local: BTreeSet<String> = actual
+        .learned
+        .values()
+        .filter(|port| joined(port).is_some())
+        .cloned()
+        .collect();
+    actual
+        .learned
+        .retain(|_, port| ours && local.contains(port));
     let learned = actual.learned.clone();
     actual.fdb.retain(|entry| {
         let here = matches!(entry, Entry::Port { mac, .. } if learned.contains_key(mac));

@@ -1,7 +1,8 @@
 //! Follows the ports of Docker's gateway bridge.
 //!
-//! Docker configures a container's interface before it brings it up. So the addresses that a port has when it is first
-//! seen with carrier are pinned, and whatever the container adds later does not count.
+//! Docker configures a container's interface before it brings it up. So the addresses that a port
+//! has when it is first seen with carrier are pinned, and whatever the container adds later does
+//! not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +22,8 @@ use crate::link::io::apply;
 use crate::link::io::observe::{Observed, Seen, mac_of};
 use crate::policy::secondary::{BridgePort, GATEWAY_BRIDGE, GatewayBridge};
 
-/// How long a port must be foreign to count. One of ours looks foreign while Docker removes its container's interfaces.
+/// How long a port must be foreign to count. One of ours looks foreign while Docker removes its
+/// container's interfaces.
 const FOREIGN_AFTER: Duration = Duration::from_secs(2);
 
 /// The addresses with which a port came up.
@@ -37,13 +39,15 @@ pub(super) struct GatewayPorts {
     pins: BTreeMap<u32, Pin>,
     /// The host's addresses on the bridge.
     subnets: Vec<IpNet>,
-    /// The ports of no container of ours at the last update, and from when each counts; `None` before the first.
+    /// The ports of no container of ours at the last update, and from when each counts; `None`
+    /// before the first.
     foreign: Option<BTreeMap<u32, Instant>>,
     is_shared: bool,
 }
 
 impl GatewayPorts {
-    /// Pins the new ports whose peers are in the namespaces `ours`. Returns whether another update is needed soon.
+    /// Pins the new ports whose peers are in the namespaces `ours`. Returns whether another update
+    /// is needed soon.
     pub(super) async fn update(
         &mut self,
         kernel: &Kernel,
@@ -52,14 +56,22 @@ impl GatewayPorts {
     ) -> Result<bool, Error> {
         let on_bridge = host.seen.iter().filter(|(name, _)| is_port(host, name));
         let ports: BTreeMap<u32, Seen> = on_bridge.map(|(_, seen)| (seen.index, *seen)).collect();
-        let (own, foreign): (Vec<&Seen>, Vec<&Seen>) = ports
-            .values()
-            .partition(|port| port.namespace.is_some_and(|namespace| ours.contains(&namespace)));
-        self.note_foreign(foreign.iter().filter(|port| port.carrier).map(|port| port.index));
+        let (own, foreign): (Vec<&Seen>, Vec<&Seen>) = ports.values().partition(|port| {
+            port.namespace
+                .is_some_and(|namespace| ours.contains(&namespace))
+        });
+        self.note_foreign(
+            foreign
+                .iter()
+                .filter(|port| port.carrier)
+                .map(|port| port.index),
+        );
         let is_undecided = !self.is_shared && self.foreign.iter().flatten().next().is_some();
         self.pins.retain(|index, _| ports.contains_key(index));
-        let new: Vec<&Seen> =
-            own.into_iter().filter(|port| port.carrier && !self.pins.contains_key(&port.index)).collect();
+        let new: Vec<&Seen> = own
+            .into_iter()
+            .filter(|port| port.carrier && !self.pins.contains_key(&port.index))
+            .collect();
         self.subnets = if host.seen.contains_key(GATEWAY_BRIDGE) {
             subnets(host, &addresses(kernel, None).await?, GATEWAY_BRIDGE)
         } else {
@@ -67,9 +79,13 @@ impl GatewayPorts {
         };
         for port in &new {
             match self.read(kernel, port).await {
-                Ok(pin) => self.pins.extend(pin.filter(|pin| self.is_free(pin)).map(|pin| (port.index, pin))),
+                Ok(pin) => self.pins.extend(
+                    pin.filter(|pin| self.is_free(pin))
+                        .map(|pin| (port.index, pin)),
+                ),
                 Err(error) => {
-                    tracing::debug!(%error, "cannot read an interface; its container may have exited");
+                    tracing::debug!(%error, "cannot read an interface; its container may have \
+                                             exited");
                 }
             }
         }
@@ -86,31 +102,53 @@ impl GatewayPorts {
             Some(known) => known.get(&index).copied().unwrap_or(now + FOREIGN_AFTER),
             None => now,
         };
-        let foreign: BTreeMap<u32, Instant> = ports.map(|index| (index, counts_at(index))).collect();
+        let foreign: BTreeMap<u32, Instant> =
+            ports.map(|index| (index, counts_at(index))).collect();
         self.is_shared = foreign.values().any(|counts_at| *counts_at <= now);
         self.foreign = Some(foreign);
     }
 
     /// Reads the addresses of a port's peer.
     async fn read(&self, kernel: &Kernel, port: &Seen) -> Result<Option<Pin>, Error> {
-        let Seen { below: Some(index), namespace: Some(namespace), .. } = *port else { return Ok(None) };
+        let Seen {
+            below: Some(index),
+            namespace: Some(namespace),
+            ..
+        } = *port
+        else {
+            return Ok(None);
+        };
         let request = || {
             let mut request = kernel.handle.link().get().match_index(index);
-            request.message_mut().attributes.push(LinkAttribute::IfNetnsId(namespace));
+            request
+                .message_mut()
+                .attributes
+                .push(LinkAttribute::IfNetnsId(namespace));
             request.execute()
         };
-        let mac = all("gateway interface", "read", request).await?.first().and_then(mac_of);
-        let own = addresses(kernel, Some(namespace)).await?.remove(&index).unwrap_or_default();
+        let mac = all("gateway interface", "read", request)
+            .await?
+            .first()
+            .and_then(mac_of);
+        let own = addresses(kernel, Some(namespace))
+            .await?
+            .remove(&index)
+            .unwrap_or_default();
         let addresses = within(&self.subnets, &own);
-        Ok(mac.filter(|_| !addresses.is_empty()).map(|mac| Pin { mac, addresses }))
+        Ok(mac
+            .filter(|_| !addresses.is_empty())
+            .map(|mac| Pin { mac, addresses }))
     }
 
     /// Whether no older port has one of these addresses.
     fn is_free(&self, pin: &Pin) -> bool {
-        self.pins.values().all(|other| other.mac != pin.mac && other.addresses.is_disjoint(&pin.addresses))
+        self.pins
+            .values()
+            .all(|other| other.mac != pin.mac && other.addresses.is_disjoint(&pin.addresses))
     }
 
-    /// Returns the port with this name, if it is on the bridge. It has no addresses until it is pinned.
+    /// Returns the port with this name, if it is on the bridge. It has no addresses until it is
+    /// pinned.
     pub(super) fn port(&self, host: &Observed, name: &str) -> Option<BridgePort> {
         let pin = self.pins.get(&host.seen.get(name)?.index);
         is_port(host, name).then(|| BridgePort {
@@ -122,21 +160,38 @@ impl GatewayPorts {
     }
 
     pub(super) fn bridge(&self) -> GatewayBridge {
-        GatewayBridge { subnets: self.subnets.clone(), is_shared: self.is_shared }
+        GatewayBridge {
+            subnets: self.subnets.clone(),
+            is_shared: self.is_shared,
+        }
     }
 }
 
 fn is_port(host: &Observed, name: &str) -> bool {
-    host.actual.links.get(name).is_some_and(|link| link.bridge.as_deref() == Some(GATEWAY_BRIDGE))
+    host.actual
+        .links
+        .get(name)
+        .is_some_and(|link| link.bridge.as_deref() == Some(GATEWAY_BRIDGE))
 }
 
-/// Frames to the link-local group addresses skip the spoof check, so the bridge must not learn from them.
+/// Frames to the link-local group addresses skip the spoof check, so the bridge must not learn from
+/// them.
 async fn stop_link_local_learning(kernel: &Kernel, host: &Observed) {
     let flag = Flag::LinkLocalLearning;
-    if host.actual.links.get(GATEWAY_BRIDGE).is_some_and(|bridge| bridge.flags.get(&flag) == Some(&true)) {
-        let change = Change::Set { link: GATEWAY_BRIDGE.to_owned(), flag, on: false };
+    if host
+        .actual
+        .links
+        .get(GATEWAY_BRIDGE)
+        .is_some_and(|bridge| bridge.flags.get(&flag) == Some(&true))
+    {
+        let change = Change::Set {
+            link: GATEWAY_BRIDGE.to_owned(),
+            flag,
+            on: false,
+        };
         if let Err(error) = apply::apply(kernel, &change).await {
-            tracing::warn!(%error, "containers can take each other's MAC addresses on {GATEWAY_BRIDGE}");
+            tracing::warn!(%error, "containers can take each other's MAC addresses on \
+                                    {GATEWAY_BRIDGE}");
         }
     }
 }

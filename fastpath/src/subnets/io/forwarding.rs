@@ -1,7 +1,7 @@
 //! Enables forwarding on single interfaces.
 //!
-//! A bit in the interface's sysctl `tag` records that Weft has done so. Like the forwarding itself, it outlives the
-//! router, its state and its nftables tables, but not a reboot.
+//! A bit in the interface's sysctl `tag` records that Weft has done so. Like the forwarding itself,
+//! it outlives the router, its state and its nftables tables, but not a reboot.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +16,12 @@ const BITS: [i32; 2] = [1 << 30, 1 << 29];
 /// Returns the interfaces on which Weft has enabled forwarding.
 pub(crate) fn tagged() -> BTreeSet<Forwarding> {
     let names = settings::interfaces();
-    let all =
-        names.flat_map(|name| [false, true].map(|is_ipv6| Forwarding { interface: name.clone(), is_ipv6 }));
+    let all = names.flat_map(|name| {
+        [false, true].map(|is_ipv6| Forwarding {
+            interface: name.clone(),
+            is_ipv6,
+        })
+    });
     all.filter(Forwarding::is_tagged).collect()
 }
 
@@ -34,7 +38,11 @@ impl Forwarding {
     pub(crate) async fn open(&self, kernel: &Kernel) -> Result<(), Error> {
         self.set_tag(kernel, self.bit()).await?;
         settings::write(kernel, &self.path(), 1).await?;
-        tracing::info!(interface = self.interface, ipv6 = self.is_ipv6, "enabled forwarding for containers");
+        tracing::info!(
+            interface = self.interface,
+            ipv6 = self.is_ipv6,
+            "enabled forwarding for containers"
+        );
         Ok(())
     }
 

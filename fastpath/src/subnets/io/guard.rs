@@ -32,7 +32,8 @@ use crate::vip::io::routes::{all_rules, route};
 use rules::RoutingRule;
 
 /// The next hops of a subnet without an announcer. No interface has these addresses. The blackhole
-/// alone would also stop replies by a NIC, because a socket looks its route up before nftables runs.
+/// alone would also stop replies by a NIC, because a socket looks its route up before nftables
+/// runs.
 const NO_ANNOUNCER: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(169, 254, 32, 0)),
     IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0xa9fe, 0x2000)),
@@ -47,20 +48,34 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(bridge: &BridgeName) -> Self {
-        Self { table: mark(bridge, HERE), rules: BTreeMap::new(), routes: BTreeSet::new() }
+        Self {
+            table: mark(bridge, HERE),
+            rules: BTreeMap::new(),
+            routes: BTreeSet::new(),
+        }
     }
 
     /// Reads the rules. Returns whether the table may have routes.
     pub(super) async fn read_rules(&mut self, kernel: &Kernel) -> Result<bool, Error> {
         let all = all_rules(kernel).await?;
-        let ours = all.iter().filter(|rule| rule.attributes.contains(&RuleAttribute::Table(self.table)));
-        self.rules = ours.map(|rule| (RoutingRule::read(rule), rule.clone())).collect();
+        let ours = all
+            .iter()
+            .filter(|rule| rule.attributes.contains(&RuleAttribute::Table(self.table)));
+        self.rules = ours
+            .map(|rule| (RoutingRule::read(rule), rule.clone()))
+            .collect();
         Ok(!self.rules.is_empty() || !self.routes.is_empty())
     }
 
     pub(super) fn read_routes(&mut self, all: &[RouteMessage]) {
-        let ours = all.iter().filter(|route| route.attributes.contains(&RouteAttribute::Table(self.table)));
-        self.routes = ours.filter_map(|route| destination(route).zip(next_hop(route))).collect();
+        let ours = all.iter().filter(|route| {
+            route
+                .attributes
+                .contains(&RouteAttribute::Table(self.table))
+        });
+        self.routes = ours
+            .filter_map(|route| destination(route).zip(next_hop(route)))
+            .collect();
     }
 
     /// Adds what is missing, and only then removes what is obsolete.
@@ -74,36 +89,58 @@ impl Guard {
     ) -> Result<(), Error> {
         let index = sys::index(kernel.socket()?, bridge.as_str()).unwrap_or_default();
         let routes = wanted_routes(subnets, host);
-        let versions: BTreeSet<_> = routes.iter().map(|(prefix, _)| prefix.addr().is_ipv4()).collect();
+        let versions: BTreeSet<_> = routes
+            .iter()
+            .map(|(prefix, _)| prefix.addr().is_ipv4())
+            .collect();
         let rules: BTreeMap<_, _> = versions
             .into_iter()
             .flat_map(|is_ipv4| rules::wanted(is_ipv4, subnets, ports, bridge))
             .map(|rule| (rule.clone(), rule.message(self.table)))
             .collect();
         let write =
-            async |message, flags| match ask("guard route", "change", kernel.send(message, flags)).await {
+            async |message, flags| match ask("guard route", "change", kernel.send(message, flags))
+                .await
+            {
                 // A route that was replaced, or that went with the bridge, needs no removal.
-                Err(error) if flags == NLM_F_ACK && error.is(&[libc::ESRCH, libc::ENOENT]) => Ok(()),
+                Err(error) if flags == NLM_F_ACK && error.is(&[libc::ESRCH, libc::ENOENT]) => {
+                    Ok(())
+                }
                 result => result.map(drop),
             };
         let create = NLM_F_CREATE | NLM_F_ACK;
         // In this order, a prefix is written before the wider ones that would capture its packets.
         // A next hop that the kernel refuses must not keep the blackholes and the rules out.
         let mut written = Ok(());
-        for (prefix, hop) in Vec::from_iter(routes.difference(&self.routes)).into_iter().rev() {
+        for (prefix, hop) in Vec::from_iter(routes.difference(&self.routes))
+            .into_iter()
+            .rev()
+        {
             let route = RouteNetlinkMessage::NewRoute(self.route(*prefix, *hop, index));
             let result = write(route, create | NLM_F_REPLACE).await;
             written = written.and(result);
         }
         // The guard's own rule comes last and goes first, so that it never captures the mesh.
-        for (_, rule) in rules.iter().filter(|(rule, _)| !self.rules.contains_key(rule)) {
+        for (_, rule) in rules
+            .iter()
+            .filter(|(rule, _)| !self.rules.contains_key(rule))
+        {
             write(RouteNetlinkMessage::NewRule(rule.clone()), create).await?;
         }
         written?;
         for (prefix, hop) in self.routes.difference(&routes) {
-            write(RouteNetlinkMessage::DelRoute(self.route(*prefix, *hop, index)), NLM_F_ACK).await?;
+            write(
+                RouteNetlinkMessage::DelRoute(self.route(*prefix, *hop, index)),
+                NLM_F_ACK,
+            )
+            .await?;
         }
-        for (_, rule) in self.rules.iter().rev().filter(|(rule, _)| !rules.contains_key(rule)) {
+        for (_, rule) in self
+            .rules
+            .iter()
+            .rev()
+            .filter(|(rule, _)| !rules.contains_key(rule))
+        {
             write(RouteNetlinkMessage::DelRule(rule.clone()), NLM_F_ACK).await?;
         }
         self.routes = routes;
@@ -119,9 +156,10 @@ impl Guard {
         };
         let mut message = route(self.table, prefix.addr().is_ipv4(), hop, bridge);
         message.header.destination_prefix_length = prefix.prefix_len();
-        message
-            .attributes
-            .extend([RouteAttribute::Destination(prefix.addr().into()), RouteAttribute::Priority(metric)]);
+        message.attributes.extend([
+            RouteAttribute::Destination(prefix.addr().into()),
+            RouteAttribute::Priority(metric),
+        ]);
         message
     }
 }
@@ -131,7 +169,10 @@ fn wanted_routes(subnets: &SubnetRoutes, host: &HostRouting) -> BTreeSet<(IpNet,
     // A prefix sorts after those around it.
     for (prefix, target) in subnets.targets(host) {
         if !target.is_remote() {
-            if routes.iter().any(|(wider, _): &(IpNet, _)| wider.contains(&prefix)) {
+            if routes
+                .iter()
+                .any(|(wider, _): &(IpNet, _)| wider.contains(&prefix))
+            {
                 routes.insert((prefix, VipOwner::Here));
             }
             continue;
@@ -152,10 +193,17 @@ fn next_hop(route: &RouteMessage) -> Option<VipOwner> {
     match route.header.kind {
         RouteType::Throw => Some(VipOwner::Here),
         RouteType::BlackHole => Some(VipOwner::None),
-        _ => route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(RouteAddress::Inet(four)) => Some(VipOwner::At(IpAddr::V4(*four))),
-            RouteAttribute::Gateway(RouteAddress::Inet6(six)) => Some(VipOwner::At(IpAddr::V6(*six))),
-            _ => None,
-        }),
+        _ => route
+            .attributes
+            .iter()
+            .find_map(|attribute| match attribute {
+                RouteAttribute::Gateway(RouteAddress::Inet(four)) => {
+                    Some(VipOwner::At(IpAddr::V4(*four)))
+                }
+                RouteAttribute::Gateway(RouteAddress::Inet6(six)) => {
+                    Some(VipOwner::At(IpAddr::V6(*six)))
+                }
+                _ => None,
+            }),
     }
 }

@@ -34,19 +34,36 @@ pub(super) struct Interface {
 
 pub(super) async fn interfaces(kernel: &Kernel) -> Result<BTreeMap<String, Interface>, Error> {
     let mut addresses = BTreeMap::<u32, BTreeSet<IpNet>>::new();
-    for message in all("addresses", "list", || kernel.handle.address().get().execute()).await? {
+    for message in all("addresses", "list", || {
+        kernel.handle.address().get().execute()
+    })
+    .await?
+    {
         if message.header.scope == AddressScope::Universe && vip_mark(&message).is_none() {
-            addresses.entry(message.header.index).or_default().extend(address_of(&message));
+            addresses
+                .entry(message.header.index)
+                .or_default()
+                .extend(address_of(&message));
         }
     }
     let mut found = BTreeMap::new();
     for (index, addresses) in addresses {
-        let Some((name, link)) = foreign_link(kernel, index).await? else { continue };
+        let Some((name, link)) = foreign_link(kernel, index).await? else {
+            continue;
+        };
         let is_bridge = link.attributes.iter().any(|attribute| {
             matches!(attribute, LinkAttribute::LinkInfo(all) if all.contains(&LinkInfo::Kind(InfoKind::Bridge)))
         });
         let bridge_mac = mac_of(&link).filter(|_| is_bridge);
-        found.insert(name, Interface { index, flags: link.header.flags, addresses, bridge_mac });
+        found.insert(
+            name,
+            Interface {
+                index,
+                flags: link.header.flags,
+                addresses,
+                bridge_mac,
+            },
+        );
     }
     Ok(found)
 }
@@ -63,7 +80,15 @@ pub(super) async fn dump(
         let overlaps = destination(route).is_some_and(|network| subnets.is_affected_by(network));
         ready(overlaps || route.attributes.contains(&RouteAttribute::Table(table)))
     };
-    all("routes", "list", || kernel.handle.route().get(query.clone()).execute().try_filter(matters)).await
+    all("routes", "list", || {
+        kernel
+            .handle
+            .route()
+            .get(query.clone())
+            .execute()
+            .try_filter(matters)
+    })
+    .await
 }
 
 pub(super) async fn foreign_routes(
@@ -71,34 +96,54 @@ pub(super) async fn foreign_routes(
     messages: &[RouteMessage],
 ) -> Result<BTreeSet<Route>, Error> {
     let mut by_interface = BTreeMap::<u32, Vec<(IpNet, bool)>>::new();
-    for message in messages.iter().filter(|message| message.header.kind == RouteType::Unicast) {
-        let Some(destination) = destination(message) else { continue };
+    for message in messages
+        .iter()
+        .filter(|message| message.header.kind == RouteType::Unicast)
+    {
+        let Some(destination) = destination(message) else {
+            continue;
+        };
         let mut indices = Vec::from_iter(interface(message));
-        let mut is_on_link = message.header.table == RouteHeader::RT_TABLE_MAIN && !indices.is_empty();
+        let mut is_on_link =
+            message.header.table == RouteHeader::RT_TABLE_MAIN && !indices.is_empty();
         for attribute in &message.attributes {
             match attribute {
                 RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => is_on_link = false,
-                RouteAttribute::MultiPath(hops) => indices.extend(hops.iter().map(|hop| hop.interface_index)),
+                RouteAttribute::MultiPath(hops) => {
+                    indices.extend(hops.iter().map(|hop| hop.interface_index))
+                }
                 _ => {}
             }
         }
         for index in indices {
-            by_interface.entry(index).or_default().push((destination, is_on_link));
+            by_interface
+                .entry(index)
+                .or_default()
+                .push((destination, is_on_link));
         }
     }
     let mut routes = BTreeSet::new();
     for (index, destinations) in by_interface {
-        let Some((name, link)) = foreign_link(kernel, index).await? else { continue };
+        let Some((name, link)) = foreign_link(kernel, index).await? else {
+            continue;
+        };
         let has_carrier = link.header.flags.contains(LinkFlags::LowerUp);
         for (destination, is_on_link) in destinations {
-            routes.insert(Route { destination, interface: name.clone(), is_on_link, has_carrier });
+            routes.insert(Route {
+                destination,
+                interface: name.clone(),
+                is_on_link,
+                has_carrier,
+            });
         }
     }
     Ok(routes)
 }
 
 async fn foreign_link(kernel: &Kernel, index: u32) -> Result<Option<(String, LinkMessage)>, Error> {
-    let link =
-        kernel.link_at(index).await?.filter(|link| !link.attributes.contains(&LinkAttribute::Group(GROUP)));
+    let link = kernel
+        .link_at(index)
+        .await?
+        .filter(|link| !link.attributes.contains(&LinkAttribute::Group(GROUP)));
     Ok(link.and_then(|link| Some((name_of(&link)?, link))))
 }

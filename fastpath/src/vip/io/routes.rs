@@ -1,5 +1,5 @@
-//! The policy routing rules and routes that send marked packets to another host: the owner of an egress VIP (see
-//! `vip::egress`), or the announcer of a subnet.
+//! The policy routing rules and routes that send marked packets to another host: the owner of an
+//! egress VIP (see `vip::egress`), or the announcer of a subnet.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,8 +19,8 @@ use crate::names::BridgeName;
 use crate::pipeline::{BRIDGE_BITS, RULE_MARKED};
 use crate::vip::VipOwner;
 
-/// Writes a route and a rule for each mark, address and owner of that address. Removes the other ones whose mark has
-/// this `prefix`.
+/// Writes a route and a rule for each mark, address and owner of that address. Removes the other
+/// ones whose mark has this `prefix`.
 pub(crate) async fn converge(
     kernel: &Kernel,
     bridge: &BridgeName,
@@ -29,15 +29,27 @@ pub(crate) async fn converge(
 ) -> Result<(), Error> {
     let mut left = found(kernel, prefix).await?;
     for &(mark, address, owner) in wanted {
-        let (object, is_ipv4) = (format!("route to the owner of {address}"), address.is_ipv4());
+        let (object, is_ipv4) = (
+            format!("route to the owner of {address}"),
+            address.is_ipv4(),
+        );
         let index = sys::index(kernel.socket()?, bridge.as_str())
             .map_err(|error| Error::kernel(&object, "add", &error))?;
         let route = RouteNetlinkMessage::NewRoute(route(mark, is_ipv4, owner, index));
-        ask(&object, "add", kernel.send(route, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK)).await?;
+        ask(
+            &object,
+            "add",
+            kernel.send(route, NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK),
+        )
+        .await?;
         if !left.remove(&(mark, is_ipv4)) {
             let rule = RouteNetlinkMessage::NewRule(rule(mark, is_ipv4));
-            ask(&format!("routing rule for {address}"), "add", kernel.send(rule, NLM_F_CREATE | NLM_F_ACK))
-                .await?;
+            ask(
+                &format!("routing rule for {address}"),
+                "add",
+                kernel.send(rule, NLM_F_CREATE | NLM_F_ACK),
+            )
+            .await?;
         }
     }
     for (mark, is_ipv4) in left {
@@ -45,7 +57,10 @@ pub(crate) async fn converge(
         let _ = ask(
             "route",
             "remove",
-            kernel.send(RouteNetlinkMessage::DelRoute(any_route(mark, is_ipv4)), NLM_F_ACK),
+            kernel.send(
+                RouteNetlinkMessage::DelRoute(any_route(mark, is_ipv4)),
+                NLM_F_ACK,
+            ),
         )
         .await;
         ask(
@@ -62,7 +77,10 @@ pub(crate) async fn converge(
 async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Error> {
     let mut marks = BTreeSet::new();
     let rules = all_rules(kernel).await?;
-    for rule in rules.iter().filter(|rule| rule.attributes.contains(&RuleAttribute::Priority(RULE_MARKED))) {
+    for rule in rules.iter().filter(|rule| {
+        rule.attributes
+            .contains(&RuleAttribute::Priority(RULE_MARKED))
+    }) {
         for attribute in &rule.attributes {
             if let RuleAttribute::FwMark(mark) = attribute
                 && mark & BRIDGE_BITS == prefix
@@ -78,7 +96,11 @@ async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Er
 pub(crate) async fn all_rules(kernel: &Kernel) -> Result<Vec<RuleMessage>, Error> {
     let mut rules = Vec::new();
     for version in [IpVersion::V4, IpVersion::V6] {
-        match all("routing rules", "list", || kernel.handle.rule().get(version.clone()).execute()).await {
+        match all("routing rules", "list", || {
+            kernel.handle.rule().get(version.clone()).execute()
+        })
+        .await
+        {
             Err(error) if error.is(&[libc::EOPNOTSUPP, libc::EAFNOSUPPORT]) => {}
             found => rules.extend(found?),
         }
@@ -87,10 +109,15 @@ pub(crate) async fn all_rules(kernel: &Kernel) -> Result<Vec<RuleMessage>, Error
 }
 
 pub(crate) fn family(is_ipv4: bool) -> AddressFamily {
-    if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 }
+    if is_ipv4 {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    }
 }
 
-/// Builds a policy routing rule. The rule is tagged `proto kernel`, because systemd-networkd would otherwise delete it.
+/// Builds a policy routing rule. The rule is tagged `proto kernel`, because systemd-networkd would
+/// otherwise delete it.
 fn rule(mark: u32, is_ipv4: bool) -> RuleMessage {
     let mut rule = RuleMessage::default();
     (rule.header.family, rule.header.action) = (family(is_ipv4), RuleAction::ToTable);
@@ -121,7 +148,10 @@ pub(crate) fn route(table: u32, is_ipv4: bool, owner: VipOwner, bridge: u32) -> 
     };
     if let VipOwner::At(address) = owner {
         route.header.flags = RouteFlags::Onlink;
-        route.attributes.extend([RouteAttribute::Gateway(address.into()), RouteAttribute::Oif(bridge)]);
+        route.attributes.extend([
+            RouteAttribute::Gateway(address.into()),
+            RouteAttribute::Oif(bridge),
+        ]);
     }
     route
 }

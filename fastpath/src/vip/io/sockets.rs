@@ -50,7 +50,8 @@ pub struct VipSockets {
 impl VipSockets {
     /// Replaces the set of listeners. A listener's socket is opened when it first sends.
     pub fn listen(&mut self, listeners: BTreeSet<Listener>) {
-        self.sockets.retain(|key, _| listeners.iter().any(|listener| listener.socket() == *key));
+        self.sockets
+            .retain(|key, _| listeners.iter().any(|listener| listener.socket() == *key));
         self.listeners = listeners;
     }
 
@@ -60,7 +61,11 @@ impl VipSockets {
     /// Returns the kernel's error, for example if the NIC is down.
     pub fn send(&mut self, listener: Listener, frame: &[u8]) -> Result<(), Error> {
         let failed = |error: io::Error| {
-            Error::kernel(format!("ARP or NDP request for {}", listener.address), "send", &error)
+            Error::kernel(
+                format!("ARP or NDP request for {}", listener.address),
+                "send",
+                &error,
+            )
         };
         let key = listener.socket();
         let socket = match self.sockets.remove(&key) {
@@ -77,10 +82,16 @@ impl VipSockets {
         let (mut claims, mut buffer) = (Vec::new(), [0; LENGTH as usize]);
         for ((nic, _), socket) in &self.sockets {
             for _ in 0..BATCH {
-                let Ok(length) = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) else { break };
+                let Ok(length) = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT)
+                else {
+                    break;
+                };
                 let claim = buffer.get(..length).and_then(AddressClaim::read);
                 let is_wanted = |claim: &AddressClaim| {
-                    self.listeners.contains(&Listener { nic: *nic, address: claim.address })
+                    self.listeners.contains(&Listener {
+                        nic: *nic,
+                        address: claim.address,
+                    })
                 };
                 claims.extend(claim.filter(is_wanted).map(|claim| (*nic, claim)));
             }
@@ -104,8 +115,12 @@ impl VipSockets {
 }
 
 fn open((nic, kind): (u32, u16)) -> io::Result<AsyncFd<OwnedFd>> {
-    let socket =
-        socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
+    let socket = socket(
+        AddressFamily::Packet,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
+        None,
+    )?;
     if kind == IPV6 {
         let neighbour_discovery = [
             step(BYTE_AT, 0, 0, 20),

@@ -1,7 +1,8 @@
 //! Restricts what this host forwards from its other interfaces into the bridge.
 //!
-//! IP forwarding is a setting of the whole host. Without these rules, a host that forwards for one published port, for
-//! its containers' default route or for another program would route its whole LAN to every container of the cluster.
+//! IP forwarding is a setting of the whole host. Without these rules, a host that forwards for one
+//! published port, for its containers' default route or for another program would route its whole
+//! LAN to every container of the cluster.
 //!
 //! ```text
 //! chain inbound {                                   (the rules for IPv6 are left out)
@@ -16,13 +17,16 @@
 //! }
 //! ```
 //!
-//! Network policies identify a container by its source address, so no other interface may deliver such an address.
-//! Nor does a connection between two containers ever leave the overlay, so an ICMP error about one is forged.
+//! Network policies identify a container by its source address, so no other interface may deliver
+//! such an address. Nor does a connection between two containers ever leave the overlay, so an ICMP
+//! error about one is forged.
 //!
-//! The rules that use conntrack exist only on a host that has an address in the containers' network. On any other host
-//! no container can get a reply from outside, and the rules would only make conntrack track all traffic.
+//! The rules that use conntrack exist only on a host that has an address in the containers'
+//! network. On any other host no container can get a reply from outside, and the rules would only
+//! make conntrack track all traffic.
 //!
-//! The host's own packets, and those that IPVS resends, traverse the `output` hook and are not affected.
+//! The host's own packets, and those that IPVS resends, traverse the `output` hook and are not
+//! affected.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -45,16 +49,18 @@ pub struct Inbound {
     pub(super) bridge: BridgeName,
     /// The networks of the containers.
     pub(super) ranges: Vec<IpNet>,
-    /// Whether the host has an address in one of these networks, so that containers can route through it.
+    /// Whether the host has an address in one of these networks, so that containers can route
+    /// through it.
     pub(super) is_gateway: bool,
     pub(crate) routed: BTreeSet<IpNet>,
-    /// Whether containers send to other hosts' subnets from their ports on other bridges (see `subnets`).
+    /// Whether containers send to other hosts' subnets from their ports on other bridges (see
+    /// `subnets`).
     pub has_subnet_clients: bool,
 }
 
 impl Inbound {
-    /// Returns the restrictions for a bridge with the host's `addresses` on it, and with containers in `ranges`.
-    /// Machines in the `routed` subnets may open connections to containers.
+    /// Returns the restrictions for a bridge with the host's `addresses` on it, and with containers
+    /// in `ranges`. Machines in the `routed` subnets may open connections to containers.
     pub fn new(
         bridge: &BridgeName,
         ranges: &BTreeSet<IpNet>,
@@ -62,7 +68,8 @@ impl Inbound {
         routed: &[IpNet],
     ) -> Self {
         // The address of the DNS server is link-local, and gives the host no route to containers.
-        let is_routable = |net: &&IpNet| !matches!(net.addr(), IpAddr::V4(four) if four.is_link_local());
+        let is_routable =
+            |net: &&IpNet| !matches!(net.addr(), IpAddr::V4(four) if four.is_link_local());
         let own: Vec<IpNet> = addresses.iter().filter(is_routable).copied().collect();
         Self {
             bridge: bridge.clone(),
@@ -76,17 +83,25 @@ impl Inbound {
     /// Matches if this interface of the packet is the bridge.
     pub(super) fn is_bridge(&self, interface: Meta) -> Vec<Expression> {
         // Include the trailing NUL, so that the whole name is compared and not a prefix.
-        vec![Expression::Meta(interface), is(&[self.bridge.as_str().as_bytes(), &[0]].concat())]
+        vec![
+            Expression::Meta(interface),
+            is(&[self.bridge.as_str().as_bytes(), &[0]].concat()),
+        ]
     }
 
     /// Builds the chain for packets that are forwarded to the bridge from another interface.
     pub(super) fn chain(&self) -> Chain {
         let mut rules = Vec::new();
         if self.has_subnet_clients {
-            rules.push(accept("to the announcer of a subnet", has_mark(route_marks_of(&self.bridge))));
+            rules.push(accept(
+                "to the announcer of a subnet",
+                has_mark(route_marks_of(&self.bridge)),
+            ));
         }
         rules.extend(
-            self.ranges.iter().map(|range| Blame::Destination.drop(DropReason::InboundSpoofed, from(*range))),
+            self.ranges
+                .iter()
+                .map(|range| Blame::Destination.drop(DropReason::InboundSpoofed, from(*range))),
         );
         if self.is_gateway {
             rules.extend(self.ranges.iter().map(|range| {
@@ -94,16 +109,24 @@ impl Inbound {
             }));
             rules.extend(self.requested());
         }
-        rules.extend(self.routed.iter().map(|subnet| accept("from a routed subnet", from(*subnet))));
+        rules.extend(
+            self.routed
+                .iter()
+                .map(|subnet| accept("from a routed subnet", from(*subnet))),
+        );
         rules.push(Blame::Destination.drop(DropReason::InboundNotRouted, Vec::new()));
         Chain { base: None, rules }
     }
 
-    /// Returns the rules that accept the packets that a container or the administrator has asked for.
+    /// Returns the rules that accept the packets that a container or the administrator has asked
+    /// for.
     fn requested(&self) -> [Rule; 4] {
         let masked = |bits: u32| Expression::Masked(bits.to_ne_bytes().into());
-        let related =
-            vec![Expression::Ct(CtKey::State), masked(state::RELATED), Expression::IsNot(vec![0; 4])];
+        let related = vec![
+            Expression::Ct(CtKey::State),
+            masked(state::RELATED),
+            Expression::IsNot(vec![0; 4]),
+        ];
         let egress = marks_of(&self.bridge).to_ne_bytes();
         [
             accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])]),
@@ -111,7 +134,11 @@ impl Inbound {
             accept("related to a connection", related),
             accept(
                 "to the owner of a VIP",
-                vec![Expression::Meta(Meta::Mark), masked(BRIDGE_BITS), is(&egress)],
+                vec![
+                    Expression::Meta(Meta::Mark),
+                    masked(BRIDGE_BITS),
+                    is(&egress),
+                ],
             ),
         ]
     }
@@ -119,6 +146,14 @@ impl Inbound {
 
 /// Matches packets that conntrack attributes to a connection with both ends in `range`.
 fn is_connection_within(range: IpNet) -> Vec<Expression> {
-    let end = |reply| inside(Expression::CtSource { reply, ipv6: range.addr().is_ipv6() }, range);
+    let end = |reply| {
+        inside(
+            Expression::CtSource {
+                reply,
+                ipv6: range.addr().is_ipv6(),
+            },
+            range,
+        )
+    };
     [IpVersion::of(range.addr()).only(), end(false), end(true)].concat()
 }

@@ -19,8 +19,8 @@
 //! ```
 //!
 //! A member can forge any address, so only the bridge port shows that a packet is from another
-//! host. The IP stack does not see that port, so `host_rules::ports` marks the frame. Other programs
-//! overwrite marks, so the mark becomes a conntrack label at once.
+//! host. The IP stack does not see that port, so `host_rules::ports` marks the frame. Other
+//! programs overwrite marks, so the mark becomes a conntrack label at once.
 //!
 //! As in `inbound`, a host without an address in the containers' network does not use conntrack.
 
@@ -35,7 +35,9 @@ use weft_problem::DropReason;
 
 use super::Inbound;
 use crate::drops::{Blame, drop};
-use crate::pipeline::{self, FROM_OVERLAY, MARK_FROM_OVERLAY, has_mark, is_mark, marks_of, set_mark};
+use crate::pipeline::{
+    self, FROM_OVERLAY, MARK_FROM_OVERLAY, has_mark, is_mark, marks_of, set_mark,
+};
 
 const EXIT: &str = "exit";
 /// The sets of [`Hidden::proxied`].
@@ -58,7 +60,8 @@ pub struct Hidden {
     pub name_server: Option<Ipv4Addr>,
     /// The routed subnets. At an address in one, the host is a machine like any other.
     pub subnets: Vec<IpNet>,
-    /// The IP protocols and ports that Docker publishes. Over IPv6, a process of the host serves them.
+    /// The IP protocols and ports that Docker publishes. Over IPv6, a process of the host serves
+    /// them.
     pub proxied: Vec<(u8, u16)>,
     /// Whether its containers have external access, which includes the addresses of its NICs.
     pub serves_containers: bool,
@@ -71,13 +74,23 @@ impl Outbound {
     pub(super) fn chains(&self, inbound: &Inbound) -> Vec<(String, Chain)> {
         let pass = |why, conditions| rule(why, [conditions, vec![Expression::Return]].concat());
         let mut chains = Vec::new();
-        let mut rules = vec![pass("of another cluster", IIFNAME.is_not(inbound.bridge.as_str()))];
+        let mut rules = vec![pass(
+            "of another cluster",
+            IIFNAME.is_not(inbound.bridge.as_str()),
+        )];
         if inbound.is_gateway {
             chains.push(("origin".to_owned(), origin()));
             rules.push(pass("DNAT", is_dnat()));
-            rules.push(pass("with a VIP as its source", has_mark(marks_of(&inbound.bridge))));
+            rules.push(pass(
+                "with a VIP as its source",
+                has_mark(marks_of(&inbound.bridge)),
+            ));
         }
-        rules.extend(self.exits.iter().map(|subnet| pass("to a subnet of this host", to(*subnet))));
+        rules.extend(
+            self.exits
+                .iter()
+                .map(|subnet| pass("to a subnet of this host", to(*subnet))),
+        );
         rules.push(drop(DropReason::NotAnExit, Vec::new()));
         chains.push((EXIT.to_owned(), Chain { base: None, rules }));
         chains
@@ -89,25 +102,46 @@ impl Outbound {
             return Vec::new();
         }
         let closed = |range: &IpNet| {
-            drop(DropReason::NotExposed, [to(*range), IIFNAME.is_not("lo"), is_state(state::NEW)].concat())
+            drop(
+                DropReason::NotExposed,
+                [to(*range), IIFNAME.is_not("lo"), is_state(state::NEW)].concat(),
+            )
         };
-        accept_proxied().into_iter().chain(inbound.ranges.iter().map(closed)).collect()
+        accept_proxied()
+            .into_iter()
+            .chain(inbound.ranges.iter().map(closed))
+            .collect()
     }
 }
 
 fn origin() -> Chain {
     let tracked = state::NEW | state::ESTABLISHED;
-    let label = [is_mark(MARK_FROM_OVERLAY), is_state(tracked), is_original(), FROM_OVERLAY.set()];
+    let label = [
+        is_mark(MARK_FROM_OVERLAY),
+        is_state(tracked),
+        is_original(),
+        FROM_OVERLAY.set(),
+    ];
     // A packet without a conntrack entry keeps the mark.
-    let unmark = [is_mark(MARK_FROM_OVERLAY), is_state(tracked | state::RELATED), set_mark(0)];
-    let rules = vec![rule("from another host", label.concat()), rule("clear the mark", unmark.concat())];
+    let unmark = [
+        is_mark(MARK_FROM_OVERLAY),
+        is_state(tracked | state::RELATED),
+        set_mark(0),
+    ];
+    let rules = vec![
+        rule("from another host", label.concat()),
+        rule("clear the mark", unmark.concat()),
+    ];
     pipeline::OVERLAY_LABEL.with(rules)
 }
 
 /// Returns the rules for packets that are forwarded to a NIC.
 pub(super) fn exit_rules(inbound: &Inbound) -> Vec<Rule> {
     let check = |conditions| {
-        rule("from another host", [conditions, vec![Expression::Jump(EXIT.to_owned())]].concat())
+        rule(
+            "from another host",
+            [conditions, vec![Expression::Jump(EXIT.to_owned())]].concat(),
+        )
     };
     let mut rules = vec![check(is_mark(MARK_FROM_OVERLAY))];
     if inbound.is_gateway {
@@ -118,7 +152,10 @@ pub(super) fn exit_rules(inbound: &Inbound) -> Vec<Rule> {
 
 fn accept_proxied() -> [Rule; 2] {
     PROXIED.map(|(protocol, set)| {
-        accept("for docker-proxy", [is_protocol(protocol), TH_DPORT.within(set)].concat())
+        accept(
+            "for docker-proxy",
+            [is_protocol(protocol), TH_DPORT.within(set)].concat(),
+        )
     })
 }
 
@@ -131,15 +168,25 @@ impl Hidden {
     pub(super) fn sets(&self) -> [(String, Set); 2] {
         PROXIED.map(|(protocol, name)| {
             let ports = self.proxied.iter().filter(|(other, _)| *other == protocol);
-            (name.to_owned(), Set::new(Key::Port, ports.map(|(_, port)| Element::Port(*port)).collect()))
+            (
+                name.to_owned(),
+                Set::new(
+                    Key::Port,
+                    ports.map(|(_, port)| Element::Port(*port)).collect(),
+                ),
+            )
         })
     }
 
     /// Returns the rules for packets from the bridge to this host.
     pub(super) fn rules(&self, inbound: &Inbound) -> Vec<Rule> {
         let closed = |conditions| Blame::Source.drop(DropReason::NotExposed, conditions);
-        let is_not_local = Expression::DestinationType.is_not(u32::from(libc::RTN_LOCAL).to_ne_bytes());
-        let mut rules = vec![accept("of another cluster", IIFNAME.is_not(inbound.bridge.as_str()))];
+        let is_not_local =
+            Expression::DestinationType.is_not(u32::from(libc::RTN_LOCAL).to_ne_bytes());
+        let mut rules = vec![accept(
+            "of another cluster",
+            IIFNAME.is_not(inbound.bridge.as_str()),
+        )];
         if inbound.is_gateway {
             // Neighbour discovery is untracked.
             let known = state::ESTABLISHED | state::RELATED | state::UNTRACKED;
@@ -151,7 +198,11 @@ impl Hidden {
             rules.push(accept("DNS", [to(server), TH_DPORT.is(DNS_PORT)].concat()));
         }
         rules.push(accept("broadcast or multicast", is_not_local));
-        rules.extend(self.subnets.iter().map(|subnet| accept("in a routed subnet", to(*subnet))));
+        rules.extend(
+            self.subnets
+                .iter()
+                .map(|subnet| accept("in a routed subnet", to(*subnet))),
+        );
         if !self.serves_containers {
             rules.push(closed(Vec::new()));
             return rules;

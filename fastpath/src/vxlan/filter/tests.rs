@@ -23,7 +23,10 @@ fn desired_state() -> Filter {
 }
 
 fn converged(filter: &Filter) -> TableState {
-    TableState { table: Some(filter.table()), ..TableState::default() }
+    TableState {
+        table: Some(filter.table()),
+        ..TableState::default()
+    }
 }
 
 fn plan_filter(desired: Option<&Filter>, state: &TableState) -> Vec<TableChange> {
@@ -41,7 +44,10 @@ fn from_nothing_the_whole_filter_is_written_and_to_nothing_it_is_deleted() {
         lines(&plan_filter(Some(&desired_state()), &nothing)),
         ["create the source filter: VXLAN on port 6784 from 2 peers"]
     );
-    assert_eq!(lines(&plan_filter(None, &converged(&desired_state()))), ["delete the source filter"]);
+    assert_eq!(
+        lines(&plan_filter(None, &converged(&desired_state()))),
+        ["delete the source filter"]
+    );
     assert_eq!(plan_filter(None, &nothing), []);
 }
 
@@ -63,7 +69,9 @@ fn a_peer_that_comes_or_goes_is_an_element_and_nothing_else() {
 #[test]
 fn many_elements_are_still_one_line() {
     let mut changed = desired_state();
-    changed.sources.extend((0..100).map(|last| IpAddr::from([198, 51, 100, last])));
+    changed
+        .sources
+        .extend((0..100).map(|last| IpAddr::from([198, 51, 100, last])));
     let lines = lines(&plan_filter(Some(&changed), &converged(&desired_state())));
     assert_eq!(lines.len(), 1);
     assert!(lines[0].ends_with("198.51.100.7 and 92 more"), "{lines:?}");
@@ -80,13 +88,23 @@ fn a_damaged_table_is_replaced_with_a_reason() {
     };
     let replace = |cause: &str| format!("replace the source filter: {cause}");
     assert_eq!(why(&|table| table.flags = 1), replace("it is dormant"));
-    assert_eq!(why(&|table| drop(table.chains.remove("container"))), replace("chain container is missing"));
+    assert_eq!(
+        why(&|table| drop(table.chains.remove("container"))),
+        replace("chain container is missing")
+    );
     assert_eq!(
         why(&|table| drop(table.chains.get_mut("input").unwrap().rules.remove(1))),
         replace("chain input differs")
     );
     assert_eq!(
-        why(&|table| table.chains.get_mut("input").unwrap().base.as_mut().unwrap().accepts = false),
+        why(&|table| table
+            .chains
+            .get_mut("input")
+            .unwrap()
+            .base
+            .as_mut()
+            .unwrap()
+            .accepts = false),
         replace("chain input differs")
     );
     let strange = Chain::default();
@@ -108,7 +126,10 @@ fn another_port_or_destination_is_another_filter() {
     destination.destination = Some(ip("192.0.2.1"));
     for changed in [port, destination] {
         let changes = plan_filter(Some(&changed), &converged(&desired_state()));
-        assert!(matches!(changes[..], [TableChange::Replace { .. }]), "{changes:?}");
+        assert!(
+            matches!(changes[..], [TableChange::Replace { .. }]),
+            "{changes:?}"
+        );
     }
     let mut any = desired_state();
     any.destination = Some(ip("0.0.0.0"));
@@ -124,9 +145,14 @@ fn a_destination_of_one_family_closes_the_other() {
     let mut four = desired_state();
     four.destination = Some(ip("192.0.2.1"));
     let rules = four.table().chains["input"].rules.clone();
-    let accepting = rules.iter().filter(|rule| rule.expressions.contains(&Expression::Accept));
+    let accepting = rules
+        .iter()
+        .filter(|rule| rule.expressions.contains(&Expression::Accept));
     assert_eq!(accepting.count(), 1);
-    assert!(!rules.iter().any(|rule| rule.expressions.contains(&Expression::In("sources6".into()))));
+    assert!(!rules.iter().any(|rule| {
+        rule.expressions
+            .contains(&Expression::In("sources6".into()))
+    }));
 }
 
 #[test]
@@ -135,14 +161,26 @@ fn a_mapped_source_is_an_ipv4_source_and_the_vxlan_port_is_always_a_mesh_port() 
     filter.sources = BTreeSet::from([ip("::ffff:192.0.2.2"), ip("2001:db8::2")]);
     filter.mesh_udp.clear();
     let sets = filter.table().sets;
-    assert_eq!(sets["sources4"].elements, [Element::Address(ip("192.0.2.2"))].into());
+    assert_eq!(
+        sets["sources4"].elements,
+        [Element::Address(ip("192.0.2.2"))].into()
+    );
     assert_eq!(sets["mesh_udp"].elements, [Element::Port(6784)].into());
 }
 
 fn address() -> impl Strategy<Value = IpAddr> {
     prop_oneof![
         any::<u8>().prop_map(|last| IpAddr::V4(Ipv4Addr::new(192, 0, 2, last))),
-        any::<u8>().prop_map(|last| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last.into()))),
+        any::<u8>().prop_map(|last| IpAddr::V6(Ipv6Addr::new(
+            0x2001,
+            0xdb8,
+            0,
+            0,
+            0,
+            0,
+            0,
+            last.into()
+        ))),
     ]
 }
 
@@ -160,13 +198,21 @@ prop_compose! {
 
 /// Simulates another program damaging the table.
 fn damage(state: &mut TableState, how: u8) {
-    let Some(table) = &mut state.table else { return };
+    let Some(table) = &mut state.table else {
+        return;
+    };
     match how % 7 {
         0 => table.flags = 1,
         1 => drop(table.chains.pop_first()),
         2 => drop(table.sets.pop_last()),
-        3 => table.chains.values_mut().for_each(|chain| chain.rules.reverse()),
-        4 => table.sets.values_mut().for_each(|set| set.elements = set.elements.iter().skip(1).collect()),
+        3 => table
+            .chains
+            .values_mut()
+            .for_each(|chain| chain.rules.reverse()),
+        4 => table
+            .sets
+            .values_mut()
+            .for_each(|set| set.elements = set.elements.iter().skip(1).collect()),
         5 => drop(table.chains.insert("foreign".into(), Chain::default())),
         // The elements of dynamic sets belong to the kernel, and are never read for a plan.
         _ => table

@@ -10,9 +10,15 @@ use crate::names::GROUP;
 use crate::uplink::Underlay;
 use crate::vxlan::VxlanSettings;
 
-/// Returns the message that creates a VXLAN device. The MTU is set in a later request. The IPv6 checksum flags are
-/// omitted for an IPv4 device, because VXLAN devices can share a UDP port only if their checksum flags match.
-pub(crate) fn create(name: &str, underlay: Underlay, settings: &VxlanSettings, mac: MacAddr) -> LinkMessage {
+/// Returns the message that creates a VXLAN device. The MTU is set in a later request. The IPv6
+/// checksum flags are omitted for an IPv4 device, because VXLAN devices can share a UDP port only
+/// if their checksum flags match.
+pub(crate) fn create(
+    name: &str,
+    underlay: Underlay,
+    settings: &VxlanSettings,
+    mac: MacAddr,
+) -> LinkMessage {
     let device = change(name, underlay, settings)
         .link_group(GROUP)
         .address(mac.octets().to_vec())
@@ -21,21 +27,30 @@ pub(crate) fn create(name: &str, underlay: Underlay, settings: &VxlanSettings, m
         .udp_csum(settings.checksum);
     match underlay {
         Underlay::V4 => device.build(),
-        Underlay::V6 => {
-            device.udp_zero_csum6_tx(!settings.checksum).udp_zero_csum6_rx(!settings.checksum).build()
-        }
+        Underlay::V6 => device
+            .udp_zero_csum6_tx(!settings.checksum)
+            .udp_zero_csum6_rx(!settings.checksum)
+            .build(),
     }
 }
 
-/// Returns the message that updates a VXLAN device's mutable settings. It always includes the source address, even an
-/// unspecified one. The kernel infers the IP version from that address, and rejects a change of version.
+/// Returns the message that updates a VXLAN device's mutable settings. It always includes the
+/// source address, even an unspecified one. The kernel infers the IP version from that address, and
+/// rejects a change of version.
 pub(crate) fn change(
     name: &str,
     underlay: Underlay,
     settings: &VxlanSettings,
 ) -> LinkMessageBuilder<LinkVxlan> {
-    let df = if settings.unfragmented { VxlanDf::Set } else { VxlanDf::Unset };
-    let message = LinkVxlan::new(name, settings.vni).ttl(settings.ttl).learning(settings.learning).df(df);
+    let df = if settings.unfragmented {
+        VxlanDf::Set
+    } else {
+        VxlanDf::Unset
+    };
+    let message = LinkVxlan::new(name, settings.vni)
+        .ttl(settings.ttl)
+        .learning(settings.learning)
+        .df(df);
     match (underlay, settings.local) {
         (Underlay::V4, Some(IpAddr::V4(local))) => message.local(local),
         (Underlay::V4, _) => message.local(Ipv4Addr::UNSPECIFIED),

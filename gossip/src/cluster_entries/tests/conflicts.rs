@@ -4,11 +4,17 @@ use super::*;
 
 /// Writes the one key of these tests on the host with this number.
 fn write_on(entries: &mut ClusterEntries, number: u64, value: Option<u64>) {
-    entries.set_all(vec![sample(1, value)], &[key(OLD)], &host(number)).unwrap();
+    entries
+        .set_all(vec![sample(1, value)], &[key(OLD)], &host(number))
+        .unwrap();
 }
 
 fn losers(entries: &ClusterEntries) -> Vec<u64> {
-    entries.in_force().flat_map(ClusterEntry::discarded).map(|author| author.name.as_u64()).collect()
+    entries
+        .in_force()
+        .flat_map(ClusterEntry::discarded)
+        .map(|author| author.name.as_u64())
+        .collect()
 }
 
 #[test]
@@ -23,10 +29,19 @@ fn the_losers_of_a_conflict_are_known_everywhere_until_the_next_write() {
     sync(&mut two, &mut three);
     sync(&mut one, &mut three);
     for entries in [&one, &two, &restarted(&three, &[OLD])] {
-        assert_eq!((values(entries), losers(entries), entries.hash()), (vec![31], vec![1, 2], one.hash()));
+        assert_eq!(
+            (values(entries), losers(entries), entries.hash()),
+            (vec![31], vec![1, 2], one.hash())
+        );
     }
-    assert!(one.winner_against(&sample(1, Some(10)), host(1).name).is_some());
-    assert!(one.winner_against(&sample(1, Some(30)), host(3).name).is_none());
+    assert!(
+        one.winner_against(&sample(1, Some(10)), host(1).name)
+            .is_some()
+    );
+    assert!(
+        one.winner_against(&sample(1, Some(30)), host(3).name)
+            .is_none()
+    );
     write_on(&mut two, 2, Some(31));
     sync(&mut two, &mut one);
     sync(&mut offline, &mut one);
@@ -43,7 +58,10 @@ fn a_host_that_missed_any_number_of_overwrites_sees_no_conflict() {
     }
     for mut old in offline {
         sync(&mut old, &mut entries);
-        assert_eq!((values(&old), losers(&old), old.hash()), (vec![99], vec![], entries.hash()));
+        assert_eq!(
+            (values(&old), losers(&old), old.hash()),
+            (vec![99], vec![], entries.hash())
+        );
     }
 }
 
@@ -65,18 +83,34 @@ fn a_write_on_a_host_that_has_lost_its_state_conflicts_with_its_former_ones() {
     let [mut peer, mut reinstalled] = [(); 2].map(|()| founder());
     (1..5).for_each(|value| write_on(&mut peer, 1, Some(value)));
     reinstalled
-        .set_all(vec![sample(1, Some(9))], &[key(OLD)], &Author { boot: BootId(77), ..host(1) })
+        .set_all(
+            vec![sample(1, Some(9))],
+            &[key(OLD)],
+            &Author {
+                boot: BootId(77),
+                ..host(1)
+            },
+        )
         .unwrap();
     sync(&mut peer, &mut reinstalled);
-    assert_eq!((values(&reinstalled), losers(&reinstalled)), (vec![4], vec![1]));
+    assert_eq!(
+        (values(&reinstalled), losers(&reinstalled)),
+        (vec![4], vec![1])
+    );
 }
 
 #[test]
 fn a_change_of_several_entries_is_stored_wholly_or_not_at_all() {
     let mut entries = founder();
-    let oversized = ClusterEntry { value: Some(codec::Blob(vec![0; SIZE_LIMIT])), ..sample(2, None) };
+    let oversized = ClusterEntry {
+        value: Some(codec::Blob(vec![0; SIZE_LIMIT])),
+        ..sample(2, None)
+    };
     let change = vec![sample(1, Some(1)), oversized];
-    assert_eq!(entries.set_all(change, &[key(OLD)], &host(1)), Err(EntryError::Full));
+    assert_eq!(
+        entries.set_all(change, &[key(OLD)], &host(1)),
+        Err(EntryError::Full)
+    );
     assert!(values(&entries).is_empty() && entries.take_changes().is_empty());
 }
 
@@ -85,10 +119,17 @@ fn a_peer_learns_who_has_voided_an_entry() {
     let mut entries = founder();
     (1..=2).for_each(|id| write(&mut entries, id, Some(id)).unwrap());
     let mut peer = restarted(&entries, &[OLD]);
-    entries.renew(|entry| entry.id::<SampleEntry>() == Some(1), &key(OLD), &host(5), Duration::ZERO);
+    entries.renew(
+        |entry| entry.id::<SampleEntry>() == Some(1),
+        &key(OLD),
+        &host(5),
+        Duration::ZERO,
+    );
     sync(&mut entries, &mut peer);
     let voided = peer.take_changes().into_iter().filter_map(|change| {
-        let EntryChange::Voided { entry, by } = change else { return None };
+        let EntryChange::Voided { entry, by } = change else {
+            return None;
+        };
         entry.id::<SampleEntry>().zip(Some(by))
     });
     assert_eq!(Vec::from_iter(voided), [(2, host(5).name)]);

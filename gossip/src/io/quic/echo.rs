@@ -1,7 +1,7 @@
 //! Echo requests, which tell a path that is too small for QUIC from a closed port.
 //!
-//! QUIC pads its first datagram to 1,200 bytes, so both look the same to it. A gateway returns an echo request at its
-//! own size, which tests both directions and amplifies nothing.
+//! QUIC pads its first datagram to 1,200 bytes, so both look the same to it. A gateway returns an
+//! echo request at its own size, which tests both directions and amplifies nothing.
 //!
 //! ```text
 //! 0xc0 (request) or 0xc1 (reply) │ a reserved QUIC version (RFC 9000, section 15) │ 8 random bytes │ padding
@@ -29,16 +29,17 @@ pub(super) fn reply(datagram: &[u8]) -> Option<Vec<u8>> {
     Some([&REPLY, datagram.strip_prefix(&REQUEST)?].concat())
 }
 
-/// Whether small datagrams reach a gateway and return, while those of QUIC's size do not. It keeps trying while nothing
-/// answers, so the caller must apply a timeout.
+/// Whether small datagrams reach a gateway and return, while those of QUIC's size do not. It keeps
+/// trying while nothing answers, so the caller must apply a timeout.
 ///
 /// # Errors
 /// If the socket cannot be set up or read.
 pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::Result<bool> {
     let socket = UdpSocket::bind((local, 0)).await?;
     UdpSocketState::new((&socket).into())?; // Forbids fragmentation, as for QUIC.
-    let nonce: [u8; 8] =
-        ring::rand::generate(&SystemRandom::new()).map_err(|_| io::ErrorKind::Other)?.expose();
+    let nonce: [u8; 8] = ring::rand::generate(&SystemRandom::new())
+        .map_err(|_| io::ErrorKind::Other)?
+        .expose();
     let [small, expected] = [REQUEST, REPLY].map(|kind| [&kind[..], &nonce].concat());
     let mut large = small.clone();
     large.resize(LARGEST_DATAGRAM.into(), 0);
@@ -49,8 +50,8 @@ pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::
     while small_replies < CONCLUSIVE {
         tokio::select! {
             _ = ticks.tick() => {
-                // A send error, such as `EMSGSIZE` from the local interface, counts as loss.
-                // The link may be metered, so a gateway that answers nothing gets only small requests.
+                // A send error, such as `EMSGSIZE` from the local interface, counts as loss. The
+                // link may be metered, so a gateway that answers nothing gets only small requests.
                 if small_replies > 0 {
                     let _ = socket.send_to(&large, remote).await;
                 }

@@ -1,4 +1,5 @@
-//! Limits inbound QUIC handshakes. Each costs CPU time and about 20 KB before the client is authenticated.
+//! Limits inbound QUIC handshakes. Each costs CPU time and about 20 KB before the client is
+//! authenticated.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,8 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// Maximum concurrent handshakes, in total and per source.
 pub(super) const LIMIT: usize = 256;
 const SOURCE_LIMIT: usize = 32;
-/// With this many handshakes in progress, new clients must validate their address with a Retry (RFC 9000, section
-/// 8.1.2), at the cost of one RTT. The value is below the per-source limit, so spoofed packets cannot lock a peer out.
+/// With this many handshakes in progress, new clients must validate their address with a Retry (RFC
+/// 9000, section 8.1.2), at the cost of one RTT. The value is below the per-source limit, so
+/// spoofed packets cannot lock a peer out.
 const BUSY: usize = 16;
 
 /// The sources of all inbound handshakes in progress.
@@ -20,7 +22,8 @@ pub(super) enum Decision {
     Begin(Permit),
     /// Send a Retry to validate the address.
     Retry,
-    /// Drop the packet without a response, so that a flood gets no replies. A legitimate peer will retransmit.
+    /// Drop the packet without a response, so that a flood gets no replies. A legitimate peer will
+    /// retransmit.
     Ignore,
 }
 
@@ -28,7 +31,8 @@ pub(super) enum Decision {
 pub(super) struct Permit(Handshakes, IpAddr);
 
 impl Handshakes {
-    /// Decides how to respond to a client. `is_validated` means that its source address is validated.
+    /// Decides how to respond to a client. `is_validated` means that its source address is
+    /// validated.
     pub(super) fn decide(&self, source: IpAddr, is_validated: bool) -> Decision {
         let mut sources = self.sources();
         if !is_validated && sources.len() >= BUSY {
@@ -62,8 +66,16 @@ mod tests {
 
     /// Attempts a thousand handshakes from one address, and returns the permits granted.
     fn flood(handshakes: &Handshakes, host: u8, is_validated: bool) -> Vec<Permit> {
-        let begun = |decision| if let Decision::Begin(handshake) = decision { Some(handshake) } else { None };
-        (0..1_000).filter_map(|_| begun(handshakes.decide([10, 0, 0, host].into(), is_validated))).collect()
+        let begun = |decision| {
+            if let Decision::Begin(handshake) = decision {
+                Some(handshake)
+            } else {
+                None
+            }
+        };
+        (0..1_000)
+            .filter_map(|_| begun(handshakes.decide([10, 0, 0, host].into(), is_validated)))
+            .collect()
     }
 
     #[test]
@@ -81,14 +93,22 @@ mod tests {
         let handshakes = Handshakes::default();
         let forged = flood(&handshakes, 1, false);
         assert_eq!(forged.len(), BUSY);
-        assert!(matches!(handshakes.decide([10, 0, 0, 1].into(), false), Decision::Retry));
-        assert!(matches!(handshakes.decide([10, 0, 0, 1].into(), true), Decision::Begin(_)));
+        assert!(matches!(
+            handshakes.decide([10, 0, 0, 1].into(), false),
+            Decision::Retry
+        ));
+        assert!(matches!(
+            handshakes.decide([10, 0, 0, 1].into(), true),
+            Decision::Begin(_)
+        ));
     }
 
     #[test]
     fn concurrent_handshakes_have_a_total_limit() {
         let handshakes = Handshakes::default();
-        let all: Vec<_> = (0..=255).map(|host| flood(&handshakes, host, true)).collect();
+        let all: Vec<_> = (0..=255)
+            .map(|host| flood(&handshakes, host, true))
+            .collect();
         assert_eq!(all.iter().map(Vec::len).sum::<usize>(), LIMIT);
     }
 }

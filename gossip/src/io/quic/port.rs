@@ -1,7 +1,7 @@
 //! The UDP port that QUIC shares with another protocol (sleeve).
 //!
-//! The port's owner receives all datagrams, and passes the QUIC ones to a [`QuicInbox`]. The QUIC endpoint sends
-//! directly on the port's sockets.
+//! The port's owner receives all datagrams, and passes the QUIC ones to a [`QuicInbox`]. The QUIC
+//! endpoint sends directly on the port's sockets.
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -16,12 +16,15 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use super::echo;
 use crate::io::connection::canonical;
 
-/// Maximum QUIC datagram size, in bytes. Every path that supports QUIC can carry it (RFC 9000, section 14).
+/// Maximum QUIC datagram size, in bytes. Every path that supports QUIC can carry it (RFC 9000,
+/// section 14).
 pub(super) const LARGEST_DATAGRAM: u16 = 1200;
-/// Capacity of the inbox, in datagrams (2.4 MB). When it is full, datagrams are dropped and QUIC retransmits.
+/// Capacity of the inbox, in datagrams (2.4 MB). When it is full, datagrams are dropped and QUIC
+/// retransmits.
 const WAITING: usize = 2048;
 
-/// Whether a datagram is QUIC, which always sets the fixed bit (0x40) of its first byte (RFC 9000, section 17).
+/// Whether a datagram is QUIC, which always sets the fixed bit (0x40) of its first byte (RFC 9000,
+/// section 17).
 pub fn is_quic(datagram: &[u8]) -> bool {
     datagram.first().is_some_and(|first| first & 0x40 != 0)
 }
@@ -37,8 +40,8 @@ struct Datagram {
 #[derive(Debug, Clone)]
 pub struct QuicInbox(Sender<Datagram>);
 
-/// A callback that binds a new UDP socket for a connection to the given remote address. The implementation must
-/// deliver the socket's datagrams to the inbox until the inbox is closed.
+/// A callback that binds a new UDP socket for a connection to the given remote address. The
+/// implementation must deliver the socket's datagrams to the inbox until the inbox is closed.
 pub type OpenPort = Arc<dyn Fn(SocketAddr, QuicInbox) -> io::Result<UdpSocket> + Send + Sync>;
 
 impl QuicInbox {
@@ -47,12 +50,17 @@ impl QuicInbox {
         self.0.is_closed()
     }
 
-    /// Enqueues a datagram without blocking, from any thread. `to` is its local destination address.
+    /// Enqueues a datagram without blocking, from any thread. `to` is its local destination
+    /// address.
     pub fn deliver(&self, from: SocketAddr, to: Option<IpAddr>, datagram: &[u8]) {
         if datagram.len() <= LARGEST_DATAGRAM.into()
             && let Ok(slot) = self.0.try_reserve()
         {
-            slot.send(Datagram { from, to, bytes: datagram.to_vec() });
+            slot.send(Datagram {
+                from,
+                to,
+                bytes: datagram.to_vec(),
+            });
         }
     }
 }
@@ -79,20 +87,32 @@ impl Port {
         Ok((Self::with(bound, arrived)?, QuicInbox(inbox)))
     }
 
-    /// Binds a new UDP source port for one connection to `remote`, so that the connection gets a fresh NAT mapping.
+    /// Binds a new UDP source port for one connection to `remote`, so that the connection gets a
+    /// fresh NAT mapping.
     pub(super) fn spare(open: &OpenPort, remote: SocketAddr) -> io::Result<Self> {
         let (inbox, arrived) = mpsc::channel(WAITING);
         Self::with(vec![open(remote, QuicInbox(inbox))?], arrived)
     }
 
     fn with(bound: Vec<UdpSocket>, arrived: Receiver<Datagram>) -> io::Result<Self> {
-        let local = bound.first().ok_or(io::ErrorKind::InvalidInput)?.local_addr()?;
+        let local = bound
+            .first()
+            .ok_or(io::ErrorKind::InvalidInput)?
+            .local_addr()?;
         let mut sockets = Vec::new();
         for socket in bound {
             let state = UdpSocketState::new((&socket).into())?;
-            sockets.push(Socket { is_ipv4: socket.local_addr()?.is_ipv4(), socket, state });
+            sockets.push(Socket {
+                is_ipv4: socket.local_addr()?.is_ipv4(),
+                socket,
+                state,
+            });
         }
-        Ok(Self { local, sockets, arrived: Mutex::new(arrived) })
+        Ok(Self {
+            local,
+            sockets,
+            arrived: Mutex::new(arrived),
+        })
     }
 }
 
@@ -104,9 +124,19 @@ impl AsyncUdpSocket for Port {
     /// Sends a datagram. Send errors are treated as packet loss.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let destination = canonical(transmit.destination);
-        if let Some(own) = self.sockets.iter().find(|own| own.is_ipv4 == destination.is_ipv4()) {
-            let _ =
-                own.state.try_send((&own.socket).into(), &Transmit { destination, ecn: None, ..*transmit });
+        if let Some(own) = self
+            .sockets
+            .iter()
+            .find(|own| own.is_ipv4 == destination.is_ipv4())
+        {
+            let _ = own.state.try_send(
+                (&own.socket).into(),
+                &Transmit {
+                    destination,
+                    ecn: None,
+                    ..*transmit
+                },
+            );
         }
         Ok(())
     }
@@ -117,9 +147,20 @@ impl AsyncUdpSocket for Port {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let arrived = self.arrived.lock().unwrap_or_else(PoisonError::into_inner).poll_recv(context);
+        let arrived = self
+            .arrived
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .poll_recv(context);
         // A closed inbox is not an error, so that connections can still send their final packets.
-        let Poll::Ready(Some(Datagram { mut from, to, bytes })) = arrived else { return Poll::Pending };
+        let Poll::Ready(Some(Datagram {
+            mut from,
+            to,
+            bytes,
+        })) = arrived
+        else {
+            return Poll::Pending;
+        };
         if let Some(contents) = &echo::reply(&bytes) {
             self.try_send(&Transmit {
                 destination: from,
@@ -134,7 +175,13 @@ impl AsyncUdpSocket for Port {
             from.set_ip(address.to_ipv6_mapped().into());
         }
         buffers[0][..bytes.len()].copy_from_slice(&bytes);
-        metas[0] = RecvMeta { addr: from, len: bytes.len(), stride: bytes.len(), ecn: None, dst_ip: to };
+        metas[0] = RecvMeta {
+            addr: from,
+            len: bytes.len(),
+            stride: bytes.len(),
+            ecn: None,
+            dst_ip: to,
+        };
         Poll::Ready(Ok(1))
     }
 

@@ -1,5 +1,6 @@
-//! TLS for QUIC. It encrypts but does not authenticate: the Noise session inside authenticates both routers, and is
-//! bound to this TLS connection. So each router uses an unverified raw public key (RFC 7250), generated at startup.
+//! TLS for QUIC. It encrypts but does not authenticate: the Noise session inside authenticates both
+//! routers, and is bound to this TLS connection. So each router uses an unverified raw public key
+//! (RFC 7250), generated at startup.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DigitallySignedStruct, ServerConfig, SignatureScheme};
 
-/// The ALPN protocol identifier. It makes a handshake fail if the remote side is a QUIC service other than Weft.
+/// The ALPN protocol identifier. It makes a handshake fail if the remote side is a QUIC service
+/// other than Weft.
 const PROTOCOL: &[u8] = b"weft";
 /// The server name that TLS requires. It is not verified.
 pub(super) const NAME: &str = "weft";
@@ -64,12 +66,18 @@ impl Configs {
 )]
 fn provider() -> CryptoProvider {
     // The payload is already encrypted by the session, so the fastest cipher comes first.
-    let cipher_suites =
-        vec![cipher_suite::TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_CHACHA20_POLY1305_SHA256];
-    CryptoProvider { cipher_suites, ..rustls::crypto::ring::default_provider() }
+    let cipher_suites = vec![
+        cipher_suite::TLS13_AES_128_GCM_SHA256,
+        cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+    ];
+    CryptoProvider {
+        cipher_suites,
+        ..rustls::crypto::ring::default_provider()
+    }
 }
 
-/// A certificate verifier that accepts any server key. The Noise session inside TLS authenticates the peer.
+/// A certificate verifier that accepts any server key. The Noise session inside TLS authenticates
+/// the peer.
 #[derive(Debug)]
 struct AcceptAnyKey(Arc<CryptoProvider>);
 

@@ -10,7 +10,8 @@ use crate::hello::Introduction;
 use crate::identity::{Identity, Scheme};
 use crate::keyring::{ClusterKey, Keyring};
 use crate::membership::{
-    Decision, Membership, SavedMembership, SignedDecision, TokenId, TokenKey, TokenRefusal, TokenTerms,
+    Decision, Membership, SavedMembership, SignedDecision, TokenId, TokenKey, TokenRefusal,
+    TokenTerms,
 };
 use crate::peer::{Incarnation, PeerName};
 use crate::record::Record;
@@ -55,11 +56,25 @@ fn decisions() -> Vec<SignedDecision> {
     let host = record().signing_key;
     let token = terms().id;
     let all = [
-        Decision::Authorized { terms: terms(), host, nickname: "host1".into() },
+        Decision::Authorized {
+            terms: terms(),
+            host,
+            nickname: "host1".into(),
+        },
         Decision::Issued(terms()),
-        Decision::Closed { token, hosts: [host].into() },
-        Decision::Revoked { token, host, number: 1 },
-        Decision::Spent { first: TokenId { serial: 1, ..token }, last: 2 },
+        Decision::Closed {
+            token,
+            hosts: [host].into(),
+        },
+        Decision::Revoked {
+            token,
+            host,
+            number: 1,
+        },
+        Decision::Spent {
+            first: TokenId { serial: 1, ..token },
+            last: 2,
+        },
     ];
     all.map(|decision| decision.sign(&ca(), CLUSTER)).into()
 }
@@ -74,23 +89,38 @@ fn membership() -> Membership {
     membership
 }
 
-/// Returns a replica after a renewal and two writes, so that it has a checkpoint, a copy, a history and a tombstone.
+/// Returns a replica after a renewal and two writes, so that it has a checkpoint, a copy, a history
+/// and a tombstone.
 fn cluster_entries() -> EntryBatch {
-    let mut entries = ClusterEntries::new(Scheme::Real, KEYRING, Some(CLUSTER), EntryBatch::default());
+    let mut entries =
+        ClusterEntries::new(Scheme::Real, KEYRING, Some(CLUSTER), EntryBatch::default());
     let author = Author::of(&record());
     entries.note(Evidence::Founded);
-    entries.set_all(vec![ClusterEntry::new(&(), Some(&Recovering))], &[ca()], &author).unwrap();
+    entries
+        .set_all(
+            vec![ClusterEntry::new(&(), Some(&Recovering))],
+            &[ca()],
+            &author,
+        )
+        .unwrap();
     entries.renew(|_| true, &ca(), &author, std::time::Duration::from_secs(5));
     for value in [Some(&NoSession), None] {
-        entries.set_all(vec![ClusterEntry::new(&PEER, value)], &[ca()], &author).unwrap();
+        entries
+            .set_all(vec![ClusterEntry::new(&PEER, value)], &[ca()], &author)
+            .unwrap();
     }
     entries.snapshot()
 }
 
 #[test]
 fn the_entries_of_version_0_1_keep_their_meaning() {
-    let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/mesh.txt"));
-    let addresses = vec!["192.0.2.1:6783".parse().unwrap(), "[2001:db8::1]:6783".parse().unwrap()];
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.1/entries/mesh.txt"
+    ));
+    let addresses = vec![
+        "192.0.2.1:6783".parse().unwrap(),
+        "[2001:db8::1]:6783".parse().unwrap(),
+    ];
     golden.entry("mesh-addresses", &(), &MeshAddresses::of(addresses));
     golden.entry("no-session", &PEER, &NoSession);
     golden.entry("credentials", &(), &credentials());
@@ -112,7 +142,11 @@ fn messages() -> Vec<(&'static str, Message)> {
     introduction.credentials = credentials();
     introduction.cluster_id = Some(CLUSTER);
     let refused = Message::Refused;
-    let party = |nickname: &str, is_alone| Party { nickname: nickname.into(), name: PEER, is_alone };
+    let party = |nickname: &str, is_alone| Party {
+        nickname: nickname.into(),
+        name: PEER,
+        is_alone,
+    };
     let changes = [
         (EntryKey::new::<NoSession>(&PEER), Some(Blob::default())),
         (EntryKey::new::<Recovering>(&()), None),
@@ -125,52 +159,117 @@ fn messages() -> Vec<(&'static str, Message)> {
         changes: changes.into(),
         signature: signed.signature,
     };
-    let removal = Removal::new(&signed, &Identity::from_secret([2; 32]), PEER, 4).approved_by(&[ca()]);
-    let relayed = |content| Message::Relayed(Relayed { path: vec![PEER, identity.name()], at: 1, content });
-    let hashes = Hashes { directory: 1 << 100, cluster_entries: 2, decisions: 3 };
+    let removal =
+        Removal::new(&signed, &Identity::from_secret([2; 32]), PEER, 4).approved_by(&[ca()]);
+    let relayed = |content| {
+        Message::Relayed(Relayed {
+            path: vec![PEER, identity.name()],
+            at: 1,
+            content,
+        })
+    };
+    let hashes = Hashes {
+        directory: 1 << 100,
+        cluster_entries: 2,
+        decisions: 3,
+    };
     vec![
         ("introduction", Message::Introduction(introduction)),
         ("refused-ourselves", refused(Refusal::Ourselves)),
         ("refused-clone", refused(Refusal::Clone(PEER))),
-        ("refused-other-site", refused(Refusal::OtherSite("paris".into(), "oslo".into()))),
-        ("refused-other-cluster", refused(Refusal::OtherCluster(party("one", true), party("two", false)))),
-        ("refused-not-authorized", refused(Refusal::NotAuthorized(PEER))),
-        ("refused-revoked", refused(Refusal::Revoked(PEER, Vec::new()))),
-        ("refused-token-expired", refused(Refusal::Token(TokenRefusal::Expired { seconds: 5 }))),
-        ("refused-token-not-yet-valid", refused(Refusal::Token(TokenRefusal::NotYetValid { seconds: 500 }))),
-        ("refused-token-used", refused(Refusal::Token(TokenRefusal::Used { by: "host2".into() }))),
-        ("refused-token-revoked", refused(Refusal::Token(TokenRefusal::Revoked))),
+        (
+            "refused-other-site",
+            refused(Refusal::OtherSite("paris".into(), "oslo".into())),
+        ),
+        (
+            "refused-other-cluster",
+            refused(Refusal::OtherCluster(
+                party("one", true),
+                party("two", false),
+            )),
+        ),
+        (
+            "refused-not-authorized",
+            refused(Refusal::NotAuthorized(PEER)),
+        ),
+        (
+            "refused-revoked",
+            refused(Refusal::Revoked(PEER, Vec::new())),
+        ),
+        (
+            "refused-token-expired",
+            refused(Refusal::Token(TokenRefusal::Expired { seconds: 5 })),
+        ),
+        (
+            "refused-token-not-yet-valid",
+            refused(Refusal::Token(TokenRefusal::NotYetValid { seconds: 500 })),
+        ),
+        (
+            "refused-token-used",
+            refused(Refusal::Token(TokenRefusal::Used { by: "host2".into() })),
+        ),
+        (
+            "refused-token-revoked",
+            refused(Refusal::Token(TokenRefusal::Revoked)),
+        ),
         ("decisions", Message::Gossip(Gossip::Decisions(decisions()))),
-        ("ledger", Message::Ledger(*ca().signing_key(), decisions()[..1].to_vec())),
+        (
+            "ledger",
+            Message::Ledger(*ca().signing_key(), decisions()[..1].to_vec()),
+        ),
         ("ping", Message::Ping(300)),
         ("pong", Message::Pong(300)),
-        ("records", Message::Gossip(Gossip::Entries(vec![Entry::Record(signed), Entry::Removed(removal)]))),
+        (
+            "records",
+            Message::Gossip(Gossip::Entries(vec![
+                Entry::Record(signed),
+                Entry::Removed(removal),
+            ])),
+        ),
         ("update", Message::Gossip(Gossip::Update(update.clone()))),
-        ("cluster-entries", Message::Gossip(Gossip::ClusterEntries(cluster_entries()))),
+        (
+            "cluster-entries",
+            Message::Gossip(Gossip::ClusterEntries(cluster_entries())),
+        ),
         ("compare", Message::Compare(hashes)),
-        ("summary", Message::Summary(vec![(PEER, Stamp::of_record(Incarnation(1), 2))])),
+        (
+            "summary",
+            Message::Summary(vec![(PEER, Stamp::of_record(Incarnation(1), 2))]),
+        ),
         ("want", Message::Want(vec![PEER])),
         ("synced", Message::Synced(hashes)),
         ("relayed-probe", relayed(Content::Probe)),
         ("relayed-probe-reply", relayed(Content::ProbeReply)),
-        ("relayed-update", relayed(Content::Gossip(Gossip::Update(update)))),
+        (
+            "relayed-update",
+            relayed(Content::Gossip(Gossip::Update(update))),
+        ),
     ]
 }
 
 #[test]
 fn the_messages_of_version_0_1_keep_their_meaning() {
-    let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/messages.txt"));
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.1/entries/messages.txt"
+    ));
     for (name, message) in messages() {
         if let Some(fields) = golden.take(name, &[&message.encode()]) {
             assert_eq!(Message::decode(&fields[0]), Some(message), "{name}");
         }
     }
-    // Routers of different versions must agree on these, or they would exchange their state for ever.
+    // Routers of different versions must agree on these, or they would exchange their state for
+    // ever.
     let mut directory = Directory::new(Scheme::Real);
-    directory.merge(Entry::Record(Signed::new(record(), &Identity::from_secret([1; 32]))));
+    directory.merge(Entry::Record(Signed::new(
+        record(),
+        &Identity::from_secret([1; 32]),
+    )));
     let replica = ClusterEntries::new(Scheme::Real, KEYRING, Some(CLUSTER), cluster_entries());
     let frozen = [
-        ("submitted-entry", ClusterEntry::new(&PEER, Some(&NoSession)).encode()),
+        (
+            "submitted-entry",
+            ClusterEntry::new(&PEER, Some(&NoSession)).encode(),
+        ),
         ("decisions-hash", codec::encode(&membership().hash())),
         ("hashes", codec::encode(&(directory.hash(), replica.hash()))),
     ];
@@ -187,7 +286,10 @@ fn an_introduction_with_an_unknown_field_is_read() {
     let introduction = Introduction::new(&Identity::from_secret([1; 32]), &record(), 6783);
     let body = Blob([schema::encode(&introduction), UNKNOWN_FIELD.to_vec()].concat());
     let message = [vec![0], codec::encode(&body)].concat();
-    assert_eq!(Message::decode(&message), Some(Message::Introduction(introduction)));
+    assert_eq!(
+        Message::decode(&message),
+        Some(Message::Introduction(introduction))
+    );
 }
 
 #[test]

@@ -3,7 +3,10 @@
 use super::*;
 
 fn unfounded(options: NodeOptions) -> NodeOptions {
-    NodeOptions { cluster_id: None, ..options }
+    NodeOptions {
+        cluster_id: None,
+        ..options
+    }
 }
 
 #[test]
@@ -13,8 +16,15 @@ fn the_id_of_a_new_cluster_reaches_routers_without_a_session_to_its_founder() {
     sim.run_for(10 * SECOND);
     assert_eq!(sim.mesh(nodes[3]).cluster_id(), None);
     let id = sim.act(nodes[0], Mesh::found_cluster);
-    assert!(sim.run_until(SECOND, |sim| sim.mesh(nodes[3]).cluster_id() == Some(id)).is_some());
-    assert_eq!(sim.act(nodes[3], Mesh::found_cluster), id, "a member founds no second cluster");
+    assert!(
+        sim.run_until(SECOND, |sim| sim.mesh(nodes[3]).cluster_id() == Some(id))
+            .is_some()
+    );
+    assert_eq!(
+        sim.act(nodes[3], Mesh::found_cluster),
+        id,
+        "a member founds no second cluster"
+    );
 }
 
 #[test]
@@ -23,10 +33,16 @@ fn a_founder_that_dies_at_once_leaves_no_peer_with_its_id_but_without_its_entrie
         let mut sim = sim(seed);
         sim.set_latency(Duration::from_micros(100)..=50 * MILLISECOND);
         let [founder, peer] = [1, 0].map(|other| sim.add(unfounded(towards(&[other]))));
-        assert!(sim.run_until(SECOND, |sim| sim.mesh(founder).has_session(sim.name(peer))).is_some());
+        assert!(
+            sim.run_until(SECOND, |sim| sim.mesh(founder).has_session(sim.name(peer)))
+                .is_some()
+        );
         sim.run_for(10 * MILLISECOND);
         let id = sim.act(founder, Mesh::found_cluster);
-        assert!(sim.run_until(SECOND, |sim| sim.mesh(peer).cluster_id() == Some(id)).is_some());
+        assert!(
+            sim.run_until(SECOND, |sim| sim.mesh(peer).cluster_id() == Some(id))
+                .is_some()
+        );
         sim.kill(founder);
         sim.run_for(5 * SECOND);
         assert!(sim.mesh(peer).startup().stage.has_entries(), "seed {seed}");
@@ -46,7 +62,10 @@ fn a_first_host_that_returns_without_state_is_dialled_within_a_second() {
         sim.restart(first, false);
         assert_eq!(sim.mesh(first).cluster_id(), None);
         let has_joined = |sim: &Sim| sim.mesh(first).cluster_id() == Some(id);
-        assert!(sim.run_until(1_200 * MILLISECOND, has_joined).is_some(), "seed {seed}");
+        assert!(
+            sim.run_until(1_200 * MILLISECOND, has_joined).is_some(),
+            "seed {seed}"
+        );
     }
 }
 
@@ -55,13 +74,24 @@ fn two_clusters_refuse_each_other_and_both_report_it_until_the_dials_end() {
     let mut sim = sim(2);
     let one = sim.add(unfounded(NodeOptions::default()));
     let two = sim.add(unfounded(towards(&[one])));
-    assert_ne!(sim.act(one, Mesh::found_cluster), sim.act(two, Mesh::found_cluster));
+    assert_ne!(
+        sim.act(one, Mesh::found_cluster),
+        sim.act(two, Mesh::found_cluster)
+    );
     for _ in 0..30 {
         sim.run_for(10 * SECOND);
-        let refusals = |node| sim.mesh(node).refusals().map(|(_, refusal)| refusal).collect::<Vec<_>>();
+        let refusals = |node| {
+            sim.mesh(node)
+                .refusals()
+                .map(|(_, refusal)| refusal)
+                .collect::<Vec<_>>()
+        };
         assert!(matches!(refusals(one)[..], [Refusal::OtherCluster(..)]));
         assert_eq!(refusals(one), refusals(two));
-        assert_eq!(sim.mesh(one).records().count() + sim.mesh(two).records().count(), 0);
+        assert_eq!(
+            sim.mesh(one).records().count() + sim.mesh(two).records().count(),
+            0
+        );
     }
     sim.kill(two);
     sim.run_for(20 * SECOND);
@@ -76,10 +106,14 @@ fn a_known_peer_that_founded_a_cluster_in_a_partition_is_recognised_despite_its_
     sim.run_for(5 * SECOND);
     sim.cut(one, two);
     sim.run_for(60 * SECOND);
-    assert_ne!(sim.act(one, Mesh::found_cluster), sim.act(two, Mesh::found_cluster));
+    assert_ne!(
+        sim.act(one, Mesh::found_cluster),
+        sim.act(two, Mesh::found_cluster)
+    );
     sim.heal();
     sim.run_for(30 * SECOND);
     assert!(
-        sim.mesh(one).is_of_other_cluster(sim.name(two)) && sim.mesh(two).is_of_other_cluster(sim.name(one))
+        sim.mesh(one).is_of_other_cluster(sim.name(two))
+            && sim.mesh(two).is_of_other_cluster(sim.name(one))
     );
 }

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Restarts a node, lets it sync, and returns the samples in the earlier records that its peer has sent.
+/// Restarts a node, lets it sync, and returns the samples in the earlier records that its peer has
+/// sent.
 fn restart(sim: &mut Sim, node: NodeId, lacks_entries: bool) -> Vec<u64> {
     sim.restart(node, true);
     sim.act(node, |mesh, now| {

@@ -14,7 +14,10 @@ fn all_that_start_together_know_each_other_soon_and_a_change_costs_each_one_mess
     assert!(took < 5 * SECOND, "{took:?}");
     sim.run_for(30 * SECOND);
     let measurements = change(&mut sim, PEERS, 2 * SECOND);
-    assert!(measurements.missed == 0 && measurements.slowest < 150 * MILLISECOND, "{measurements:?}");
+    assert!(
+        measurements.missed == 0 && measurements.slowest < 150 * MILLISECOND,
+        "{measurements:?}"
+    );
     assert!(measurements.messages <= 1.0, "{measurements:?}");
     let messages = lose_one(&mut sim, PEERS);
     assert!(messages < 10.0, "{messages} messages a router");
@@ -27,6 +30,9 @@ fn with_half_of_all_sessions_missing_a_change_still_reaches_everyone() {
     form(&mut sim, PEERS_WITH_HALF).expect("all know each other");
     sim.run_for(30 * SECOND);
     let measurements = change(&mut sim, PEERS_WITH_HALF, 2 * SECOND);
-    assert!(measurements.missed == 0 && measurements.slowest < 2 * SECOND, "{measurements:?}");
+    assert!(
+        measurements.missed == 0 && measurements.slowest < 2 * SECOND,
+        "{measurements:?}"
+    );
     assert!(measurements.messages < 3.0, "{measurements:?}");
 }

@@ -4,7 +4,11 @@ use super::*;
 use crate::sim::measurements::{change, form_sites};
 
 fn node(site: &str, gateway: bool, targets: &[NodeId]) -> NodeOptions {
-    NodeOptions { site: site.into(), gateway, ..towards(targets) }
+    NodeOptions {
+        site: site.into(),
+        gateway,
+        ..towards(targets)
+    }
 }
 
 /// Two sites of three: 0 to 2 and 3 to 5. The first two of each are gateways.
@@ -21,7 +25,8 @@ fn start_two_sites(sim: &mut Sim) -> Vec<NodeId> {
 
 fn two_sites(sim: &mut Sim) -> Vec<NodeId> {
     let nodes = start_two_sites(sim);
-    sim.run_until(10 * SECOND, |sim| connected(sim, &nodes)).expect("all nodes reach each other");
+    sim.run_until(10 * SECOND, |sim| connected(sim, &nodes))
+        .expect("all nodes reach each other");
     sim.run_for(5 * SECOND);
     nodes
 }
@@ -31,9 +36,15 @@ fn only_gateways_connect_sites_and_all_peers_are_reachable() {
     let mut sim = sim(30);
     let nodes = two_sites(&mut sim);
     assert!(connected(&sim, &nodes));
-    assert_eq!([0, 1, 2, 3, 4, 5].map(|node| sessions(&sim, node)), [4, 4, 2, 4, 4, 2]);
+    assert_eq!(
+        [0, 1, 2, 3, 4, 5].map(|node| sessions(&sim, node)),
+        [4, 4, 2, 4, 4, 2]
+    );
     let far = sim.name(5);
-    let routes: Vec<_> = sim.mesh(2).relay_paths(far, BTreeSet::new(), |_, _| true).collect();
+    let routes: Vec<_> = sim
+        .mesh(2)
+        .relay_paths(far, BTreeSet::new(), |_, _| true)
+        .collect();
     assert!(
         routes.len() == 2 && routes.iter().all(|route| route.len() == 2),
         "over two pairs of gateways: {routes:?}"
@@ -69,7 +80,9 @@ fn a_dead_gateway_is_replaced_and_a_dead_peer_is_known_in_the_other_site() {
     sim.run_for(SECOND / 10);
     assert!((3..6).all(|at| knows_entry(&sim, at, 2, 7)));
     sim.kill(2);
-    let took = sim.run_until(10 * SECOND, |sim| !sim.mesh(5).reaches(peer)).expect("noticed");
+    let took = sim
+        .run_until(10 * SECOND, |sim| !sim.mesh(5).reaches(peer))
+        .expect("noticed");
     assert!(took < 4 * SECOND, "{took:?}");
     sim.restart(0, true);
     sim.restart(2, true);
@@ -87,7 +100,13 @@ fn a_peer_of_another_site_is_refused_unless_both_are_gateways() {
     for at in [first, second] {
         let refusals = reports.iter().filter(|(node, _)| *node == at);
         let says = |output: &Output| {
-            matches!(output, Output::Refused { reason: ConnectionError::Refused(Refusal::OtherSite(..)), .. })
+            matches!(
+                output,
+                Output::Refused {
+                    reason: ConnectionError::Refused(Refusal::OtherSite(..)),
+                    ..
+                }
+            )
         };
         assert_eq!(refusals.filter(|(_, output)| says(output)).count(), 1);
     }
@@ -102,7 +121,11 @@ fn a_removed_peer_is_forgotten_in_all_sites() {
     sim.run_for(5 * SECOND);
     sim.act(5, |mesh, now| mesh.remove(gone, now));
     sim.run_for(SECOND / 10);
-    assert!([0, 1, 3, 4, 5].iter().all(|node| sim.mesh(*node).record(gone).is_none()));
+    assert!(
+        [0, 1, 3, 4, 5]
+            .iter()
+            .all(|node| sim.mesh(*node).record(gone).is_none())
+    );
 }
 
 #[test]
@@ -115,13 +138,17 @@ fn a_router_that_leaves_is_forgotten_in_all_sites_and_nothing_is_sent_through_it
         sim.run_for(SECOND / 10);
         let rest: Vec<_> = (0..6).filter(|node| *node != leaver).collect();
         let knows = |node: &&NodeId| sim.mesh(**node).record(name).is_some();
-        assert_eq!(rest.iter().filter(knows).collect::<Vec<_>>(), Vec::<&NodeId>::new());
+        assert_eq!(
+            rest.iter().filter(knows).collect::<Vec<_>>(),
+            Vec::<&NodeId>::new()
+        );
         sim.run_for(5 * SECOND);
         for owner in &rest {
             publish(&mut sim, *owner, 7);
             sim.run_for(SECOND / 10);
             assert!(
-                rest.iter().all(|at| at == owner || knows_entry(&sim, *at, *owner, 7)),
+                rest.iter()
+                    .all(|at| at == owner || knows_entry(&sim, *at, *owner, 7)),
                 "{leaver}, {owner}"
             );
         }
@@ -145,12 +172,25 @@ fn a_site_that_was_cut_off_for_an_hour_agrees_five_seconds_after_it_returns() {
     }
     sim.run_for(SECOND);
     sim.heal();
-    let met =
-        |sim: &Sim| rest.iter().any(|one| alone.iter().any(|two| sim.mesh(*one).has_session(sim.name(*two))));
-    sim.run_until(120 * SECOND, met).expect("the gateways find each other again");
-    let agree =
-        |sim: &Sim| all.iter().all(|at| changed.iter().all(|of| at == of || knows_entry(sim, *at, *of, 7)));
-    let took = sim.run_until(30 * SECOND, agree).expect("all nodes converge");
+    let met = |sim: &Sim| {
+        rest.iter().any(|one| {
+            alone
+                .iter()
+                .any(|two| sim.mesh(*one).has_session(sim.name(*two)))
+        })
+    };
+    sim.run_until(120 * SECOND, met)
+        .expect("the gateways find each other again");
+    let agree = |sim: &Sim| {
+        all.iter().all(|at| {
+            changed
+                .iter()
+                .all(|of| at == of || knows_entry(sim, *at, *of, 7))
+        })
+    };
+    let took = sim
+        .run_until(30 * SECOND, agree)
+        .expect("all nodes converge");
     assert!(took < 5 * SECOND, "{took:?}");
 }
 
@@ -162,7 +202,10 @@ fn a_change_reaches_eight_sites_within_two_seconds() {
     form_sites(&mut sim, 8, PEERS).expect("all know each other");
     sim.run_for(30 * SECOND);
     let measurements = change(&mut sim, 8 * PEERS, 2 * SECOND);
-    assert!(measurements.missed == 0 && measurements.messages <= 1.0, "{measurements:?}");
+    assert!(
+        measurements.missed == 0 && measurements.messages <= 1.0,
+        "{measurements:?}"
+    );
 }
 
 #[test]

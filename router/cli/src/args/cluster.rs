@@ -18,7 +18,8 @@ pub(crate) struct Signing {
 
 #[derive(Debug, Group)]
 pub(crate) struct NewToken {
-    /// How long the token admits hosts, such as 10m or 7d. A host that has joined stays [default: 1h]
+    /// How long the token admits hosts, such as 10m or 7d. A host that has joined stays [default:
+    /// 1h]
     #[arg(long, value_name = "DURATION")]
     pub ttl: Option<Lifetime>,
     /// Admit any number of hosts, not just one
@@ -126,8 +127,8 @@ pub(crate) enum PolicyCommand {
 
 #[derive(Debug, Group)]
 pub(crate) struct Publish {
-    /// VIP (an unused address in the hosts' LAN) and port, such as 192.0.2.50:443 or [2001:db8::50]:53/udp. Omit to
-    /// list published services
+    /// VIP (an unused address in the hosts' LAN) and port, such as 192.0.2.50:443 or
+    /// [2001:db8::50]:53/udp. Omit to list published services
     #[arg(value_name = "ADDRESS:PORT[/udp]")]
     pub at: Option<VipPort>,
     /// Backend container name and port, such as web:8443, or web.shop:8443 in a namespace

@@ -13,11 +13,17 @@ use weft_router::config::{
     self, Init, InterfaceName, Ipv6Prefix, LogFormat, MetricsAddress, Mtu, Nickname, Range, Vni,
 };
 
-/// The router settings that `doctor`, `reset` and `uninstall` also need, for when the router is not running.
+/// The router settings that `doctor`, `reset` and `uninstall` also need, for when the router is not
+/// running.
 #[derive(Debug, Group)]
 pub(crate) struct RouterFlags {
     /// State directory
-    #[arg(long, value_name = "DIR", env = "WEFT_STATE_DIR", default_value = "/var/lib/weft")]
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "WEFT_STATE_DIR",
+        default_value = "/var/lib/weft"
+    )]
     pub state_dir: PathBuf,
     /// Linux bridge that containers are attached to
     #[arg(long, value_name = "NAME", env = "WEFT_BRIDGE", default_value = "weft")]
@@ -44,31 +50,60 @@ pub(crate) struct Launch {
     /// Join only the cluster with this ID, and never found another
     #[arg(long, value_name = "ID", env = "WEFT_CLUSTER_ID")]
     pub cluster_id: Option<ClusterId>,
-    /// Cluster secret file (or set WEFT_SECRET), or 'none'. During a rotation, a second line has the old secret
+    /// Cluster secret file (or set WEFT_SECRET), or 'none'. During a rotation, a second line has
+    /// the old secret
     #[arg(long, value_name = "PATH", env = "WEFT_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
     /// Allow unencrypted traffic to peers in these subnets, if they allow it too
-    #[arg(long, value_name = "CIDR,...", env = "WEFT_TRUSTED_SUBNETS", value_delimiter = ',')]
+    #[arg(
+        long,
+        value_name = "CIDR,...",
+        env = "WEFT_TRUSTED_SUBNETS",
+        value_delimiter = ','
+    )]
     pub trusted_subnets: Vec<IpNet>,
     /// Route between the cluster and the machines in these subnets through this host
-    #[arg(long, value_name = "CIDR,...", env = "WEFT_ROUTED_SUBNETS", value_delimiter = ',')]
+    #[arg(
+        long,
+        value_name = "CIDR,...",
+        env = "WEFT_ROUTED_SUBNETS",
+        value_delimiter = ','
+    )]
     pub routed_subnets: Vec<IpNet>,
     /// Keep source addresses towards these subnets; their machines then need a return route
     #[arg(long, env = "WEFT_NO_ROUTE_MASQUERADE", value_parser = switch)]
     pub no_route_masquerade: bool,
     /// IPAM range for containers, the same on every host; 'none' disables IPAM
-    #[arg(long, value_name = "CIDR", env = "WEFT_RANGE", default_value = "10.32.0.0/12")]
+    #[arg(
+        long,
+        value_name = "CIDR",
+        env = "WEFT_RANGE",
+        default_value = "10.32.0.0/12"
+    )]
     pub range: Range,
     /// Give up this range for a new one that does not contain it
     #[arg(long, value_name = "CIDR", env = "WEFT_FORMER_RANGE")]
     pub former_range: Option<ipnet::Ipv4Net>,
-    /// Enable dual stack: a container's IPv6 address is this prefix plus its IPv4 address; the same on every host
-    #[arg(long, value_name = "CIDR", env = "WEFT_IPV6_PREFIX", default_value = "none")]
+    /// Enable dual stack: a container's IPv6 address is this prefix plus its IPv4 address; the same
+    /// on every host
+    #[arg(
+        long,
+        value_name = "CIDR",
+        env = "WEFT_IPV6_PREFIX",
+        default_value = "none"
+    )]
     pub ipv6_prefix: Ipv6Prefix,
-    /// Who founds a new cluster: a majority of the given peers (consensus), or of N routers (consensus=N)
-    #[arg(long, value_name = "MODE", env = "WEFT_INIT", default_value = "consensus")]
+    /// Who founds a new cluster: a majority of the given peers (consensus), or of N routers
+    /// (consensus=N)
+    #[arg(
+        long,
+        value_name = "MODE",
+        env = "WEFT_INIT",
+        default_value = "consensus"
+    )]
     pub init: Init,
-    /// Let peers remove this host once it has been unreachable this long, such as 10m; for ephemeral machines
+    /// Let peers remove this host once it has been unreachable this long, such as 10m; for
+    /// ephemeral machines
     #[arg(long, value_name = "DURATION", env = "WEFT_REMOVE_AFTER")]
     pub remove_after: Option<Lifetime>,
     /// VXLAN network identifier, the same on every host
@@ -83,7 +118,8 @@ pub(crate) struct Launch {
     /// Disable the sleeve datapath (encrypted UDP)
     #[arg(long, env = "WEFT_NO_SLEEVE", value_parser = switch)]
     pub no_sleeve: bool,
-    /// Packet capture backend for sleeve: pcap (libpcap), vnet (faster), or auto (the fastest that works)
+    /// Packet capture backend for sleeve: pcap (libpcap), vnet (faster), or auto (the fastest that
+    /// works)
     #[arg(
         long,
         value_name = "auto|pcap|vnet",
@@ -93,7 +129,8 @@ pub(crate) struct Launch {
         default_value = "auto"
     )]
     pub capture: config::Capture,
-    /// Sleeve cipher: aes-256-gcm, chacha20-poly1305, or auto (AES if both hosts' CPUs accelerate it)
+    /// Sleeve cipher: aes-256-gcm, chacha20-poly1305, or auto (AES if both hosts' CPUs accelerate
+    /// it)
     #[arg(
         long,
         value_name = "CIPHER",
@@ -133,11 +170,17 @@ pub(crate) struct Launch {
     /// Disable peer discovery: dial only the given peers
     #[arg(long, env = "WEFT_NO_DISCOVERY", value_parser = switch)]
     pub no_discovery: bool,
-    /// Leave the choice of the cluster and the admission of pods to weft-kube; set by `weft-kube launch`
+    /// Leave the choice of the cluster and the admission of pods to weft-kube; set by
+    /// `weft-kube launch`
     #[arg(long, env = "WEFT_MANAGED", value_parser = switch, hide = true)]
     pub managed: bool,
     /// Site (data centre) of this router
-    #[arg(long, value_name = "NAME", env = "WEFT_SITE", default_value = "default")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "WEFT_SITE",
+        default_value = "default"
+    )]
     pub site: Nickname,
     /// Act as a site gateway: connect to other sites over QUIC
     #[arg(long, env = "WEFT_GATEWAY", value_parser = switch)]
@@ -149,7 +192,12 @@ pub(crate) struct Launch {
     #[arg(long, value_name = "RATE", env = "WEFT_DOWNLINK_RATE")]
     pub downlink_rate: Option<Rate>,
     /// Listen address for /metrics, /healthz and /readyz, or 'none'
-    #[arg(long, value_name = "ADDR", env = "WEFT_METRICS", default_value = "127.0.0.1:6782")]
+    #[arg(
+        long,
+        value_name = "ADDR",
+        env = "WEFT_METRICS",
+        default_value = "127.0.0.1:6782"
+    )]
     pub metrics: MetricsAddress,
     /// Log level (error, warn, info, debug, trace, off) or MODULE=LEVEL,...
     #[arg(long, value_name = "FILTER", env = "WEFT_LOG", default_value = "info")]

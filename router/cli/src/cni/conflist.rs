@@ -1,7 +1,8 @@
 //! The CNI configuration list for container runtimes.
 //!
-//! To detect user edits, the installer regenerates the file from its two settings (the socket and the bandwidth plugin)
-//! and compares the result. If a later release changes the generated content, it must still recognise the old content.
+//! To detect user edits, the installer regenerates the file from its two settings (the socket and
+//! the bandwidth plugin) and compares the result. If a later release changes the generated content,
+//! it must still recognise the old content.
 
 use std::path::Path;
 
@@ -21,16 +22,20 @@ pub(super) struct Conflist {
 }
 
 impl Conflist {
-    /// Creates the configuration list for the router on `socket`. If `bandwidth` is set, the CNI `bandwidth` plugin is
-    /// chained after `weft-net`.
+    /// Creates the configuration list for the router on `socket`. If `bandwidth` is set, the CNI
+    /// `bandwidth` plugin is chained after `weft-net`.
     pub(super) fn new(socket: &Path, bandwidth: bool) -> Self {
-        Self { socket: socket.display().to_string(), bandwidth }
+        Self {
+            socket: socket.display().to_string(),
+            bandwidth,
+        }
     }
 
     /// Returns the file's content.
     ///
-    /// CNI 1.1.0 is offered only if `weft-net` is the only plugin. Runtimes call all plugins with the highest offered
-    /// version, and the `bandwidth` plugin in Debian 12 and 13 rejects 1.1.0, so the network would never become ready.
+    /// CNI 1.1.0 is offered only if `weft-net` is the only plugin. Runtimes call all plugins with
+    /// the highest offered version, and the `bandwidth` plugin in Debian 12 and 13 rejects 1.1.0,
+    /// so the network would never become ready.
     pub(super) fn text(&self) -> String {
         let mut net = json!({
             "type": "weft-net",
@@ -56,7 +61,9 @@ impl Conflist {
     pub(super) fn is_ours(text: &str) -> bool {
         let read: Value = serde_json::from_str(text).unwrap_or_default();
         let socket = read["plugins"][0]["socket"].as_str().unwrap_or(SOCKET);
-        [false, true].into_iter().any(|bandwidth| Self::new(Path::new(socket), bandwidth).text() == text)
+        [false, true]
+            .into_iter()
+            .any(|bandwidth| Self::new(Path::new(socket), bandwidth).text() == text)
     }
 }
 
@@ -72,10 +79,16 @@ mod tests {
                 let text = list.text();
                 assert!(Conflist::is_ours(&text), "{text}");
                 assert_eq!(text.contains("bandwidth"), bandwidth);
-                assert_eq!(text.contains("1.1.0"), !bandwidth, "not every bandwidth plugin supports it");
-                for changed in
-                    [format!("{text} "), text.replace("weft-net", "weft-nett"), text[1..].to_owned()]
-                {
+                assert_eq!(
+                    text.contains("1.1.0"),
+                    !bandwidth,
+                    "not every bandwidth plugin supports it"
+                );
+                for changed in [
+                    format!("{text} "),
+                    text.replace("weft-net", "weft-nett"),
+                    text[1..].to_owned(),
+                ] {
                     assert!(!Conflist::is_ours(&changed), "{changed}");
                 }
             }

@@ -15,7 +15,10 @@ impl Bench {
         let dir = Directory::new();
         let from = dir.path().join("shipped");
         fs::write(&from, "program").unwrap();
-        let dirs = CniDirs { bin_dir: dir.path().join("opt/bin"), conf_dir: dir.path().join("etc/net.d") };
+        let dirs = CniDirs {
+            bin_dir: dir.path().join("opt/bin"),
+            conf_dir: dir.path().join("etc/net.d"),
+        };
         Self {
             install: CniInstall {
                 from: Some(from),
@@ -58,13 +61,19 @@ impl Bench {
 fn install_is_idempotent_and_uninstall_reverts_it() {
     let bench = Bench::new();
     bench.install();
-    assert_eq!(fs::read_to_string(bench.bin("weft-net")).unwrap(), "program");
+    assert_eq!(
+        fs::read_to_string(bench.bin("weft-net")).unwrap(),
+        "program"
+    );
     assert_eq!(
         fs::metadata(bench.bin("weft-net")).unwrap().ino(),
         fs::metadata(bench.bin("weft-ipam")).unwrap().ino(),
         "one file with two names"
     );
-    assert_eq!(fs::metadata(bench.bin("weft-net")).unwrap().mode() & 0o777, 0o755);
+    assert_eq!(
+        fs::metadata(bench.bin("weft-net")).unwrap().mode() & 0o777,
+        0o755
+    );
     assert_eq!(fs::metadata(bench.conf()).unwrap().mode() & 0o777, 0o644);
     fs::write(bench.dir.path().join("shipped"), "newer").unwrap();
     let lines = bench.install();
@@ -72,7 +81,10 @@ fn install_is_idempotent_and_uninstall_reverts_it() {
     assert_eq!(fs::read_to_string(bench.bin("weft-ipam")).unwrap(), "newer");
     assert_eq!(bench.files(), 3, "nothing is left beside");
     let note = pending_directory(&bench.socket()).join("installed");
-    assert_eq!(fs::read_to_string(&note).unwrap(), r#"{"verb":"installed"}"#);
+    assert_eq!(
+        fs::read_to_string(&note).unwrap(),
+        r#"{"verb":"installed"}"#
+    );
     assert_eq!(bench.uninstall().len(), 3);
     assert!(bench.files() == 0 && !note.exists());
     assert!(bench.uninstall().is_empty(), "again is fine");
@@ -82,11 +94,19 @@ fn install_is_idempotent_and_uninstall_reverts_it() {
 fn other_plugins_are_in_the_chain_only_where_they_exist() {
     let bench = Bench::new();
     bench.install();
-    assert!(!fs::read_to_string(bench.conf()).unwrap().contains("bandwidth"));
+    assert!(
+        !fs::read_to_string(bench.conf())
+            .unwrap()
+            .contains("bandwidth")
+    );
     fs::write(bench.bin("bandwidth"), "").unwrap();
     let lines = bench.install();
     assert!(lines[2].starts_with("updated"), "{lines:?}");
-    assert!(fs::read_to_string(bench.conf()).unwrap().contains("bandwidth"));
+    assert!(
+        fs::read_to_string(bench.conf())
+            .unwrap()
+            .contains("bandwidth")
+    );
 }
 
 #[test]
@@ -100,12 +120,20 @@ fn the_plugin_is_also_where_the_runtimes_of_debian_look_for_it() {
     fs::create_dir_all(&debian).unwrap();
     fs::write(debian.join("bandwidth"), "").unwrap();
     bench.install();
-    assert!(fs::read_to_string(bench.conf()).unwrap().contains("bandwidth"));
+    assert!(
+        fs::read_to_string(bench.conf())
+            .unwrap()
+            .contains("bandwidth")
+    );
     for name in ["weft-net", "weft-ipam"] {
         assert_eq!(fs::read_to_string(debian.join(name)).unwrap(), "program");
     }
     bench.uninstall();
-    assert_eq!(fs::read_dir(&debian).unwrap().count(), 1, "only what was there before");
+    assert_eq!(
+        fs::read_dir(&debian).unwrap().count(),
+        1,
+        "only what was there before"
+    );
 }
 
 #[test]
@@ -132,7 +160,10 @@ fn a_running_binary_is_replaced() {
     // A file that is being executed cannot be opened for writing; a rename does not open it.
     let _running = File::open(bench.bin("weft-net")).unwrap();
     bench.install();
-    assert_eq!(fs::read_to_string(bench.bin("weft-net")).unwrap(), "program");
+    assert_eq!(
+        fs::read_to_string(bench.bin("weft-net")).unwrap(),
+        "program"
+    );
 }
 
 #[test]

@@ -29,55 +29,75 @@ const PEERS: &str = "to peers";
 const OUTSIDE: &str = "to outside";
 const NAMES: &str = "names";
 
-/// Maximum number of peers that are tested, and maximum number of container addresses pinged on each peer.
+/// Maximum number of peers that are tested, and maximum number of container addresses pinged on
+/// each peer.
 const PEER_LIMIT: usize = 8;
 const ADDRESS_LIMIT: usize = 4;
 
-const OFFLOAD_ADVICE: &str = "unless a firewall drops it, a NIC's checksum offload spoils VXLAN: on both hosts, run \
-    `ethtool -K NIC tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx off`, or set `no-fastpath`";
-const FIREWALL_ADVICE: &str =
-    "fix the problems above first, then look for a rule that drops the packets in `nft list ruleset`";
+const OFFLOAD_ADVICE: &str = "unless a firewall drops it, a NIC's checksum offload spoils VXLAN: \
+                              on both hosts, run `ethtool -K NIC tx-udp_tnl-segmentation off \
+                              tx-udp_tnl-csum-segmentation off tx off`, or set `no-fastpath`";
+const FIREWALL_ADVICE: &str = "fix the problems above first, then look for a rule that drops the \
+                               packets in `nft list ruleset`";
 const NOT_EXPOSED: &str = "this host has no address on the bridge; run `weft expose` to add one";
 
-/// Runs all packet checks and returns their results, or the reason why they were skipped. `outside` is the external
-/// address to ping; it defaults to the host's default gateway.
+/// Runs all packet checks and returns their results, or the reason why they were skipped. `outside`
+/// is the external address to ping; it defaults to the host's default gateway.
 pub(super) fn lines(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Vec<Finding> {
     let outside = outside.or_else(host::gateway);
     let mut lines = try_all(client, status, outside).unwrap_or_else(|reason| {
-        vec![Finding::skipped("packets", format!("no test packets sent: {reason}"))]
+        vec![Finding::skipped(
+            "packets",
+            format!("no test packets sent: {reason}"),
+        )]
     });
     lines.extend(outside.and_then(|target| docker::outside(client, status, target)));
     lines.extend(published::missed_ports(client, status));
     lines
 }
 
-fn try_all(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Result<Vec<Finding>, String> {
+fn try_all(
+    client: &Client,
+    status: &Status,
+    outside: Option<Ipv4Addr>,
+) -> Result<Vec<Finding>, String> {
     match status.ipam.state {
         IpamState::Off => return Err("IPAM is disabled".to_owned()),
         IpamState::Waiting | IpamState::Split | IpamState::Unknown => {
             return Err("IPAM cannot allocate an address".to_owned());
         }
-        // Do not trigger the first allocation: it would bootstrap the IPAM ring, after which this host could not join
-        // another cluster.
+        // Do not trigger the first allocation: it would bootstrap the IPAM ring, after which this
+        // host could not join another cluster.
         IpamState::Ready if status.ipam.owners.is_empty() => {
             return Err("IPAM is not bootstrapped yet; attach a container first".to_owned());
         }
         IpamState::Ready => {}
     }
-    // Open two ICMP sockets before entering the temporary container, so that they send from the host's namespace.
+    // Open two ICMP sockets before entering the temporary container, so that they send from the
+    // host's namespace.
     let of_host = || Pinger::new().map_err(|error| format!("root is required ({error})"));
     let (inward, outward) = (of_host()?, of_host()?);
     let name = format!("weft-doctor-{}", process::id());
     let names = status.dns.iter().map(|_| name.clone()).collect();
     let result = temp_container::run(client, &name, names, |addresses| {
-        let checks = Checks { client, status, name: &name, addresses };
+        let checks = Checks {
+            client,
+            status,
+            name: &name,
+            addresses,
+        };
         // A new thread inherits the network namespace of its parent.
         thread::scope(|scope| {
             let running = [
                 scope.spawn(|| or_skipped(HOST, checks.host(inward).map(|line| vec![line]))),
                 scope.spawn(|| or_skipped(CONTAINER, checks.container())),
                 scope.spawn(|| or_skipped(PEERS, checks.peers())),
-                scope.spawn(|| or_skipped(OUTSIDE, checks.outside(outside, outward).map(|line| vec![line]))),
+                scope.spawn(|| {
+                    or_skipped(
+                        OUTSIDE,
+                        checks.outside(outside, outward).map(|line| vec![line]),
+                    )
+                }),
                 scope.spawn(|| checks.name().into_iter().collect()),
             ];
             running.into_iter().flat_map(join).collect()
@@ -87,11 +107,18 @@ fn try_all(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Resul
 }
 
 fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause))
+    thread
+        .join()
+        .unwrap_or_else(|cause| panic::resume_unwind(cause))
 }
 
 fn or_skipped(check: &str, lines: io::Result<Vec<Finding>>) -> Vec<Finding> {
-    lines.unwrap_or_else(|error| vec![Finding::skipped(check, format!("cannot run the check: {error}"))])
+    lines.unwrap_or_else(|error| {
+        vec![Finding::skipped(
+            check,
+            format!("cannot run the check: {error}"),
+        )]
+    })
 }
 
 /// The packet checks of `weft doctor`. They run in the temporary container's network namespace.
@@ -112,14 +139,18 @@ impl Checks<'_> {
             return Ok(denied(HOST));
         }
         if Pinger::new()?.first_to_reply(&[host])?.is_some() {
-            return Ok(Finding::passed(HOST, format!("a container can ping {host}")));
+            return Ok(Finding::passed(
+                HOST,
+                format!("a container can ping {host}"),
+            ));
         }
         let own: Vec<Ipv4Addr> = self.addresses.iter().copied().filter_map(ipv4).collect();
         Ok(match of_host.first_to_reply(&own)? {
             // A host firewall may well be meant to keep containers out.
-            Some(_) => {
-                Finding::passed(HOST, format!("this host can ping a container, but {host} answers no pings"))
-            }
+            Some(_) => Finding::passed(
+                HOST,
+                format!("this host can ping a container, but {host} answers no pings"),
+            ),
             None => Finding::error(
                 Code::TestPacketsLost,
                 HOST,
@@ -129,8 +160,8 @@ impl Checks<'_> {
         })
     }
 
-    /// Tests a connection from a second temporary container to the first. Uses TCP, because many firewalls allow ICMP
-    /// but nothing else.
+    /// Tests a connection from a second temporary container to the first. Uses TCP, because many
+    /// firewalls allow ICMP but nothing else.
     fn container(&self) -> io::Result<Vec<Finding>> {
         let listeners = self.addresses.iter().map(|address| probe::listen(*address));
         let listeners = listeners.collect::<io::Result<Vec<_>>>()?;
@@ -140,10 +171,15 @@ impl Checks<'_> {
             let text = |verb| format!("two local containers {verb} over TCP/{version}");
             match probe::connect(*address) {
                 Ok(()) => Finding::passed(CONTAINER, text("connect")),
-                Err(_) if self.is_denied(&second, *address, &probe::PORT.to_string()) => denied(CONTAINER),
-                Err(_) => {
-                    Finding::error(Code::TestPacketsLost, CONTAINER, text("cannot connect"), FIREWALL_ADVICE)
+                Err(_) if self.is_denied(&second, *address, &probe::PORT.to_string()) => {
+                    denied(CONTAINER)
                 }
+                Err(_) => Finding::error(
+                    Code::TestPacketsLost,
+                    CONTAINER,
+                    text("cannot connect"),
+                    FIREWALL_ADVICE,
+                ),
             }
         };
         let lines = temp_container::run(self.client, &second, Vec::new(), |_| {
@@ -157,27 +193,40 @@ impl Checks<'_> {
         let targets = self.addresses_of_peers()?;
         let mut lines = thread::scope(|scope| {
             let chosen = targets.iter().take(PEER_LIMIT);
-            let running: Vec<_> =
-                chosen.map(|((peer, name), there)| scope.spawn(|| self.peer(peer, name, there))).collect();
-            running.into_iter().map(join).collect::<io::Result<Vec<_>>>()
+            let running: Vec<_> = chosen
+                .map(|((peer, name), there)| scope.spawn(|| self.peer(peer, name, there)))
+                .collect();
+            running
+                .into_iter()
+                .map(join)
+                .collect::<io::Result<Vec<_>>>()
         })?;
         let (tried, all) = (lines.len(), self.status.peers.len());
         if tried == 0 {
-            lines.push(Finding::skipped(PEERS, "no containers are known on any reachable peer"));
+            lines.push(Finding::skipped(
+                PEERS,
+                "no containers are known on any reachable peer",
+            ));
         } else if tried < all {
             let reason = match tried {
                 PEER_LIMIT => "not tested; use `weft ping ADDRESS`",
                 _ => "unreachable, or no containers",
             };
-            lines.push(Finding::skipped(PEERS, format!("{} of {all} peers: {reason}", all - tried)));
+            lines.push(Finding::skipped(
+                PEERS,
+                format!("{} of {all} peers: {reason}", all - tried),
+            ));
         }
         Ok(lines)
     }
 
-    /// Returns the IPv4 addresses of the containers on each reachable peer, keyed by nickname and peer name.
+    /// Returns the IPv4 addresses of the containers on each reachable peer, keyed by nickname and
+    /// peer name.
     fn addresses_of_peers(&self) -> io::Result<BTreeMap<(String, String), Vec<Ipv4Addr>>> {
         let Ok(Response::Endpoints(endpoints)) = self.client.call(&Request::Endpoints) else {
-            return Err(io::Error::other("cannot get the list of containers from the router"));
+            return Err(io::Error::other(
+                "cannot get the list of containers from the router",
+            ));
         };
         let mut found: BTreeMap<_, Vec<Ipv4Addr>> = BTreeMap::new();
         // A host answers at its bridge's address only if it is exposed.
@@ -185,35 +234,53 @@ impl Checks<'_> {
             let peer = endpoint.peer.parse::<PeerName>();
             peer.is_ok_and(|peer| MacAddr::from_peer(peer.as_u64()).to_string() == endpoint.mac)
         };
-        for endpoint in endpoints.into_iter().filter(|endpoint| !is_bridge(endpoint)) {
-            if self.status.peers.iter().any(|peer| peer.name == endpoint.peer && peer.reachable)
+        for endpoint in endpoints
+            .into_iter()
+            .filter(|endpoint| !is_bridge(endpoint))
+        {
+            if self
+                .status
+                .peers
+                .iter()
+                .any(|peer| peer.name == endpoint.peer && peer.reachable)
                 && let Some(address) = endpoint.addresses.iter().copied().find_map(ipv4)
             {
-                found.entry((endpoint.nickname, endpoint.peer)).or_default().push(address);
+                found
+                    .entry((endpoint.nickname, endpoint.peer))
+                    .or_default()
+                    .push(address);
             }
         }
         Ok(found)
     }
 
     fn peer(&self, peer: &str, name: &str, there: &[Ipv4Addr]) -> io::Result<Finding> {
-        let allowed = there.iter().filter(|to| !self.is_denied(self.name, (**to).into(), "icmp"));
+        let allowed = there
+            .iter()
+            .filter(|to| !self.is_denied(self.name, (**to).into(), "icmp"));
         let allowed: Vec<Ipv4Addr> = allowed.take(ADDRESS_LIMIT).copied().collect();
         if allowed.is_empty() {
-            return Ok(Finding::skipped(PEERS, format!("a network policy denies pings to {peer}")));
+            return Ok(Finding::skipped(
+                PEERS,
+                format!("a network policy denies pings to {peer}"),
+            ));
         }
         Ok(match Pinger::new()?.first_to_reply(&allowed)? {
             Some(address) => self.peer_by_tcp(peer, name, address, &allowed),
-            // Report a warning, not an error: a policy known only to the remote host may have dropped the pings.
+            // Report a warning, not an error: a policy known only to the remote host may have
+            // dropped the pings.
             None => Finding::warning(
                 Code::NoPingReply,
                 peer,
                 format!("no ping reply from the containers tested on {peer}"),
-                "run `weft doctor` on that host; this is expected if a network policy there denies pings",
+                "run `weft doctor` on that host; this is expected if a network policy there denies \
+                 pings",
             ),
         })
     }
 
-    /// Tries TCP where a ping has passed. A NIC with a faulty offload spoils only TCP and UDP inside VXLAN.
+    /// Tries TCP where a ping has passed. A NIC with a faulty offload spoils only TCP and UDP
+    /// inside VXLAN.
     fn peer_by_tcp(&self, peer: &str, name: &str, pinged: Ipv4Addr, all: &[Ipv4Addr]) -> Finding {
         let ping = format!("a container can ping {pinged} on {peer}");
         if self.is_denied(self.name, pinged.into(), &probe::PORT.to_string()) {
@@ -221,14 +288,30 @@ impl Checks<'_> {
         }
         // One container may have a firewall of its own.
         let second = all.iter().copied().find(|other| *other != pinged);
-        if [pinged].into_iter().chain(second).any(|address| probe::answers_tcp(address.into())) {
+        if [pinged]
+            .into_iter()
+            .chain(second)
+            .any(|address| probe::answers_tcp(address.into()))
+        {
             return Finding::passed(PEERS, format!("{ping}, and TCP passes"));
         }
-        let mut datapaths =
-            self.status.peers.iter().filter(|one| one.name == name).filter_map(|one| one.datapath);
-        let advice =
-            if datapaths.any(weft_api::Datapath::is_kernel) { OFFLOAD_ADVICE } else { FIREWALL_ADVICE };
-        Finding::error(Code::TestPacketsLost, peer, format!("{ping}, but TCP gets no answer"), advice)
+        let mut datapaths = self
+            .status
+            .peers
+            .iter()
+            .filter(|one| one.name == name)
+            .filter_map(|one| one.datapath);
+        let advice = if datapaths.any(weft_api::Datapath::is_kernel) {
+            OFFLOAD_ADVICE
+        } else {
+            FIREWALL_ADVICE
+        };
+        Finding::error(
+            Code::TestPacketsLost,
+            peer,
+            format!("{ping}, but TCP gets no answer"),
+            advice,
+        )
     }
 
     fn outside(&self, target: Option<Ipv4Addr>, mut of_host: Pinger) -> io::Result<Finding> {
@@ -238,14 +321,16 @@ impl Checks<'_> {
         let Some(target) = target else {
             return Ok(Finding::skipped(
                 OUTSIDE,
-                "only IPv4 is tested, and this host has no IPv4 gateway; set an address with --outside",
+                "only IPv4 is tested, and this host has no IPv4 gateway; set an address with \
+                 --outside",
             ));
         };
         if self.is_denied(self.name, target.into(), "icmp") {
             return Ok(denied(OUTSIDE));
         }
         if of_host.first_to_reply(&[target])?.is_none() {
-            let text = format!("the host itself cannot ping {target}; set another address with --outside");
+            let text =
+                format!("the host itself cannot ping {target}; set another address with --outside");
             return Ok(Finding::skipped(OUTSIDE, text));
         }
         Ok(match Pinger::new()?.first_to_reply(&[target])? {
@@ -262,9 +347,10 @@ impl Checks<'_> {
     fn name(&self) -> Option<Finding> {
         let server = self.status.dns?;
         Some(match probe::look_up(server, self.name, self.addresses) {
-            Ok(()) => {
-                Finding::passed(NAMES, format!("a container can resolve its name at DNS server {server}"))
-            }
+            Ok(()) => Finding::passed(
+                NAMES,
+                format!("a container can resolve its name at DNS server {server}"),
+            ),
             Err(_) => Finding::error(
                 Code::TestPacketsLost,
                 NAMES,
@@ -281,12 +367,19 @@ impl Checks<'_> {
 
 /// Whether a network policy known to this host denies the connection.
 fn is_denied(client: &Client, from: &str, to: IpAddr, port: &str) -> bool {
-    let request = Request::PolicyTest { from: from.to_owned(), to: to.to_string(), port: port.to_owned() };
+    let request = Request::PolicyTest {
+        from: from.to_owned(),
+        to: to.to_string(),
+        port: port.to_owned(),
+    };
     matches!(client.call(&request), Ok(Response::PolicyVerdict(verdict)) if !verdict.allowed)
 }
 
 fn denied(check: &str) -> Finding {
-    Finding::skipped(check, "a network policy denies this traffic for a new container")
+    Finding::skipped(
+        check,
+        "a network policy denies this traffic for a new container",
+    )
 }
 
 fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {

@@ -14,16 +14,18 @@ use weft_api::DNS_DOMAIN;
 
 use weft_router::io::clock;
 
-/// The TCP port of the probe. It is in the dynamic range, so firewalls are unlikely to have a rule for it.
+/// The TCP port of the probe. It is in the dynamic range, so firewalls are unlikely to have a rule
+/// for it.
 pub(crate) const PORT: u16 = 49_152;
-/// The number of attempts per probe, and the duration of each. Probes are retried because peers cannot reply to a new
-/// container until they have learned of it.
+/// The number of attempts per probe, and the duration of each. Probes are retried because peers
+/// cannot reply to a new container until they have learned of it.
 pub(super) const ATTEMPTS: u32 = 10;
 pub(super) const INTERVAL: Duration = Duration::from_millis(200);
 /// Long enough for the kernel to send a SYN three times.
 const TCP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Opens the TCP listener for the [`connect`] probe. The kernel completes the handshake, so no `accept` is needed.
+/// Opens the TCP listener for the [`connect`] probe. The kernel completes the handshake, so no
+/// `accept` is needed.
 ///
 /// # Errors
 /// Returns the error of the last `bind`.
@@ -47,7 +49,8 @@ pub(crate) fn answers_tcp(address: IpAddr) -> bool {
     }
 }
 
-/// Queries a DNS server for a container's name until the answer contains one of the expected addresses.
+/// Queries a DNS server for a container's name until the answer contains one of the expected
+/// addresses.
 ///
 /// # Errors
 /// Returns the error of the last attempt.
@@ -63,7 +66,11 @@ pub(crate) fn look_up(server: Ipv4Addr, name: &str, expected: &[IpAddr]) -> io::
         socket.send(query.as_slice())?;
         let length = socket.recv(&mut bytes)?;
         let message = Message::from_octets(&bytes[..length]).map_err(io::Error::other)?;
-        let mut records = message.answer().map_err(io::Error::other)?.limit_to::<A>().flatten();
+        let mut records = message
+            .answer()
+            .map_err(io::Error::other)?
+            .limit_to::<A>()
+            .flatten();
         match records.any(|record| expected.contains(&record.data().addr().into())) {
             true => Ok(()),
             false => Err(io::ErrorKind::NotFound.into()),

@@ -20,7 +20,8 @@ use pcap::{Active, Packet};
 
 use weft_sleeve::io::pcap::{failed, program};
 
-/// The snapshot length in bytes; longer frames are truncated. GSO and GRO produce frames of up to this length.
+/// The snapshot length in bytes; longer frames are truncated. GSO and GRO produce frames of up to
+/// this length.
 const SNAPLEN: i32 = 65_535;
 /// Number of frames read between two checks for SIGINT or SIGTERM.
 const BATCH: u64 = 64;
@@ -40,20 +41,28 @@ pub(crate) fn check(filter: &str) -> io::Result<()> {
 }
 
 impl Sniffer {
-    /// Starts a capture. From then on, SIGINT and SIGTERM stop the capture instead of the process, so that the pcap
-    /// file is complete.
+    /// Starts a capture. From then on, SIGINT and SIGTERM stop the capture instead of the process,
+    /// so that the pcap file is complete.
     ///
     /// # Errors
-    /// Fails if libpcap cannot open the interface or set the filter, or if the signals cannot be blocked.
+    /// Fails if libpcap cannot open the interface or set the filter, or if the signals cannot be
+    /// blocked.
     pub(crate) fn open(interface: &str, filter: &str) -> io::Result<Self> {
         let opened = pcap::Capture::from_device(interface).map_err(failed)?;
         // Forwarded frames are visible on a bridge device only in promiscuous mode.
-        let opened = opened.promisc(true).immediate_mode(true).snaplen(SNAPLEN).open();
-        let mut handle = opened.and_then(pcap::Capture::setnonblock).map_err(failed)?;
+        let opened = opened
+            .promisc(true)
+            .immediate_mode(true)
+            .snaplen(SNAPLEN)
+            .open();
+        let mut handle = opened
+            .and_then(pcap::Capture::setnonblock)
+            .map_err(failed)?;
         handle.filter(filter, true).map_err(failed)?;
         let ending = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
         ending.thread_block()?;
-        let signals = SignalFd::with_flags(&ending, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        let signals =
+            SignalFd::with_flags(&ending, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         Ok(Self { handle, signals })
     }
 
@@ -79,8 +88,9 @@ impl Sniffer {
         })
     }
 
-    /// Passes up to `limit` frames to `take`, and stops early if `take` returns false. `take` receives the time since
-    /// the first frame, the frame (possibly truncated), and the frame's original length in bytes.
+    /// Passes up to `limit` frames to `take`, and stops early if `take` returns false. `take`
+    /// receives the time since the first frame, the frame (possibly truncated), and the frame's
+    /// original length in bytes.
     ///
     /// # Errors
     /// Fails if the interface is removed.
@@ -91,7 +101,9 @@ impl Sniffer {
     ) -> io::Result<u64> {
         let mut first = None;
         self.each(limit, &mut |packet| {
-            let Some(packet) = packet else { return Ok(true) };
+            let Some(packet) = packet else {
+                return Ok(true);
+            };
             let (seconds, micros) = (packet.header.ts.tv_sec, packet.header.ts.tv_usec);
             let since = Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
                 + Duration::from_micros(u64::try_from(micros).unwrap_or_default());
@@ -100,8 +112,8 @@ impl Sniffer {
         })
     }
 
-    /// Reads frames until `limit` is reached, a signal arrives or `take` returns false. `take` receives `None` when no
-    /// frame is pending.
+    /// Reads frames until `limit` is reached, a signal arrives or `take` returns false. `take`
+    /// receives `None` when no frame is pending.
     fn each(
         &mut self,
         limit: u64,
@@ -130,19 +142,24 @@ impl Sniffer {
 
     /// Waits for a frame or a signal; returns whether it was a signal.
     fn wait(&self) -> io::Result<bool> {
-        let mut ready =
-            [&self.handle.as_fd(), &self.signals.as_fd()].map(|fd| PollFd::new(*fd, PollFlags::POLLIN));
+        let mut ready = [&self.handle.as_fd(), &self.signals.as_fd()]
+            .map(|fd| PollFd::new(*fd, PollFlags::POLLIN));
         poll(&mut ready, PollTimeout::NONE)?;
         Ok(ready[1].any().unwrap_or_default())
     }
 }
 
-/// Makes a file readable only by its owner, because a capture holds decrypted traffic. Pipes and devices are left
-/// unchanged.
+/// Makes a file readable only by its owner, because a capture holds decrypted traffic. Pipes and
+/// devices are left unchanged.
 fn create_private(path: &Path) -> io::Result<()> {
     match fs::metadata(path) {
         Ok(found) if found.is_file() => fs::set_permissions(path, Permissions::from_mode(0o600)),
         Ok(_) => Ok(()),
-        Err(_) => OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(drop),
+        Err(_) => OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)
+            .map(drop),
     }
 }

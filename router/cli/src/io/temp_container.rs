@@ -1,5 +1,5 @@
-//! A temporary container for diagnostics: a network namespace with its own address, attached like any other container
-//! and therefore with the same connectivity.
+//! A temporary container for diagnostics: a network namespace with its own address, attached like
+//! any other container and therefore with the same connectivity.
 
 use std::{
     io,
@@ -15,8 +15,8 @@ use nix::{
     sched::{CloneFlags, unshare},
     sys::{
         socket::{
-            AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, recv, sendto, setsockopt,
-            socket, sockopt,
+            AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, recv, sendto,
+            setsockopt, socket, sockopt,
         },
         time::{TimeVal, TimeValLike},
     },
@@ -32,8 +32,9 @@ const ATTACH_TIMEOUT_MS: u64 = 5_000;
 /// The payload of an echo request: 56 bytes, as in ping(8).
 const PAYLOAD: [u8; 56] = [0x77; 56];
 
-/// Creates and attaches a network namespace, calls `work` inside it with the namespace's IP addresses, and then
-/// detaches it. If this process is killed, the router detects that the namespace is gone.
+/// Creates and attaches a network namespace, calls `work` inside it with the namespace's IP
+/// addresses, and then detaches it. If this process is killed, the router detects that the
+/// namespace is gone.
 ///
 /// # Errors
 /// Fails if the namespace cannot be created, or if the router cannot attach or detach it.
@@ -45,8 +46,9 @@ pub(crate) fn run<T: Send>(
 ) -> Result<T, ApiError> {
     let id = id.to_owned();
     let inside = || {
-        let failed =
-            |error: io::Error| ApiError::failed(format!("cannot create a network namespace: {error}"));
+        let failed = |error: io::Error| {
+            ApiError::failed(format!("cannot create a network namespace: {error}"))
+        };
         unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
         let namespace = Namespace::open("/proc/thread-self/ns/net")?;
         let request = Request::Attach(Attach {
@@ -63,18 +65,31 @@ pub(crate) fn run<T: Send>(
         });
         let descriptors = namespace.into_descriptors()?;
         let Response::Addresses(addresses) = client.call_with(&request, &descriptors)? else {
-            return Err(ApiError::failed("the router returned no address for the temporary container"));
+            return Err(ApiError::failed(
+                "the router returned no address for the temporary container",
+            ));
         };
         drop(descriptors);
-        let addresses = addresses.iter().filter_map(|text| text.split('/').next()?.parse().ok());
+        let addresses = addresses
+            .iter()
+            .filter_map(|text| text.split('/').next()?.parse().ok());
         let result = work(&addresses.collect::<Vec<_>>());
-        client.call(&Request::Detach { id: Some(id.clone()), netns: id.clone(), netns_inode: None })?;
+        client.call(&Request::Detach {
+            id: Some(id.clone()),
+            netns: id.clone(),
+            netns_inode: None,
+        })?;
         Ok(result)
     };
     thread::scope(|scope| {
-        let ended = thread::Builder::new().name("temp-container".to_owned()).spawn_scoped(scope, inside);
-        let ended = ended.map_err(|error| ApiError::failed(format!("cannot start a thread: {error}")))?;
-        ended.join().unwrap_or_else(|_| Err(ApiError::failed("the temporary container thread panicked")))
+        let ended = thread::Builder::new()
+            .name("temp-container".to_owned())
+            .spawn_scoped(scope, inside);
+        let ended =
+            ended.map_err(|error| ApiError::failed(format!("cannot start a thread: {error}")))?;
+        ended
+            .join()
+            .unwrap_or_else(|_| Err(ApiError::failed("the temporary container thread panicked")))
     })
 }
 
@@ -92,10 +107,19 @@ impl Pinger {
     /// Fails without `CAP_NET_RAW`.
     pub(crate) fn new() -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC;
-        let socket = socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp)?;
+        let socket = socket(
+            AddressFamily::Inet,
+            SockType::Raw,
+            flags,
+            SockProtocol::Icmp,
+        )?;
         // With the ID of an earlier run, conntrack would apply the NAT of that time.
         let [.., high, low] = std::process::id().to_be_bytes();
-        Ok(Self { socket, id: u16::from_be_bytes([high, low]), sequence: 0 })
+        Ok(Self {
+            socket,
+            id: u16::from_be_bytes([high, low]),
+            sequence: 0,
+        })
     }
 
     /// Sends one echo request. Returns the RTT, or `None` on timeout.
@@ -106,14 +130,19 @@ impl Pinger {
         self.sequence = self.sequence.wrapping_add(1);
         let sent = clock::now();
         self.send(to)?;
-        Ok(self.receive(&[to], sent + timeout)?.map(|_| clock::now().saturating_duration_since(sent)))
+        Ok(self
+            .receive(&[to], sent + timeout)?
+            .map(|_| clock::now().saturating_duration_since(sent)))
     }
 
     /// Pings all `addresses` repeatedly for up to two seconds, and returns the first that replies.
     ///
     /// # Errors
     /// As for [`Self::ping`].
-    pub(crate) fn first_to_reply(&mut self, addresses: &[Ipv4Addr]) -> io::Result<Option<Ipv4Addr>> {
+    pub(crate) fn first_to_reply(
+        &mut self,
+        addresses: &[Ipv4Addr],
+    ) -> io::Result<Option<Ipv4Addr>> {
         // All requests share one sequence number, so that a late reply also counts.
         self.sequence = self.sequence.wrapping_add(1);
         for _ in 0..probe::ATTEMPTS {
@@ -126,7 +155,10 @@ impl Pinger {
     }
 
     fn echo(&self) -> IcmpEchoHeader {
-        IcmpEchoHeader { id: self.id, seq: self.sequence }
+        IcmpEchoHeader {
+            id: self.id,
+            seq: self.sequence,
+        }
     }
 
     fn send(&self, to: Ipv4Addr) -> io::Result<()> {
@@ -134,7 +166,8 @@ impl Pinger {
         let request = [&header.to_bytes()[..], &PAYLOAD].concat();
         let to = SockaddrIn::from(SocketAddrV4::new(to, 0));
         match sendto(self.socket.as_raw_fd(), &request, &to, MsgFlags::empty()) {
-            // A failed neighbour lookup, a missing route or a firewall drop is treated as a lost request.
+            // A failed neighbour lookup, a missing route or a firewall drop is treated as a lost
+            // request.
             Ok(_) | Err(Errno::EHOSTUNREACH | Errno::ENETUNREACH | Errno::EPERM) => Ok(()),
             Err(errno) => Err(errno.into()),
         }

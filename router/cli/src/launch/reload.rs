@@ -27,7 +27,10 @@ pub(crate) struct Invocation {
 impl Invocation {
     /// Returns what a client cannot read from the config file.
     pub(super) fn settings(&self, secret: Option<String>) -> anyhow::Result<LaunchSettings> {
-        let config = self.config_path.as_deref().unwrap_or(Path::new(DEFAULT_PATH));
+        let config = self
+            .config_path
+            .as_deref()
+            .unwrap_or(Path::new(DEFAULT_PATH));
         Ok(LaunchSettings {
             config: std::path::absolute(config)?,
             overrides: Settings::given(&self.arguments)?.0,
@@ -36,33 +39,53 @@ impl Invocation {
     }
 
     /// Validates all settings, and only then applies the log filter.
-    pub(super) fn reload(&self, secret: Option<String>, log: &LogFilter) -> Result<Reloaded, CliError> {
+    pub(super) fn reload(
+        &self,
+        secret: Option<String>,
+        log: &LogFilter,
+    ) -> Result<Reloaded, CliError> {
         check_rereadable(self.config_path.as_deref())?;
         let file = ConfigFile::read(self.config_path.as_deref(), Reader::Router)?;
-        let args = crate::parse(self.arguments.clone(), &file).map_err(|error| CliError::usage(&error))?;
-        let Command::Launch { flags, .. } = args.command else { return Err(CliError::Unexpected) };
+        let args =
+            crate::parse(self.arguments.clone(), &file).map_err(|error| CliError::usage(&error))?;
+        let Command::Launch { flags, .. } = args.command else {
+            return Err(CliError::Unexpected);
+        };
         check_rereadable(flags.secret_file.as_deref())?;
         let (config, filter) = super::config(*flags, args.socket, secret)?;
         protection::check(&config)?;
         let (before, after) = (self.values(&self.file)?, self.values(&file)?);
-        let changed = after.into_iter().filter(|(name, value)| before.get(name) != Some(value));
-        let needs_restart =
-            changed.map(|(name, _)| name).filter(|name| !RELOADABLE.contains(&name.as_str())).collect();
+        let changed = after
+            .into_iter()
+            .filter(|(name, value)| before.get(name) != Some(value));
+        let needs_restart = changed
+            .map(|(name, _)| name)
+            .filter(|name| !RELOADABLE.contains(&name.as_str()))
+            .collect();
         log.set(filter);
-        Ok(Reloaded { config, needs_restart })
+        Ok(Reloaded {
+            config,
+            needs_restart,
+        })
     }
 
     /// Returns the value of every setting, from whichever source takes precedence.
     fn values(&self, file: &ConfigFile) -> Result<BTreeMap<String, Vec<OsString>>, CliError> {
         let mut command = crate::configured_command(file);
-        let matches =
-            command.try_get_matches_from_mut(&self.arguments).map_err(|error| CliError::usage(&error))?;
-        let launch = command.find_subcommand("launch").zip(matches.subcommand_matches("launch"));
+        let matches = command
+            .try_get_matches_from_mut(&self.arguments)
+            .map_err(|error| CliError::usage(&error))?;
+        let launch = command
+            .find_subcommand("launch")
+            .zip(matches.subcommand_matches("launch"));
         let (launch, matches) = launch.ok_or(CliError::Unexpected)?;
         let values = launch.get_arguments().map(|arg| {
             let id = arg.get_id().as_str();
             let words = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
-            (arg.get_long().unwrap_or(id).to_owned(), words.map(OsString::from).collect())
+            (
+                arg.get_long().unwrap_or(id).to_owned(),
+                words.map(OsString::from).collect(),
+            )
         });
         Ok(values.collect())
     }
@@ -71,8 +94,14 @@ impl Invocation {
 /// Rejects a pipe or a terminal, which would block the control plane.
 fn check_rereadable(path: Option<&Path>) -> Result<(), CliError> {
     let is_special = |path: &&Path| path.metadata().is_ok_and(|found| !found.is_file());
-    match path.filter(|path| *path != Path::new("/dev/null")).filter(is_special) {
-        Some(path) => Err(CliError::Usage(format!("{} is not a regular file", path.display()))),
+    match path
+        .filter(|path| *path != Path::new("/dev/null"))
+        .filter(is_special)
+    {
+        Some(path) => Err(CliError::Usage(format!(
+            "{} is not a regular file",
+            path.display()
+        ))),
         None => Ok(()),
     }
 }

@@ -21,7 +21,8 @@ use weft_router::api::io::limit::Bounded;
 use weft_router::status::io::http::devices::{self, VxlanTraffic};
 use weft_router::status::io::http::rebinding::is_for_loopback;
 
-/// Maximum number of concurrent connections. A browser opens at most six; any excess waits in the listen backlog.
+/// Maximum number of concurrent connections. A browser opens at most six; any excess waits in the
+/// listen backlog.
 const CONNECTIONS: usize = 32;
 /// Maximum lifetime of a connection, after which the browser reconnects.
 const LIFETIME: Duration = Duration::from_secs(3_600);
@@ -29,7 +30,11 @@ const LIFETIME: Duration = Duration::from_secs(3_600);
 /// The static files: name, content type and content.
 const FILES: [(&str, &str, &str); 6] = [
     ("", "text/html; charset=utf-8", include_str!("page.html")),
-    ("page.css", "text/css; charset=utf-8", include_str!("page.css")),
+    (
+        "page.css",
+        "text/css; charset=utf-8",
+        include_str!("page.css"),
+    ),
     ("page.js", SCRIPT, include_str!("page.js")),
     ("topology.js", SCRIPT, include_str!("topology.js")),
     ("status.js", SCRIPT, include_str!("status.js")),
@@ -37,13 +42,13 @@ const FILES: [(&str, &str, &str); 6] = [
 ];
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Security headers: same-origin resources and scripts only, no framing, no referrer (which would leak the URL), and no
-/// caching.
+/// Security headers: same-origin resources and scripts only, no framing, no referrer (which would
+/// leak the URL), and no caching.
 const HEADERS: [(header::HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
-        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src \
+         data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     ),
     (header::REFERRER_POLICY, "no-referrer"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -68,8 +73,8 @@ struct Page {
 #[derive(Serialize)]
 struct Snapshot {
     status: Status,
-    /// The containers on each peer. A container is described by its first name (if any), its addresses,
-    /// and in parentheses why it is out of rotation.
+    /// The containers on each peer. A container is described by its first name (if any), its
+    /// addresses, and in parentheses why it is out of rotation.
     containers: BTreeMap<String, Vec<String>>,
     /// Fastpath traffic counters, summed over all peers.
     fastpath: Option<VxlanTraffic>,
@@ -80,11 +85,20 @@ impl Server {
     pub(super) async fn bind(client: Client) -> Result<Self, CliError> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.context("cannot listen on 127.0.0.1")?;
-        let port = listener.local_addr().context("cannot get the listening port")?.port();
+        let port = listener
+            .local_addr()
+            .context("cannot get the listening port")?
+            .port();
         let mut random = [0; 16];
-        SysRng.try_fill_bytes(&mut random).context("cannot get random bytes from the kernel")?;
+        SysRng
+            .try_fill_bytes(&mut random)
+            .context("cannot get random bytes from the kernel")?;
         let prefix = format!("/{}/", hex::encode(random));
-        Ok(Self { listener, port, page: Page { prefix, client } })
+        Ok(Self {
+            listener,
+            port,
+            page: Page { prefix, client },
+        })
     }
 
     /// Returns the URL of the page.
@@ -99,14 +113,22 @@ impl Server {
 
     /// Serves requests until the future is dropped.
     pub(super) async fn serve(self) {
-        let router = Router::new().fallback(answer).with_state(Arc::new(self.page));
+        let router = Router::new()
+            .fallback(answer)
+            .with_state(Arc::new(self.page));
         // The result is ignored, because `axum::serve` never fails.
         let _ = axum::serve(Bounded::new(self.listener, CONNECTIONS, LIFETIME), router).await;
     }
 }
 
-/// Handles an HTTP request: serves a static file or the status under the secret path prefix, and 404 otherwise.
-async fn answer(State(page): State<Arc<Page>>, method: Method, uri: Uri, headers: HeaderMap) -> HttpResponse {
+/// Handles an HTTP request: serves a static file or the status under the secret path prefix, and
+/// 404 otherwise.
+async fn answer(
+    State(page): State<Arc<Page>>,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> HttpResponse {
     let name = uri.path().strip_prefix(&page.prefix);
     let Some(name) = name.filter(|_| method == Method::GET && is_for_loopback(&headers)) else {
         return StatusCode::NOT_FOUND.into_response();
@@ -135,16 +157,34 @@ fn snapshot(client: &Client) -> Result<Snapshot, CliError> {
     let Response::Endpoints(endpoints) = client.call(&Request::Endpoints)? else {
         return Err(CliError::Unexpected);
     };
-    let fastpath = status.bridge.parse().ok().and_then(|bridge| devices::carried(&bridge));
-    Ok(Snapshot { status, containers: containers(endpoints), fastpath })
+    let fastpath = status
+        .bridge
+        .parse()
+        .ok()
+        .and_then(|bridge| devices::carried(&bridge));
+    Ok(Snapshot {
+        status,
+        containers: containers(endpoints),
+        fastpath,
+    })
 }
 
-/// Groups container endpoints by peer. Skips the hosts' own endpoints (`weft expose`), and endpoints that have only a
-/// learned MAC address and no IP address.
+/// Groups container endpoints by peer. Skips the hosts' own endpoints (`weft expose`), and
+/// endpoints that have only a learned MAC address and no IP address.
 fn containers(endpoints: Vec<Endpoint>) -> BTreeMap<String, Vec<String>> {
     let mut containers: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for Endpoint { mac, addresses, peer, names, out_of_rotation, .. } in endpoints {
-        let host = peer.parse().map(|name: PeerName| MacAddr::from_peer(name.as_u64()).to_string());
+    for Endpoint {
+        mac,
+        addresses,
+        peer,
+        names,
+        out_of_rotation,
+        ..
+    } in endpoints
+    {
+        let host = peer
+            .parse()
+            .map(|name: PeerName| MacAddr::from_peer(name.as_u64()).to_string());
         if !addresses.is_empty() && host.is_ok_and(|host| host != mac) {
             let reason = out_of_rotation.map(|reason| format!("({reason})"));
             let words: Vec<String> = names

@@ -8,13 +8,18 @@ use weft_policy::Manifest;
 
 use crate::{cluster_entry, error::CliError};
 
-/// The limits on a YAML file. The parser's defaults are too low for the manifest of a large application.
+/// The limits on a YAML file. The parser's defaults are too low for the manifest of a large
+/// application.
 const DOCUMENT_LIMIT: usize = 100_000;
 const NODE_LIMIT: usize = 5_000_000;
 
 /// Reads the policies of a file; `-` is stdin. Those without a namespace get `namespace`.
 pub(super) fn read(file: &Path, namespace: Option<&str>) -> Result<Manifest, CliError> {
-    let shown = if file == Path::new("-") { "stdin".to_owned() } else { file.display().to_string() };
+    let shown = if file == Path::new("-") {
+        "stdin".to_owned()
+    } else {
+        file.display().to_string()
+    };
     Ok(parse(&cluster_entry::read_text(file)?, namespace).context(shown)?)
 }
 
@@ -25,7 +30,8 @@ pub(super) fn to_yaml(document: &Value) -> anyhow::Result<String> {
 fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Manifest> {
     let documents = documents(text)?;
     let manifest = Manifest::read(&documents, namespace)?;
-    // A generator that fails prints nothing, and that must not pass for the export of a cluster without policies.
+    // A generator that fails prints nothing, and that must not pass for the export of a cluster
+    // without policies.
     anyhow::ensure!(
         !manifest.policies.is_empty() || documents == [Manifest::export(&[])],
         "contains no NetworkPolicy of networking.k8s.io/v1; `weft policy remove` deletes policies"
@@ -33,9 +39,13 @@ fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Manifest> {
     Ok(manifest)
 }
 
-/// Splits a file into its documents. Several JSON objects in a row, as `jq` prints them, are not valid YAML.
+/// Splits a file into its documents. Several JSON objects in a row, as `jq` prints them, are not
+/// valid YAML.
 fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    if let Ok(documents) = serde_json::Deserializer::from_str(text).into_iter().collect() {
+    if let Ok(documents) = serde_json::Deserializer::from_str(text)
+        .into_iter()
+        .collect()
+    {
         return Ok(documents);
     }
     let options = serde_saphyr::options! {
@@ -68,8 +78,7 @@ spec:
   podSelector:
   ingress:
 ";
-    const JSON: &str =
-        r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "db"}}"#;
+    const JSON: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "db"}}"#;
 
     #[test]
     fn a_file_is_yaml_or_json_with_any_number_of_objects() {
@@ -79,8 +88,12 @@ spec:
             format!("{}\n{JSON}", JSON.replace("db", "web")),
             format!("{}{YAML}---\n{JSON}", other.repeat(1100)),
         ] {
-            let names: Vec<String> =
-                parse(&text, None).unwrap().policies.into_iter().map(|one| one.name).collect();
+            let names: Vec<String> = parse(&text, None)
+                .unwrap()
+                .policies
+                .into_iter()
+                .map(|one| one.name)
+                .collect();
             assert_eq!(names, ["web", "db"]);
         }
     }
@@ -110,10 +123,19 @@ spec:
     fn a_file_without_valid_policies_is_rejected_with_the_reason() {
         for (text, expected) in [
             (String::new(), "contains no NetworkPolicy"),
-            ("{apiVersion: v1, kind: Pod}".to_owned(), "contains no NetworkPolicy"),
-            (format!("{{{{- if .Values.on }}}}\n{YAML}"), "render it first"),
+            (
+                "{apiVersion: v1, kind: Pod}".to_owned(),
+                "contains no NetworkPolicy",
+            ),
+            (
+                format!("{{{{- if .Values.on }}}}\n{YAML}"),
+                "render it first",
+            ),
             (format!("{YAML}  ingress: []"), "not valid YAML"),
-            (YAML.replace("podSelector:", "podSelector: {matchLabels: {a: yes}}"), "in quotes"),
+            (
+                YAML.replace("podSelector:", "podSelector: {matchLabels: {a: yes}}"),
+                "in quotes",
+            ),
         ] {
             let error = format!("{:#}", parse(&text, None).unwrap_err());
             assert!(error.contains(expected), "{error}");

@@ -3,7 +3,8 @@
 use weft_fastpath::BridgeName;
 use weft_fastpath::names::table_name;
 use weft_fastpath::pipeline::{
-    ANNOUNCER_LABELS, BASE_CHAINS, BaseChain, LABELS, MARKS, NATIVE_PRIORITY, ROUTING_RULES, VERDICT_MARKS,
+    ANNOUNCER_LABELS, BASE_CHAINS, BaseChain, LABELS, MARKS, NATIVE_PRIORITY, ROUTING_RULES,
+    VERDICT_MARKS,
 };
 
 pub(super) fn page() -> String {
@@ -53,12 +54,24 @@ Policies cache their verdicts in the marks from `{VERDICT_MARKS:#x}` on, unless 
     )
 }
 
-fn chain(BaseChain { family, table, hook, kind, priority, summary }: &BaseChain) -> String {
+fn chain(
+    BaseChain {
+        family,
+        table,
+        hook,
+        kind,
+        priority,
+        summary,
+    }: &BaseChain,
+) -> String {
     let table = table_name(table, &BridgeName::default());
     let hook = format!("{hook:?}").to_lowercase();
     format!("| `{family} {table}` | {hook} | {kind} | {priority} | {summary} |\n")
 }
 
 fn rows<T>(numbers: &[(T, &str)], show: fn(&T) -> String) -> String {
-    numbers.iter().map(|(number, summary)| format!("| {} | {summary} |\n", show(number))).collect()
+    numbers
+        .iter()
+        .map(|(number, summary)| format!("| {} | {summary} |\n", show(number)))
+        .collect()
 }

@@ -1,6 +1,7 @@
 //! Creates and removes Weft's networks through the Docker Engine API.
 //!
-//! The `docker` command would follow `DOCKER_HOST` and the user's context, possibly to another host.
+//! The `docker` command would follow `DOCKER_HOST` and the user's context, possibly to another
+//! host.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,7 +18,8 @@ use serde_json::{Value, json};
 pub(super) const NETWORK: &str = "weft";
 /// The name of the network driver and of the IPAM driver.
 const DRIVER: &str = "weft";
-/// The network that gives containers external connectivity. Docker creates it on first use, and never removes it.
+/// The network that gives containers external connectivity. Docker creates it on first use, and
+/// never removes it.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The drivers whose networks do without [`GATEWAY_BRIDGE`].
 const SELF_CONTAINED_DRIVERS: [&str; 5] = ["bridge", "host", "ipvlan", "macvlan", "null"];
@@ -52,60 +54,88 @@ struct Container {
 
 impl Network {
     pub(super) fn containers(&self) -> impl Iterator<Item = &str> {
-        self.containers.iter().flat_map(BTreeMap::values).map(|container| container.name.as_str())
+        self.containers
+            .iter()
+            .flat_map(BTreeMap::values)
+            .map(|container| container.name.as_str())
     }
 }
 
 impl Docker {
-    /// Returns the daemon if it runs. Podman's imitation of the socket does not count, because it loads no plugins.
+    /// Returns the daemon if it runs. Podman's imitation of the socket does not count, because it
+    /// loads no plugins.
     pub(super) fn find() -> Option<Self> {
-        let socket = std::fs::canonicalize(SOCKET).ok().filter(|socket| !socket.ends_with("podman.sock"))?;
+        let socket = std::fs::canonicalize(SOCKET)
+            .ok()
+            .filter(|socket| !socket.ends_with("podman.sock"))?;
         super::service::is_listening(&socket).then_some(Self(socket))
     }
 
     /// Creates [`NETWORK`] for the whole IPAM range, unless it exists. Returns whether it is new.
     pub(super) fn create_network(&self, range: Ipv4Net) -> Result<bool> {
-        if let Some(found) = self.list()?.into_iter().find(|network| network.name == NETWORK) {
+        if let Some(found) = self
+            .list()?
+            .into_iter()
+            .find(|network| network.name == NETWORK)
+        {
             ensure!(
                 found.driver == DRIVER,
                 "Docker has a network '{NETWORK}' with the driver {}",
                 found.driver
             );
-            let subnet =
-                found.ipam["Config"][0]["Subnet"].as_str().and_then(|text| text.parse::<Ipv4Net>().ok());
+            let subnet = found.ipam["Config"][0]["Subnet"]
+                .as_str()
+                .and_then(|text| text.parse::<Ipv4Net>().ok());
             // A network without `--subnet` is listed with 0.0.0.0/0.
-            if let Some(subnet) = subnet.filter(|subnet| subnet.prefix_len() > 0 && !range.contains(subnet)) {
+            if let Some(subnet) =
+                subnet.filter(|subnet| subnet.prefix_len() > 0 && !range.contains(subnet))
+            {
                 bail!(
-                    "its network '{NETWORK}' has the subnet {subnet}, outside the range: run `docker network rm {NETWORK}`"
+                    "its network '{NETWORK}' has the subnet {subnet}, outside the range: run \
+                     `docker network rm {NETWORK}`"
                 );
             }
             return Ok(false);
         }
         let ipam = json!({"Driver": DRIVER, "Config": [{"Subnet": range}]});
-        let network = json!({"Name": NETWORK, "Driver": DRIVER, "IPAM": ipam, "CheckDuplicate": true});
-        self.request("POST /networks/create", Some(&network)).map(|_| true)
+        let network =
+            json!({"Name": NETWORK, "Driver": DRIVER, "IPAM": ipam, "CheckDuplicate": true});
+        self.request("POST /networks/create", Some(&network))
+            .map(|_| true)
     }
 
     /// Returns the networks that use Weft's driver, with their containers.
     pub(super) fn networks(&self) -> Result<Vec<Network>> {
-        let ours = self.list()?.into_iter().filter(|network| network.driver == DRIVER);
+        let ours = self
+            .list()?
+            .into_iter()
+            .filter(|network| network.driver == DRIVER);
         ours.map(|network| self.inspect(&network)).collect()
     }
 
     pub(super) fn has_gateway_bridge(&self) -> Result<bool> {
-        Ok(self.list()?.iter().any(|network| network.name == GATEWAY_BRIDGE))
+        Ok(self
+            .list()?
+            .iter()
+            .any(|network| network.name == GATEWAY_BRIDGE))
     }
 
-    /// Returns [`GATEWAY_BRIDGE`] if it exists, and no container, other network or swarm depends on it.
+    /// Returns [`GATEWAY_BRIDGE`] if it exists, and no container, other network or swarm depends on
+    /// it.
     pub(super) fn unused_gateway_bridge(&self) -> Result<Option<Network>> {
         let networks = self.list()?;
-        let Some(bridge) = networks.iter().find(|network| network.name == GATEWAY_BRIDGE) else {
+        let Some(bridge) = networks
+            .iter()
+            .find(|network| network.name == GATEWAY_BRIDGE)
+        else {
             return Ok(None);
         };
         let bridge = self.inspect(bridge)?;
         let info: Value = serde_json::from_str(&self.request("GET /info", None)?)?;
         let is_unused = bridge.containers().next().is_none()
-            && networks.iter().all(|network| SELF_CONTAINED_DRIVERS.contains(&network.driver.as_str()))
+            && networks
+                .iter()
+                .all(|network| SELF_CONTAINED_DRIVERS.contains(&network.driver.as_str()))
             && info["Swarm"]["LocalNodeState"] == "inactive";
         Ok(is_unused.then_some(bridge))
     }
@@ -114,36 +144,60 @@ impl Docker {
     pub(super) fn remove(&self, network: &Network) -> Result<()> {
         for container in network.containers() {
             let which = json!({"Container": container, "Force": true});
-            self.request(&format!("POST /networks/{}/disconnect", network.id), Some(&which))?;
+            self.request(
+                &format!("POST /networks/{}/disconnect", network.id),
+                Some(&which),
+            )?;
         }
-        self.request(&format!("DELETE /networks/{}", network.id), None).map(drop)
+        self.request(&format!("DELETE /networks/{}", network.id), None)
+            .map(drop)
     }
 
     fn inspect(&self, network: &Network) -> Result<Network> {
-        Ok(serde_json::from_str(&self.request(&format!("GET /networks/{}", network.id), None)?)?)
+        Ok(serde_json::from_str(&self.request(
+            &format!("GET /networks/{}", network.id),
+            None,
+        )?)?)
     }
 
     fn list(&self) -> Result<Vec<Network>> {
-        serde_json::from_str(&self.request("GET /networks", None)?).context("cannot decode Docker's networks")
+        serde_json::from_str(&self.request("GET /networks", None)?)
+            .context("cannot decode Docker's networks")
     }
 
-    /// Sends one request and returns the body of the response. HTTP/1.0 keeps that free of chunked encoding.
+    /// Sends one request and returns the body of the response. HTTP/1.0 keeps that free of chunked
+    /// encoding.
     fn request(&self, request: &str, body: Option<&Value>) -> Result<String> {
         let body = body.map(Value::to_string).unwrap_or_default();
         let exchange = || {
             let mut stream = UnixStream::connect(&self.0)?;
             stream.set_read_timeout(Some(TIMEOUT))?;
-            let headers =
-                format!("Host: docker\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
-            stream.write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
+            let headers = format!(
+                "Host: docker\r\nContent-Type: application/json\r\nContent-Length: {}",
+                body.len()
+            );
+            stream
+                .write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
             let mut response = String::new();
-            stream.take(LIMIT).read_to_string(&mut response).map(|_| response)
+            stream
+                .take(LIMIT)
+                .read_to_string(&mut response)
+                .map(|_| response)
         };
         let response = exchange().with_context(|| format!("Docker does not answer on {SOCKET}"))?;
-        let (head, body) = response.split_once("\r\n\r\n").context("Docker's response is incomplete")?;
-        if !head.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
+        let (head, body) = response
+            .split_once("\r\n\r\n")
+            .context("Docker's response is incomplete")?;
+        if !head
+            .split(' ')
+            .nth(1)
+            .is_some_and(|status| status.starts_with('2'))
+        {
             let error: Value = serde_json::from_str(body).unwrap_or_default();
-            bail!("Docker rejects {request}: {}", error["message"].as_str().unwrap_or(body));
+            bail!(
+                "Docker rejects {request}: {}",
+                error["message"].as_str().unwrap_or(body)
+            );
         }
         Ok(body.to_owned())
     }

@@ -1,10 +1,11 @@
 //! Creates files, and lists them in the file `installed` beside the config file.
 //!
-//! A path is listed before it is created, and only if it did not exist. So a failed call and `weft uninstall` remove
-//! exactly what Weft has added, even after an interruption.
+//! A path is listed before it is created, and only if it did not exist. So a failed call and
+//! `weft uninstall` remove exactly what Weft has added, even after an interruption.
 //!
-//! A file that is replaced or retired stays as `.NAME.old` until the router runs with the new one. If that exists when a command
-//! begins, an earlier one was interrupted, and the router may still need its restart.
+//! A file that is replaced or retired stays as `.NAME.old` until the router runs with the new one.
+//! If that exists when a command begins, an earlier one was interrupted, and the router may still
+//! need its restart.
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read};
@@ -15,7 +16,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 /// The name of the list, which has one path per line.
 const LIST: &str = "installed";
-/// The name of the lock file, which exists while a command runs. Any user could lock the directory itself.
+/// The name of the lock file, which exists while a command runs. Any user could lock the directory
+/// itself.
 const LOCK: &str = "installed.lock";
 
 /// The files and directories that Weft has created. Holding it locks the config directory.
@@ -45,8 +47,11 @@ impl Installed {
             lock,
         };
         check_is_trusted(&directory.join(LIST))?;
-        installed.paths =
-            read(&directory.join(LIST))?.unwrap_or_default().lines().map(PathBuf::from).collect();
+        installed.paths = read(&directory.join(LIST))?
+            .unwrap_or_default()
+            .lines()
+            .map(PathBuf::from)
+            .collect();
         Ok(installed)
     }
 
@@ -56,9 +61,13 @@ impl Installed {
 
     /// Creates a file and its parent directories, unless it exists. Returns whether it is new.
     pub(super) fn create(&mut self, path: &Path, content: impl Read, mode: u32) -> Result<bool> {
-        let missing = path.ancestors().take_while(|path| fs::symlink_metadata(path).is_err());
+        let missing = path
+            .ancestors()
+            .take_while(|path| fs::symlink_metadata(path).is_err());
         let missing: Vec<&Path> = missing.collect();
-        let [file, directories @ ..] = missing.as_slice() else { return Ok(false) };
+        let [file, directories @ ..] = missing.as_slice() else {
+            return Ok(false);
+        };
         for directory in directories.iter().rev() {
             self.add(directory)?;
             create_directory(directory)?;
@@ -67,7 +76,8 @@ impl Installed {
         replace(file, content, mode).map(|()| true)
     }
 
-    /// Gives a file this content, until [`Self::restore`]. A new one gets `mode`. Returns whether it has changed.
+    /// Gives a file this content, until [`Self::restore`]. A new one gets `mode`. Returns whether
+    /// it has changed.
     pub(super) fn put(&mut self, path: &Path, content: &[u8], mode: u32) -> Result<bool> {
         if self.create(path, content, mode)? {
             self.changed.push((path.to_owned(), false));
@@ -79,14 +89,18 @@ impl Installed {
         if is_same && !backup.exists() {
             return Ok(false);
         }
-        ensure!(!path.is_symlink(), "{shown} is a symbolic link; change the file that it leads to yourself");
+        ensure!(
+            !path.is_symlink(),
+            "{shown} is a symbolic link; change the file that it leads to yourself"
+        );
         remove_file(&backup)?;
         fs::hard_link(path, &backup).with_context(|| format!("cannot keep a copy of {shown}"))?;
         self.changed.push((path.to_owned(), true));
         replace(path, content, mode).map(|()| true)
     }
 
-    /// Removes a file if Weft has created it, until [`Self::restore`]. Returns whether that is a change.
+    /// Removes a file if Weft has created it, until [`Self::restore`]. Returns whether that is a
+    /// change.
     pub(super) fn retire(&mut self, path: &Path) -> Result<bool> {
         if !self.contains(path) || path.is_symlink() {
             return Ok(false);
@@ -94,7 +108,8 @@ impl Installed {
         let backup = beside(path, "old");
         if path.exists() {
             remove_file(&backup)?;
-            fs::rename(path, &backup).with_context(|| format!("cannot remove {}", path.display()))?;
+            fs::rename(path, &backup)
+                .with_context(|| format!("cannot remove {}", path.display()))?;
         } else if !backup.exists() {
             return Ok(false);
         }
@@ -109,11 +124,17 @@ impl Installed {
 
     /// Makes the changes final.
     pub(super) fn commit(&mut self) -> Result<()> {
-        self.changed.drain(..).try_for_each(|(path, _)| remove_file(&beside(&path, "old")))?;
+        self.changed
+            .drain(..)
+            .try_for_each(|(path, _)| remove_file(&beside(&path, "old")))?;
         // A later file at the path of one that is gone is not Weft's.
         let listed = self.paths.len();
         self.paths.retain(|path| path.exists());
-        if self.paths.len() == listed { Ok(()) } else { self.write_list() }
+        if self.paths.len() == listed {
+            Ok(())
+        } else {
+            self.write_list()
+        }
     }
 
     /// Takes the changes back. That needs no free space.
@@ -121,7 +142,8 @@ impl Installed {
         while let Some((path, has_existed)) = self.changed.pop() {
             if has_existed {
                 let backup = beside(&path, "old");
-                fs::rename(&backup, &path).with_context(|| format!("cannot restore {}", path.display()))?;
+                fs::rename(&backup, &path)
+                    .with_context(|| format!("cannot restore {}", path.display()))?;
                 // A rename does nothing if both names are links to one file.
                 remove_file(&backup)?;
             } else {
@@ -137,11 +159,16 @@ impl Installed {
     }
 
     fn write_list(&self) -> Result<()> {
-        let text: String = self.paths.iter().map(|path| format!("{}\n", path.display())).collect();
+        let text: String = self
+            .paths
+            .iter()
+            .map(|path| format!("{}\n", path.display()))
+            .collect();
         replace(&self.directory.join(LIST), text.as_bytes(), 0o644)
     }
 
-    /// Removes everything that is listed, and the list. A directory stays if other programs have put files into it.
+    /// Removes everything that is listed, and the list. A directory stays if other programs have
+    /// put files into it.
     pub(super) fn remove_all(mut self) -> Result<()> {
         for path in self.paths.iter().rev() {
             if path.is_dir() {
@@ -166,13 +193,18 @@ impl Drop for Installed {
     }
 }
 
-/// Refuses a list that another user could have written, because `weft uninstall` deletes what it names.
+/// Refuses a list that another user could have written, because `weft uninstall` deletes what it
+/// names.
 fn check_is_trusted(list: &Path) -> Result<()> {
-    let Ok(found) = fs::symlink_metadata(list) else { return Ok(()) };
+    let Ok(found) = fs::symlink_metadata(list) else {
+        return Ok(());
+    };
     ensure!(
-        found.is_file() && found.uid() == nix::unistd::geteuid().as_raw() && found.mode() & 0o022 == 0,
-        "{} names the files that `weft uninstall` deletes, but other users can change it; check it, and make it a \
-         regular file that only root can write",
+        found.is_file()
+            && found.uid() == nix::unistd::geteuid().as_raw()
+            && found.mode() & 0o022 == 0,
+        "{} names the files that `weft uninstall` deletes, but other users can change it; check \
+         it, and make it a regular file that only root can write",
         list.display()
     );
     Ok(())
@@ -183,8 +215,15 @@ fn lock(path: &Path) -> Result<File> {
     const BUSY: &str = "another `weft init`, `join` or `uninstall` is running";
     let shown = path.display();
     let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(false).mode(0o600).custom_flags(libc::O_NOFOLLOW);
-    let file = options.open(path).with_context(|| format!("cannot open {shown}"))?;
+    options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .custom_flags(libc::O_NOFOLLOW);
+    let file = options
+        .open(path)
+        .with_context(|| format!("cannot open {shown}"))?;
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => bail!(BUSY),
@@ -197,8 +236,8 @@ fn lock(path: &Path) -> Result<File> {
 
 /// Creates a directory that the user of the service can read, whatever the umask is.
 fn create_directory(path: &Path) -> Result<()> {
-    let created =
-        fs::create_dir(path).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)));
+    let created = fs::create_dir(path)
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)));
     created.with_context(|| format!("cannot create the directory {}", path.display()))
 }
 
@@ -206,26 +245,38 @@ fn create_directory(path: &Path) -> Result<()> {
 pub(super) fn read(path: &Path) -> Result<Option<String>> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
+        read => read
+            .map(Some)
+            .with_context(|| format!("cannot read {}", path.display())),
     }
 }
 
 /// Returns the path of a hidden file that belongs to `path`.
 fn beside(path: &Path, suffix: &str) -> PathBuf {
-    path.with_file_name(format!(".{}.{suffix}", path.file_name().unwrap_or_default().display()))
+    path.with_file_name(format!(
+        ".{}.{suffix}",
+        path.file_name().unwrap_or_default().display()
+    ))
 }
 
-/// Writes a file atomically and durably. An existing one keeps its owner and mode, and a new one gets `mode`. A symbolic
-/// link or a device at `path` is an error.
+/// Writes a file atomically and durably. An existing one keeps its owner and mode, and a new one
+/// gets `mode`. A symbolic link or a device at `path` is an error.
 pub(super) fn replace(path: &Path, mut content: impl Read, mode: u32) -> Result<()> {
     let shown = path.display();
     let found = fs::symlink_metadata(path).ok();
-    ensure!(found.as_ref().is_none_or(fs::Metadata::is_file), "{shown} is not a regular file");
+    ensure!(
+        found.as_ref().is_none_or(fs::Metadata::is_file),
+        "{shown} is not a regular file"
+    );
     let mode = found.as_ref().map_or(mode, |found| found.mode() & 0o777);
     let temporary = beside(path, "new");
     remove_file(&temporary)?;
     let mut write = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&temporary)?;
         if let Some(found) = &found {
             std::os::unix::fs::fchown(&file, Some(found.uid()), Some(found.gid()))?;
         }
@@ -233,7 +284,8 @@ pub(super) fn replace(path: &Path, mut content: impl Read, mode: u32) -> Result<
         file.set_permissions(Permissions::from_mode(mode))?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
-        path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        path.parent()
+            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     };
     write()
         .inspect_err(|_| drop(fs::remove_file(&temporary)))
@@ -242,7 +294,9 @@ pub(super) fn replace(path: &Path, mut content: impl Read, mode: u32) -> Result<
 
 /// Removes a file, and what an interrupted command has left of it.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    [beside(path, "new"), beside(path, "old"), path.to_owned()].iter().try_for_each(|path| remove_file(path))
+    [beside(path, "new"), beside(path, "old"), path.to_owned()]
+        .iter()
+        .try_for_each(|path| remove_file(path))
 }
 
 /// Removes a regular file. Anything else at `path` was not created by Weft, and stays.
@@ -290,7 +344,10 @@ mod tests {
         installed.put(&old, b"2", 0o600).unwrap();
         drop(installed);
         let mut installed = Installed::open(root.path()).unwrap();
-        assert!(installed.put(&old, b"2", 0o600).unwrap(), "the interrupted change still counts");
+        assert!(
+            installed.put(&old, b"2", 0o600).unwrap(),
+            "the interrupted change still counts"
+        );
         installed.commit().unwrap();
         assert!(!installed.put(&old, b"2", 0o600).unwrap());
     }
@@ -311,7 +368,10 @@ mod tests {
         installed.retire(&own).unwrap();
         drop(installed);
         let mut installed = Installed::open(root.path()).unwrap();
-        assert!(installed.retire(&own).unwrap(), "the interrupted change still counts");
+        assert!(
+            installed.retire(&own).unwrap(),
+            "the interrupted change still counts"
+        );
         installed.commit().unwrap();
         drop(installed);
         assert!(!Installed::open(root.path()).unwrap().contains(&own));
@@ -320,14 +380,18 @@ mod tests {
     #[test]
     fn a_later_command_removes_what_was_created_and_nothing_else() {
         let root = weft_testbed::Directory::new();
-        let [etc, old, new, shared] = ["weft", "old", "a/b/new", "c/new"].map(|name| root.path().join(name));
+        let [etc, old, new, shared] =
+            ["weft", "old", "a/b/new", "c/new"].map(|name| root.path().join(name));
         fs::write(&old, "old").unwrap();
         let mut installed = Installed::open(&etc).unwrap();
         assert!(Installed::open(&etc).is_err(), "the directory is locked");
         for (path, is_new) in [(&old, false), (&new, true), (&new, false), (&shared, true)] {
             assert_eq!(installed.create(path, &b"new"[..], 0o600).unwrap(), is_new);
         }
-        assert_eq!(fs::metadata(&new).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&new).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         drop(installed);
 
         fs::write(shared.with_file_name("foreign"), "").unwrap();

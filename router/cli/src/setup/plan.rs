@@ -1,4 +1,5 @@
-//! Decides what `weft init` and `weft join` write to the config file and the secret file, before anything is changed.
+//! Decides what `weft init` and `weft join` write to the config file and the secret file, before
+//! anything is changed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,10 +17,12 @@ use super::token::JoinToken;
 use super::{Host, NONE};
 use crate::secret;
 
-/// The settings that a member keeps, because its state, its containers or its plugins depend on them.
+/// The settings that a member keeps, because its state, its containers or its plugins depend on
+/// them.
 const PERMANENT: [&str; 3] = ["bridge", "socket", "state-dir"];
 /// What to do about a token whose secret the cluster has replaced.
-pub(super) const STALE_TOKEN: &str = "the token is stale; get a new one with `weft token` on an admin";
+pub(super) const STALE_TOKEN: &str =
+    "the token is stale; get a new one with `weft token` on an admin";
 
 /// What the router of this host has done before the command.
 pub(super) struct History {
@@ -45,7 +48,8 @@ pub(super) struct Plan {
     pub(super) changes: Settings,
     /// The secret file and its content; `None` for a cluster without encryption.
     pub(super) secret: Option<(PathBuf, Keyring)>,
-    /// How the given keys relate to those of the host. An unrelated one stays only if a peer accepts it.
+    /// How the given keys relate to those of the host. An unrelated one stays only if a peer
+    /// accepts it.
     pub(super) offer: Offer,
     /// The token's addresses, unless the user has named peers.
     pub(super) hints: Vec<String>,
@@ -64,80 +68,152 @@ impl Plan {
         let mut hints = Vec::new();
         choose_cluster(host, history, token, &mut wanted)?;
         if let Some(token) = token {
-            let agrees =
-                offered.is_none_or(|given| secrets::merge(given, token.keyring).1 != Offer::Unrelated);
-            ensure!(agrees, "the token is for another secret; remove --secret-file and WEFT_SECRET");
-            offered = Some(secrets::with_secrets(token.keyring, offered.unwrap_or(token.keyring)));
+            let agrees = offered
+                .is_none_or(|given| secrets::merge(given, token.keyring).1 != Offer::Unrelated);
+            ensure!(
+                agrees,
+                "the token is for another secret; remove --secret-file and WEFT_SECRET"
+            );
+            offered = Some(secrets::with_secrets(
+                token.keyring,
+                offered.unwrap_or(token.keyring),
+            ));
             hints = token.complete(&mut wanted, &host.config, !is_first && host.is_configured())?;
         }
-        let is_set = |key| wanted.get(key).or(host.config.get(key)).is_some_and(|words| !words.is_empty());
+        let is_set = |key| {
+            wanted
+                .get(key)
+                .or(host.config.get(key))
+                .is_some_and(|words| !words.is_empty())
+        };
         let founds = is_first && !["peers", "cluster-id", "init"].into_iter().any(is_set);
         if founds {
-            wanted.set("cluster-id", ClusterId::from_bytes(secret::random()?).to_string());
+            wanted.set(
+                "cluster-id",
+                ClusterId::from_bytes(secret::random()?).to_string(),
+            );
         }
 
         // A token or a flag repairs a damaged file.
-        let own = host
-            .keyring()
-            .or_else(|error| if offered.is_some() && !is_first { Ok(None) } else { Err(error) })?;
+        let own = host.keyring().or_else(|error| {
+            if offered.is_some() && !is_first {
+                Ok(None)
+            } else {
+                Err(error)
+            }
+        })?;
         let file = host.writable_secret_file();
         let (keyring, offer) = match (own, offered) {
             (Some(own), Some(offered)) => secrets::merge(own, offered),
             (Some(keyring), None) | (None, Some(keyring)) => (keyring, Offer::Current),
-            (None, None) if founds => (Keyring::new(ClusterKey::Secret(secret::random()?)), Offer::Current),
+            (None, None) if founds => (
+                Keyring::new(ClusterKey::Secret(secret::random()?)),
+                Offer::Current,
+            ),
             (None, None) if is_first => bail!(
-                "with peers or a cluster ID, `weft init` needs the secret that all hosts share: pass --secret-file, or \
-                 use `weft join`"
+                "with peers or a cluster ID, `weft init` needs the secret that all hosts share: \
+                 pass --secret-file, or use `weft join`"
             ),
             (None, None) => {
-                bail!("{} is missing; run `weft join` with a token of this cluster", file.display())
+                bail!(
+                    "{} is missing; run `weft join` with a token of this cluster",
+                    file.display()
+                )
             }
         };
         let is_stale = offer == Offer::Unrelated
-            && (history.has_retired(keyring.current) || keyring.keys().any(|key| key == ClusterKey::OPEN));
+            && (history.has_retired(keyring.current)
+                || keyring.keys().any(|key| key == ClusterKey::OPEN));
         if is_first && offer != Offer::Current || founds && !secrets::is_secret(keyring.current) {
             bail!(
                 "this host has another secret ({}); remove it, or run `weft uninstall` first",
                 file.display()
             );
         }
-        // A secret that exists already may be a backup, and a second cluster could never join the first.
+        // A secret that exists already may be a backup, and a second cluster could never join the
+        // first.
         ensure!(
             !founds || own.or(offered).is_none() || keyring == Keyring::OPEN,
-            "a cluster may already use this secret: to return to it, add the address of any of its hosts; \
-             to found a new cluster, add `--init consensus=1`"
+            "a cluster may already use this secret: to return to it, add the address of any of its \
+             hosts; to found a new cluster, add `--init consensus=1`"
         );
         if token.is_none() && (is_stale || offer == Offer::Earlier) {
-            bail!("this host has a newer secret ({}); omit --secret-file and WEFT_SECRET", file.display());
+            bail!(
+                "this host has a newer secret ({}); omit --secret-file and WEFT_SECRET",
+                file.display()
+            );
         }
         ensure!(!is_stale, "{STALE_TOKEN}; this host is unchanged");
         let had_key = !is_new && own.is_some_and(|own| own.current == keyring.current);
-        let uses_token = offer != Offer::Earlier && !(had_key && secrets::is_secret(keyring.current));
+        let uses_token =
+            offer != Offer::Earlier && !(had_key && secrets::is_secret(keyring.current));
         if let Some(token) = token.filter(|_| !had_key) {
             token.check_time(clock::unix_time())?;
         }
 
-        let is_off = keyring == Keyring::OPEN && host.setting("secret-file").is_none_or(|file| file == NONE);
-        wanted.set("secret-file", if is_off { NONE.to_owned() } else { file.display().to_string() });
+        let is_off =
+            keyring == Keyring::OPEN && host.setting("secret-file").is_none_or(|file| file == NONE);
+        wanted.set(
+            "secret-file",
+            if is_off {
+                NONE.to_owned()
+            } else {
+                file.display().to_string()
+            },
+        );
         let secret = (!is_off).then_some((file, keyring));
         let changes = wanted.changes_to(&host.config);
-        if let Some(key) = PERMANENT.into_iter().find(|key| !is_first && changes.get(key).is_some()) {
-            bail!("'{key}' cannot change on a host that is set up; omit it, or run `weft uninstall` first");
+        if let Some(key) = PERMANENT
+            .into_iter()
+            .find(|key| !is_first && changes.get(key).is_some())
+        {
+            bail!(
+                "'{key}' cannot change on a host that is set up; omit it, or run `weft uninstall` \
+                 first"
+            );
         }
         let before = host.text()?;
-        Ok(Self { is_first, is_new, founds, uses_token, before, changes, secret, offer, hints })
+        Ok(Self {
+            is_first,
+            is_new,
+            founds,
+            uses_token,
+            before,
+            changes,
+            secret,
+            offer,
+            hints,
+        })
     }
 
     /// Writes the secret file. Returns whether it has changed.
     pub(super) fn write_secret(&self, installed: &mut Installed) -> anyhow::Result<bool> {
-        let Some((file, keyring)) = &self.secret else { return Ok(false) };
-        let found = fs::read_to_string(file).ok().filter(|found| parse_keyring(found) == Ok(*keyring));
-        installed.put(file, found.unwrap_or_else(|| format_keys(keyring.keys())).as_bytes(), 0o600)
+        let Some((file, keyring)) = &self.secret else {
+            return Ok(false);
+        };
+        let found = fs::read_to_string(file)
+            .ok()
+            .filter(|found| parse_keyring(found) == Ok(*keyring));
+        installed.put(
+            file,
+            found
+                .unwrap_or_else(|| format_keys(keyring.keys()))
+                .as_bytes(),
+            0o600,
+        )
     }
 
     /// Writes the config file. Returns whether it has changed.
-    pub(super) fn write_config(&self, host: &Host, installed: &mut Installed) -> anyhow::Result<bool> {
-        installed.put(&host.path, self.changes.edit(&self.before)?.as_bytes(), 0o644)
+    pub(super) fn write_config(
+        &self,
+        host: &Host,
+        installed: &mut Installed,
+    ) -> anyhow::Result<bool> {
+        installed.put(
+            &host.path,
+            self.changes.edit(&self.before)?.as_bytes(),
+            0o644,
+        )
     }
 }
 
@@ -145,8 +221,9 @@ impl History {
     /// Whether the router has moved on from this key, and its peers with it.
     fn has_retired(&self, key: ClusterKey) -> bool {
         let key = key.public_key();
-        let was_in_use =
-            |state: &State| state.membership.knows(&key) && !state.cluster_entries.keys().contains(&key);
+        let was_in_use = |state: &State| {
+            state.membership.knows(&key) && !state.cluster_entries.keys().contains(&key)
+        };
         self.is_connected && self.state.as_ref().is_some_and(was_in_use)
     }
 }
@@ -158,13 +235,20 @@ fn choose_cluster(
     token: Option<&JoinToken>,
     wanted: &mut Settings,
 ) -> anyhow::Result<()> {
-    let saved = history.state.as_ref().and_then(|state| state.launch.cluster_id);
+    let saved = history
+        .state
+        .as_ref()
+        .and_then(|state| state.launch.cluster_id);
     let own = saved.or(host.setting("cluster-id").map(str::parse).transpose()?);
-    let flag = wanted.get("cluster-id").map(|words| words.concat().parse()).transpose()?;
+    let flag = wanted
+        .get("cluster-id")
+        .map(|words| words.concat().parse())
+        .transpose()?;
     match (own, flag.or(token.map(|token| token.cluster))) {
         (Some(own), Some(given)) if own != given => bail!(
-            "this host belongs to another cluster, {own}. If the other host was rebuilt, run `weft uninstall` there, and \
-             then `weft init --secret-file BACKUP THIS-HOST`. To move this host instead, run `weft uninstall` here"
+            "this host belongs to another cluster, {own}. If the other host was rebuilt, run `weft \
+             uninstall` there, and then `weft init --secret-file BACKUP THIS-HOST`. To move this \
+             host instead, run `weft uninstall` here"
         ),
         (None, Some(id)) => wanted.set("cluster-id", id.to_string()),
         (Some(id), _) if !host.is_configured() => wanted.set("cluster-id", id.to_string()),
@@ -177,10 +261,15 @@ fn choose_cluster(
 fn given_secret(file: Option<Vec<String>>) -> anyhow::Result<Option<Keyring>> {
     let secret = match file.as_deref() {
         Some([path]) if path == NONE => Some(NONE.to_owned()),
-        Some([path]) => {
-            Some(fs::read_to_string(path).with_context(|| format!("cannot read the secret file {path}"))?)
-        }
+        Some([path]) => Some(
+            fs::read_to_string(path)
+                .with_context(|| format!("cannot read the secret file {path}"))?,
+        ),
         _ => std::env::var("WEFT_SECRET").ok(),
     };
-    secret.as_deref().map(parse_keyring).transpose().context("the given secret is invalid")
+    secret
+        .as_deref()
+        .map(parse_keyring)
+        .transpose()
+        .context("the given secret is invalid")
 }

@@ -18,7 +18,8 @@ pub(super) fn is_installed() -> bool {
     BINARIES.iter().any(|path| Path::new(path).is_file())
 }
 
-/// Installs the plugin and creates the network, and adds a line to `changes` for each that was missing.
+/// Installs the plugin and creates the network, and adds a line to `changes` for each that was
+/// missing.
 pub(super) fn set_up(
     binary: &Path,
     socket: &Path,
@@ -26,12 +27,24 @@ pub(super) fn set_up(
     changes: &mut Vec<String>,
 ) -> Result<String> {
     let version = podman(&["--version"])?;
-    let major = version.split([' ', '.']).find_map(|word| word.parse::<u32>().ok());
+    let major = version
+        .split([' ', '.'])
+        .find_map(|word| word.parse::<u32>().ok());
     if major.is_none_or(|major| major < 5) {
-        return Ok("Podman is not set up: before version 5, it needs `weft cni install`".to_owned());
+        return Ok(
+            "Podman is not set up: before version 5, it needs `weft cni install`".to_owned(),
+        );
     }
-    ensure!(binary.exists(), "{} is missing; copy it from the archive", binary.display());
-    let script = format!("#!/bin/sh\nexec {} netavark {} \"$@\"\n", quoted(binary), quoted(socket));
+    ensure!(
+        binary.exists(),
+        "{} is missing; copy it from the archive",
+        binary.display()
+    );
+    let script = format!(
+        "#!/bin/sh\nexec {} netavark {} \"$@\"\n",
+        quoted(binary),
+        quoted(socket)
+    );
     if installed.put(Path::new(PLUGIN), script.as_bytes(), 0o755)? {
         changes.push("installed the Podman plugin".to_owned());
     }
@@ -43,7 +56,8 @@ pub(super) fn set_up(
     Ok(format!("Podman can use the network '{NETWORK}'"))
 }
 
-/// Removes the networks that use the plugin, and returns a line for each. Their containers keep running.
+/// Removes the networks that use the plugin, and returns a line for each. Their containers keep
+/// running.
 pub(super) fn remove_networks(installed: &Installed) -> Result<Vec<String>> {
     if !is_installed() || !installed.contains(Path::new(PLUGIN)) {
         return Ok(Vec::new());
@@ -51,10 +65,12 @@ pub(super) fn remove_networks(installed: &Installed) -> Result<Vec<String>> {
     let remove = |network: &str| {
         let filter = format!("--filter=network={network}");
         for container in podman(&["ps", "--all", "--quiet", &filter])?.lines() {
-            // This fails for the members of a pod. `network rm` names a container that is still connected.
+            // This fails for the members of a pod. `network rm` names a container that is still
+            // connected.
             let _ = podman(&["network", "disconnect", "--force", network, container]);
         }
-        podman(&["network", "rm", network]).map(|_| format!("removed the Podman network '{network}'"))
+        podman(&["network", "rm", network])
+            .map(|_| format!("removed the Podman network '{network}'"))
     };
     networks()?.lines().map(remove).collect()
 }
@@ -64,9 +80,20 @@ fn networks() -> Result<String> {
     podman(&["network", "ls", "--quiet", "--filter=driver=weft"])
 }
 
-/// Runs this host's Podman, whatever connection the user has selected. It would wait for its locks without a limit.
+/// Runs this host's Podman, whatever connection the user has selected. It would wait for its locks
+/// without a limit.
 fn podman(words: &[&str]) -> Result<String> {
-    run(&[&["timeout", "--kill-after=10", "90", "podman", "--remote=false"], words].concat())
+    run(&[
+        &[
+            "timeout",
+            "--kill-after=10",
+            "90",
+            "podman",
+            "--remote=false",
+        ],
+        words,
+    ]
+    .concat())
 }
 
 fn quoted(path: &Path) -> String {

@@ -1,4 +1,5 @@
-//! Puts new files into effect with the least interruption, and goes back to the old ones if that fails.
+//! Puts new files into effect with the least interruption, and goes back to the old ones if that
+//! fails.
 //!
 //! | what differs | the router | the Docker plugin |
 //! |---|---|---|
@@ -34,11 +35,21 @@ pub(super) struct Rollout<'a> {
 
 impl<'a> Rollout<'a> {
     pub(super) fn new(service: &'a Service) -> Self {
-        Self { service, previous: service.running(), action: None, restarts_plugin: false }
+        Self {
+            service,
+            previous: service.running(),
+            action: None,
+            restarts_plugin: false,
+        }
     }
 
     /// Writes the files, and makes the processes use them. When this succeeds, the router answers.
-    pub(super) fn apply(&mut self, host: &Host, plan: &Plan, installed: &mut Installed) -> Result<()> {
+    pub(super) fn apply(
+        &mut self,
+        host: &Host,
+        plan: &Plan,
+        installed: &mut Installed,
+    ) -> Result<()> {
         let service = self.service;
         let has_new_build = service.install(installed)?;
         let has_new_secret = plan.write_secret(installed)?;
@@ -46,9 +57,12 @@ impl<'a> Rollout<'a> {
         if plan.is_first {
             service.check_ports_are_free()?;
         }
-        // Sessions outlast a reload, so only a restart shows whether the peers accept an unrelated secret.
-        let must_restart =
-            has_new_build || has_new_config || plan.offer == Offer::Unrelated || service.is_outdated();
+        // Sessions outlast a reload, so only a restart shows whether the peers accept an unrelated
+        // secret.
+        let must_restart = has_new_build
+            || has_new_config
+            || plan.offer == Offer::Unrelated
+            || service.is_outdated();
         if self.previous.is_none() {
             self.action = Some(Action::Start);
             service.start_router(installed)?;
@@ -63,8 +77,13 @@ impl<'a> Rollout<'a> {
         } else {
             service.start_router(installed)?; // This enables a service that was only started.
         }
-        self.restarts_plugin = service.is_plugin_running() && (has_new_build || service.is_plugin_outdated());
-        if self.restarts_plugin { service.restart_plugin(installed) } else { Ok(()) }
+        self.restarts_plugin =
+            service.is_plugin_running() && (has_new_build || service.is_plugin_outdated());
+        if self.restarts_plugin {
+            service.restart_plugin(installed)
+        } else {
+            Ok(())
+        }
     }
 
     /// Takes a failed change of a member back. Returns how the host is now, for the error message.
@@ -89,8 +108,10 @@ impl<'a> Rollout<'a> {
     /// Returns a line for each change. Call it before the files are committed.
     pub(super) fn describe(&self, host: &Host, plan: &Plan, installed: &Installed) -> Vec<String> {
         let config = host.path.display();
-        let settings =
-            plan.changes.iter().map(|(key, words)| format!("set '{key}' to {} in {config}", words.join(",")));
+        let settings = plan
+            .changes
+            .iter()
+            .map(|(key, words)| format!("set '{key}' to {} in {config}", words.join(",")));
         let files = installed.changed().filter(|path| *path != host.path);
         let files = files.map(|path| {
             let verb = if path.exists() { "updated" } else { "removed" };
@@ -103,7 +124,10 @@ impl<'a> Rollout<'a> {
             Action::Reload => "reloaded",
         });
         lines.extend(verb.map(|verb| format!("{verb} the router")));
-        lines.extend(self.restarts_plugin.then(|| "restarted the Docker plugin".to_owned()));
+        lines.extend(
+            self.restarts_plugin
+                .then(|| "restarted the Docker plugin".to_owned()),
+        );
         lines
     }
 }

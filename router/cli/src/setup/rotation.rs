@@ -1,4 +1,5 @@
-//! `weft secret rotate` and `weft secret retire`: edit the secret file of this host, and reload its router.
+//! `weft secret rotate` and `weft secret retire`: edit the secret file of this host, and reload its
+//! router.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,48 +26,91 @@ const NEXT_STEPS: [&str; 6] = [
 ];
 
 fn rotation(status: &Status) -> Option<&Problem> {
-    status.problems.iter().find(|problem| problem.code == Code::RotationUnfinished)
+    status
+        .problems
+        .iter()
+        .find(|problem| problem.code == Code::RotationUnfinished)
 }
 
-/// Puts a new secret above the key in use. That needs no old secret, so it also replaces a lost one.
+/// Puts a new secret above the key in use. That needs no old secret, so it also replaces a lost
+/// one.
 pub(crate) fn rotate(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
     let is_started = |status: &Status| status.peer.role == Role::Admin && status.rotating;
     let status = peer::status(context)?;
     if let Some(problem) = rotation(&status).filter(|_| is_started(&status)) {
-        return Err(anyhow!("a rotation is under way: {}; {}", problem.message, problem.remedy).into());
+        return Err(anyhow!(
+            "a rotation is under way: {}; {}",
+            problem.message,
+            problem.remedy
+        )
+        .into());
     }
     let new = ClusterKey::Secret(secret::random()?);
     // If an admin has left a rotation unfinished, the older key is the one that all hosts have.
-    let shared = |old: Keyring| old.previous.filter(|_| status.rotating).unwrap_or(old.current);
-    let file = edit(context, |old| Keyring { current: new, previous: Some(shared(old)) }, is_started)?;
+    let shared = |old: Keyring| {
+        old.previous
+            .filter(|_| status.rotating)
+            .unwrap_or(old.current)
+    };
+    let file = edit(
+        context,
+        |old| Keyring {
+            current: new,
+            previous: Some(shared(old)),
+        },
+        is_started,
+    )?;
     let first = format!("this host is an admin with a new secret; back up {file}");
-    context.show(Response::Done([first].into_iter().chain(NEXT_STEPS.map(str::to_owned)).collect()))
+    context.show(Response::Done(
+        [first]
+            .into_iter()
+            .chain(NEXT_STEPS.map(str::to_owned))
+            .collect(),
+    ))
 }
 
 /// Drops the previous key. The first admin that does so retires it on every host.
 pub(crate) fn retire(context: &mut Context<'_>, force: bool) -> Result<ExitCode, CliError> {
     let status = peer::status(context)?;
-    if Host::running(context)?.keyring()?.is_none_or(|keyring| keyring.previous.is_none()) {
-        return context.show(Response::Done(vec!["nothing to do: this host has only one secret".to_owned()]));
+    if Host::running(context)?
+        .keyring()?
+        .is_none_or(|keyring| keyring.previous.is_none())
+    {
+        return context.show(Response::Done(vec![
+            "nothing to do: this host has only one secret".to_owned(),
+        ]));
     }
     if status.rotating && status.peer.role != Role::Admin {
-        return Err(anyhow!("this host lacks the new secret; run the command on an admin that has it").into());
+        return Err(anyhow!(
+            "this host lacks the new secret; run the command on an admin that has it"
+        )
+        .into());
     }
     let left_behind = rotation(&status).filter(|problem| !problem.peers.is_empty());
     if let Some(problem) = left_behind.filter(|_| !force) {
         let advice = "run `weft join` there with a new token, or use --force to shut them out";
         return Err(anyhow!("{}; {advice}", problem.message).into());
     }
-    edit(context, |old| Keyring::new(old.current), |status| !status.rotating)?;
+    edit(
+        context,
+        |old| Keyring::new(old.current),
+        |status| !status.rotating,
+    )?;
     let mut lines = vec!["retired the old secret".to_owned()];
     if let Some(problem) = left_behind {
-        lines.push(format!("shut out {}; `weft peer remove` reclaims the addresses", problem.subject));
-        lines.push("if the secret was stolen, check `weft entries` for changes of the thief".to_owned());
+        lines.push(format!(
+            "shut out {}; `weft peer remove` reclaims the addresses",
+            problem.subject
+        ));
+        lines.push(
+            "if the secret was stolen, check `weft entries` for changes of the thief".to_owned(),
+        );
     }
     context.show(Response::Done(lines))
 }
 
-/// Changes the keys of the running router, and waits until it `is_done`. Returns the path of the secret file.
+/// Changes the keys of the running router, and waits until it `is_done`. Returns the path of the
+/// secret file.
 fn edit(
     context: &Context<'_>,
     change: impl FnOnce(Keyring) -> Keyring,
@@ -76,16 +120,24 @@ fn edit(
     let host = Host::running(context)?;
     host.check_is_unmanaged()?;
     let is_off = host.secret_file() == Path::new(NONE);
-    if host.setting("secret-file").is_none() || is_off && configured.setting("secret-file").is_none() {
+    if host.setting("secret-file").is_none()
+        || is_off && configured.setting("secret-file").is_none()
+    {
         return Err(anyhow!("the router has no secret file; `weft init` gives it one").into());
     }
-    let old = host.keyring()?.context("the secret file is missing; run `weft join` with a new token")?;
+    let old = host
+        .keyring()?
+        .context("the secret file is missing; run `weft join` with a new token")?;
     let file = host.writable_secret_file();
     installed.put(&file, format_keys(change(old).keys()).as_bytes(), 0o600)?;
     if is_off {
         let mut setting = Settings::default();
         setting.set("secret-file", file.display().to_string());
-        installed.put(&host.path, setting.edit(&configured.text()?)?.as_bytes(), 0o644)?;
+        installed.put(
+            &host.path,
+            setting.edit(&configured.text()?)?.as_bytes(),
+            0o644,
+        )?;
     }
     installed.commit()?;
     Service::new(&host, &context.socket)?.reload_router()?;

@@ -18,11 +18,17 @@ pub(super) enum Offer {
     Unrelated,
 }
 
-/// Returns the keys that a host has after an offer. It never gives up the secret of a key that stays.
+/// Returns the keys that a host has after an offer. It never gives up the secret of a key that
+/// stays.
 pub(super) fn merge(own: Keyring, offered: Keyring) -> (Keyring, Offer) {
-    let find =
-        |ring: Keyring, key: ClusterKey| ring.keys().position(|other| other.public_key() == key.public_key());
-    let (chosen, offer) = match (find(own, offered.current), offered.previous.map(|key| find(own, key))) {
+    let find = |ring: Keyring, key: ClusterKey| {
+        ring.keys()
+            .position(|other| other.public_key() == key.public_key())
+    };
+    let (chosen, offer) = match (
+        find(own, offered.current),
+        offered.previous.map(|key| find(own, key)),
+    ) {
         (Some(0), Some(None)) => (own, Offer::Current),
         (Some(0), _) | (None, Some(Some(_))) => (offered, Offer::Current),
         (Some(_), _) => (own, Offer::Earlier),
@@ -34,9 +40,15 @@ pub(super) fn merge(own: Keyring, offered: Keyring) -> (Keyring, Offer) {
 /// Replaces each public key of `keyring` with its secret, if `source` has that.
 pub(super) fn with_secrets(keyring: Keyring, source: Keyring) -> Keyring {
     let best = |key: ClusterKey| {
-        source.keys().find(|other| is_secret(*other) && other.public_key() == key.public_key()).unwrap_or(key)
+        source
+            .keys()
+            .find(|other| is_secret(*other) && other.public_key() == key.public_key())
+            .unwrap_or(key)
     };
-    Keyring { current: best(keyring.current), previous: keyring.previous.map(best) }
+    Keyring {
+        current: best(keyring.current),
+        previous: keyring.previous.map(best),
+    }
 }
 
 pub(super) fn is_secret(key: ClusterKey) -> bool {
@@ -51,9 +63,16 @@ mod tests {
     fn keyring(letters: &str) -> Keyring {
         let mut keys = letters.bytes().map(|letter| {
             let secret = ClusterKey::Secret([letter.to_ascii_uppercase(); 32]);
-            if letter.is_ascii_uppercase() { secret } else { ClusterKey::Public(secret.public_key()) }
+            if letter.is_ascii_uppercase() {
+                secret
+            } else {
+                ClusterKey::Public(secret.public_key())
+            }
         });
-        Keyring { current: keys.next().unwrap(), previous: keys.next() }
+        Keyring {
+            current: keys.next().unwrap(),
+            previous: keys.next(),
+        }
     }
 
     #[test]
@@ -72,9 +91,13 @@ mod tests {
 
     #[test]
     fn a_secret_promotes_a_member_and_no_token_demotes_an_admin() {
-        for (own, offered, merged) in
-            [("a", "A", "A"), ("A", "a", "A"), ("A", "ba", "bA"), ("ba", "B", "B"), ("ba", "ca", "ca")]
-        {
+        for (own, offered, merged) in [
+            ("a", "A", "A"),
+            ("A", "a", "A"),
+            ("A", "ba", "bA"),
+            ("ba", "B", "B"),
+            ("ba", "ca", "ca"),
+        ] {
             assert_eq!(
                 merge(keyring(own), keyring(offered)),
                 (keyring(merged), Offer::Current),

@@ -1,7 +1,8 @@
-//! Installs, replaces, starts and stops the router and the Docker plugin: as systemd services, or else as detached processes.
+//! Installs, replaces, starts and stops the router and the Docker plugin: as systemd services, or
+//! else as detached processes.
 //!
-//! A detached process has no pid file. It is identified by the socket that it listens on, so a reused pid is never
-//! signalled.
+//! A detached process has no pid file. It is identified by the socket that it listens on, so a
+//! reused pid is never signalled.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -76,21 +77,26 @@ impl Service {
             socket: std::path::absolute(socket).context("invalid socket path")?,
             bin: bin.to_owned(),
             router,
-            logs: if is_default { Path::new("/var/log") } else { host.directory() }.to_owned(),
+            logs: if is_default {
+                Path::new("/var/log")
+            } else {
+                host.directory()
+            }
+            .to_owned(),
             is_default,
             uses_systemd: is_default && systemd::is_running(),
         })
     }
 
-    /// Installs the binaries and the units of this build. If a package has done that, removes those of an archive,
-    /// which would take precedence. Returns whether a file has changed.
+    /// Installs the binaries and the units of this build. If a package has done that, removes those
+    /// of an archive, which would take precedence. Returns whether a file has changed.
     pub(super) fn install(&self, installed: &mut Installed) -> Result<bool> {
         let mut is_changed = false;
         if self.is_default && self.bin == Path::new(PACKAGE_BIN) {
             ensure!(
                 have_same_content(Path::new(THIS_BINARY), &self.router),
-                "{PACKAGE_BIN}/{ROUTER} is another build of Weft, and belongs to a package; upgrade the package, or \
-                 run that binary"
+                "{PACKAGE_BIN}/{ROUTER} is another build of Weft, and belongs to a package; \
+                 upgrade the package, or run that binary"
             );
             for path in archive_files() {
                 is_changed |= installed.retire(&path)?;
@@ -110,7 +116,11 @@ impl Service {
     }
 
     fn install_binary(&self, name: &str, installed: &mut Installed) -> Result<bool> {
-        let from = if name == ROUTER { Ok(THIS_BINARY.into()) } else { weft_api::sibling_program(name) };
+        let from = if name == ROUTER {
+            Ok(THIS_BINARY.into())
+        } else {
+            weft_api::sibling_program(name)
+        };
         let from = match from {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             from => from?,
@@ -130,7 +140,11 @@ impl Service {
         let binary = running_binary(ROUTER, &self.socket).and_then(|link| fs::read_link(link).ok());
         if self.is_default {
             let is_of_archive = binary.is_some_and(|binary| binary.starts_with(LOCAL_BIN));
-            let bin = if is_of_archive { LOCAL_BIN.into() } else { self.bin.clone() };
+            let bin = if is_of_archive {
+                LOCAL_BIN.into()
+            } else {
+                self.bin.clone()
+            };
             return is_listening(&self.socket).then(|| Self {
                 router: bin.join(ROUTER),
                 bin,
@@ -139,14 +153,23 @@ impl Service {
         }
         let binary = binary?;
         // The link of a binary that was replaced leads nowhere.
-        let router = if binary.exists() { binary } else { self.router.clone() };
-        Some(Self { router, ..self.clone() })
+        let router = if binary.exists() {
+            binary
+        } else {
+            self.router.clone()
+        };
+        Some(Self {
+            router,
+            ..self.clone()
+        })
     }
 
-    /// Whether the router runs from another binary than a start would use, has started before the last edit of its
-    /// config file, or runs outside its unit.
+    /// Whether the router runs from another binary than a start would use, has started before the
+    /// last edit of its config file, or runs outside its unit.
     pub(super) fn is_outdated(&self) -> bool {
-        let Some(binary) = running_binary(ROUTER, &self.socket) else { return false };
+        let Some(binary) = running_binary(ROUTER, &self.socket) else {
+            return false;
+        };
         let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
         modified(&self.config) > modified(&self.socket)
             || !have_same_content(&binary, &self.router)
@@ -157,22 +180,34 @@ impl Service {
     pub(super) fn is_plugin_outdated(&self) -> bool {
         let installed = self.bin.join(PLUGIN);
         let running = running_binary(PLUGIN, Path::new(PLUGIN_SOCKET));
-        running.is_some_and(|running| installed.exists() && !have_same_content(&running, &installed))
+        running
+            .is_some_and(|running| installed.exists() && !have_same_content(&running, &installed))
     }
 
-    /// Asks the installed binary whether it accepts the config and the state, so that a refusal costs no traffic.
+    /// Asks the installed binary whether it accepts the config and the state, so that a refusal
+    /// costs no traffic.
     pub(super) fn check(&self) -> Result<()> {
         let mut check = self.launch();
-        let output = as_service(&mut check).arg("--check").output().context("cannot run the new router")?;
+        let output = as_service(&mut check)
+            .arg("--check")
+            .output()
+            .context("cannot run the new router")?;
         let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "the router would not start: {}", last_words(&said));
+        ensure!(
+            output.status.success(),
+            "the router would not start: {}",
+            last_words(&said)
+        );
         Ok(())
     }
 
-    /// Checks the ports before a first launch, which would fail without the privileges to name their holder.
+    /// Checks the ports before a first launch, which would fail without the privileges to name
+    /// their holder.
     pub(super) fn check_ports_are_free(&self) -> Result<()> {
         // The router itself reports an invalid configuration.
-        let Ok(config) = launch::configured(Some(&self.config)) else { return Ok(()) };
+        let Ok(config) = launch::configured(Some(&self.config)) else {
+            return Ok(());
+        };
         if TakenPorts::find(&config) != TakenPorts::default()
             && let Some(port) = ports::in_use(&config).first()
         {
@@ -181,16 +216,24 @@ impl Service {
         Ok(())
     }
 
-    /// Returns why the last run of the router has failed; `None` if it has not, or has not said why.
+    /// Returns why the last run of the router has failed; `None` if it has not, or has not said
+    /// why.
     pub(super) fn last_failure(&self) -> Option<String> {
         if self.uses_systemd {
             return systemd::last_failure(ROUTER);
         }
         let mut log = fs::File::open(self.log(ROUTER)).ok()?;
-        log.seek(SeekFrom::Start(log.metadata().ok()?.len().saturating_sub(LOG_TAIL))).ok()?;
+        log.seek(SeekFrom::Start(
+            log.metadata().ok()?.len().saturating_sub(LOG_TAIL),
+        ))
+        .ok()?;
         let mut tail = Vec::new();
         log.read_to_end(&mut tail).ok()?;
-        String::from_utf8_lossy(&tail).lines().last()?.strip_prefix("weft: ").map(str::to_owned)
+        String::from_utf8_lossy(&tail)
+            .lines()
+            .last()?
+            .strip_prefix("weft: ")
+            .map(str::to_owned)
     }
 
     fn launch(&self) -> Command {
@@ -201,7 +244,8 @@ impl Service {
 
     /// Restarts the router. Containers stay attached.
     pub(super) fn restart_router(&self, installed: &mut Installed) -> Result<()> {
-        self.end_for_restart(ROUTER, &self.socket).context("the router does not restart")?;
+        self.end_for_restart(ROUTER, &self.socket)
+            .context("the router does not restart")?;
         self.start_router(installed)
     }
 
@@ -226,7 +270,8 @@ impl Service {
             .ok()
             .flatten()
             .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok());
-        self.uses_systemd && cgroups.is_none_or(|cgroups| cgroups.contains(&format!("/{name}.service")))
+        self.uses_systemd
+            && cgroups.is_none_or(|cgroups| cgroups.contains(&format!("/{name}.service")))
     }
 
     /// Makes the router read its secrets again, which interrupts no traffic.
@@ -241,7 +286,11 @@ impl Service {
     /// Puts the files back as they were before this command.
     pub(super) fn restore(&self, installed: &mut Installed) -> Result<()> {
         installed.restore()?;
-        if self.uses_systemd { systemd::read_units() } else { Ok(()) }
+        if self.uses_systemd {
+            systemd::read_units()
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the path of the installed `weft-net`.
@@ -259,20 +308,31 @@ impl Service {
 
     /// Starts the router unless it runs, and waits for its socket.
     pub(super) fn start_router(&self, installed: &mut Installed) -> Result<()> {
-        self.start(ROUTER, self.launch(), &self.socket, installed).context("the router does not start")
+        self.start(ROUTER, self.launch(), &self.socket, installed)
+            .context("the router does not start")
     }
 
     /// Starts the Docker plugin unless it runs, and waits for its socket.
     pub(super) fn start_plugin(&self, installed: &mut Installed) -> Result<()> {
         let binary = self.bin.join(PLUGIN);
-        ensure!(binary.exists(), "{} is missing; copy it from the archive", binary.display());
+        ensure!(
+            binary.exists(),
+            "{} is missing; copy it from the archive",
+            binary.display()
+        );
         let mut plugin = Command::new(binary);
         plugin.arg("--socket").arg(&self.socket);
         self.start(PLUGIN, plugin, Path::new(PLUGIN_SOCKET), installed)
             .context("the Docker plugin does not start")
     }
 
-    fn start(&self, name: &str, command: Command, socket: &Path, installed: &mut Installed) -> Result<()> {
+    fn start(
+        &self,
+        name: &str,
+        command: Command,
+        socket: &Path,
+        installed: &mut Installed,
+    ) -> Result<()> {
         if self.uses_systemd {
             systemd::control(&["enable", "--now"], name)?;
             ensure!(wait(|| is_listening(socket)), "see `journalctl -u {name}`");
@@ -317,7 +377,11 @@ impl Service {
         if self.is_default && self.socket.starts_with(RUNTIME_DIRECTORY) {
             let _ = fs::remove_dir_all(RUNTIME_DIRECTORY);
         }
-        if self.uses_systemd { systemd::uninstall(installed) } else { installed.remove_all() }
+        if self.uses_systemd {
+            systemd::uninstall(installed)
+        } else {
+            installed.remove_all()
+        }
     }
 
     /// Says how the router runs.
@@ -326,17 +390,27 @@ impl Service {
             return vec!["the router runs as the service 'weft', and starts at boot".to_owned()];
         }
         vec![
-            format!("the router runs in the background, and logs to {}", self.log(ROUTER).display()),
+            format!(
+                "the router runs in the background, and logs to {}",
+                self.log(ROUTER).display()
+            ),
             "without a systemd service, a reboot ends it; `weft init` starts it again".to_owned(),
         ]
     }
 
-    /// Returns a line for each file that Weft has not installed, and that takes precedence over one of the package.
+    /// Returns a line for each file that Weft has not installed, and that takes precedence over one
+    /// of the package.
     pub(super) fn describe_shadows(&self) -> Vec<String> {
         let has_package = self.is_default && self.bin == Path::new(PACKAGE_BIN);
-        let shadows = archive_files().filter(|path| has_package && path.is_file() && !path.is_symlink());
+        let shadows =
+            archive_files().filter(|path| has_package && path.is_file() && !path.is_symlink());
         shadows
-            .map(|path| format!("{} hides the package's file; remove it unless you need it", path.display()))
+            .map(|path| {
+                format!(
+                    "{} hides the package's file; remove it unless you need it",
+                    path.display()
+                )
+            })
             .collect()
     }
 
@@ -347,8 +421,14 @@ impl Service {
 
 /// Returns the paths at which an archive installs what the package has elsewhere.
 fn archive_files() -> impl Iterator<Item = PathBuf> {
-    let units = systemd::is_packaged().then(systemd::archive_files).into_iter().flatten();
-    BINARIES.into_iter().map(|name| Path::new(LOCAL_BIN).join(name)).chain(units)
+    let units = systemd::is_packaged()
+        .then(systemd::archive_files)
+        .into_iter()
+        .flatten();
+    BINARIES
+        .into_iter()
+        .map(|name| Path::new(LOCAL_BIN).join(name))
+        .chain(units)
 }
 
 /// Returns a link to the binary of the process that listens on a socket.
@@ -361,20 +441,33 @@ fn running_binary(name: &str, socket: &Path) -> Option<PathBuf> {
 pub(crate) fn listener(name: &str, socket: &Path) -> Result<Option<Pid>> {
     let stream = match connect(socket) {
         Ok(stream) => stream,
-        Err(Errno::EAGAIN) => bail!("{name} accepts no connections on {}; kill it", socket.display()),
+        Err(Errno::EAGAIN) => bail!(
+            "{name} accepts no connections on {}; kill it",
+            socket.display()
+        ),
         Err(_) => return Ok(None),
     };
-    let pid = getsockopt(&stream, PeerCredentials).with_context(|| format!("cannot identify {name}"))?.pid();
-    ensure!(pid > 0, "{name} runs in another PID namespace; stop it there");
+    let pid = getsockopt(&stream, PeerCredentials)
+        .with_context(|| format!("cannot identify {name}"))?
+        .pid();
+    ensure!(
+        pid > 0,
+        "{name} runs in another PID namespace; stop it there"
+    );
     Ok(Some(Pid::from_raw(pid)))
 }
 
 /// Ends the process that listens on a socket, if there is one.
 fn terminate(name: &str, socket: &Path) -> Result<()> {
-    let Some(pid) = listener(name, socket)? else { return Ok(()) };
+    let Some(pid) = listener(name, socket)? else {
+        return Ok(());
+    };
     kill(pid, Signal::SIGTERM).with_context(|| format!("cannot stop {name} (pid {pid})"))?;
     // The socket closes before the locks are released. A process that has exited has no executable.
-    ensure!(wait(|| fs::read_link(format!("/proc/{pid}/exe")).is_err()), "{name} (pid {pid}) does not stop");
+    ensure!(
+        wait(|| fs::read_link(format!("/proc/{pid}/exe")).is_err()),
+        "{name} (pid {pid}) does not stop"
+    );
     Ok(())
 }
 
@@ -384,12 +477,16 @@ fn have_same_content(one: &Path, other: &Path) -> bool {
 
 /// Returns the reason why a process has ended, given its log.
 fn last_words(log: &str) -> &str {
-    log.lines().last().map_or("it has logged nothing", |line| line.trim_start_matches("weft: "))
+    log.lines().last().map_or("it has logged nothing", |line| {
+        line.trim_start_matches("weft: ")
+    })
 }
 
 /// Makes a command run like a service, which takes no settings from the environment.
 fn as_service(command: &mut Command) -> &mut Command {
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"WEFT_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"WEFT_"))
+    {
         command.env_remove(name);
     }
     command.current_dir("/").stdin(Stdio::null())
@@ -402,8 +499,13 @@ fn detach(mut command: Command, log: &Path) -> Result<Child> {
         .custom_flags(libc::O_NOFOLLOW)
         .open(log)
         .with_context(|| format!("cannot open {}", log.display()))?;
-    as_service(&mut command).process_group(0).stdout(log.try_clone()?).stderr(log);
-    command.spawn().with_context(|| format!("cannot run {}", command.get_program().display()))
+    as_service(&mut command)
+        .process_group(0)
+        .stdout(log.try_clone()?)
+        .stderr(log);
+    command
+        .spawn()
+        .with_context(|| format!("cannot run {}", command.get_program().display()))
 }
 
 pub(super) fn is_listening(socket: &Path) -> bool {
@@ -420,7 +522,9 @@ fn connect(path: &Path) -> nix::Result<OwnedFd> {
 
 /// Whether the router has started. It binds its socket first, and may fail after that.
 fn answers(socket: &Path) -> bool {
-    weft_api::Client::new(socket).call(&weft_api::Request::Status).is_ok()
+    weft_api::Client::new(socket)
+        .call(&weft_api::Request::Status)
+        .is_ok()
 }
 
 /// Polls a condition. Returns false if it does not hold within [`TIMEOUT`].

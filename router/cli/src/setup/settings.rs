@@ -34,18 +34,26 @@ impl Settings {
         let (_, matches) = matches.subcommand().context("the command is missing")?;
         for (key, arg) in config_file::keys() {
             let id = arg.get_id().as_str();
-            if matches.value_source(id).is_none_or(|source| source == ValueSource::DefaultValue) {
+            if matches
+                .value_source(id)
+                .is_none_or(|source| source == ValueSource::DefaultValue)
+            {
                 continue;
             }
             if matches!(arg.get_action(), ArgAction::SetTrue) {
                 self.set(&key, matches.get_flag(id).to_string());
                 continue;
             }
-            let words =
-                matches.get_raw(id).into_iter().flatten().map(|word| word.to_str().map(str::to_owned));
+            let words = matches
+                .get_raw(id)
+                .into_iter()
+                .flatten()
+                .map(|word| word.to_str().map(str::to_owned));
             self.set_list(
                 &key,
-                words.collect::<Option<_>>().with_context(|| format!("--{key} is not valid UTF-8"))?,
+                words
+                    .collect::<Option<_>>()
+                    .with_context(|| format!("--{key} is not valid UTF-8"))?,
             );
         }
         Ok(())
@@ -53,8 +61,14 @@ impl Settings {
 
     /// Makes the paths absolute that are relative to `directory`.
     fn resolve_paths(&mut self, directory: &Path) {
-        let paths = self.0.iter_mut().filter(|(key, _)| PATHS.contains(&key.as_str()));
-        for path in paths.flat_map(|(_, words)| words).filter(|word| *word != super::NONE) {
+        let paths = self
+            .0
+            .iter_mut()
+            .filter(|(key, _)| PATHS.contains(&key.as_str()));
+        for path in paths
+            .flat_map(|(_, words)| words)
+            .filter(|word| *word != super::NONE)
+        {
             *path = directory.join(&path).display().to_string();
         }
     }
@@ -76,7 +90,9 @@ impl Settings {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &[String])> {
-        self.0.iter().map(|(key, words)| (key.as_str(), words.as_slice()))
+        self.0
+            .iter()
+            .map(|(key, words)| (key.as_str(), words.as_slice()))
     }
 
     /// Keeps the settings that differ from `file`, or from the default where that has none.
@@ -84,30 +100,47 @@ impl Settings {
         let keys = config_file::keys();
         let default = |key: &str| match keys.get(key)? {
             arg if matches!(arg.get_action(), ArgAction::SetTrue) => Some("false".to_owned()),
-            arg => Some(arg.get_default_values().first()?.to_string_lossy().into_owned()),
+            arg => Some(
+                arg.get_default_values()
+                    .first()?
+                    .to_string_lossy()
+                    .into_owned(),
+            ),
         };
         self.0.retain(|key, words| {
-            let found = file.get(key).map(|found| found.join(",")).or_else(|| default(key));
+            let found = file
+                .get(key)
+                .map(|found| found.join(","))
+                .or_else(|| default(key));
             found != Some(words.join(","))
         });
         self
     }
 
-    /// Returns the text of a config file with these settings. Only their values change; new keys are appended.
+    /// Returns the text of a config file with these settings. Only their values change; new keys
+    /// are appended.
     pub(super) fn edit(&self, text: &str) -> anyhow::Result<String> {
         let mut text = text.to_owned();
         let mut added = String::new();
         for (key, words) in self.iter() {
             let span = {
                 let table = DeTable::parse(&text).context("the config file is not valid TOML")?;
-                table.get_ref().iter().find(|(name, _)| name.get_ref() == key).map(|(_, value)| value.span())
+                table
+                    .get_ref()
+                    .iter()
+                    .find(|(name, _)| name.get_ref() == key)
+                    .map(|(_, value)| value.span())
             };
             match span {
                 Some(span) => text.replace_range(span, &value(key, words)),
                 None => added.push_str(&format!("{key} = {}\n", value(key, words))),
             }
         }
-        Ok(if added.is_empty() { text } else { format!("{text}\n{added}") })
+        Ok(if added.is_empty() {
+            text
+        } else {
+            format!("{text}\n{added}")
+        })
     }
 }
 
@@ -116,12 +149,18 @@ fn value(key: &str, words: &[String]) -> String {
     // A JSON string is also a TOML string.
     let quoted = |word: &String| serde_json::Value::from(word.as_str()).to_string();
     let is_bare = |word: &str| {
-        word.parse::<bool>().is_ok() || word.parse::<u32>().is_ok_and(|number| number.to_string() == word)
+        word.parse::<bool>().is_ok()
+            || word
+                .parse::<u32>()
+                .is_ok_and(|number| number.to_string() == word)
     };
     match words {
         [word] if is_bare(word) => word.clone(),
         [word] if !LISTS.contains(&key) => quoted(word),
-        _ => format!("[{}]", words.iter().map(quoted).collect::<Vec<_>>().join(", ")),
+        _ => format!(
+            "[{}]",
+            words.iter().map(quoted).collect::<Vec<_>>().join(", ")
+        ),
     }
 }
 
@@ -138,8 +177,9 @@ pub(super) mod tests {
 
     #[test]
     fn the_given_flags_and_no_defaults_become_a_config_file() {
-        let settings =
-            given("--gateway --port 7000 --nickname 007 --trusted-subnets 10.0.0.0/8,fd00::/64 host2");
+        let settings = given(
+            "--gateway --port 7000 --nickname 007 --trusted-subnets 10.0.0.0/8,fd00::/64 host2",
+        );
         let text = "\ngateway = true\nnickname = \"007\"\npeers = [\"host2\"]\nport = 7000\n\
                     trusted-subnets = [\"10.0.0.0/8\", \"fd00::/64\"]\n";
         assert_eq!(settings.edit("").unwrap(), text);
@@ -154,7 +194,10 @@ pub(super) mod tests {
         let settings = given("--state-dir a\"\\b --socket /x.sock");
         let file = ConfigFile::parse(&settings.edit("").unwrap(), Reader::Router).unwrap();
         let expected = std::env::current_dir().unwrap().join("a\"\\b");
-        assert_eq!(file.get("state-dir").unwrap(), [expected.display().to_string()]);
+        assert_eq!(
+            file.get("state-dir").unwrap(),
+            [expected.display().to_string()]
+        );
         assert_eq!(file.get("socket").unwrap(), ["/x.sock"]);
     }
 
@@ -167,10 +210,16 @@ pub(super) mod tests {
 
     #[test]
     fn an_edit_keeps_comments_and_other_settings() {
-        let before =
-            "# mtu = 9000\n'mtu'  = 1400 # the VPN\npeers = [\n  'a',\n  'b',\n] # two\nlog = 'debug'";
-        let after =
-            "# mtu = 9000\n'mtu'  = 1300 # the VPN\npeers = [\"c\"] # two\nlog = 'debug'\ngateway = true\n";
+        let before = "# mtu = 9000\n\
+             'mtu'  = 1400 # the VPN\n\
+             peers = [\n  'a',\n  'b',\n\
+             ] # two\n\
+             log = 'debug'";
+        let after = "# mtu = 9000\n\
+             'mtu'  = 1300 # the VPN\n\
+             peers = [\"c\"] # two\n\
+             log = 'debug'\n\
+             gateway = true\n";
         assert_eq!(given("--mtu 1300 --gateway c").edit(before).unwrap(), after);
         assert_eq!(given("").edit(before).unwrap(), before);
     }

@@ -1,4 +1,5 @@
-//! The systemd units. A host without the package gets the package's files from this binary, below `/etc`.
+//! The systemd units. A host without the package gets the package's files from this binary, below
+//! `/etc`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,28 +19,71 @@ macro_rules! packaged {
 const USER: &str = "weft";
 const SYSUSERS: &str = "/etc/sysusers.d/weft.conf";
 /// The directories of units: that of the administrator, then those of packages.
-const UNIT_DIRECTORIES: [&str; 3] = ["/etc/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
+const UNIT_DIRECTORIES: [&str; 3] = [
+    "/etc/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
 /// The services, each with the link that enables it.
 const LINKS: [(&str, &str); 2] = [
-    ("weft", "/etc/systemd/system/multi-user.target.wants/weft.service"),
-    ("weft-docker", "/etc/systemd/system/docker.service.wants/weft-docker.service"),
+    (
+        "weft",
+        "/etc/systemd/system/multi-user.target.wants/weft.service",
+    ),
+    (
+        "weft-docker",
+        "/etc/systemd/system/docker.service.wants/weft-docker.service",
+    ),
 ];
-/// The files to install. One for another program is skipped if that program has no directory in `/etc`.
+/// The files to install. One for another program is skipped if that program has no directory in
+/// `/etc`.
 const FILES: [(&str, &str, &str); 8] = [
     ("/etc", "tmpfiles.d/weft.conf", packaged!("weft.tmpfiles")),
-    ("/etc/systemd", "system/weft.service", packaged!("weft.service")),
-    ("/etc/systemd", "system/weft-docker.service", packaged!("weft-docker.service")),
-    ("/etc/systemd", "network/05-weft.link", packaged!("05-weft.link")),
-    ("/etc/systemd", "network/05-weft.network", packaged!("05-weft.network")),
-    ("/etc/NetworkManager", "conf.d/05-weft.conf", packaged!("05-weft.conf")),
-    ("/etc/firewalld", "zones/weft.xml", packaged!("weft-zone.xml")),
-    ("/etc/firewalld", "policies/to-weft.xml", packaged!("weft-policy.xml")),
+    (
+        "/etc/systemd",
+        "system/weft.service",
+        packaged!("weft.service"),
+    ),
+    (
+        "/etc/systemd",
+        "system/weft-docker.service",
+        packaged!("weft-docker.service"),
+    ),
+    (
+        "/etc/systemd",
+        "network/05-weft.link",
+        packaged!("05-weft.link"),
+    ),
+    (
+        "/etc/systemd",
+        "network/05-weft.network",
+        packaged!("05-weft.network"),
+    ),
+    (
+        "/etc/NetworkManager",
+        "conf.d/05-weft.conf",
+        packaged!("05-weft.conf"),
+    ),
+    (
+        "/etc/firewalld",
+        "zones/weft.xml",
+        packaged!("weft-zone.xml"),
+    ),
+    (
+        "/etc/firewalld",
+        "policies/to-weft.xml",
+        packaged!("weft-policy.xml"),
+    ),
 ];
-/// The commands that make running network managers leave Weft's interfaces alone, as in the package's `postinst`.
+/// The commands that make running network managers leave Weft's interfaces alone, as in the
+/// package's `postinst`.
 const RELOADS: [(&str, &[&str]); 3] = [
     ("systemd-networkd", &["networkctl", "reload"]),
     ("NetworkManager", &["nmcli", "general", "reload", "conf"]),
-    ("firewalld", &["firewall-cmd", "--zone=trusted", "--add-interface=weft"]),
+    (
+        "firewalld",
+        &["firewall-cmd", "--zone=trusted", "--add-interface=weft"],
+    ),
 ];
 
 /// Whether systemd manages this host; see `sd_booted(3)`.
@@ -48,31 +92,45 @@ pub(super) fn is_running() -> bool {
 }
 
 pub(super) fn has_unit(name: &str) -> bool {
-    UNIT_DIRECTORIES.iter().any(|directory| Path::new(&format!("{directory}/{name}.service")).exists())
+    UNIT_DIRECTORIES
+        .iter()
+        .any(|directory| Path::new(&format!("{directory}/{name}.service")).exists())
 }
 
 /// Whether a package has installed the units.
 pub(super) fn is_packaged() -> bool {
-    UNIT_DIRECTORIES[1..].iter().any(|directory| Path::new(directory).join("weft.service").exists())
+    UNIT_DIRECTORIES[1..]
+        .iter()
+        .any(|directory| Path::new(directory).join("weft.service").exists())
 }
 
 /// Returns every path that [`install`] may create.
 pub(super) fn archive_files() -> impl Iterator<Item = PathBuf> {
-    FILES.into_iter().map(|(program, path, _)| Path::new(program).join(path)).chain([SYSUSERS.into()])
+    FILES
+        .into_iter()
+        .map(|(program, path, _)| Path::new(program).join(path))
+        .chain([SYSUSERS.into()])
 }
 
-/// Installs the user and the units for binaries in `bin`, unless the package has done that. A file that Weft has not
-/// created stays as it is. Returns whether a file has changed.
+/// Installs the user and the units for binaries in `bin`, unless the package has done that. A file
+/// that Weft has not created stays as it is. Returns whether a file has changed.
 pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
     if is_packaged() {
         return Ok(false);
     }
     if !has_user() {
-        installed.create(Path::new(SYSUSERS), packaged!("weft.sysusers").as_bytes(), 0o644)?;
+        installed.create(
+            Path::new(SYSUSERS),
+            packaged!("weft.sysusers").as_bytes(),
+            0o644,
+        )?;
         run(&["systemd-sysusers", SYSUSERS])?;
     }
     let mut is_changed = false;
-    for (program, path, text) in FILES.into_iter().filter(|(program, ..)| Path::new(program).is_dir()) {
+    for (program, path, text) in FILES
+        .into_iter()
+        .filter(|(program, ..)| Path::new(program).is_dir())
+    {
         let text = text.replace("=/usr/bin/", &format!("={}/", bin.display()));
         let path = Path::new(program).join(path);
         // A symbolic link is how systemd masks a unit.
@@ -92,7 +150,8 @@ pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
 
 /// Makes systemd read the units again.
 pub(super) fn read_units() -> Result<()> {
-    // A unit that has moved between the package and an archive leaves a dangling link, which `enable` would keep.
+    // A unit that has moved between the package and an archive leaves a dangling link, which
+    // `enable` would keep.
     for (name, link) in LINKS {
         if Path::new(link).is_symlink() && !Path::new(link).exists() && has_unit(name) {
             run(&["systemctl", "reenable", name])?;
@@ -113,41 +172,85 @@ pub(super) fn uninstall(installed: Installed) -> Result<()> {
     read_units()
 }
 
-/// Runs `systemctl` with a verb for a service. The error holds the last words of a service that has failed.
+/// Runs `systemctl` with a verb for a service. The error holds the last words of a service that has
+/// failed.
 pub(super) fn control(verb: &[&str], name: &str) -> Result<()> {
-    run(&[&["systemctl"], verb, &[name]].concat()).map(drop).map_err(|error| {
-        let _ = run(&["journalctl", "--sync"]);
-        let log = run(&["journalctl", "--unit", name, "--since=-2min", "--output=cat"]).unwrap_or_default();
-        let reason = log.lines().rev().find_map(|line| line.strip_prefix("weft: "));
-        reason.map_or(error, |reason| anyhow::anyhow!("{reason}"))
-    })
+    run(&[&["systemctl"], verb, &[name]].concat())
+        .map(drop)
+        .map_err(|error| {
+            let _ = run(&["journalctl", "--sync"]);
+            let log = run(&[
+                "journalctl",
+                "--unit",
+                name,
+                "--since=-2min",
+                "--output=cat",
+            ])
+            .unwrap_or_default();
+            let reason = log
+                .lines()
+                .rev()
+                .find_map(|line| line.strip_prefix("weft: "));
+            reason.map_or(error, |reason| anyhow::anyhow!("{reason}"))
+        })
 }
 
 /// Returns why the last run of a service has failed; `None` if it has not.
 pub(super) fn last_failure(name: &str) -> Option<String> {
-    let properties =
-        run(&["systemctl", "show", "--property=Result,ExecMainStatus,InvocationID", name]).ok()?;
-    let property = |key: &str| properties.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+    let properties = run(&[
+        "systemctl",
+        "show",
+        "--property=Result,ExecMainStatus,InvocationID",
+        name,
+    ])
+    .ok()?;
+    let property = |key: &str| {
+        properties
+            .lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+    };
     let result = property("Result").filter(|result| *result != "success")?;
     let invocation = format!("_SYSTEMD_INVOCATION_ID={}", property("InvocationID")?);
     let log = run(&["journalctl", &invocation, "--lines=20", "--output=cat"]).unwrap_or_default();
-    Some(match log.lines().rev().find_map(|line| line.strip_prefix("weft: ")) {
-        Some(reason) => reason.to_owned(),
-        None => format!("{result}, status {}; see `journalctl -u {name}`", property("ExecMainStatus")?),
-    })
+    Some(
+        match log
+            .lines()
+            .rev()
+            .find_map(|line| line.strip_prefix("weft: "))
+        {
+            Some(reason) => reason.to_owned(),
+            None => format!(
+                "{result}, status {}; see `journalctl -u {name}`",
+                property("ExecMainStatus")?
+            ),
+        },
+    )
 }
 
 /// Whether the router is a service whose user may not read a file. Only root can find that out.
 pub(super) fn is_denied(file: &Path) -> bool {
     let file = file.to_string_lossy();
-    let is_unreadable =
-        ["setpriv", "--reuid", USER, "--regid", USER, "--init-groups", "test", "!", "-r", &file];
+    let is_unreadable = [
+        "setpriv",
+        "--reuid",
+        USER,
+        "--regid",
+        USER,
+        "--init-groups",
+        "test",
+        "!",
+        "-r",
+        &file,
+    ];
     // A drop-in may have changed the user.
     let has_own_user = || {
         run(&["systemctl", "show", "--property=User", "--value", "weft"])
             .is_ok_and(|user| user.trim() == USER)
     };
-    is_running() && nix::unistd::geteuid().is_root() && run(&is_unreadable).is_ok() && has_own_user()
+    is_running()
+        && nix::unistd::geteuid().is_root()
+        && run(&is_unreadable).is_ok()
+        && has_own_user()
 }
 
 /// Stops a service, and keeps it from starting at boot.
@@ -171,8 +274,17 @@ pub(super) fn run(words: &[&str]) -> Result<String> {
         std::env::var("PATH").unwrap_or_else(|_| "/bin".to_owned())
     );
     let mut command = Command::new(words[0]);
-    command.args(&words[1..]).env("PATH", path).stdin(Stdio::null());
-    let output = command.output().with_context(|| format!("cannot run `{line}`"))?;
-    ensure!(output.status.success(), "`{line}` failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    command
+        .args(&words[1..])
+        .env("PATH", path)
+        .stdin(Stdio::null());
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run `{line}`"))?;
+    ensure!(
+        output.status.success(),
+        "`{line}` failed: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -1,4 +1,5 @@
-//! The join token: a key that admits a host for a while, and the settings and addresses that the host needs.
+//! The join token: a key that admits a host for a while, and the settings and addresses that the
+//! host needs.
 
 pub(super) mod command;
 mod schema;
@@ -20,7 +21,11 @@ use crate::config_file::ConfigFile;
 use crate::{Context, error::CliError, output::Output, peer};
 
 /// The settings that must be the same on every host, with their defaults.
-const FIXED: [(&str, &str); 3] = [("range", "10.32.0.0/12"), ("ipv6-prefix", NONE), ("vni", "6784")];
+const FIXED: [(&str, &str); 3] = [
+    ("range", "10.32.0.0/12"),
+    ("ipv6-prefix", NONE),
+    ("vni", "6784"),
+];
 /// The settings that a new host inherits unless it has its own.
 const INHERITED: [&str; 4] = ["port", "vxlan-port", "cipher", "mtu"];
 /// The settings that describe the underlay of one site. Only a host of that site inherits them.
@@ -58,11 +63,19 @@ struct Contact {
 /// If a token does not read back as itself, which is a bug.
 #[doc(hidden)]
 pub fn fuzz_token(bytes: &[u8]) {
-    for text in [String::from_utf8_lossy(bytes).into_owned(), Token::Join.write(bytes)] {
-        let Ok(token) = JoinToken::decode(&text) else { continue };
+    for text in [
+        String::from_utf8_lossy(bytes).into_owned(),
+        Token::Join.write(bytes),
+    ] {
+        let Ok(token) = JoinToken::decode(&text) else {
+            continue;
+        };
         let _ = token.check_time(Duration::from_secs(1 << 31));
         let _ = token.complete(&mut Settings::default(), &ConfigFile::default(), false);
-        assert!(weft_gossip::schema::decode(&weft_gossip::schema::encode(&token), usize::MAX) == Ok(token));
+        assert!(
+            weft_gossip::schema::decode(&weft_gossip::schema::encode(&token), usize::MAX)
+                == Ok(token)
+        );
     }
 }
 
@@ -71,8 +84,13 @@ impl JoinToken {
         let status = peer::status(context)?;
         let host = Host::running(context)?;
         let key_file = new.signing.read()?;
-        let ttl_ms = u64::try_from(new.ttl.map_or(DEFAULT_TTL, |ttl| ttl.0).as_millis()).unwrap_or(u64::MAX);
-        let request = Request::TokenIssue { ttl_ms, reusable: new.reusable, admin: new.admin };
+        let ttl_ms =
+            u64::try_from(new.ttl.map_or(DEFAULT_TTL, |ttl| ttl.0).as_millis()).unwrap_or(u64::MAX);
+        let request = Request::TokenIssue {
+            ttl_ms,
+            reusable: new.reusable,
+            admin: new.admin,
+        };
         let Response::Token(issued) = context.call(&key_file.wrap(request))? else {
             return Err(CliError::Unexpected);
         };
@@ -94,11 +112,23 @@ impl JoinToken {
         Ok(Self::assemble(&host, &status, keyring, issued)?)
     }
 
-    fn assemble(host: &Host, status: &Status, keyring: Keyring, issued: IssuedToken) -> anyhow::Result<Self> {
-        let cluster =
-            status.cluster_id.as_ref().context("this router belongs to no cluster yet; see `weft status`")?;
+    fn assemble(
+        host: &Host,
+        status: &Status,
+        keyring: Keyring,
+        issued: IssuedToken,
+    ) -> anyhow::Result<Self> {
+        let cluster = status
+            .cluster_id
+            .as_ref()
+            .context("this router belongs to no cluster yet; see `weft status`")?;
         let mut settings = Settings::default();
-        for key in FIXED.map(|(key, _)| key).into_iter().chain(INHERITED).chain(OF_SITE) {
+        for key in FIXED
+            .map(|(key, _)| key)
+            .into_iter()
+            .chain(INHERITED)
+            .chain(OF_SITE)
+        {
             if let Some(words) = host.config.get(key) {
                 settings.set_list(key, words.to_vec());
             }
@@ -106,17 +136,27 @@ impl JoinToken {
         if let Some(mtu) = status.mtu {
             settings.set("mtu", mtu.to_string());
         }
-        let near = issued.this_site.into_iter().map(|(address, is_gateway)| Contact {
-            address,
-            is_gateway,
-            site: None,
-        });
-        let far = issued.other_sites.into_iter().map(|(site, address)| Contact {
-            address,
-            is_gateway: false,
-            site: Some(site),
-        });
-        let keys = issued.keys.iter().map(|key| hex::decode(&key.0)).collect::<Result<_, _>>()?;
+        let near = issued
+            .this_site
+            .into_iter()
+            .map(|(address, is_gateway)| Contact {
+                address,
+                is_gateway,
+                site: None,
+            });
+        let far = issued
+            .other_sites
+            .into_iter()
+            .map(|(site, address)| Contact {
+                address,
+                is_gateway: false,
+                site: Some(site),
+            });
+        let keys = issued
+            .keys
+            .iter()
+            .map(|key| hex::decode(&key.0))
+            .collect::<Result<_, _>>()?;
         Ok(Self {
             cluster: cluster.parse()?,
             keyring,
@@ -138,14 +178,18 @@ impl JoinToken {
                 bail!("{error}; correct the clock of this host or of the admin")
             }
             Err(error) => bail!(
-                "{error}; get a new one with `weft token`, or if it is new, correct the clock of this host or of the admin"
+                "{error}; get a new one with `weft token`, or if it is new, correct the clock of \
+                 this host or of the admin"
             ),
         }
     }
 
     /// Returns the token's keys, as the router takes them.
     pub(super) fn keys(&self) -> Vec<Sensitive> {
-        self.keys.iter().map(|key| Sensitive(hex::encode(key.to_wire()))).collect()
+        self.keys
+            .iter()
+            .map(|key| Sensitive(hex::encode(key.to_wire())))
+            .collect()
     }
 
     fn encode(&self) -> String {
@@ -177,8 +221,8 @@ impl JoinToken {
         }
         let bytes = Token::Join.read(&text.split_whitespace().collect::<String>())?;
         // The checksum is right, so a version of Weft has written these bytes.
-        let too_new =
-            "the join token is from a newer version of Weft; install the newer version on this host";
+        let too_new = "the join token is from a newer version of Weft; install the newer version \
+                       on this host";
         weft_gossip::schema::decode(&bytes, LIMIT).map_err(|_| anyhow!(too_new).into())
     }
 
@@ -190,7 +234,12 @@ impl JoinToken {
         file: &ConfigFile,
         is_member: bool,
     ) -> anyhow::Result<Vec<String>> {
-        let own = |flags: &Settings, key: &str| flags.get(key).or(file.get(key)).map(|words| words.join(","));
+        let own = |flags: &Settings, key: &str| {
+            flags
+                .get(key)
+                .or(file.get(key))
+                .map(|words| words.join(","))
+        };
         let shared = |key: &str| self.settings.get(key).map(|words| words.join(","));
         let id = self.cluster.to_string();
         ensure!(
@@ -200,9 +249,15 @@ impl JoinToken {
         for (key, default) in FIXED {
             let shared = shared(key).unwrap_or_else(|| default.to_owned());
             if let Some(own) = own(flags, key).filter(|own| *own != shared) {
-                let advice =
-                    if is_member { "; if the token is stale, get a new one with `weft token`" } else { "" };
-                bail!("'{key}' must be the same on every host: the cluster has {shared}, not {own}{advice}");
+                let advice = if is_member {
+                    "; if the token is stale, get a new one with `weft token`"
+                } else {
+                    ""
+                };
+                bail!(
+                    "'{key}' must be the same on every host: the cluster has {shared}, not \
+                     {own}{advice}"
+                );
             }
         }
         // A member may differ for a while, because the cluster's MTU changes on one host at a time.
@@ -217,7 +272,12 @@ impl JoinToken {
         // A host that is set up keeps its settings, whatever the issuer has changed since.
         if !is_member {
             let of_site = OF_SITE.into_iter().filter(|_| other_site.is_none());
-            for key in FIXED.map(|(key, _)| key).into_iter().chain(INHERITED).chain(of_site) {
+            for key in FIXED
+                .map(|(key, _)| key)
+                .into_iter()
+                .chain(INHERITED)
+                .chain(of_site)
+            {
                 if let Some(words) = self.settings.get(key).filter(|_| own(flags, key).is_none()) {
                     flags.set_list(key, words.to_vec());
                 }
@@ -229,26 +289,36 @@ impl JoinToken {
         let is_gateway = own(flags, "gateway").is_some_and(|gateway| gateway == "true");
         let targets = self.targets(other_site.as_ref(), is_gateway);
         // A member has its own peers, so it can take the secrets from a token of any site.
-        if is_member { Ok(targets.unwrap_or_default()) } else { targets }
+        if is_member {
+            Ok(targets.unwrap_or_default())
+        } else {
+            targets
+        }
     }
 
     /// Returns what a new host dials. `site` is its site, if that is not the issuer's.
     fn targets(&self, site: Option<&String>, is_gateway: bool) -> anyhow::Result<Vec<String>> {
         if site.is_none() || !is_gateway {
             let near = self.peers.iter().filter(|peer| peer.site.as_ref() == site);
-            let targets: Vec<String> = near.map(|peer| Target::tcp(peer.address).to_string()).collect();
+            let targets: Vec<String> = near
+                .map(|peer| Target::tcp(peer.address).to_string())
+                .collect();
             ensure!(
                 !targets.is_empty(),
-                "the token has no address in this site: add --gateway for the first host of a site; for the others, get \
-                 the token after that, or name a host of the site after it"
+                "the token has no address in this site: add --gateway for the first host of a \
+                 site; for the others, get the token after that, or name a host of the site after \
+                 it"
             );
             return Ok(targets);
         }
         let gateways = self.peers.iter().filter(|peer| peer.is_gateway);
-        let targets: Vec<String> = gateways.map(|peer| Target::quic(peer.address).to_string()).collect();
+        let targets: Vec<String> = gateways
+            .map(|peer| Target::quic(peer.address).to_string())
+            .collect();
         ensure!(
             !targets.is_empty(),
-            "the token's site has no gateway: run `weft init --gateway` on a host there, and get a new token"
+            "the token's site has no gateway: run `weft init --gateway` on a host there, and get a \
+             new token"
         );
         Ok(targets)
     }
@@ -262,7 +332,11 @@ mod tests {
     use crate::setup::settings::tests::given;
 
     fn contact(address: &str, is_gateway: bool, site: Option<&str>) -> Contact {
-        Contact { address: address.parse().unwrap(), is_gateway, site: site.map(str::to_owned) }
+        Contact {
+            address: address.parse().unwrap(),
+            is_gateway,
+            site: site.map(str::to_owned),
+        }
     }
 
     /// What every golden token means. It uses each field.
@@ -298,12 +372,19 @@ mod tests {
             contact("192.0.2.2:6783", has_gateway, None),
             contact("198.51.100.1:6783", false, Some("oslo")),
         ];
-        JoinToken { settings: given(flags), peers, ..example() }
+        JoinToken {
+            settings: given(flags),
+            peers,
+            ..example()
+        }
     }
 
     #[test]
     fn a_host_of_a_known_site_dials_that_site() {
-        assert_eq!(complete(&token("", true), "--site oslo"), Ok(given("--site oslo 198.51.100.1:6783")));
+        assert_eq!(
+            complete(&token("", true), "--site oslo"),
+            Ok(given("--site oslo 198.51.100.1:6783"))
+        );
     }
 
     fn complete(token: &JoinToken, flags: &str) -> Result<Settings, String> {
@@ -321,23 +402,38 @@ mod tests {
 
     #[test]
     fn a_host_inherits_the_shared_settings_and_another_site_not_those_of_the_underlay() {
-        let token = token("--range 10.48.0.0/16 --site paris --mtu 8000 --trusted-subnets 10.0.0.0/8", true);
+        let token = token(
+            "--range 10.48.0.0/16 --site paris --mtu 8000 --trusted-subnets 10.0.0.0/8",
+            true,
+        );
         let same = "--range 10.48.0.0/16 --site paris --mtu 8000 --trusted-subnets 10.0.0.0/8 \
                     192.0.2.1:6783 192.0.2.2:6783";
         assert_eq!(complete(&token, ""), Ok(given(same)));
-        assert!(complete(&token, "--mtu 1400").unwrap_err().contains("the cluster has 8000, not 1400"));
+        assert!(
+            complete(&token, "--mtu 1400")
+                .unwrap_err()
+                .contains("the cluster has 8000, not 1400")
+        );
         let other = "--range 10.48.0.0/16 --site office --gateway";
-        assert_eq!(complete(&token, other), Ok(given(&format!("{other} --mtu 8000 quic://192.0.2.2:6783"))));
+        assert_eq!(
+            complete(&token, other),
+            Ok(given(&format!("{other} --mtu 8000 quic://192.0.2.2:6783")))
+        );
         assert_eq!(
             complete(&token, "--site office office1"),
-            Ok(given("--range 10.48.0.0/16 --mtu 8000 --site office office1"))
+            Ok(given(
+                "--range 10.48.0.0/16 --mtu 8000 --site office office1"
+            ))
         );
     }
 
     #[test]
     fn flags_that_cannot_work_in_the_cluster_are_refused() {
         for (flags, reason) in [
-            ("--range 10.48.0.0/16", "the cluster has 10.32.0.0/12, not 10.48.0.0/16"),
+            (
+                "--range 10.48.0.0/16",
+                "the cluster has 10.32.0.0/12, not 10.48.0.0/16",
+            ),
             ("--site office", "add --gateway"),
             ("--site office --gateway", "has no gateway"),
         ] {
@@ -350,7 +446,13 @@ mod tests {
     fn the_defaults_of_the_fixed_settings_are_those_of_the_flags() {
         let keys = crate::config_file::keys();
         for (key, default) in FIXED {
-            assert!(keys[key].get_default_values().iter().all(|value| value == default), "{key}");
+            assert!(
+                keys[key]
+                    .get_default_values()
+                    .iter()
+                    .all(|value| value == default),
+                "{key}"
+            );
         }
     }
 
@@ -358,11 +460,17 @@ mod tests {
     fn a_damaged_token_is_refused_and_never_repeated() {
         let text = token("", false).encode();
         assert!(JoinToken::decode(&format!(" {}\n{}\n", &text[..80], &text[80..])).is_ok());
-        for damaged in
-            [&text[..text.len() - 1], &text[..100], &text.replacen("07", "08", 1), &format!("{text}…")]
-        {
+        for damaged in [
+            &text[..text.len() - 1],
+            &text[..100],
+            &text.replacen("07", "08", 1),
+            &format!("{text}…"),
+        ] {
             let error = JoinToken::decode(damaged).err().unwrap().to_string();
-            assert!(error.contains("join token") && !error.contains("0707"), "{error}");
+            assert!(
+                error.contains("join token") && !error.contains("0707"),
+                "{error}"
+            );
         }
     }
 }

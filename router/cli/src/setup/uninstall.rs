@@ -1,4 +1,5 @@
-//! `weft uninstall`: leaves the cluster, and removes all that `weft init` or `weft join` has set up.
+//! `weft uninstall`: leaves the cluster, and removes all that `weft init` or `weft join` has set
+//! up.
 //!
 //! Docker's networks go first, because Docker needs the plugin and the router to remove them.
 
@@ -42,19 +43,29 @@ pub(crate) fn run(
         && store::inspect(&router.state_dir).context("cannot read the state")? != Condition::Empty
     {
         return Err(CliError::Api(ApiError::no_router(format!(
-            "the router must run to hand its addresses to a peer: {}, or use `weft uninstall --force`",
+            "the router must run to hand its addresses to a peer: {}, or use `weft uninstall \
+             --force`",
             start_advice()
         ))));
     }
 
     let key = host.keyring().ok().flatten().map(|keyring| keyring.current);
     if !is_running && key.is_some_and(|key| key != ClusterKey::OPEN && secrets::is_secret(key)) {
-        context.output.error("warning: this host is an admin. If it is the last one, run `weft secret rotate` on a member afterwards.");
+        context.output.error(
+            "warning: this host is an admin. If it is the last one, run `weft secret \
+             rotate` on a member afterwards.",
+        );
     }
 
     let mut lines = Vec::new();
     if let Some(docker) = Docker::find().filter(|_| host.is_default()) {
-        match remove_networks(context, &docker, &service, &mut installed, is_running && !force) {
+        match remove_networks(
+            context,
+            &docker,
+            &service,
+            &mut installed,
+            is_running && !force,
+        ) {
             Ok(removed) => lines.extend(removed),
             Err(error) if force => lines.push(format!("did not remove Docker's networks: {error}")),
             Err(error) => return Err(error),
@@ -82,7 +93,9 @@ pub(crate) fn run(
     }
     files::remove(&host.path)?;
     // A secret in another place is the user's own file.
-    if host.setting("secret-file").is_some() && host.secret_file() == host.directory().join("secret") {
+    if host.setting("secret-file").is_some()
+        && host.secret_file() == host.directory().join("secret")
+    {
         files::remove(&host.secret_file())?;
     }
     service.uninstall(installed)?;
@@ -93,8 +106,8 @@ pub(crate) fn run(
     context.show(Response::Done(lines))
 }
 
-/// Removes the Docker networks that exist because of Weft. If the router `needs_heir`, no container is disconnected
-/// while it could still refuse to leave.
+/// Removes the Docker networks that exist because of Weft. If the router `needs_heir`, no container
+/// is disconnected while it could still refuse to leave.
 fn remove_networks(
     context: &Context<'_>,
     docker: &Docker,
@@ -103,24 +116,33 @@ fn remove_networks(
     needs_heir: bool,
 ) -> Result<Vec<String>, CliError> {
     let mut networks = docker.networks()?;
-    if needs_heir && networks.iter().any(|network| network.containers().next().is_some()) {
+    if needs_heir
+        && networks
+            .iter()
+            .any(|network| network.containers().next().is_some())
+    {
         let peers = peer::status(context)?.peers;
         if !peers.is_empty() && !peers.iter().any(|peer| peer.reachable) {
             return Err(CliError::Api(ApiError::not_now(
-                "no peer is reachable, so none can inherit this host's addresses; `weft uninstall --force` leaves \
-                 without telling the cluster",
+                "no peer is reachable, so none can inherit this host's addresses; `weft uninstall \
+                 --force` leaves without telling the cluster",
             )));
         }
     }
     if !networks.is_empty() {
         service.start_plugin(installed)?;
     }
-    networks.iter().try_for_each(|network| docker.remove(network))?;
+    networks
+        .iter()
+        .try_for_each(|network| docker.remove(network))?;
     if installed.contains(Path::new(OWNS_GATEWAY_BRIDGE))
         && let Some(bridge) = docker.unused_gateway_bridge()?
     {
         docker.remove(&bridge)?;
         networks.push(bridge);
     }
-    Ok(networks.iter().map(|network| format!("removed the Docker network '{}'", network.name)).collect())
+    Ok(networks
+        .iter()
+        .map(|network| format!("removed the Docker network '{}'", network.name))
+        .collect())
 }

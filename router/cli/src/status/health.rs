@@ -15,16 +15,23 @@ const BRIEF: usize = 2;
 /// The most lines for the problems of peers.
 const CODE_LINES: usize = 5;
 
-/// Says why a rollout must not go on; `None` if it may. A router that does not answer may have any error.
+/// Says why a rollout must not go on; `None` if it may. A router that does not answer may have any
+/// error.
 pub(super) fn obstacle(status: &Status) -> Option<String> {
     if let Some(problem) = status.problems.iter().find(|problem| problem.is_error()) {
         return Some(format!("{} has {}", status.peer.nickname, problem.code));
     }
-    let of_peer = status.peers.iter().find_map(|peer| match first_error(peer) {
-        Some(code) => Some(format!("{} has {code}", peer.nickname)),
-        None => is_lost(peer).then(|| format!("{} is unreachable", peer.nickname)),
-    });
-    let starting = status.starting.first().or((!status.ready).then_some(&status.peer.nickname));
+    let of_peer = status
+        .peers
+        .iter()
+        .find_map(|peer| match first_error(peer) {
+            Some(code) => Some(format!("{} has {code}", peer.nickname)),
+            None => is_lost(peer).then(|| format!("{} is unreachable", peer.nickname)),
+        });
+    let starting = status
+        .starting
+        .first()
+        .or((!status.ready).then_some(&status.peer.nickname));
     of_peer.or_else(|| starting.map(|host| format!("{host} is still starting")))
 }
 
@@ -47,14 +54,20 @@ pub(super) fn worst_problems(all: &[Problem]) -> String {
     shown.sort_by_key(|problem| Reverse(problem.severity));
     shown.dedup_by_key(|problem| problem.code);
     shown.truncate(BRIEF);
-    for problem in shown.iter_mut().filter(|problem| problem.remedy.commands.len() > BRIEF) {
+    for problem in shown
+        .iter_mut()
+        .filter(|problem| problem.remedy.commands.len() > BRIEF)
+    {
         problem.remedy.commands.clear();
         problem.remedy.text += "; `weft doctor` has the commands";
     }
     let text = problems::text(&shown);
     match all.len() - shown.len() {
         0 => text,
-        more => format!("{text}{}and {more} more in `weft doctor`\n", problems::MARGIN),
+        more => format!(
+            "{text}{}and {more} more in `weft doctor`\n",
+            problems::MARGIN
+        ),
     }
 }
 
@@ -63,7 +76,10 @@ pub(super) fn problems_of_peers(status: &Status) -> String {
     let mut hosts: BTreeMap<_, BTreeSet<&str>> = BTreeMap::new();
     for peer in &status.peers {
         for problem in &peer.problems {
-            hosts.entry((Reverse(problem.severity), &problem.code)).or_default().insert(&peer.nickname);
+            hosts
+                .entry((Reverse(problem.severity), &problem.code))
+                .or_default()
+                .insert(&peer.nickname);
         }
     }
     if hosts.is_empty() {
@@ -71,14 +87,20 @@ pub(super) fn problems_of_peers(status: &Status) -> String {
     }
     let mut table = Table::list();
     for ((Reverse(severity), code), hosts) in hosts.iter().take(CODE_LINES) {
-        table.row([severity.as_str().to_owned(), format!("{code} on {}", some_of(hosts))]);
+        table.row([
+            severity.as_str().to_owned(),
+            format!("{code} on {}", some_of(hosts)),
+        ]);
     }
     let more = match hosts.len().saturating_sub(CODE_LINES) {
         0 => String::new(),
         more => format!("; `weft peer list` has {more} more"),
     };
     // The blanks align the table with the problems of this host.
-    table.row([" ".repeat(Severity::Warning.as_str().len()), format!("→ run `weft status` there{more}")]);
+    table.row([
+        " ".repeat(Severity::Warning.as_str().len()),
+        format!("→ run `weft status` there{more}"),
+    ]);
     table.render(&[])
 }
 

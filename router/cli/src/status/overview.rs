@@ -11,11 +11,11 @@ use super::text::{NOTHING, notes, or_nothing, relay_notes, rtt_column};
 use crate::table::{Table, printable, spaced};
 use crate::vip::port;
 
-/// A peer heard from within this many milliseconds is shown as last seen "now". The value must exceed the ten-second
-/// keepalive interval of idle connections.
+/// A peer heard from within this many milliseconds is shown as last seen "now". The value must
+/// exceed the ten-second keepalive interval of idle connections.
 const NOW_MS: u64 = 20_000;
-/// Maximum number of lines in each of the overview's VIP lists (published services and egress IPs). `weft publish` and
-/// `weft egress` print the full lists.
+/// Maximum number of lines in each of the overview's VIP lists (published services and egress IPs).
+/// `weft publish` and `weft egress` print the full lists.
 const VIP_LINES: usize = 8;
 /// Maximum number of lines for the drops of single containers.
 const DROP_LINES: usize = 8;
@@ -30,7 +30,11 @@ fn is_brief(status: &Status) -> bool {
 /// Formats the overview.
 pub(super) fn overview(status: &Status) -> String {
     let mut text = headline(status);
-    let own = if is_brief(status) { health::worst_problems } else { crate::problems::text };
+    let own = if is_brief(status) {
+        health::worst_problems
+    } else {
+        crate::problems::text
+    };
     let mut problems = [own(&status.problems), health::problems_of_peers(status)];
     if failing_peers(status) > 0 && !status.problems.iter().any(weft_api::Problem::is_error) {
         problems.reverse();
@@ -56,23 +60,45 @@ fn failing_peers(status: &Status) -> usize {
 
 /// Formats the first line: the router's health, and the numbers of peers and containers.
 fn headline(status: &Status) -> String {
-    let wrong = status.problems.iter().filter(|problem| problem.is_error()).count();
+    let wrong = status
+        .problems
+        .iter()
+        .filter(|problem| problem.is_error())
+        .count();
     let warnings = status.problems.len() - wrong;
     let (colour, headline) = match (wrong, warnings) {
         (0, 0) => (AnsiColor::Green, "is healthy".to_owned()),
-        (0, _) => (AnsiColor::Yellow, format!("is healthy, with {}", count(warnings, "warning"))),
+        (0, _) => (
+            AnsiColor::Yellow,
+            format!("is healthy, with {}", count(warnings, "warning")),
+        ),
         (_, 0) => (AnsiColor::Red, format!("has {}", count(wrong, "problem"))),
-        (_, _) => {
-            (AnsiColor::Red, format!("has {} and {}", count(wrong, "problem"), count(warnings, "warning")))
-        }
+        (_, _) => (
+            AnsiColor::Red,
+            format!(
+                "has {} and {}",
+                count(wrong, "problem"),
+                count(warnings, "warning")
+            ),
+        ),
     };
     let conjunction = if wrong == 0 { "but" } else { "and" };
     let (colour, headline) = match failing_peers(status) {
         0 => (colour, headline),
-        1 => (AnsiColor::Red, format!("{headline}, {conjunction} 1 peer has problems")),
-        failing => (AnsiColor::Red, format!("{headline}, {conjunction} {failing} peers have problems")),
+        1 => (
+            AnsiColor::Red,
+            format!("{headline}, {conjunction} 1 peer has problems"),
+        ),
+        failing => (
+            AnsiColor::Red,
+            format!("{headline}, {conjunction} {failing} peers have problems"),
+        ),
     };
-    let reachable = status.peers.iter().filter(|peer| !health::is_lost(peer)).count();
+    let reachable = status
+        .peers
+        .iter()
+        .filter(|peer| !health::is_lost(peer))
+        .count();
     let peers = match status.peers.len() {
         0 => "no other peers".to_owned(),
         all if all == reachable => format!("{} reachable", count(all, "peer")),
@@ -81,25 +107,44 @@ fn headline(status: &Status) -> String {
     let style = Style::new().bold().fg_color(Some(colour.into()));
     let name = printable(&status.peer.nickname);
     // Count distinct IDs, because a container with several interfaces has several attachments.
-    let containers = status.attachments.iter().map(|attachment| &attachment.id).collect::<BTreeSet<_>>();
+    let containers = status
+        .attachments
+        .iter()
+        .map(|attachment| &attachment.id)
+        .collect::<BTreeSet<_>>();
     let containers = count(containers.len(), "container");
     format!("{style}{name} {headline}{style:#}: {peers}, {containers} attached\n")
 }
 
 /// Formats a count with a singular or plural noun: `1 peer`, `2 peers`.
 fn count(number: usize, what: &str) -> String {
-    if number == 1 { format!("1 {what}") } else { format!("{number} {what}s") }
+    if number == 1 {
+        format!("1 {what}")
+    } else {
+        format!("{number} {what}s")
+    }
 }
 
 /// Formats one line per peer, sorted by site (local first) and nickname.
 fn peers(status: &Status) -> String {
     let mut peers: Vec<&Peer> = status.peers.iter().collect();
     peers.sort_by_key(|peer| (peer.site != status.peer.site, &peer.site, &peer.nickname));
-    let mut table = Table::new(["PEER", "DATAPATH", "RTT", "SENT", "RECEIVED", "LAST CONTACT"]);
+    let mut table = Table::new([
+        "PEER",
+        "DATAPATH",
+        "RTT",
+        "SENT",
+        "RECEIVED",
+        "LAST CONTACT",
+    ]);
     for peer in peers {
         let elsewhere = peer.site != status.peer.site;
         table.row([
-            if elsewhere { format!("{} ({})", peer.nickname, peer.site) } else { peer.nickname.clone() },
+            if elsewhere {
+                format!("{} ({})", peer.nickname, peer.site)
+            } else {
+                peer.nickname.clone()
+            },
             datapath(status, peer),
             or_nothing(peer.rtt_us.map(rtt_column)),
             or_nothing(peer.sent_bytes.map(in_column)),
@@ -123,19 +168,24 @@ fn peer_summary(status: &Status) -> String {
     }
     let lost: BTreeSet<&str> = lost.iter().map(|peer| peer.nickname.as_str()).collect();
     let lost = (!lost.is_empty()).then(|| format!("{} unreachable", health::some_of(&lost)));
-    let counts = counts.iter().map(|(datapath, number)| format!("{number} on {datapath}"));
+    let counts = counts
+        .iter()
+        .map(|(datapath, number)| format!("{number} on {datapath}"));
     Vec::from_iter(lost.into_iter().chain(counts)).join("; ")
 }
 
-/// Returns the working datapath to a peer, if any. Kernel datapaths can keep forwarding while the peer's router is
-/// unreachable; the others cannot.
+/// Returns the working datapath to a peer, if any. Kernel datapaths can keep forwarding while the
+/// peer's router is unreachable; the others cannot.
 fn working_datapath(peer: &Peer) -> Option<Datapath> {
-    peer.datapath.filter(|datapath| peer.reachable || datapath.is_kernel())
+    peer.datapath
+        .filter(|datapath| peer.reachable || datapath.is_kernel())
 }
 
 /// Formats the datapath to a peer with its address or its relays, or `none` if no datapath works.
 fn datapath(status: &Status, peer: &Peer) -> String {
-    let Some(datapath) = working_datapath(peer) else { return "none".to_owned() };
+    let Some(datapath) = working_datapath(peer) else {
+        return "none".to_owned();
+    };
     let nickname = |name: &String| {
         let relay = status.peers.iter().find(|peer| peer.name == *name);
         relay.map_or_else(|| name.clone(), |relay| relay.nickname.clone())
@@ -164,7 +214,13 @@ fn host(status: &Status) -> String {
     if is_brief(status) {
         row("Peers", peer_summary(status));
     }
-    row("Router", format!("{}, {}, site {}, weft {}", peer.name, peer.role, peer.site, status.version));
+    row(
+        "Router",
+        format!(
+            "{}, {}, site {}, weft {}",
+            peer.name, peer.role, peer.site, status.version
+        ),
+    );
     if let Some(id) = &status.cluster_id {
         row("Cluster", id.clone());
     }
@@ -172,7 +228,10 @@ fn host(status: &Status) -> String {
     if !status.exposed.is_empty() {
         row("This host", spaced(&status.exposed));
     } else if !peer.bridge_addresses.is_empty() {
-        row("This host", format!("{}, not exposed", spaced(&peer.bridge_addresses)));
+        row(
+            "This host",
+            format!("{}, not exposed", spaced(&peer.bridge_addresses)),
+        );
     }
     for (title, command, lines) in vip_rows(status) {
         if is_brief(status) && lines.len() > 1 {
@@ -186,14 +245,27 @@ fn host(status: &Status) -> String {
         }
     }
     if !status.drops.is_empty() {
-        let drops: Vec<String> =
-            status.drops.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
-        row("Dropped", format!("{} frames: {}", status.drops.values().sum::<u64>(), drops.join(", ")));
+        let drops: Vec<String> = status
+            .drops
+            .iter()
+            .map(|(reason, count)| format!("{reason} {count}"))
+            .collect();
+        row(
+            "Dropped",
+            format!(
+                "{} frames: {}",
+                status.drops.values().sum::<u64>(),
+                drops.join(", ")
+            ),
+        );
         if !is_brief(status) {
             container_drops(status).for_each(|line| row("", line));
         }
     }
-    row("More", "weft status peers|connections|ipam|attachments, weft doctor".to_owned());
+    row(
+        "More",
+        "weft status peers|connections|ipam|attachments, weft doctor".to_owned(),
+    );
     table.render(&[])
 }
 
@@ -201,16 +273,23 @@ fn host(status: &Status) -> String {
 fn container_drops(status: &Status) -> impl Iterator<Item = String> {
     let mut all: Vec<_> = status.container_drops.iter().collect();
     all.sort_by_key(|drops| std::cmp::Reverse(drops.frames));
-    let rest = (all.len() > DROP_LINES)
-        .then(|| format!("and {} more in `weft status -o json`", all.len() - DROP_LINES));
-    let lines = all.into_iter().map(|one| format!("{}: {} {}", one.container, one.reason, one.frames));
+    let rest = (all.len() > DROP_LINES).then(|| {
+        format!(
+            "and {} more in `weft status -o json`",
+            all.len() - DROP_LINES
+        )
+    });
+    let lines = all
+        .into_iter()
+        .map(|one| format!("{}: {} {}", one.container, one.reason, one.frames));
     lines.take(DROP_LINES).chain(rest)
 }
 
 /// Formats the published services and egress IPs, each with the owner of its VIP.
 fn vip_rows(status: &Status) -> [(&'static str, &'static str, Vec<String>); 2] {
     let on = |host: &Option<String>| {
-        host.as_ref().map_or_else(|| "no owner".to_owned(), |host| format!("on {host}"))
+        host.as_ref()
+            .map_or_else(|| "no owner".to_owned(), |host| format!("on {host}"))
     };
     let published = status.published.iter().map(|line| {
         let idle = match line.out_of_rotation.len() {
@@ -225,9 +304,14 @@ fn vip_rows(status: &Status) -> [(&'static str, &'static str, Vec<String>); 2] {
             on(&line.host)
         )
     });
-    let egress =
-        status.egress.iter().map(|line| format!("{} as {}, {}", line.name, line.address, on(&line.host)));
-    [("Published", "publish", published.collect()), ("Egress", "egress", egress.collect())]
+    let egress = status
+        .egress
+        .iter()
+        .map(|line| format!("{} as {}, {}", line.name, line.address, on(&line.host)));
+    [
+        ("Published", "publish", published.collect()),
+        ("Egress", "egress", egress.collect()),
+    ]
 }
 
 fn addresses(status: &Status) -> String {

@@ -12,7 +12,9 @@ pub(super) const NOTHING: &str = "-";
 /// Formats name-value pairs, one per line.
 fn list<T: ToString>(pairs: impl IntoIterator<Item = (T, String)>) -> String {
     let mut list = Table::list();
-    pairs.into_iter().for_each(|(name, value)| list.row([name.to_string(), value]));
+    pairs
+        .into_iter()
+        .for_each(|(name, value)| list.row([name.to_string(), value]));
     list.render(&[])
 }
 
@@ -25,17 +27,29 @@ pub(super) fn notes(notes: impl Iterator<Item = (String, String)>) -> String {
     if names.is_empty() {
         return String::new();
     }
-    format!("\n{}", list(names.into_iter().map(|(note, names)| (names.join(", "), note))))
+    format!(
+        "\n{}",
+        list(
+            names
+                .into_iter()
+                .map(|(note, names)| (names.join(", "), note))
+        )
+    )
 }
 
 /// Returns a footnote for each peer that should have a direct path, but is relayed.
 pub(super) fn relay_notes(status: &Status) -> impl Iterator<Item = (String, String)> {
-    let note =
-        |peer: &Peer| Some((peer.nickname.clone(), format!("relayed: {}", peer.relay_reason.as_ref()?)));
+    let note = |peer: &Peer| {
+        Some((
+            peer.nickname.clone(),
+            format!("relayed: {}", peer.relay_reason.as_ref()?),
+        ))
+    };
     status.peers.iter().filter_map(note)
 }
 
-/// Formats the table of connections, with footnotes that explain each connection's datapath or failure.
+/// Formats the table of connections, with footnotes that explain each connection's datapath or
+/// failure.
 pub(super) fn connections(status: &Status) -> String {
     if status.connections.is_empty() {
         return none("connections");
@@ -73,10 +87,13 @@ pub(super) fn connections(status: &Status) -> String {
 
 /// Describes why the datapath was chosen, the last error, and the time of the next retry.
 fn reason(connection: &Connection) -> Option<String> {
-    let retry =
-        connection.retry_in_ms.map(|retry| format!("retry in {}.{} s", retry / 1000, retry % 1000 / 100));
-    let parts: Vec<String> =
-        [connection.reason.clone(), connection.error.clone(), retry].into_iter().flatten().collect();
+    let retry = connection
+        .retry_in_ms
+        .map(|retry| format!("retry in {}.{} s", retry / 1000, retry % 1000 / 100));
+    let parts: Vec<String> = [connection.reason.clone(), connection.error.clone(), retry]
+        .into_iter()
+        .flatten()
+        .collect();
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
@@ -89,7 +106,9 @@ pub(super) fn peers(status: &Status) -> String {
     let mut peers: Vec<_> = status.peers.iter().collect();
     let worst = |peer: &Peer| peer.problems.iter().map(|problem| problem.severity).max();
     peers.sort_by_key(|peer| (std::cmp::Reverse(worst(peer)), &peer.nickname));
-    let mut table = Table::new(["NICKNAME", "ID", "ADDRESS", "ROLE", "SITE", "PATH", "VERSION"]);
+    let mut table = Table::new([
+        "NICKNAME", "ID", "ADDRESS", "ROLE", "SITE", "PATH", "VERSION",
+    ]);
     let own = &status.peer;
     table.row([
         own.nickname.clone(),
@@ -119,11 +138,19 @@ pub(super) fn peers(status: &Status) -> String {
     if peers.iter().all(|peer| peer.site == own.site) {
         table.hide(&["SITE"]);
     }
-    let problems = peers.iter().filter(|peer| !peer.problems.is_empty()).map(|peer| {
-        let codes = Vec::from_iter(peer.problems.iter().map(|problem| problem.code.as_str()));
-        (peer.nickname.clone(), format!("reports {}", codes.join(", ")))
-    });
-    let held = peers.iter().filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
+    let problems = peers
+        .iter()
+        .filter(|peer| !peer.problems.is_empty())
+        .map(|peer| {
+            let codes = Vec::from_iter(peer.problems.iter().map(|problem| problem.code.as_str()));
+            (
+                peer.nickname.clone(),
+                format!("reports {}", codes.join(", ")),
+            )
+        });
+    let held = peers
+        .iter()
+        .filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
     let silent = "its router is unreachable; the kernel datapath to its host is still up";
     table.render(&[])
         + &notes(
@@ -136,11 +163,21 @@ pub(super) fn peers(status: &Status) -> String {
 
 /// Formats the paths to peers in other sites, with their gateways and link quality.
 fn remote_sites(peers: &[&Peer], site: &str, nickname: &dyn Fn(&String) -> String) -> String {
-    let mut peers = peers.iter().filter(|peer| peer.site != site && peer.datapath.is_some()).peekable();
+    let mut peers = peers
+        .iter()
+        .filter(|peer| peer.site != site && peer.datapath.is_some())
+        .peekable();
     if peers.peek().is_none() {
         return String::new();
     }
-    let mut table = Table::new(["OTHER SITES", "DATAPATH", "GATEWAYS", "PATH MTU", "LOSS", "RTT"]);
+    let mut table = Table::new([
+        "OTHER SITES",
+        "DATAPATH",
+        "GATEWAYS",
+        "PATH MTU",
+        "LOSS",
+        "RTT",
+    ]);
     for peer in peers {
         let gateways: Vec<String> = peer.path.iter().map(nickname).collect();
         table.row([
@@ -182,10 +219,24 @@ pub(super) fn ipam(status: &Status) -> String {
 
 fn duplicates(duplicates: &[Duplicate]) -> String {
     let mut table = Table::new(["DUPLICATE", "KEPT BY", "LOST BY", "SETTLEMENT", "ENDED"]);
-    for Duplicate { address, winner, loser, settlement, ended, .. } in duplicates {
+    for Duplicate {
+        address,
+        winner,
+        loser,
+        settlement,
+        ended,
+        ..
+    } in duplicates
+    {
         table.row(
-            [address.to_string().as_str(), winner, loser, settlement.as_str(), yes(*ended)]
-                .map(str::to_owned),
+            [
+                address.to_string().as_str(),
+                winner,
+                loser,
+                settlement.as_str(),
+                yes(*ended),
+            ]
+            .map(str::to_owned),
         );
     }
     table.render(&[])
@@ -214,7 +265,11 @@ pub(super) fn targets(status: &Status) -> String {
     if status.targets.is_empty() {
         return none("targets");
     }
-    status.targets.iter().map(|target| format!("  {target}\n")).collect()
+    status
+        .targets
+        .iter()
+        .map(|target| format!("  {target}\n"))
+        .collect()
 }
 
 /// Formats the network namespaces attached on this host.
@@ -222,8 +277,10 @@ pub(super) fn attachments(status: &Status) -> String {
     if status.attachments.is_empty() {
         return none("attachments");
     }
-    let (pods, others): (Vec<_>, Vec<_>) =
-        status.attachments.iter().partition(|attachment| attachment.pod.is_some());
+    let (pods, others): (Vec<_>, Vec<_>) = status
+        .attachments
+        .iter()
+        .partition(|attachment| attachment.pod.is_some());
     let (in_docker, namespaces): (Vec<&Attachment>, Vec<_>) =
         others.iter().copied().partition(|one| one.is_docker());
     let mut tables = Vec::new();
@@ -244,7 +301,10 @@ pub(super) fn attachments(status: &Status) -> String {
     if !in_docker.is_empty() {
         tables.push(docker_table(in_docker));
     }
-    if others.iter().any(|attachment| !attachment.labels.is_empty()) {
+    if others
+        .iter()
+        .any(|attachment| !attachment.labels.is_empty())
+    {
         tables.push(label_table(&others));
     }
     if !pods.is_empty() {
@@ -253,7 +313,8 @@ pub(super) fn attachments(status: &Status) -> String {
     tables.join("\n")
 }
 
-/// Formats Docker's containers. Their attachment IDs and namespaces are placeholders, which mean nothing to Docker.
+/// Formats Docker's containers. Their attachment IDs and namespaces are placeholders, which mean
+/// nothing to Docker.
 fn docker_table(mut containers: Vec<&Attachment>) -> String {
     containers.sort_by_key(|container| &container.names);
     let mut table = Table::new(["DOCKER CONTAINER", "ADDRESS", "STATE", "OTHER NAMES"]);
@@ -293,16 +354,24 @@ pub(super) fn names(containers: &[Endpoint]) -> String {
             or_nothing(container.out_of_rotation),
         ]);
     }
-    if containers.iter().all(|container| container.out_of_rotation.is_none()) {
+    if containers
+        .iter()
+        .all(|container| container.out_of_rotation.is_none())
+    {
         table.hide(&["OUT OF ROTATION"]);
     }
     table.render(&[])
 }
 
-/// Formats the table of Kubernetes pods. Sandbox IDs are shortened to 12 digits, a form that runtime tools accept.
+/// Formats the table of Kubernetes pods. Sandbox IDs are shortened to 12 digits, a form that
+/// runtime tools accept.
 fn pod_table(mut pods: Vec<&Attachment>) -> String {
     let name = |attachment: &Attachment| {
-        attachment.pod.as_ref().map(|pod| (pod.namespace.clone(), pod.name.clone())).unwrap_or_default()
+        attachment
+            .pod
+            .as_ref()
+            .map(|pod| (pod.namespace.clone(), pod.name.clone()))
+            .unwrap_or_default()
     };
     pods.sort_by_key(|pod| name(pod));
     let mut table = Table::new(["POD NAMESPACE", "POD", "ADDRESS", "STATE", "SANDBOX"]);
@@ -342,7 +411,11 @@ pub(crate) fn or_nothing(value: Option<impl ToString>) -> String {
 }
 
 fn or_none(text: &str) -> String {
-    if text.is_empty() { "none".to_owned() } else { text.to_owned() }
+    if text.is_empty() {
+        "none".to_owned()
+    } else {
+        text.to_owned()
+    }
 }
 
 fn none(what: &str) -> String {

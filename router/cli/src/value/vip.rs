@@ -19,7 +19,8 @@ impl VipAddress {
             IpAddr::V4(four) => four.is_broadcast() || four.is_link_local(),
             IpAddr::V6(six) => six.is_unicast_link_local(),
         };
-        if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+        if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast()
+        {
             return Err(ConfigError(format!(
                 "{address} cannot be a VIP; use an unused unicast address in the hosts' LAN"
             )));
@@ -33,7 +34,9 @@ impl FromStr for VipAddress {
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         Self::checked(text.parse().map_err(|_| {
-            ConfigError("expected an IP address without a prefix length, such as 192.0.2.51".to_owned())
+            ConfigError(
+                "expected an IP address without a prefix length, such as 192.0.2.51".to_owned(),
+            )
         })?)
     }
 }
@@ -47,15 +50,24 @@ impl FromStr for VipPort {
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let (socket, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let protocol = Protocol::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(protocol));
-        let socket = socket.parse::<SocketAddr>().ok().filter(|socket| socket.port() != 0);
+        let protocol = Protocol::ALL
+            .into_iter()
+            .find(|known| known.name().eq_ignore_ascii_case(protocol));
+        let socket = socket
+            .parse::<SocketAddr>()
+            .ok()
+            .filter(|socket| socket.port() != 0);
         let malformed = || {
             ConfigError(
-                "expected an IP address and port, such as 192.0.2.50:443 or [2001:db8::50]:53/udp".to_owned(),
+                "expected an IP address and port, such as 192.0.2.50:443 or [2001:db8::50]:53/udp"
+                    .to_owned(),
             )
         };
         let (socket, protocol) = socket.zip(protocol).ok_or_else(malformed)?;
-        Ok(Self(SocketAddr::new(VipAddress::checked(socket.ip())?.0, socket.port()), protocol))
+        Ok(Self(
+            SocketAddr::new(VipAddress::checked(socket.ip())?.0, socket.port()),
+            protocol,
+        ))
     }
 }
 
@@ -67,9 +79,15 @@ impl FromStr for FullName {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let name = text.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')).unwrap_or(text);
-        let malformed =
-            || ConfigError("expected a container name, such as web, or web.shop in a namespace".to_owned());
+        let name = text
+            .strip_suffix(DNS_DOMAIN)
+            .and_then(|name| name.strip_suffix('.'))
+            .unwrap_or(text);
+        let malformed = || {
+            ConfigError(
+                "expected a container name, such as web, or web.shop in a namespace".to_owned(),
+            )
+        };
         parse_full_name(name).map(Self).ok_or_else(malformed)
     }
 }
@@ -84,7 +102,8 @@ impl FromStr for NamedPort {
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let malformed = || {
             ConfigError(
-                "expected a container name and port, such as web:8443; /udp goes after the VIP's port"
+                "expected a container name and port, such as web:8443; /udp goes after the VIP's \
+                 port"
                     .to_owned(),
             )
         };
@@ -100,7 +119,10 @@ mod tests {
 
     #[test]
     fn a_vip_port_needs_a_valid_vip_and_takes_an_optional_protocol() {
-        assert_eq!("[2001:db8::50]:53/UDP".parse::<VipPort>().unwrap().1, Protocol::Udp);
+        assert_eq!(
+            "[2001:db8::50]:53/UDP".parse::<VipPort>().unwrap().1,
+            Protocol::Udp
+        );
         for wrong in [
             "443",
             "192.0.2.50",

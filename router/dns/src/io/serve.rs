@@ -16,10 +16,11 @@ use crate::{Reply, Scope, Slots, Transport};
 
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum time that a new container's query waits for the container's names and namespace to become known. It is
-/// shorter than the 4 s timeout of Docker's resolver.
+/// The maximum time that a new container's query waits for the container's names and namespace to
+/// become known. It is shorter than the 4 s timeout of Docker's resolver.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the server reports refused queries, and checks that the bridge of its sockets still exists.
+/// How often the server reports refused queries, and checks that the bridge of its sockets still
+/// exists.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum size of a UDP query, in bytes. Longer datagrams are truncated.
 const MAX_QUERY_SIZE: usize = 4096;
@@ -47,7 +48,10 @@ pub(super) async fn serve(
     is_good: impl Fn() -> bool,
 ) {
     let udp = Arc::new(sockets.udp);
-    let (mut waiting, mut connections) = (Slots::new(shared.slots), Slots::new(shared.slots.div_ceil(2)));
+    let (mut waiting, mut connections) = (
+        Slots::new(shared.slots),
+        Slots::new(shared.slots.div_ceil(2)),
+    );
     let mut check = tokio::time::interval(INTERVAL);
     let mut buffer = vec![0; MAX_QUERY_SIZE];
     loop {
@@ -92,19 +96,27 @@ pub(super) async fn serve(
 }
 
 fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Reply {
-    let client =
-        shared.clients().get(sender).map(|client| (client.namespace.clone(), client.network.clone()));
+    let client = shared
+        .clients()
+        .get(sender)
+        .map(|client| (client.namespace.clone(), client.network.clone()));
     let (namespace, network) = client.unwrap_or_default();
     crate::reply(
         &shared.zone.read().unwrap_or_else(PoisonError::into_inner),
-        Scope { namespace: namespace.as_deref(), network: network.as_deref() },
+        Scope {
+            namespace: namespace.as_deref(),
+            network: network.as_deref(),
+        },
         query,
         transport,
     )
 }
 
 fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {
-    shared.clients().get(sender).is_some_and(|client| client.awaits_names)
+    shared
+        .clients()
+        .get(sender)
+        .is_some_and(|client| client.awaits_names)
 }
 
 /// Waits until the namespace of the sender is known.
@@ -118,8 +130,14 @@ async fn named(shared: &Shared, sender: IpAddr) {
     }
 }
 
-/// Resolves a query, forwarding it to the host's resolvers if necessary; `None` if the message is not a query.
-async fn answer(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+/// Resolves a query, forwarding it to the host's resolvers if necessary; `None` if the message is
+/// not a query.
+async fn answer(
+    shared: &Shared,
+    sender: IpAddr,
+    query: &[u8],
+    transport: Transport,
+) -> Option<Vec<u8>> {
     let _ = timeout(NAMES_TIMEOUT, named(shared, sender)).await; // On timeout, the sender has no namespace.
     match reply(shared, sender, query, transport) {
         Reply::Answer(answer) => Some(answer),
@@ -152,8 +170,13 @@ async fn answer_later(udp: Arc<UdpSocket>, shared: Arc<Shared>, from: SocketAddr
 async fn serve_connection(mut stream: TcpStream, shared: Arc<Shared>, sender: IpAddr) {
     while let Ok(Ok(query)) = timeout(IDLE_TIMEOUT, read(&mut stream)).await {
         tokio::task::yield_now().await; // One segment can hold thousands of queries; do not starve other clients.
-        let Some(answer) = answer(&shared, sender, &query, Transport::Tcp).await else { return };
-        if !matches!(timeout(IDLE_TIMEOUT, write(&mut stream, &answer)).await, Ok(Ok(()))) {
+        let Some(answer) = answer(&shared, sender, &query, Transport::Tcp).await else {
+            return;
+        };
+        if !matches!(
+            timeout(IDLE_TIMEOUT, write(&mut stream, &answer)).await,
+            Ok(Ok(()))
+        ) {
             return;
         }
     }
@@ -169,5 +192,7 @@ pub(super) async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 /// Writes one message with its two-byte length prefix.
 pub(super) async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    stream.write_all(&[&length.to_be_bytes(), message].concat()).await
+    stream
+        .write_all(&[&length.to_be_bytes(), message].concat())
+        .await
 }

@@ -24,12 +24,14 @@ const REFILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many answered queries may go on waiting for silent resolvers, to notice their recovery.
 const MAX_LINGERING: usize = 16;
 
-/// Returns the host's resolvers. `/etc/resolv.conf` is small and can change at any time, so it is read for each query.
+/// Returns the host's resolvers. `/etc/resolv.conf` is small and can change at any time, so it is
+/// read for each query.
 pub(super) fn resolvers() -> Vec<SocketAddr> {
     crate::resolvers(&configuration(), |interface| if_nametoindex(interface).ok())
 }
 
-/// Returns the `resolv.conf` for a container of this host: Weft's server and domain, and the host's search domains.
+/// Returns the `resolv.conf` for a container of this host: Weft's server and domain, and the host's
+/// search domains.
 #[must_use]
 pub fn container_resolv_conf() -> String {
     let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -52,12 +54,16 @@ pub(super) struct Forwarder {
 
 impl Default for Forwarder {
     fn default() -> Self {
-        Self { silent: Mutex::default(), lingering: Arc::new(Semaphore::new(MAX_LINGERING)) }
+        Self {
+            silent: Mutex::default(),
+            lingering: Arc::new(Semaphore::new(MAX_LINGERING)),
+        }
     }
 }
 
 impl Forwarder {
-    /// Returns the first conclusive response, or else the last error response; `None` if no resolver responds.
+    /// Returns the first conclusive response, or else the last error response; `None` if no
+    /// resolver responds.
     pub(super) async fn ask(
         self: &Arc<Self>,
         resolvers: &[SocketAddr],
@@ -85,15 +91,22 @@ impl Forwarder {
         }
     }
 
-    async fn attempt(self: Arc<Self>, resolver: SocketAddr, query: Vec<u8>, transport: Transport) -> Attempt {
-        let Ok(Ok(response)) = timeout(ANSWER_TIMEOUT, exchange(resolver, &query, transport)).await else {
+    async fn attempt(
+        self: Arc<Self>,
+        resolver: SocketAddr,
+        query: Vec<u8>,
+        transport: Transport,
+    ) -> Attempt {
+        let Ok(Ok(response)) = timeout(ANSWER_TIMEOUT, exchange(resolver, &query, transport)).await
+        else {
             return (resolver, None);
         };
         self.silent().remove(&resolver);
         (resolver, Some(response))
     }
 
-    /// Lets the remaining attempts of a finished lookup run on, or aborts them at [`MAX_LINGERING`].
+    /// Lets the remaining attempts of a finished lookup run on, or aborts them at
+    /// [`MAX_LINGERING`].
     fn linger(&self, attempts: JoinSet<Attempt>) {
         if !attempts.is_empty()
             && let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned()
@@ -110,7 +123,8 @@ impl Forwarder {
     }
 }
 
-/// Queries one resolver. Many resolvers leave a truncated response empty, so it is refilled for clients without TCP.
+/// Queries one resolver. Many resolvers leave a truncated response empty, so it is refilled for
+/// clients without TCP.
 async fn exchange(resolver: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
     if transport == Transport::Tcp {
         return query_tcp(resolver, query).await;
@@ -126,8 +140,13 @@ async fn exchange(resolver: SocketAddr, query: &[u8], transport: Transport) -> i
 }
 
 async fn query_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let any = if resolver.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // A new socket gives each query a random source port, which makes responses hard to spoof (RFC 5452).
+    let any = if resolver.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    // A new socket gives each query a random source port, which makes responses hard to spoof (RFC
+    // 5452).
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(resolver).await?;
     socket.send(query).await?;

@@ -1,6 +1,7 @@
 //! `nearest.NAME`: the answer for `NAME`, narrowed to the nearest site in it.
 //!
-//! The other addresses are left out, not put last, because clients sort an answer by their own rules (RFC 6724).
+//! The other addresses are left out, not put last, because clients sort an answer by their own
+//! rules (RFC 6724).
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
@@ -26,22 +27,36 @@ impl Zone {
         self.sites = sites;
     }
 
-    /// Like [`Zone::find`], but knows the prefix. A container called `nearest` cannot capture a name that way.
+    /// Like [`Zone::find`], but knows the prefix. A container called `nearest` cannot capture a
+    /// name that way.
     pub(crate) fn find_nearest<'a>(&self, name: &'a str, scope: Scope<'_>) -> Option<Found<'a>> {
-        let service = name.strip_prefix("nearest.").and_then(|service| self.find(service, scope));
+        let service = name
+            .strip_prefix("nearest.")
+            .and_then(|service| self.find(service, scope));
         let mut found = match service {
             Some(found) if !found.addresses.is_empty() => found,
-            other => return self.find(name, scope).or(other.filter(|found| !found.exists)),
+            other => {
+                return self
+                    .find(name, scope)
+                    .or(other.filter(|found| !found.exists));
+            }
         };
-        let nearest = found.addresses.iter().map(|address| self.distance(*address)).min();
-        found.addresses.retain(|address| Some(self.distance(*address)) == nearest);
+        let nearest = found
+            .addresses
+            .iter()
+            .map(|address| self.distance(*address))
+            .min();
+        found
+            .addresses
+            .retain(|address| Some(self.distance(*address)) == nearest);
         Some(found)
     }
 
     /// Returns the rank of the site that has an address.
     fn distance(&self, address: IpAddr) -> usize {
-        let ranks =
-            self.at(address).filter_map(|holder| self.sites.iter().position(|site| *site == holder.site));
+        let ranks = self
+            .at(address)
+            .filter_map(|holder| self.sites.iter().position(|site| *site == holder.site));
         ranks.min().unwrap_or(usize::MAX)
     }
 }
@@ -58,7 +73,12 @@ mod tests {
 
     fn container(name: &str, site: &str, number: u8) -> Named {
         let addresses = [IpAddr::from([10, 32, 0, number])].into();
-        Named { names: [name.to_owned()].into(), addresses, site: SiteId::of(site), ..Named::default() }
+        Named {
+            names: [name.to_owned()].into(),
+            addresses,
+            site: SiteId::of(site),
+            ..Named::default()
+        }
     }
 
     fn answer(containers: &[Named], name: &str) -> Option<String> {
@@ -66,8 +86,12 @@ mod tests {
         zone.set_reachable(UNREACHABLE, false);
         zone.set_sites(["paris", "lyon"].map(SiteId::of).into());
         zone.replace(PeerName::from_u64(1), containers.to_vec());
-        let scope = Scope { namespace: Some("shop"), network: None };
-        zone.find_nearest(name, scope).map(|found| format!("{:?}", found.addresses).replace("10.32.0.", ""))
+        let scope = Scope {
+            namespace: Some("shop"),
+            network: None,
+        };
+        zone.find_nearest(name, scope)
+            .map(|found| format!("{:?}", found.addresses).replace("10.32.0.", ""))
     }
 
     #[test]
@@ -75,7 +99,11 @@ mod tests {
         let mut all = [("tokyo", 1), ("lyon", 2), ("paris", 3), ("paris", 4)]
             .map(|(site, number)| container("web.shop", site, number));
         assert_eq!(answer(&all, "web").unwrap(), "{1, 2, 3, 4}");
-        for name in ["nearest.web", "nearest.web.shop", "nearest.web.shop.weft.internal"] {
+        for name in [
+            "nearest.web",
+            "nearest.web.shop",
+            "nearest.web.shop.weft.internal",
+        ] {
             assert_eq!(answer(&all, name).unwrap(), "{3, 4}", "{name}");
         }
         all[2].peer = UNREACHABLE;
@@ -86,9 +114,15 @@ mod tests {
 
     #[test]
     fn the_prefix_takes_no_other_name_and_cannot_be_captured() {
-        let all = [container("nearest.web", "paris", 1), container("web.shop", "lyon", 2)];
+        let all = [
+            container("nearest.web", "paris", 1),
+            container("web.shop", "lyon", 2),
+        ];
         assert_eq!(answer(&all, "nearest.web").unwrap(), "{2}");
-        assert_eq!(answer(&all[..1], "nearest.web.weft.internal").unwrap(), "{1}");
+        assert_eq!(
+            answer(&all[..1], "nearest.web.weft.internal").unwrap(),
+            "{1}"
+        );
         assert_eq!(answer(&all, "nearest.example.org"), None);
     }
 }

@@ -9,7 +9,8 @@ use super::Allocator;
 use crate::address::Span;
 
 impl Allocator {
-    /// Sets the routers that have left or were removed, each with the heir that its tombstone names.
+    /// Sets the routers that have left or were removed, each with the heir that its tombstone
+    /// names.
     pub fn set_departed(&mut self, heirs: BTreeMap<PeerName, PeerName>, now: Instant) {
         if self.heirs.0 != heirs {
             self.heirs.0 = heirs;
@@ -22,43 +23,82 @@ impl Allocator {
         self.heirs.has_departed(router)
     }
 
-    /// Claims the addresses of a router that this router has removed. Unlike [`Self::set_departed`], this also works
-    /// for an owner that cannot get a tombstone because its record is lost.
+    /// Claims the addresses of a router that this router has removed. Unlike
+    /// [`Self::set_departed`], this also works for an owner that cannot get a tombstone because its
+    /// record is lost.
     pub fn inherit(&mut self, removed: PeerName, now: Instant) {
-        self.ownership.iter_mut().for_each(|ownership| ownership.inherit(removed));
+        self.ownership
+            .iter_mut()
+            .for_each(|ownership| ownership.inherit(removed));
         self.changed(now);
     }
 
     /// The heir for this router's own tombstone: the reachable router that owns the most.
     pub fn heir(&self) -> Option<PeerName> {
         let (owners, peers) = (self.owners(), self.members.reachable_in(self.cluster()?));
-        peers.map(|(name, _)| name).max_by_key(|name| owners.get(name))
+        peers
+            .map(|(name, _)| name)
+            .max_by_key(|name| owners.get(name))
     }
 
-    /// Whether any address of a departed router has yet to be claimed by its heir, or acknowledged by all routers.
+    /// Whether any address of a departed router has yet to be claimed by its heir, or acknowledged
+    /// by all routers.
     pub fn is_inheriting(&self) -> bool {
-        let Some(ownership) = &self.ownership else { return false };
+        let Some(ownership) = &self.ownership else {
+            return false;
+        };
         !ownership.ring().pending_in(Span::ALL).is_empty()
-            || !self.heirs.0.is_empty() && self.owners().into_keys().any(|owner| self.has_departed(owner))
+            || !self.heirs.0.is_empty()
+                && self
+                    .owners()
+                    .into_keys()
+                    .any(|owner| self.has_departed(owner))
     }
 
-    /// The number of inherited addresses that cannot be used yet, and the routers whose acknowledgement is missing.
+    /// The number of inherited addresses that cannot be used yet, and the routers whose
+    /// acknowledgement is missing.
     pub fn pending(&self) -> (u64, BTreeSet<PeerName>) {
-        let pending = self.ownership.iter().flat_map(|ownership| ownership.ring().pending_in(Span::ALL));
-        (pending.map(|segment| segment.span.size()).sum(), self.awaited_in(Span::ALL))
+        let pending = self
+            .ownership
+            .iter()
+            .flat_map(|ownership| ownership.ring().pending_in(Span::ALL));
+        (
+            pending.map(|segment| segment.span.size()).sum(),
+            self.awaited_in(Span::ALL),
+        )
     }
 
     /// The routers that have yet to acknowledge the heir of some address in a span.
     pub(super) fn awaited_in(&self, span: Span) -> BTreeSet<PeerName> {
-        let Some(ownership) = &self.ownership else { return BTreeSet::new() };
+        let Some(ownership) = &self.ownership else {
+            return BTreeSet::new();
+        };
         let pending = ownership.ring().pending_in(span);
-        pending.iter().flat_map(|segment| ownership.awaited(segment, &self.members, &self.heirs)).collect()
+        pending
+            .iter()
+            .flat_map(|segment| ownership.awaited(segment, &self.members, &self.heirs))
+            .collect()
     }
 
-    /// Claims the addresses of the departed routers whose heir this router is, and confirms acknowledged claims.
+    /// Claims the addresses of the departed routers whose heir this router is, and confirms
+    /// acknowledged claims.
     pub(super) fn follow_tombstones(&mut self) {
-        let Self { me, members, heirs, ownership: Some(ownership), .. } = self else { return };
-        for owner in ownership.ring().owners_in(Span::ALL).into_keys().filter(|owner| owner != me) {
+        let Self {
+            me,
+            members,
+            heirs,
+            ownership: Some(ownership),
+            ..
+        } = self
+        else {
+            return;
+        };
+        for owner in ownership
+            .ring()
+            .owners_in(Span::ALL)
+            .into_keys()
+            .filter(|owner| owner != me)
+        {
             if heirs.has_departed(owner) && heirs.is_heir(*me, owner, members, ownership.cluster) {
                 ownership.inherit(owner);
             }

@@ -11,10 +11,13 @@ use crate::ring::Segment;
 use crate::{IpamError, IpamState, Obstacle};
 
 impl Allocator {
-    /// Whether this router takes part in the ring bootstrap. Otherwise it has a ring, or only joins one.
+    /// Whether this router takes part in the ring bootstrap. Otherwise it has a ring, or only joins
+    /// one.
     pub(super) fn is_voter(&self) -> bool {
         // Without a ring, a lease in the range can only have come from an earlier cluster.
-        let is_new = self.election.cluster.is_none() && self.startup.stage.may_vote() && !self.pool.is_used();
+        let is_new = self.election.cluster.is_none()
+            && self.startup.stage.may_vote()
+            && !self.pool.is_used();
         is_new || self.election.range_changed
     }
 
@@ -27,10 +30,11 @@ impl Allocator {
         }
     }
 
-    /// Sets the cluster that this router belongs to. The allocator then only joins the ring of that cluster.
+    /// Sets the cluster that this router belongs to. The allocator then only joins the ring of that
+    /// cluster.
     ///
-    /// If the router has joined a cluster while the allocator was founding another, the new ring is dropped. Its leases
-    /// are kept, and claimed from their owners in the joined cluster.
+    /// If the router has joined a cluster while the allocator was founding another, the new ring is
+    /// dropped. Its leases are kept, and claimed from their owners in the joined cluster.
     pub fn set_cluster(&mut self, cluster: ClusterId, now: Instant) {
         if self.election.cluster.replace(cluster) != Some(cluster) {
             self.changes.must_save |= self.ownership.take().is_some();
@@ -39,10 +43,11 @@ impl Allocator {
         }
     }
 
-    /// Sets the number of peers configured at launch, and the targets that this router has not reached yet.
+    /// Sets the number of peers configured at launch, and the targets that this router has not
+    /// reached yet.
     pub fn set_expectations(&mut self, expected: usize, awaited: Vec<String>, now: Instant) {
-        // Once a cluster is known, freeze the list of unreached targets until this router has its ring. Publishing an
-        // empty list earlier could let other peers found a second cluster.
+        // Once a cluster is known, freeze the list of unreached targets until this router has its
+        // ring. Publishing an empty list earlier could let other peers found a second cluster.
         let election = &mut self.election;
         if (election.cluster.is_none() || election.range_changed)
             && election.with_ring(&self.members).next().is_none()
@@ -52,8 +57,8 @@ impl Allocator {
         }
     }
 
-    /// Makes this router the owner of every address that has none, without an election. If no peer has a ring, that is
-    /// the whole range. Returns the number of addresses.
+    /// Makes this router the owner of every address that has none, without an election. If no peer
+    /// has a ring, that is the whole range. Returns the number of addresses.
     ///
     /// The caller must be sure that no router that it cannot reach owns these addresses.
     pub fn found(&mut self, cluster: ClusterId, now: Instant) -> u64 {
@@ -64,7 +69,9 @@ impl Allocator {
         self.follow_records();
         let range = self.range();
         self.changed(now);
-        self.ownership.as_mut().map_or(0, |ownership| ownership.take_unowned(range))
+        self.ownership
+            .as_mut()
+            .map_or(0, |ownership| ownership.take_unowned(range))
     }
 
     /// Requests a ring bootstrap. Returns an error that says what the bootstrap is waiting for.
@@ -84,21 +91,28 @@ impl Allocator {
         if self.ownership.is_some() {
             return;
         }
-        let existing = self.election.with_ring(&self.members).find(|(member, _)| member.is_reachable());
+        let existing = self
+            .election
+            .with_ring(&self.members)
+            .find(|(member, _)| member.is_reachable());
         let is_needed = self.needed_until.is_some() || self.pool.is_used();
-        // One record alone may assign addresses to this router that it granted to a third before it lost its state.
+        // One record alone may assign addresses to this router that it granted to a third before it
+        // lost its state.
         if let Some((_, cluster)) = existing.filter(|_| self.startup.catch_up == CatchUp::Done) {
             return self.join(cluster, &[]);
         }
         self.election.update_voters(&self.members);
         if self.is_voter()
-            && let Some((cluster, ring)) = self.election.advance(&self.members, is_needed, &mut self.rng, now)
+            && let Some((cluster, ring)) =
+                self.election
+                    .advance(&self.members, is_needed, &mut self.rng, now)
         {
             self.join(cluster, &ring.segments());
         }
     }
 
-    /// Starts the ring of a cluster. If this router has won the election, `segments` is the initial ring.
+    /// Starts the ring of a cluster. If this router has won the election, `segments` is the initial
+    /// ring.
     fn join(&mut self, cluster: ClusterId, segments: &[Segment]) {
         self.ownership = Some(Ownership::new(self.me, cluster, segments, segments));
         self.election.end(cluster);

@@ -1,5 +1,5 @@
-//! How the allocator follows the leases that records list: it allocates none of those addresses, and the ownership of
-//! each moves to the router that keeps it.
+//! How the allocator follows the leases that records list: it allocates none of those addresses,
+//! and the ownership of each moves to the router that keeps it.
 
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -16,8 +16,8 @@ use crate::queries::QUERY_LIMIT;
 impl Allocator {
     /// Takes note of the arbiter's verdicts on the addresses in `changed`.
     ///
-    /// An address that only cached records list has no keeper, and is allocated last. If this router owns it, its user
-    /// has most likely released it since those records were saved.
+    /// An address that only cached records list has no keeper, and is allocated last. If this
+    /// router owns it, its user has most likely released it since those records were saved.
     pub fn follow_leases(
         &mut self,
         arbiter: &Arbiter,
@@ -25,11 +25,19 @@ impl Allocator {
         now: Instant,
     ) {
         let mut is_affected = false;
-        for address in changed.into_iter().filter(|address| self.config.range.contains(address)) {
+        for address in changed
+            .into_iter()
+            .filter(|address| self.config.range.contains(address))
+        {
             let claims = arbiter.claims(address);
             let is_listed = claims.clone().any(|claim| claim.peer != self.me);
-            let is_doubtful = is_listed && claims.clone().all(|claim| claim.presence == Presence::Cached);
-            let keeper = arbiter.winner(address).filter(|_| is_listed && !is_doubtful);
+            let is_doubtful = is_listed
+                && claims
+                    .clone()
+                    .all(|claim| claim.presence == Presence::Cached);
+            let keeper = arbiter
+                .winner(address)
+                .filter(|_| is_listed && !is_doubtful);
             is_affected |= self.pool.set_keeper(address.into(), keeper);
             is_affected |= self.pool.set_doubtful(address.into(), is_doubtful);
         }
@@ -39,10 +47,13 @@ impl Allocator {
         }
     }
 
-    /// Notes the addresses that a host used when it was removed. It may still be running, so they are allocated last.
+    /// Notes the addresses that a host used when it was removed. It may still be running, so they
+    /// are allocated last.
     pub fn abandon(&mut self, addresses: &[Ipv4Addr], now: Instant) {
         if !addresses.is_empty() {
-            addresses.iter().for_each(|address| self.pool.abandon((*address).into()));
+            addresses
+                .iter()
+                .for_each(|address| self.pool.abandon((*address).into()));
             self.refresh_pool();
             (self.changes.may_save, self.due) = (true, now);
         }
@@ -55,10 +66,14 @@ impl Allocator {
         }
         let error = self.ask(Goal::Within(subnet), now);
         let is_last_resort = self.queries.is_stalled(Goal::Within(subnet));
-        self.pool.last_resort(subnet.into()).filter(|_| is_last_resort).ok_or(error)
+        self.pool
+            .last_resort(subnet.into())
+            .filter(|_| is_last_resort)
+            .ok_or(error)
     }
 
-    /// Checks that this router owns an address and that no record lists it. Otherwise requests it from its owner.
+    /// Checks that this router owns an address and that no record lists it. Otherwise requests it
+    /// from its owner.
     pub(super) fn obtain(&mut self, address: Ipv4Addr, now: Instant) -> Result<(), IpamError> {
         let number = address.into();
         match self.pool.keeper(number) {
@@ -84,10 +99,23 @@ impl Allocator {
 
     /// Claims the addresses that this router keeps from the routers that own them.
     pub(super) fn claim_unowned(&mut self, now: Instant) {
-        let Some(ownership) = &self.ownership else { return };
+        let Some(ownership) = &self.ownership else {
+            return;
+        };
         // Leave room for the queries of new containers.
-        for goal in self.pool.unowned(self.me).take(QUERY_LIMIT / 2).map(Goal::Exactly) {
-            self.queries.ask(self.me, goal, (ownership, &self.members), &mut self.rng, now);
+        for goal in self
+            .pool
+            .unowned(self.me)
+            .take(QUERY_LIMIT / 2)
+            .map(Goal::Exactly)
+        {
+            self.queries.ask(
+                self.me,
+                goal,
+                (ownership, &self.members),
+                &mut self.rng,
+                now,
+            );
             self.queries.keep_open(goal, now);
         }
     }

@@ -23,20 +23,32 @@ impl Allocator {
 
     /// The number of addresses that each router owns.
     pub fn owners(&self) -> BTreeMap<PeerName, u64> {
-        self.ownership.as_ref().map(|ownership| ownership.ring().owners_in(self.range())).unwrap_or_default()
+        self.ownership
+            .as_ref()
+            .map(|ownership| ownership.ring().owners_in(self.range()))
+            .unwrap_or_default()
     }
 
-    /// Whether the record of `peer` still says that it owns an address that has since passed to another router. Such a
-    /// record is stale, or its router has yet to learn of the change.
+    /// Whether the record of `peer` still says that it owns an address that has since passed to
+    /// another router. Such a record is stale, or its router has yet to learn of the change.
     pub fn has_outdated_claim(&self, peer: PeerName, address: Ipv4Addr) -> bool {
         let Some((ownership, member)) = self.ownership.as_ref().zip(self.members.get(peer)) else {
             return false;
         };
         let span = Span::single(address.into());
-        let mut claims = member.entries.segments.iter().filter(|segment| segment.assignment.owner == peer);
-        let has_other_owner =
-            ownership.ring().segments_in(span).iter().any(|ours| ours.assignment.owner != peer);
-        member.is_of(ownership.cluster) && has_other_owner && claims.any(|claim| claim.span.covers(span))
+        let mut claims = member
+            .entries
+            .segments
+            .iter()
+            .filter(|segment| segment.assignment.owner == peer);
+        let has_other_owner = ownership
+            .ring()
+            .segments_in(span)
+            .iter()
+            .any(|ours| ours.assignment.owner != peer);
+        member.is_of(ownership.cluster)
+            && has_other_owner
+            && claims.any(|claim| claim.span.covers(span))
     }
 
     /// The addresses leased to an ID, lowest first.
@@ -44,13 +56,16 @@ impl Allocator {
         self.pool.leases.of(id)
     }
 
-    /// Returns a test for the addresses that [`Self::allocate`] could choose in `within` without asking a peer.
+    /// Returns a test for the addresses that [`Self::allocate`] could choose in `within` without
+    /// asking a peer.
     pub fn allocatable(&self, within: Option<Ipv4Net>) -> impl Fn(Ipv4Addr) -> bool {
         let subnet = Span::from(within.unwrap_or(self.config.range));
         let free = self.pool.dynamic(&self.pool.preferred, subnet);
         move |address| {
             free.contains(address.into())
-                && subnet.interior().is_some_and(|usable| usable.contains(address.into()))
+                && subnet
+                    .interior()
+                    .is_some_and(|usable| usable.contains(address.into()))
         }
     }
 
@@ -59,32 +74,49 @@ impl Allocator {
         self.pool.leases.iter()
     }
 
-    /// The routers that are configured with a different address range than this router, each with its range.
+    /// The routers that are configured with a different address range than this router, each with
+    /// its range.
     pub fn other_ranges(&self) -> impl Iterator<Item = (PeerName, Ipv4Net)> {
-        self.members.with_other_range().map(|(name, member)| (name, member.entries.summary.range))
+        self.members
+            .with_other_range()
+            .map(|(name, member)| (name, member.entries.summary.range))
     }
 
     /// Whether addresses can be allocated.
     pub fn state(&self) -> IpamState {
-        if self.ownership.is_none() { self.bootstrap_state() } else { IpamState::Ready }
+        if self.ownership.is_none() {
+            self.bootstrap_state()
+        } else {
+            IpamState::Ready
+        }
     }
 
     /// The current address counts.
     pub fn status(&self) -> IpamStatus {
         let owners = self.owners();
-        let elsewhere = self.cluster().into_iter().flat_map(|cluster| self.members.reachable_in(cluster));
+        let elsewhere = self
+            .cluster()
+            .into_iter()
+            .flat_map(|cluster| self.members.reachable_in(cluster));
         let free = elsewhere
             .map(|(_, member)| member.entries.summary.free)
             .fold(self.pool.free_count(), u64::saturating_add);
         let is_known = |owner: PeerName| owner == self.me || self.members.nickname(owner).is_some();
-        let with_owner: u64 =
-            owners.iter().filter(|(owner, _)| is_known(**owner)).map(|(_, count)| count).sum();
+        let with_owner: u64 = owners
+            .iter()
+            .filter(|(owner, _)| is_known(**owner))
+            .map(|(_, count)| count)
+            .sum();
         let has_ring = self.ownership.is_some();
         IpamStatus {
             owned: owners.get(&self.me).copied().unwrap_or(0),
             used: self.pool.leases.addresses_in(self.range()).map(|_| 1).sum(),
             free: if has_ring { free } else { self.range().size() },
-            unowned: if has_ring { self.range().size() - with_owner } else { 0 },
+            unowned: if has_ring {
+                self.range().size() - with_owner
+            } else {
+                0
+            },
             owners,
         }
     }

@@ -16,7 +16,10 @@ fn join(world: &mut World) -> usize {
 
 /// Allocates a thousand addresses on a host.
 fn allocate_thousands(world: &mut World, host: usize) -> Result<(), IpamError> {
-    world.allocate_many(host, 1_000).into_iter().try_for_each(|request| world.outcome(request).map(drop))
+    world
+        .allocate_many(host, 1_000)
+        .into_iter()
+        .try_for_each(|request| world.outcome(request).map(drop))
 }
 
 #[test]

@@ -5,7 +5,8 @@ use rand::RngExt;
 use super::world::{Command, Reply, World, is_transient};
 use crate::{IpamError, IpamState};
 
-/// Three hosts share a /26, and one is partitioned. Both sides allocate until they run out, then the partition heals.
+/// Three hosts share a /26, and one is partitioned. Both sides allocate until they run out, then
+/// the partition heals.
 fn partition_to_exhaustion(seed: u64) {
     let mut world = World::with_drawn_roles(seed, 3).with_mesh(3, "10.32.0.0/26");
     world.ask(0, Command::Prime).unwrap();
@@ -20,28 +21,43 @@ fn partition_to_exhaustion(seed: u64) {
     let alone = (seed / 3 % 3) as usize;
     let groups: Vec<usize> = (0..3).map(|at| usize::from(at == alone)).collect();
     world.partition(&groups);
-    // A lost message can also make a request fail. The addresses are used up when all three fail in one round.
+    // A lost message can also make a request fail. The addresses are used up when all three fail in
+    // one round.
     let mut stopped = 0;
     for round in 0..70 {
         let ids = (0..3).map(|host| (host, format!("p{host}.{round}")));
-        let requests: Vec<u64> = ids.map(|(host, id)| world.command(host, allocate(id), 3_000)).collect();
+        let requests: Vec<u64> = ids
+            .map(|(host, id)| world.command(host, allocate(id), 3_000))
+            .collect();
         let results = requests.into_iter().map(|request| world.outcome(request));
-        stopped = results.filter(|result| matches!(result, Err(error) if is_transient(error))).count();
+        stopped = results
+            .filter(|result| matches!(result, Err(error) if is_transient(error)))
+            .count();
         if stopped == 3 {
             break;
         }
     }
-    assert_eq!(stopped, 3, "seed {seed}: all hosts must get a transient error, not `Exhausted`");
+    assert_eq!(
+        stopped, 3,
+        "seed {seed}: all hosts must get a transient error, not `Exhausted`"
+    );
     world.heal();
     world.run(10_000);
     world.assert_agreement();
-    // Every free address can be allocated, even if it was being transferred when the partition began.
+    // Every free address can be allocated, even if it was being transferred when the partition
+    // began.
     let used: usize = (0..3).map(|at| world.leases(at).len()).sum();
     for at in used..62 {
-        assert!(world.get(at % 3, &format!("rest{at}")).is_ok(), "seed {seed}: address {at} of 62");
+        assert!(
+            world.get(at % 3, &format!("rest{at}")).is_ok(),
+            "seed {seed}: address {at} of 62"
+        );
     }
     let exhausted = world.get(alone, "one too many");
-    assert!(matches!(exhausted, Err(IpamError::Exhausted(_))), "seed {seed}: {exhausted:?}");
+    assert!(
+        matches!(exhausted, Err(IpamError::Exhausted(_))),
+        "seed {seed}: {exhausted:?}"
+    );
 }
 
 fn allocate(id: String) -> Command {
@@ -80,7 +96,14 @@ fn random_faults(seed: u64) {
             }
             5..=6 => {
                 let address = std::net::Ipv4Addr::new(10, 32, 0, world.rng.random_range(1..127));
-                world.command(at, Command::Claim { id: format!("c{step}"), address }, 3_000);
+                world.command(
+                    at,
+                    Command::Claim {
+                        id: format!("c{step}"),
+                        address,
+                    },
+                    3_000,
+                );
             }
             _ => {
                 world.command(at, allocate(format!("c{step}")), 3_000);
@@ -96,13 +119,22 @@ fn random_faults(seed: u64) {
     let seeded = (0..count).any(|at| world.live(at).cluster().is_some());
     assert!(seeded, "seed {seed}: no host has a ring");
     world.assert_agreement();
-    assert!((0..count).all(|at| world.state(at) == IpamState::Ready), "seed {seed}");
+    assert!(
+        (0..count).all(|at| world.state(at) == IpamState::Ready),
+        "seed {seed}"
+    );
     // Every host can still get every free address.
     let used: usize = (0..count).map(|at| world.leases(at).len()).sum();
     for at in used..126 {
-        assert!(world.get(at % count, &format!("rest{at}")).is_ok(), "seed {seed}: address {at} of 126");
+        assert!(
+            world.get(at % count, &format!("rest{at}")).is_ok(),
+            "seed {seed}: address {at} of 126"
+        );
     }
-    assert!(matches!(world.get(0, "one too many"), Err(IpamError::Exhausted(_))), "seed {seed}");
+    assert!(
+        matches!(world.get(0, "one too many"), Err(IpamError::Exhausted(_))),
+        "seed {seed}"
+    );
 }
 
 #[test]
@@ -112,7 +144,8 @@ fn faults_never_give_an_address_twice_and_end_in_one_ring() {
     }
 }
 
-/// Peers are removed during partitions. An address may then be in use twice, but only until the partition heals.
+/// Peers are removed during partitions. An address may then be in use twice, but only until the
+/// partition heals.
 fn removals(seed: u64) {
     let mut world = World::with_drawn_roles(seed, 5).with_mesh(5, "10.32.0.0/25");
     world.lenient = true;
@@ -181,11 +214,16 @@ fn a_simulation_replays_exactly() {
 fn many_commands_at_once_are_all_answered() {
     let mut world = World::mesh(31, 4, "10.32.0.0/23");
     world.latency = (1, 30);
-    let requests: Vec<u64> = (0..510).map(|at| world.allocate(at % 2, &format!("c{at}"))).collect();
+    let requests: Vec<u64> = (0..510)
+        .map(|at| world.allocate(at % 2, &format!("c{at}")))
+        .collect();
     for request in requests {
         assert!(matches!(world.outcome(request), Ok(Reply::Address(_))));
     }
-    assert!(matches!(world.get(3, "one too many"), Err(IpamError::Exhausted(_))));
+    assert!(matches!(
+        world.get(3, "one too many"),
+        Err(IpamError::Exhausted(_))
+    ));
     world.run(1_000);
     world.assert_agreement();
 }

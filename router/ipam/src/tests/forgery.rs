@@ -1,4 +1,5 @@
-//! A cluster without admins, in which a malicious member forges the ownership of other peers' addresses.
+//! A cluster without admins, in which a malicious member forges the ownership of other peers'
+//! addresses.
 
 use std::net::Ipv4Addr;
 
@@ -24,9 +25,19 @@ fn cluster(seed: u64, count: usize) -> World {
 
 /// Makes `liar` publish that `thief` owns the whole range, with the highest valid grant counter.
 fn claim_all(world: &mut World, liar: usize, thief: usize, fence: u32) {
-    let assignment = Assignment { owner: name(thief), epoch: Epoch { fence, grant: (1 << 30) - 1, bid: 0 } };
+    let assignment = Assignment {
+        owner: name(thief),
+        epoch: Epoch {
+            fence,
+            grant: (1 << 30) - 1,
+            bid: 0,
+        },
+    };
     let mut entries = world.live(liar).published();
-    entries.segments = vec![Segment { span: Span::from(entries.summary.range), assignment }];
+    entries.segments = vec![Segment {
+        span: Span::from(entries.summary.range),
+        assignment,
+    }];
     world.lie(liar, entries);
 }
 
@@ -48,7 +59,11 @@ fn a_forged_grant_steals_no_address() {
         assert!(world.hosts.iter().all(|host| host.conflicts.is_empty()));
         move_address(&mut world, 0, 1);
         world.run(1_000);
-        assert_eq!(world.ring(0), world.ring(1), "grants between honest peers still work");
+        assert_eq!(
+            world.ring(0),
+            world.ring(1),
+            "grants between honest peers still work"
+        );
     }
 }
 
@@ -79,7 +94,11 @@ fn the_addresses_of_a_removed_peer_are_free_for_the_others() {
     assert_eq!(world.remove(0, 2), lost);
     world.run(5_000);
     assert_eq!(world.owned(0), kept + lost);
-    assert_eq!(world.live(1).owners().len(), 2, "the other survivor learns of the takeover");
+    assert_eq!(
+        world.live(1).owners().len(),
+        2,
+        "the other survivor learns of the takeover"
+    );
 }
 
 #[test]
@@ -98,7 +117,8 @@ fn a_missed_chain_of_grants_is_learned_from_the_grantors() {
 #[test]
 fn what_a_dead_peer_gave_away_is_not_taken_over_with_the_rest() {
     let mut world = cluster(7, 3);
-    // host2 grants an address to host1 during a partition and then dies, so host0 never sees its record.
+    // host2 grants an address to host1 during a partition and then dies, so host0 never sees its
+    // record.
     world.partition(&[0, 1, 1]);
     let moved = move_address(&mut world, 2, 1);
     world.run(1_000);
@@ -119,13 +139,21 @@ fn a_peer_removed_while_offline_yields_only_to_a_majority() {
     world.run(5_000);
     world.start(3);
     world.run(1_500);
-    assert_eq!(world.leases(3).len(), 1, "its container has kept its address");
+    assert_eq!(
+        world.leases(3).len(),
+        1,
+        "its container has kept its address"
+    );
     world.assert_agreement();
     let owned = [0, 3].map(|at| world.owned(at));
     claim_all(&mut world, 1, 1, 9);
     claim_all(&mut world, 2, 1, 9);
     world.run(20_000);
-    assert_eq!([0, 3].map(|at| world.owned(at)), owned, "two of four are no majority");
+    assert_eq!(
+        [0, 3].map(|at| world.owned(at)),
+        owned,
+        "two of four are no majority"
+    );
 }
 
 #[test]

@@ -10,7 +10,9 @@ use crate::IpamError;
 
 /// Allocates on host `at` until a call fails, and returns the addresses in order.
 fn drain(world: &mut World, at: usize) -> Vec<Ipv4Addr> {
-    (0..200).map_while(|number| world.get(at, &format!("drain{number}")).ok()).collect()
+    (0..200)
+        .map_while(|number| world.get(at, &format!("drain{number}")).ok())
+        .collect()
 }
 
 #[test]
@@ -27,7 +29,10 @@ fn an_address_that_a_router_with_another_range_lists_is_neither_allocated_nor_cl
     world.run(3_000);
     let given = drain(&mut world, 0);
     assert!(given.len() == 61 && !given.contains(&used), "{given:?}");
-    assert!(matches!(world.claim(1, "thief", &used.to_string()), Err(IpamError::Refused(_))));
+    assert!(matches!(
+        world.claim(1, "thief", &used.to_string()),
+        Err(IpamError::Refused(_))
+    ));
 }
 
 #[test]
@@ -35,7 +40,9 @@ fn the_addresses_of_a_removed_host_are_the_last_of_the_whole_range() {
     // The addresses are drained by the heir, and by a router that has to ask the heir.
     for (seed, drainer) in [(41, 1), (42, 2)] {
         let mut world = World::mesh(seed, 3, "10.32.0.0/26");
-        let mut used: Vec<_> = (0..3).map(|at| world.get(0, &format!("c{at}")).unwrap()).collect();
+        let mut used: Vec<_> = (0..3)
+            .map(|at| world.get(0, &format!("c{at}")).unwrap())
+            .collect();
         world.run(500);
         world.kill(0);
         world.lenient = true;
@@ -54,8 +61,8 @@ fn the_addresses_of_a_removed_host_are_the_last_of_the_whole_range() {
 
 #[test]
 fn the_range_is_reported_full_only_when_every_address_is_in_use() {
-    // The hosts take turns, so the last addresses change owners often, and grants cross denials. Only the hosts that
-    // saw the removal know which addresses are abandoned.
+    // The hosts take turns, so the last addresses change owners often, and grants cross denials.
+    // Only the hosts that saw the removal know which addresses are abandoned.
     for seed in 0..40 {
         let mut world = World::mesh(seed, 5, "10.32.0.0/26");
         world.latency = (1, 80);
@@ -76,7 +83,10 @@ fn the_range_is_reported_full_only_when_every_address_is_in_use() {
                 Err(error) => break error,
             }
         };
-        assert!(matches!(error, IpamError::Exhausted(_)), "seed {seed}: {error}");
+        assert!(
+            matches!(error, IpamError::Exhausted(_)),
+            "seed {seed}: {error}"
+        );
         assert_eq!(given.len(), 62, "seed {seed}");
     }
 }
@@ -91,7 +101,10 @@ fn the_ring_gives_a_duplicate_address_to_the_older_lease() {
     world.run(200);
     world.remove(1, 0);
     world.run(2_000);
-    assert_eq!(world.claim(2, "younger", &address.to_string()), Ok(Reply::Address(address)));
+    assert_eq!(
+        world.claim(2, "younger", &address.to_string()),
+        Ok(Reply::Address(address))
+    );
     world.heal();
     world.run(2_000);
     assert_eq!(world.hosts[2].conflicts, [("younger".to_owned(), address)]);

@@ -40,7 +40,9 @@ fn two_administrators_removing_the_same_peer_end_in_one_owner() {
         assert!(world.remove(1, 0) > 0 && world.remove(2, 0) > 0);
         world.hosts[0].disk = None;
         // Both hosts take over the same addresses, and containers need them at once.
-        let more: Vec<u64> = (0..50).map(|at| world.allocate(1 + at % 3, &format!("d{at}"))).collect();
+        let more: Vec<u64> = (0..50)
+            .map(|at| world.allocate(1 + at % 3, &format!("d{at}")))
+            .collect();
         for request in more {
             assert!(world.outcome(request).is_ok());
         }
@@ -98,12 +100,21 @@ fn a_removed_peer_that_comes_back_gives_nothing_out_before_it_has_heard_the_othe
 #[test]
 fn a_peer_removed_by_force_while_alive_keeps_the_addresses_in_use() {
     let mut world = World::mesh(11, 3, "10.32.0.0/26");
-    let mine: Vec<Ipv4Addr> = (0..5).map(|at| world.get(0, &format!("c{at}")).unwrap()).collect();
+    let mine: Vec<Ipv4Addr> = (0..5)
+        .map(|at| world.get(0, &format!("c{at}")).unwrap())
+        .collect();
     world.run(300);
     world.remove(1, 0);
     world.run(3_000);
     assert_eq!(world.hosts[0].conflicts, []);
-    assert_eq!(world.leases(0).iter().map(|(address, _)| *address).collect::<Vec<_>>(), mine);
+    assert_eq!(
+        world
+            .leases(0)
+            .iter()
+            .map(|(address, _)| *address)
+            .collect::<Vec<_>>(),
+        mine
+    );
     world.assert_agreement();
     assert!(world.get(0, "one more").is_ok());
 }
@@ -113,7 +124,8 @@ fn what_a_dead_peer_was_given_meanwhile_is_inherited_too() {
     let mut world = World::mesh(12, 3, "10.32.0.0/26");
     world.get(1, "a").unwrap();
     world.run(500);
-    // host2 gives addresses to host0 during a partition. Then host0 dies, and host1 removes it without knowing of them.
+    // host2 gives addresses to host0 during a partition. Then host0 dies, and host1 removes it
+    // without knowing of them.
     world.partition(&[0, 1, 0]);
     for at in 0..25 {
         world.get(0, &format!("c{at}")).unwrap();
@@ -125,7 +137,13 @@ fn what_a_dead_peer_was_given_meanwhile_is_inherited_too() {
     world.remove(1, 0);
     world.heal();
     world.run(3_000);
-    assert!((1..3).all(|at| world.live(at).owners().keys().all(|owner| *owner != name(0))));
+    assert!((1..3).all(|at| {
+        world
+            .live(at)
+            .owners()
+            .keys()
+            .all(|owner| *owner != name(0))
+    }));
     world.assert_agreement();
 }
 
@@ -150,7 +168,10 @@ fn a_peer_that_comes_back_after_its_removal_keeps_what_it_is_given_then() {
         world.get(0, &format!("d{at}")).unwrap();
     }
     let given = world.owned(0);
-    assert!(given > owned, "it got more while its remover was unreachable");
+    assert!(
+        given > owned,
+        "it got more while its remover was unreachable"
+    );
     world.partition(&[0, 1, 1]);
     world.run(2_000);
     world.heal();
@@ -175,7 +196,10 @@ fn hosts_that_are_reset_together_leave_everything_to_those_that_stay() {
             world.get(at % 2, &format!("c{at}")).unwrap();
         }
         world.run(300);
-        assert_eq!([0, 1].map(|at| world.live(at).heir()), [Some(name(1)), Some(name(0))]);
+        assert_eq!(
+            [0, 1].map(|at| world.live(at).heir()),
+            [Some(name(1)), Some(name(0))]
+        );
         world.reset(leaving);
         world.run(1_000);
         assert_owners(&world, &Vec::from_iter(leaving.len()..5));
@@ -187,12 +211,17 @@ fn the_heir_of_an_heir_inherits() {
     let mut world = World::mesh(24, 4, "10.32.0.0/26");
     world.get(0, "a").unwrap();
     world.run(300);
-    let heir = (1..4).find(|at| world.live(0).heir() == Some(name(*at))).unwrap();
+    let heir = (1..4)
+        .find(|at| world.live(0).heir() == Some(name(*at)))
+        .unwrap();
     let living: Vec<usize> = (1..4).filter(|at| *at != heir).collect();
     world.kill(heir);
     world.reset(&[0]);
     world.run(1_000);
-    assert!(world.live(living[0]).owners().contains_key(&name(0)), "the heir may only be restarting");
+    assert!(
+        world.live(living[0]).owners().contains_key(&name(0)),
+        "the heir may only be restarting"
+    );
     world.remove(living[1], heir);
     world.run(1_000);
     assert_owners(&world, &living);

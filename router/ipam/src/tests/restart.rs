@@ -72,7 +72,10 @@ fn a_restart_keeps_ring_and_addresses_and_another_range_drops_the_ring() {
         world.start(at);
     }
     world.run(300);
-    assert!(matches!(world.hosts[0].discarded, Some(RestoreError::OtherRange { .. })));
+    assert!(matches!(
+        world.hosts[0].discarded,
+        Some(RestoreError::OtherRange { .. })
+    ));
     assert_eq!(world.get(0, "a").unwrap().octets()[1], 99);
 }
 
@@ -108,7 +111,12 @@ fn a_router_that_has_lost_its_state_is_reminded_of_addresses_whose_giver_is_gone
     world.start(1);
     world.run(12_000);
     let ring = world.ring(1);
-    assert!(owned.into_iter().all(|span| ring.owners_in(span).into_keys().eq([name(1)])), "{ring:?}");
+    assert!(
+        owned
+            .into_iter()
+            .all(|span| ring.owners_in(span).into_keys().eq([name(1)])),
+        "{ring:?}"
+    );
     world.run(12_000);
     assert_eq!(
         world.live(0).published().segments,
@@ -134,15 +142,27 @@ fn leases_survive_a_narrower_range_and_are_claimed_in_the_new_ring() {
             world.claim(at, id, &format!("10.32.0.{address}")).unwrap();
         }
         relaunch(&mut world, &[0, 1], "10.32.0.0/25");
-        assert!(matches!(world.hosts[0].discarded, Some(RestoreError::OtherRange { .. })));
-        let requests: Vec<u64> = (0..123).map(|at| world.allocate(at % 2, &format!("c{at}"))).collect();
+        assert!(matches!(
+            world.hosts[0].discarded,
+            Some(RestoreError::OtherRange { .. })
+        ));
+        let requests: Vec<u64> = (0..123)
+            .map(|at| world.allocate(at % 2, &format!("c{at}")))
+            .collect();
         for request in requests {
             assert_eq!(world.outcome(request).err(), None, "seed {seed}");
         }
         world.run(2_000);
         world.assert_agreement();
-        assert!(world.hosts.iter().all(|host| host.conflicts.is_empty()), "seed {seed}");
-        assert_eq!(world.live(0).lookup("far").count(), 1, "outside the range now, and still its own");
+        assert!(
+            world.hosts.iter().all(|host| host.conflicts.is_empty()),
+            "seed {seed}"
+        );
+        assert_eq!(
+            world.live(0).lookup("far").count(),
+            1,
+            "outside the range now, and still its own"
+        );
     }
 }
 
@@ -156,7 +176,9 @@ fn a_wider_range_keeps_the_ring_and_adds_its_addresses() {
             assert_eq!(world.hosts[at].discarded, None);
             assert_eq!(world.get(at, "kept"), Ok(kept[at]));
         }
-        let requests: Vec<u64> = (0..124).map(|at| world.allocate(at % 2, &format!("c{at}"))).collect();
+        let requests: Vec<u64> = (0..124)
+            .map(|at| world.allocate(at % 2, &format!("c{at}")))
+            .collect();
         for request in requests {
             assert_eq!(world.outcome(request).err(), None, "seed {seed}");
         }
@@ -169,21 +191,35 @@ fn a_wider_range_keeps_the_ring_and_adds_its_addresses() {
 fn leases_survive_a_range_change_and_its_reversal() {
     for seed in 0..10 {
         let mut world = World::mesh(seed, 2, "10.32.0.0/26");
-        let addresses: Vec<_> = (0..4).map(|at| world.get(at % 2, &format!("old{at}")).unwrap()).collect();
+        let addresses: Vec<_> = (0..4)
+            .map(|at| world.get(at % 2, &format!("old{at}")).unwrap())
+            .collect();
         relaunch(&mut world, &[0, 1], "10.99.0.0/26");
         assert_eq!(world.get(0, "old0").unwrap().octets()[1], 99);
         relaunch(&mut world, &[0, 1], "10.32.0.0/26");
-        let requests: Vec<u64> = (0..58).map(|at| world.allocate(at % 2, &format!("c{at}"))).collect();
+        let requests: Vec<u64> = (0..58)
+            .map(|at| world.allocate(at % 2, &format!("c{at}")))
+            .collect();
         for request in requests {
             assert_eq!(world.outcome(request).err(), None, "seed {seed}");
         }
-        assert!(matches!(world.get(0, "one too many"), Err(crate::IpamError::Exhausted(_))));
+        assert!(matches!(
+            world.get(0, "one too many"),
+            Err(crate::IpamError::Exhausted(_))
+        ));
         for (at, address) in addresses.into_iter().enumerate() {
-            assert_eq!(world.get(at % 2, &format!("old{at}")), Ok(address), "seed {seed}");
+            assert_eq!(
+                world.get(at % 2, &format!("old{at}")),
+                Ok(address),
+                "seed {seed}"
+            );
         }
         world.run(1_000);
         world.assert_agreement();
-        assert!(world.hosts.iter().all(|host| host.conflicts.is_empty()), "seed {seed}");
+        assert!(
+            world.hosts.iter().all(|host| host.conflicts.is_empty()),
+            "seed {seed}"
+        );
     }
 }
 
@@ -199,7 +235,10 @@ fn coming_back_to_a_range_each_lease_is_claimed_from_its_owner() {
     world.kill(0);
     world.remove(1, 0);
     world.run(1_500);
-    assert_eq!(world.claim(2, "thief", &lost.to_string()), Ok(Reply::Address(lost)));
+    assert_eq!(
+        world.claim(2, "thief", &lost.to_string()),
+        Ok(Reply::Address(lost))
+    );
     relaunch(&mut world, &[0], "10.32.0.0/26");
     world.run(3_000);
     assert_eq!(world.hosts[2].conflicts, [("thief".to_owned(), lost)]);
@@ -216,6 +255,9 @@ fn the_state_of_another_peer_is_not_taken_over_with_its_leases() {
     world.lenient = true;
     world.hosts[1].disk = world.hosts[0].disk.clone();
     relaunch(&mut world, &[1], "10.99.0.0/26");
-    assert!(matches!(world.hosts[1].discarded, Some(RestoreError::OtherPeer(_))));
+    assert!(matches!(
+        world.hosts[1].discarded,
+        Some(RestoreError::OtherPeer(_))
+    ));
     assert_eq!(world.live(1).lookup("a").count(), 0);
 }

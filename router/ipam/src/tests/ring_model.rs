@@ -76,7 +76,11 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn span(first: u32, size: u32) -> Span {
-    Span::new(FIRST + first, (FIRST + first + size - 1).min(range().last())).unwrap()
+    Span::new(
+        FIRST + first,
+        (FIRST + first + size - 1).min(range().last()),
+    )
+    .unwrap()
 }
 
 /// Inherits and confirms all addresses of a peer.
@@ -85,15 +89,26 @@ fn take_over(ring: &mut Ring, departed: PeerName, heir: PeerName) {
     ring.confirm(pending, heir);
 }
 
-fn apply(rings: &mut [Ring], models: &mut [Model], step: &Step, removals: bool) -> Result<(), TestCaseError> {
+fn apply(
+    rings: &mut [Ring],
+    models: &mut [Model],
+    step: &Step,
+    removals: bool,
+) -> Result<(), TestCaseError> {
     match *step {
-        Step::Grant { from, to, first, size } => {
+        Step::Grant {
+            from,
+            to,
+            first,
+            size,
+        } => {
             let span = span(first, size);
             let indices = (span.first() - FIRST) as usize..=(span.last() - FIRST) as usize;
             let owner = name(from);
             rings[from].grant(span, owner, name(to));
-            for assignment in
-                models[from].0[indices].iter_mut().filter(|assignment| assignment.owner == owner)
+            for assignment in models[from].0[indices]
+                .iter_mut()
+                .filter(|assignment| assignment.owner == owner)
             {
                 assignment.owner = name(to);
                 assignment.epoch.grant += 1;
@@ -101,28 +116,63 @@ fn apply(rings: &mut [Ring], models: &mut [Model], step: &Step, removals: bool) 
         }
         Step::TakeOver { by, from } if removals && by != from => {
             take_over(&mut rings[by], name(from), name(by));
-            for assignment in models[by].0.iter_mut().filter(|assignment| assignment.owner == name(from)) {
+            for assignment in models[by]
+                .0
+                .iter_mut()
+                .filter(|assignment| assignment.owner == name(from))
+            {
                 *assignment = Assignment {
                     owner: name(by),
-                    epoch: Epoch { fence: assignment.epoch.fence + 1, ..Epoch::FIRST },
+                    epoch: Epoch {
+                        fence: assignment.epoch.fence + 1,
+                        ..Epoch::FIRST
+                    },
                 };
             }
         }
         Step::TakeOver { .. } => {}
         Step::Compact(at) => {
-            let owners: Vec<PeerName> =
-                flat(&rings[at]).0.iter().map(|assignment| assignment.owner).collect();
+            let owners: Vec<PeerName> = flat(&rings[at])
+                .0
+                .iter()
+                .map(|assignment| assignment.owner)
+                .collect();
             rings[at].compact(name(at));
             let after = flat(&rings[at]);
-            prop_assert_eq!(after.0.iter().map(|assignment| assignment.owner).collect::<Vec<_>>(), owners);
-            let fences = |model: &Model| model.0.iter().map(|one| one.epoch.fence).collect::<Vec<_>>();
-            prop_assert_eq!(fences(&after), fences(&models[at]), "a fence was raised without a removal");
+            prop_assert_eq!(
+                after
+                    .0
+                    .iter()
+                    .map(|assignment| assignment.owner)
+                    .collect::<Vec<_>>(),
+                owners
+            );
+            let fences = |model: &Model| {
+                model
+                    .0
+                    .iter()
+                    .map(|one| one.epoch.fence)
+                    .collect::<Vec<_>>()
+            };
+            prop_assert_eq!(
+                fences(&after),
+                fences(&models[at]),
+                "a fence was raised without a removal"
+            );
             models[at] = after;
         }
-        Step::Gossip { from, to, first, size } => {
+        Step::Gossip {
+            from,
+            to,
+            first,
+            size,
+        } => {
             let span = span(first, size);
             let sent = rings[from].segments_in(span);
-            let updates: Vec<Segment> = sent.iter().flat_map(|segment| rings[to].newer_in(segment)).collect();
+            let updates: Vec<Segment> = sent
+                .iter()
+                .flat_map(|segment| rings[to].newer_in(segment))
+                .collect();
             rings[to].merge(&sent);
             let before = models[to].clone();
             let mut partial = before.clone();
@@ -133,7 +183,12 @@ fn apply(rings: &mut [Ring], models: &mut [Model], step: &Step, removals: bool) 
             }
             models[to].merge(&partial);
             let changed: u64 = updates.iter().map(|segment| segment.span.size()).sum();
-            let differing = before.0.iter().zip(&models[to].0).filter(|(old, new)| old != new).count();
+            let differing = before
+                .0
+                .iter()
+                .zip(&models[to].0)
+                .filter(|(old, new)| old != new)
+                .count();
             prop_assert_eq!(changed, differing as u64);
         }
     }
@@ -225,18 +280,35 @@ proptest! {
 fn shares_are_equal_and_aligned() {
     let range = Span::from("10.32.0.0/12".parse::<ipnet::Ipv4Net>().unwrap());
     let two = Ring::divided(range, &[name(0), name(1)]).unwrap();
-    assert_eq!(two.owners_in(range).into_values().collect::<Vec<_>>(), [1 << 19, 1 << 19]);
+    assert_eq!(
+        two.owners_in(range).into_values().collect::<Vec<_>>(),
+        [1 << 19, 1 << 19]
+    );
     let three = Ring::divided(range, &[name(0), name(1), name(2)]).unwrap();
     let shares: Vec<u64> = three.owners_in(range).into_values().collect();
-    assert!(shares.iter().all(|share| share.abs_diff((1 << 20) / 3) <= 1 << 15), "{shares:?}");
+    assert!(
+        shares
+            .iter()
+            .all(|share| share.abs_diff((1 << 20) / 3) <= 1 << 15),
+        "{shares:?}"
+    );
     let everything = Span::new(0, u32::MAX).unwrap();
     let many: Vec<PeerName> = (0..7).map(name).collect();
     assert_eq!(
-        Ring::divided(everything, &many).unwrap().owners_in(everything).values().sum::<u64>(),
+        Ring::divided(everything, &many)
+            .unwrap()
+            .owners_in(everything)
+            .values()
+            .sum::<u64>(),
         1 << 32
     );
     let few = Ring::divided(Span::new(8, 9).unwrap(), &many).unwrap();
-    assert_eq!(few.owners_in(Span::new(8, 9).unwrap()).values().sum::<u64>(), 2);
+    assert_eq!(
+        few.owners_in(Span::new(8, 9).unwrap())
+            .values()
+            .sum::<u64>(),
+        2
+    );
     assert_eq!(Ring::divided(range, &[]), None);
 }
 

@@ -16,7 +16,13 @@ fn allocation_is_idempotent_and_takes_the_lowest_unused_address() {
     let third = Ipv4Addr::new(10, 32, 0, 3);
     assert_eq!(world.get(0, "c"), Ok(third));
     let within = Some("10.32.0.128/25".parse().unwrap());
-    let other = world.ask(0, Command::Allocate { id: "c".into(), within });
+    let other = world.ask(
+        0,
+        Command::Allocate {
+            id: "c".into(),
+            within,
+        },
+    );
     assert_eq!(other, Ok(Reply::Address(Ipv4Addr::new(10, 32, 0, 129))));
     let both = vec![third, Ipv4Addr::new(10, 32, 0, 129)];
     assert_eq!(world.live(0).lookup("c").collect::<Vec<_>>(), both);
@@ -28,28 +34,58 @@ fn a_subnet_never_gives_out_its_edges_and_ends_exhausted() {
     let within = Some("10.32.0.64/29".parse().unwrap());
     let mut given = Vec::new();
     for at in 0..7 {
-        let result = world.ask(at % 3, Command::Allocate { id: format!("c{at}"), within });
+        let result = world.ask(
+            at % 3,
+            Command::Allocate {
+                id: format!("c{at}"),
+                within,
+            },
+        );
         match result {
             Ok(Reply::Address(address)) => given.push(address),
             other => assert_eq!(other, Err(within.map(IpamError::Exhausted).unwrap())),
         }
     }
     given.sort_unstable();
-    assert_eq!(given, (65..71).map(|last| Ipv4Addr::new(10, 32, 0, last)).collect::<Vec<_>>());
+    assert_eq!(
+        given,
+        (65..71)
+            .map(|last| Ipv4Addr::new(10, 32, 0, last))
+            .collect::<Vec<_>>()
+    );
     for bad in ["10.33.0.0/24", "10.0.0.0/8"] {
-        let result = world.ask(0, Command::Allocate { id: "x".into(), within: Some(bad.parse().unwrap()) });
+        let result = world.ask(
+            0,
+            Command::Allocate {
+                id: "x".into(),
+                within: Some(bad.parse().unwrap()),
+            },
+        );
         assert!(matches!(result, Err(IpamError::Refused(_))), "{result:?}");
     }
-    let tiny =
-        world.ask(0, Command::Allocate { id: "x".into(), within: Some("10.32.0.8/31".parse().unwrap()) });
+    let tiny = world.ask(
+        0,
+        Command::Allocate {
+            id: "x".into(),
+            within: Some("10.32.0.8/31".parse().unwrap()),
+        },
+    );
     assert!(matches!(tiny, Err(IpamError::Refused(_))), "{tiny:?}");
 }
 
 #[test]
 fn a_peer_that_has_used_up_its_share_is_given_more() {
     let mut world = World::mesh(4, 3, "10.32.0.0/26");
-    let given: Vec<_> = (0..62).map(|at| world.get(0, &format!("c{at}")).unwrap()).collect();
-    assert_eq!(given.iter().collect::<std::collections::BTreeSet<_>>().len(), 62);
+    let given: Vec<_> = (0..62)
+        .map(|at| world.get(0, &format!("c{at}")).unwrap())
+        .collect();
+    assert_eq!(
+        given
+            .iter()
+            .collect::<std::collections::BTreeSet<_>>()
+            .len(),
+        62
+    );
     let exhausted = Err(IpamError::Exhausted("10.32.0.0/26".parse().unwrap()));
     assert_eq!(world.get(0, "one too many"), exhausted);
     assert_eq!(world.get(1, "one too many"), exhausted);
@@ -86,7 +122,9 @@ fn the_range_is_not_exhausted_while_an_owner_is_unreachable() {
             break;
         }
     }
-    let Err(IpamError::Waiting(waiting_for)) = last else { panic!("{last:?}") };
+    let Err(IpamError::Waiting(waiting_for)) = last else {
+        panic!("{last:?}")
+    };
     assert!(waiting_for.contains("host2"), "{waiting_for}");
 }
 
@@ -95,16 +133,37 @@ fn a_claim_is_granted_denied_or_times_out() {
     let mut world = World::mesh(21, 2, "10.32.0.0/26");
     let mine = world.get(0, "a").unwrap();
     world.run(300);
-    let theirs = if mine.octets()[3] < 32 { "10.32.0.40" } else { "10.32.0.20" };
+    let theirs = if mine.octets()[3] < 32 {
+        "10.32.0.40"
+    } else {
+        "10.32.0.20"
+    };
     assert!(world.claim(0, "b", theirs).is_ok());
     assert!(world.claim(0, "b", theirs).is_ok(), "idempotent");
     let taken = world.claim(1, "c", theirs);
-    assert_eq!(taken, Err(IpamError::Refused(format!("{theirs} is in use by a container on host0"))));
+    assert_eq!(
+        taken,
+        Err(IpamError::Refused(format!(
+            "{theirs} is in use by a container on host0"
+        )))
+    );
     let here = world.claim(0, "c", theirs);
-    assert!(matches!(&here, Err(IpamError::InUseHere(_, id)) if id == "b"), "{here:?}");
-    assert!(matches!(world.claim(0, "e", "10.32.0.0"), Err(IpamError::Refused(_))));
-    assert!(matches!(world.claim(0, "e", "10.32.0.63"), Err(IpamError::Refused(_))));
-    assert!(world.claim(0, "e", "8.8.8.8").is_ok(), "an address outside the range is only recorded");
+    assert!(
+        matches!(&here, Err(IpamError::InUseHere(_, id)) if id == "b"),
+        "{here:?}"
+    );
+    assert!(matches!(
+        world.claim(0, "e", "10.32.0.0"),
+        Err(IpamError::Refused(_))
+    ));
+    assert!(matches!(
+        world.claim(0, "e", "10.32.0.63"),
+        Err(IpamError::Refused(_))
+    ));
+    assert!(
+        world.claim(0, "e", "8.8.8.8").is_ok(),
+        "an address outside the range is only recorded"
+    );
     world.kill(0);
     world.run(100);
     let waits = world.claim(1, "d", &mine.to_string());
@@ -122,7 +181,14 @@ fn a_claim_succeeds_when_the_owner_returns_in_time() {
     let theirs = Ipv4Addr::from(u32::from(mine) + 3);
     world.kill(0);
     world.run(100);
-    let claim = world.command(1, Command::Claim { id: "b".into(), address: theirs }, 10_000);
+    let claim = world.command(
+        1,
+        Command::Claim {
+            id: "b".into(),
+            address: theirs,
+        },
+        10_000,
+    );
     world.run(2_000);
     world.start(0);
     assert_eq!(world.outcome(claim), Ok(Reply::Address(theirs)));
@@ -132,7 +198,12 @@ fn a_claim_succeeds_when_the_owner_returns_in_time() {
 fn several_addresses_are_claimed_together_or_not_at_all() {
     let mut world = World::mesh(26, 1, "10.32.0.0/26");
     let (used, now) = (world.get(0, "a").unwrap(), world.now);
-    assert!(world.allocator(0).claim("b", &[Ipv4Addr::new(10, 32, 0, 9), used], now).is_err());
+    assert!(
+        world
+            .allocator(0)
+            .claim("b", &[Ipv4Addr::new(10, 32, 0, 9), used], now)
+            .is_err()
+    );
     assert_eq!(world.live(0).lookup("b").count(), 0);
 }
 
@@ -164,7 +235,10 @@ fn running_out_in_a_partition_names_the_unreachable_owners() {
         }
     }
     for timeout in [1, 3, 10, 50, 600, 1_900, 2_001, 2_003, 2_600, 4_002] {
-        let command = Command::Allocate { id: format!("p{timeout}"), within: None };
+        let command = Command::Allocate {
+            id: format!("p{timeout}"),
+            within: None,
+        };
         world.run(5_000);
         world.latency = (20, 40);
         let request = world.command(0, command, timeout);
@@ -175,7 +249,13 @@ fn running_out_in_a_partition_names_the_unreachable_owners() {
     }
     assert_eq!(waits.len(), 11);
     for text in waits {
-        assert!(text.starts_with("host2, host3 (unreachable") || text.starts_with("host3, host2"), "{text}");
-        assert!(!text.contains("host0") && !text.contains("host1"), "known to be full: {text}");
+        assert!(
+            text.starts_with("host2, host3 (unreachable") || text.starts_with("host3, host2"),
+            "{text}"
+        );
+        assert!(
+            !text.contains("host0") && !text.contains("host1"),
+            "known to be full: {text}"
+        );
     }
 }

@@ -1,9 +1,10 @@
-//! Simulates a network of allocators in virtual time. Records can be late, lost, repeated or reordered, the network
-//! can be partitioned, and hosts can crash.
+//! Simulates a network of allocators in virtual time. Records can be late, lost, repeated or
+//! reordered, the network can be partitioned, and hosts can crash.
 //!
-//! The mesh sends a changed record to all reachable peers. Anti-entropy transfers all records of a peer when it
-//! becomes reachable, and some time after a loss. A restarted host continues with its last saved state. After every
-//! event the simulator checks that no address is in use twice and that no acknowledged address was forgotten.
+//! The mesh sends a changed record to all reachable peers. Anti-entropy transfers all records of a
+//! peer when it becomes reachable, and some time after a loss. A restarted host continues with its
+//! last saved state. After every event the simulator checks that no address is in use twice and
+//! that no acknowledged address was forgotten.
 
 mod leases;
 
@@ -57,7 +58,8 @@ type Directory = BTreeMap<usize, Entry>;
 pub(super) struct Host {
     pub(super) allocator: Option<Allocator>,
     pub(super) disk: Option<Snapshot>,
-    /// The cluster ID, which a router saves apart from the ring, so that it outlives a change of the range.
+    /// The cluster ID, which a router saves apart from the ring, so that it outlives a change of
+    /// the range.
     cluster: Option<ClusterId>,
     pub(super) config: AllocatorConfig,
     pub(super) startup: Startup,
@@ -80,8 +82,16 @@ pub(super) struct Host {
 }
 
 enum Event {
-    Records { from: usize, to: usize, records: Directory, is_anti_entropy: bool },
-    AntiEntropy { from: usize, to: usize },
+    Records {
+        from: usize,
+        to: usize,
+        records: Directory,
+        is_anti_entropy: bool,
+    },
+    AntiEntropy {
+        from: usize,
+        to: usize,
+    },
     View(usize),
     Restart(usize),
 }
@@ -96,7 +106,8 @@ pub(super) struct World {
     pub(super) latency: (u64, u64),
     /// The hosts that are no admins.
     pub(super) members: BTreeSet<usize>,
-    /// Allows two containers to use the same address, as happens after a forced removal or with two clusters.
+    /// Allows two containers to use the same address, as happens after a forced removal or with two
+    /// clusters.
     pub(super) lenient: bool,
     pub(super) messages: usize,
     queue: BTreeMap<(Instant, u64), Event>,
@@ -133,7 +144,10 @@ impl World {
     pub(super) fn with_drawn_roles(seed: u64, count: usize) -> Self {
         let mut rng = StdRng::seed_from_u64(!seed);
         let share = rng.random_range(0..=2);
-        Self { members: (0..count).filter(|_| rng.random_ratio(share, 2)).collect(), ..Self::new(seed) }
+        Self {
+            members: (0..count).filter(|_| rng.random_ratio(share, 2)).collect(),
+            ..Self::new(seed)
+        }
     }
 
     /// Hosts that know each other from the start, as after a launch with all peers given.
@@ -160,7 +174,10 @@ impl World {
             allocator: None,
             disk: None,
             cluster: None,
-            config: AllocatorConfig { range: range.parse().unwrap(), voters },
+            config: AllocatorConfig {
+                range: range.parse().unwrap(),
+                voters,
+            },
             startup: Startup::default(),
             peers_given,
             group,
@@ -181,28 +198,57 @@ impl World {
     pub(super) fn start(&mut self, at: usize) {
         let (seed, now) = (self.rng.random(), self.now);
         let host = &mut self.hosts[at];
-        let mut allocator = Allocator::new(host.config.clone(), name(at), format!("host{at}"), seed, now);
-        host.discarded = host.disk.clone().and_then(|saved| allocator.restore(saved).err());
+        let mut allocator = Allocator::new(
+            host.config.clone(),
+            name(at),
+            format!("host{at}"),
+            seed,
+            now,
+        );
+        host.discarded = host
+            .disk
+            .clone()
+            .and_then(|saved| allocator.restore(saved).err());
         let has_peers = allocator.owners().keys().any(|owner| *owner != name(at));
-        host.startup.catch_up = if has_peers { CatchUp::begin(now) } else { CatchUp::Isolated };
+        host.startup.catch_up = if has_peers {
+            CatchUp::begin(now)
+        } else {
+            CatchUp::Isolated
+        };
         host.has_exchanged = false;
         allocator.set_startup(host.startup, now);
         let own = host.disk.as_ref().filter(|saved| saved.me == name(at));
         host.cluster = own.and_then(|saved| saved.cluster.or(host.cluster));
-        host.cluster.into_iter().for_each(|cluster| allocator.set_cluster(cluster, now));
+        host.cluster
+            .into_iter()
+            .for_each(|cluster| allocator.set_cluster(cluster, now));
         allocator.set_expectations(host.peers_given, Vec::new(), now);
         for (id, address) in &host.acknowledged {
             let held = allocator.lookup(id).any(|held| held == *address);
-            assert!(held || host.discarded.is_some() || self.lenient, "host{at} forgot {address} of {id}");
+            assert!(
+                held || host.discarded.is_some() || self.lenient,
+                "host{at} forgot {address} of {id}"
+            );
         }
         let incarnation = host.directory.get(&at).map_or(1, |own| own.stamp.0 + 1);
-        let mut leases = host.directory.remove(&at).map(|own| own.leases).unwrap_or_default();
+        let mut leases = host
+            .directory
+            .remove(&at)
+            .map(|own| own.leases)
+            .unwrap_or_default();
         let leased: BTreeSet<Ipv4Addr> = allocator.leases().map(|(_, address)| address).collect();
         Rc::make_mut(&mut leases).retain(|address, _| leased.contains(address));
         host.arbiter = Arbiter::default();
-        host.arbiter.set(name(at), Presence::Reachable, LeaseList::clone(&leases));
-        host.directory
-            .insert(at, Entry { stamp: (incarnation, 0), published: Ok(allocator.published()), leases });
+        host.arbiter
+            .set(name(at), Presence::Reachable, LeaseList::clone(&leases));
+        host.directory.insert(
+            at,
+            Entry {
+                stamp: (incarnation, 0),
+                published: Ok(allocator.published()),
+                leases,
+            },
+        );
         (host.allocator, host.reached) = (Some(allocator), BTreeSet::new());
         for other in 0..self.hosts.len() {
             self.hosts[other].reached.remove(&at);
@@ -247,26 +293,40 @@ impl World {
 
     fn schedule(&mut self, delay: u64, event: Event) {
         self.order += 1;
-        self.queue.insert((self.now + Duration::from_millis(delay), self.order), event);
+        self.queue
+            .insert((self.now + Duration::from_millis(delay), self.order), event);
     }
 
     pub(super) fn command(&mut self, at: usize, command: Command, timeout: u64) -> u64 {
         self.order += 1;
         let request = self.order;
         if self.hosts[at].allocator.is_some() {
-            self.hosts[at].waiting.push((request, command, self.now + Duration::from_millis(timeout)));
+            self.hosts[at].waiting.push((
+                request,
+                command,
+                self.now + Duration::from_millis(timeout),
+            ));
             self.step(at);
         }
         request
     }
 
     pub(super) fn allocate(&mut self, at: usize, id: &str) -> u64 {
-        self.command(at, Command::Allocate { id: id.to_owned(), within: None }, 10_000)
+        self.command(
+            at,
+            Command::Allocate {
+                id: id.to_owned(),
+                within: None,
+            },
+            10_000,
+        )
     }
 
     pub(super) fn release(&mut self, at: usize, id: &str) {
         let host = &mut self.hosts[at];
-        let Some(allocator) = &mut host.allocator else { return };
+        let Some(allocator) = &mut host.allocator else {
+            return;
+        };
         host.acknowledged.retain(|(lessee, _)| lessee != id);
         allocator.release(id, None, self.now);
         self.step(at);
@@ -283,7 +343,8 @@ impl World {
         owned.unwrap_or(0)
     }
 
-    /// Resets hosts at the same time: each ends its containers and names an heir before it hears of the others.
+    /// Resets hosts at the same time: each ends its containers and names an heir before it hears of
+    /// the others.
     pub(super) fn reset(&mut self, hosts: &[usize]) {
         for at in hosts.iter().copied() {
             self.bury(at, at, self.live(at).heir().unwrap_or(name(at)));
@@ -293,7 +354,11 @@ impl World {
         for at in hosts.iter().copied() {
             for to in (0..self.hosts.len()).filter(|to| !hosts.contains(to)) {
                 if self.reaches(at, to) {
-                    self.receive(to, [(at, self.hosts[at].directory[&at].clone())].into(), false);
+                    self.receive(
+                        to,
+                        [(at, self.hosts[at].directory[&at].clone())].into(),
+                        false,
+                    );
                 }
             }
             self.kill(at);
@@ -302,9 +367,16 @@ impl World {
 
     /// Replaces a record in the directory of host `at` with a tombstone.
     fn bury(&mut self, at: usize, peer: usize, heir: PeerName) {
-        if let Some(entry) = self.hosts[at].directory.get_mut(&peer).filter(|entry| entry.published.is_ok()) {
-            *entry =
-                Entry { stamp: (entry.stamp.0, !heir.as_u64()), published: Err(heir), leases: Rc::default() };
+        if let Some(entry) = self.hosts[at]
+            .directory
+            .get_mut(&peer)
+            .filter(|entry| entry.published.is_ok())
+        {
+            *entry = Entry {
+                stamp: (entry.stamp.0, !heir.as_u64()),
+                published: Err(heir),
+                leases: Rc::default(),
+            };
         }
     }
 
@@ -339,7 +411,13 @@ impl World {
     }
 
     pub(super) fn claim(&mut self, at: usize, id: &str, address: &str) -> Result<Reply, IpamError> {
-        self.ask(at, Command::Claim { id: id.to_owned(), address: address.parse().unwrap() })
+        self.ask(
+            at,
+            Command::Claim {
+                id: id.to_owned(),
+                address: address.parse().unwrap(),
+            },
+        )
     }
 
     /// Advances virtual time, event by event.
@@ -354,12 +432,22 @@ impl World {
 
     fn due(host: &Host) -> Option<Instant> {
         let deadlines = host.waiting.iter().map(|(.., deadline)| *deadline);
-        let catch_up = host.allocator.as_ref().and(host.startup.catch_up.deadline());
-        deadlines.chain(catch_up).chain(host.allocator.as_ref().map(Allocator::poll_timeout)).min()
+        let catch_up = host
+            .allocator
+            .as_ref()
+            .and(host.startup.catch_up.deadline());
+        deadlines
+            .chain(catch_up)
+            .chain(host.allocator.as_ref().map(Allocator::poll_timeout))
+            .min()
     }
 
     fn next(&self) -> Option<Instant> {
-        self.hosts.iter().filter_map(Self::due).chain(self.queue.keys().next().map(|(at, _)| *at)).min()
+        self.hosts
+            .iter()
+            .filter_map(Self::due)
+            .chain(self.queue.keys().next().map(|(at, _)| *at))
+            .min()
     }
 
     fn tick(&mut self) {
@@ -368,9 +456,18 @@ impl World {
                 self.step(at);
             }
         }
-        while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= self.now) {
+        while let Some(entry) = self
+            .queue
+            .first_entry()
+            .filter(|entry| entry.key().0 <= self.now)
+        {
             match entry.remove() {
-                Event::Records { from, to, records, is_anti_entropy } if self.reaches(from, to) => {
+                Event::Records {
+                    from,
+                    to,
+                    records,
+                    is_anti_entropy,
+                } if self.reaches(from, to) => {
                     self.receive(to, records, is_anti_entropy);
                 }
                 Event::AntiEntropy { from, to } if self.reaches(from, to) => {
@@ -378,18 +475,28 @@ impl World {
                 }
                 Event::View(at) if self.hosts[at].allocator.is_some() => self.view(at),
                 Event::Restart(at) if self.hosts[at].allocator.is_none() => self.start(at),
-                Event::Records { .. } | Event::AntiEntropy { .. } | Event::View(_) | Event::Restart(_) => {}
+                Event::Records { .. }
+                | Event::AntiEntropy { .. }
+                | Event::View(_)
+                | Event::Restart(_) => {}
             }
         }
     }
 
     /// Updates the set of peers that a host can reach, and starts anti-entropy with the new ones.
     fn view(&mut self, at: usize) {
-        let reached: BTreeSet<usize> =
-            (0..self.hosts.len()).filter(|other| self.reaches(at, *other)).collect();
+        let reached: BTreeSet<usize> = (0..self.hosts.len())
+            .filter(|other| self.reaches(at, *other))
+            .collect();
         let before = std::mem::replace(&mut self.hosts[at].reached, reached.clone());
         for other in reached.difference(&before) {
-            self.schedule(0, Event::AntiEntropy { from: *other, to: at });
+            self.schedule(
+                0,
+                Event::AntiEntropy {
+                    from: *other,
+                    to: at,
+                },
+            );
         }
         (0..self.hosts.len()).for_each(|other| self.update_member(at, other));
         self.step(at);
@@ -397,7 +504,11 @@ impl World {
 
     fn receive(&mut self, at: usize, records: Directory, is_anti_entropy: bool) {
         for (owner, entry) in records {
-            if self.hosts[at].directory.get(&owner).is_some_and(|known| known.stamp >= entry.stamp) {
+            if self.hosts[at]
+                .directory
+                .get(&owner)
+                .is_some_and(|known| known.stamp >= entry.stamp)
+            {
                 continue;
             }
             if owner == at {
@@ -418,8 +529,11 @@ impl World {
     /// Passes the record of host `about`, as host `at` knows it, to the allocator of `at`.
     fn update_member(&mut self, at: usize, about: usize) {
         let (host, now) = (&self.hosts[at], self.now);
-        let published =
-            host.directory.get(&about).and_then(|entry| entry.published.clone().ok()).filter(|_| about != at);
+        let published = host
+            .directory
+            .get(&about)
+            .and_then(|entry| entry.published.clone().ok())
+            .filter(|_| about != at);
         let member = published.map(|entries| Member {
             nickname: format!("host{about}"),
             is_admin: !self.members.contains(&about),
@@ -441,7 +555,11 @@ impl World {
     fn publish(&mut self, at: usize, published: AllocatorEntries, has_saved: bool) {
         let has_new_leases = has_saved && self.list_leases(at);
         let own = self.hosts[at].directory.get_mut(&at).unwrap();
-        if own.published.as_ref().is_ok_and(|before| has_new_leases || !published.is_similar_to(before)) {
+        if own
+            .published
+            .as_ref()
+            .is_ok_and(|before| has_new_leases || !published.is_similar_to(before))
+        {
             (own.stamp.1, own.published) = (own.stamp.1 + 1, Ok(published));
             self.broadcast(at, at);
         }
@@ -449,8 +567,12 @@ impl World {
     }
 
     fn broadcast(&mut self, from: usize, about: usize) {
-        let records =
-            self.hosts[from].directory.get(&about).map(|entry| (about, entry.clone())).into_iter().collect();
+        let records = self.hosts[from]
+            .directory
+            .get(&about)
+            .map(|entry| (about, entry.clone()))
+            .into_iter()
+            .collect();
         for to in 0..self.hosts.len() {
             if self.reaches(from, to) {
                 self.post(from, to, &records, false);
@@ -465,18 +587,38 @@ impl World {
         }
         for _ in 0..=usize::from(self.rng.random_bool(self.duplication)) {
             let delay = self.rng.random_range(self.latency.0..self.latency.1);
-            self.schedule(delay, Event::Records { from, to, records: records.clone(), is_anti_entropy });
+            self.schedule(
+                delay,
+                Event::Records {
+                    from,
+                    to,
+                    records: records.clone(),
+                    is_anti_entropy,
+                },
+            );
         }
     }
 
-    /// One pass of a router: runs the calls and the allocator, saves, then replies and publishes. The router may
-    /// crash just before or after saving.
+    /// One pass of a router: runs the calls and the allocator, saves, then replies and publishes.
+    /// The router may crash just before or after saving.
     fn step(&mut self, at: usize) {
-        let Host { startup, has_exchanged, allocator, .. } = &mut self.hosts[at];
-        startup.catch_up = startup.catch_up.advance(*has_exchanged, !self.members.is_empty(), self.now);
-        allocator.iter_mut().for_each(|allocator| allocator.set_startup(*startup, self.now));
+        let Host {
+            startup,
+            has_exchanged,
+            allocator,
+            ..
+        } = &mut self.hosts[at];
+        startup.catch_up =
+            startup
+                .catch_up
+                .advance(*has_exchanged, !self.members.is_empty(), self.now);
+        allocator
+            .iter_mut()
+            .for_each(|allocator| allocator.set_startup(*startup, self.now));
         let (host, now) = (&mut self.hosts[at], self.now);
-        let Some(allocator) = &mut host.allocator else { return };
+        let Some(allocator) = &mut host.allocator else {
+            return;
+        };
         let mut answers = Vec::new();
         // Like the router, merge the records that have arrived before any call looks at them.
         allocator.advance(now);
@@ -503,8 +645,10 @@ impl World {
             return;
         }
         for (request, command, result) in answers {
-            if let (Command::Allocate { id, .. } | Command::Claim { id, .. }, Ok(Reply::Address(address))) =
-                (command, &result)
+            if let (
+                Command::Allocate { id, .. } | Command::Claim { id, .. },
+                Ok(Reply::Address(address)),
+            ) = (command, &result)
             {
                 self.hosts[at].acknowledged.insert((id, *address));
             }
@@ -528,17 +672,28 @@ impl World {
         crashes
     }
 
-    /// Asserts that no address is leased twice, counting stopped hosts, and that no acknowledged lease is lost.
+    /// Asserts that no address is leased twice, counting stopped hosts, and that no acknowledged
+    /// lease is lost.
     pub(super) fn check(&self) {
         if self.lenient {
             return;
         }
         let mut users: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
         for (at, host) in self.hosts.iter().enumerate() {
-            let leases: BTreeMap<_, _> = self.leases(at).iter().map(|(address, id)| (*address, id)).collect();
-            for address in leases.keys().filter(|address| host.config.range.contains(*address)) {
+            let leases: BTreeMap<_, _> = self
+                .leases(at)
+                .iter()
+                .map(|(address, id)| (*address, id))
+                .collect();
+            for address in leases
+                .keys()
+                .filter(|address| host.config.range.contains(*address))
+            {
                 let other = users.insert(*address, at);
-                assert!(other.is_none(), "{address} is in use on host{at} and host{other:?}");
+                assert!(
+                    other.is_none(),
+                    "{address} is in use on host{at} and host{other:?}"
+                );
             }
             for (id, address) in &host.acknowledged {
                 assert_eq!(leases.get(address), Some(&id), "host{at} lost {address}");
@@ -548,7 +703,10 @@ impl World {
 
     /// The leases in the saved state of a host.
     pub(super) fn leases(&self, at: usize) -> &[(Ipv4Addr, String)] {
-        self.hosts[at].disk.as_ref().map_or(&[], |disk| &disk.leases)
+        self.hosts[at]
+            .disk
+            .as_ref()
+            .map_or(&[], |disk| &disk.leases)
     }
 
     pub(super) fn live(&self, at: usize) -> &Allocator {
@@ -571,16 +729,29 @@ impl World {
         self.live(at).status().owned
     }
 
-    /// Asserts that all running hosts have the same complete ring, and that each host owns its leased addresses.
+    /// Asserts that all running hosts have the same complete ring, and that each host owns its
+    /// leased addresses.
     pub(super) fn assert_agreement(&self) {
-        let running: Vec<usize> =
-            (0..self.hosts.len()).filter(|at| self.hosts[*at].allocator.is_some()).collect();
-        let (cluster, ring) = (self.live(running[0]).cluster().expect("a ring"), self.ring(running[0]));
+        let running: Vec<usize> = (0..self.hosts.len())
+            .filter(|at| self.hosts[*at].allocator.is_some())
+            .collect();
+        let (cluster, ring) = (
+            self.live(running[0]).cluster().expect("a ring"),
+            self.ring(running[0]),
+        );
         for at in running {
-            assert_eq!(self.live(at).cluster(), Some(cluster), "host{at} has another ring");
+            assert_eq!(
+                self.live(at).cluster(),
+                Some(cluster),
+                "host{at} has another ring"
+            );
             assert_eq!(self.ring(at), ring, "host{at} has different segments");
             let range = Span::from(self.hosts[at].config.range);
-            assert_eq!(ring.owners_in(range).values().sum::<u64>(), range.size(), "the ring has gaps");
+            assert_eq!(
+                ring.owners_in(range).values().sum::<u64>(),
+                range.size(),
+                "the ring has gaps"
+            );
             for (address, id) in self.leases(at) {
                 let number = u32::from(*address);
                 assert!(
@@ -594,10 +765,12 @@ impl World {
 
 fn attempt(allocator: &mut Allocator, command: &Command, now: Instant) -> Result<Reply, IpamError> {
     match command {
-        Command::Allocate { id, within } => allocator.allocate(id, *within, now).map(Reply::Address),
-        Command::Claim { id, address } => {
-            allocator.claim(id, &[*address], now).map(|()| Reply::Address(*address))
+        Command::Allocate { id, within } => {
+            allocator.allocate(id, *within, now).map(Reply::Address)
         }
+        Command::Claim { id, address } => allocator
+            .claim(id, &[*address], now)
+            .map(|()| Reply::Address(*address)),
         Command::Prime => allocator.prime(now).map(|()| Reply::Done),
     }
 }

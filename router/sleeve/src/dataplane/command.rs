@@ -8,13 +8,15 @@ use std::{
 use weft_gossip::{PeerName, Psk};
 use weft_mac::MacAddr;
 
-/// A command for the data plane. Commands have no return value; results arrive as [`super::Event`]s.
+/// A command for the data plane. Commands have no return value; results arrive as
+/// [`super::Event`]s.
 #[derive(Debug, Clone)]
 pub enum Command {
-    /// Sets the underlay address of a peer. The address is used for datagrams sent to the peer or relayed through it.
+    /// Sets the underlay address of a peer. The address is used for datagrams sent to the peer or
+    /// relayed through it.
     ///
-    /// If an authenticated datagram from the peer arrives from another address, the data plane uses that address until
-    /// this command sets a different one.
+    /// If an authenticated datagram from the peer arrives from another address, the data plane uses
+    /// that address until this command sets a different one.
     Address {
         /// The peer.
         peer: PeerName,
@@ -35,19 +37,22 @@ pub enum Command {
         /// The message.
         bytes: Vec<u8>,
     },
-    /// Installs the session keys from a handshake that [`crate::handshake::Handshakes`] has completed.
+    /// Installs the session keys from a handshake that [`crate::handshake::Handshakes`] has
+    /// completed.
     Install {
         /// The peer.
         peer: PeerName,
         /// The keys of both directions.
         keys: SessionKeys,
     },
-    /// Removes the session with a peer: its keys, paths and counters, and the state set by [`Command::Endpoints`].
+    /// Removes the session with a peer: its keys, paths and counters, and the state set by
+    /// [`Command::Endpoints`].
     EndSession {
         /// The peer.
         peer: PeerName,
     },
-    /// Sets the paths to measure, in addition to the one in use. A session without keys then requests a handshake.
+    /// Sets the paths to measure, in addition to the one in use. A session without keys then
+    /// requests a handshake.
     Measure {
         /// The peer.
         peer: PeerName,
@@ -63,8 +68,9 @@ pub enum Command {
         /// The source; `None` lets the kernel choose.
         source: Option<Source>,
     },
-    /// Selects the path for frames to a peer. With `None`, frames to the peer are dropped and counted. Use `None` for a
-    /// peer on fastpath, so that capture can be turned off when no peer uses sleeve.
+    /// Selects the path for frames to a peer. With `None`, frames to the peer are dropped and
+    /// counted. Use `None` for a peer on fastpath, so that capture can be turned off when no peer
+    /// uses sleeve.
     Use {
         /// The peer.
         peer: PeerName,
@@ -80,19 +86,22 @@ pub enum Command {
         /// Whether the peer gets a copy of broadcast, multicast and unknown unicast frames.
         flooded: bool,
     },
-    /// Limits the multicast that is flooded to a peer, until its session ends. Link-local groups always pass.
+    /// Limits the multicast that is flooded to a peer, until its session ends. Link-local groups
+    /// always pass.
     Groups {
         /// The peer.
         peer: PeerName,
         /// The groups that the peer wants; `None` for all.
         groups: Option<BTreeSet<IpAddr>>,
     },
-    /// Immediately sends a heartbeat on the path in use, and reports its ack with [`super::Event::Pong`].
+    /// Immediately sends a heartbeat on the path in use, and reports its ack with
+    /// [`super::Event::Pong`].
     Ping {
         /// The peer.
         peer: PeerName,
     },
-    /// Replaces the cluster secrets with which handshake messages are checked. Sessions keep their keys.
+    /// Replaces the cluster secrets with which handshake messages are checked. Sessions keep their
+    /// keys.
     Secrets {
         /// This router's public Noise key.
         noise_key: [u8; 32],
@@ -101,8 +110,8 @@ pub enum Command {
     },
     /// Sets the rate of the link to other sites, to which frames and relayed datagrams are paced.
     UplinkRate(Rate),
-    /// Sets the rate at which a gateway can receive from other sites. What is sent to it is paced to that rate. If the
-    /// gateway is this router, it divides the rate among its senders.
+    /// Sets the rate at which a gateway can receive from other sites. What is sent to it is paced
+    /// to that rate. If the gateway is this router, it divides the rate among its senders.
     DownlinkRate {
         /// The gateway.
         peer: PeerName,

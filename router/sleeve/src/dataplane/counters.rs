@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Instant};
 use weft_gossip::PeerName;
 use weft_mac::MacAddr;
 
-/// The maximum size of [`Counters::local_drops`]. A full table starts again, which makes room for new endpoints.
+/// The maximum size of [`Counters::local_drops`]. A full table starts again, which makes room for
+/// new endpoints.
 const LOCAL_DROPS_LIMIT: usize = 1024;
 
 /// A count of frames or datagrams, and their total size.
@@ -42,7 +43,8 @@ pub struct Counters {
     pub datagrams: u64,
     /// Dropped frames, by reason.
     pub drops: BTreeMap<DropReason, u64>,
-    /// The dropped frames of local endpoints, by MAC address and reason, with the time of the last drop.
+    /// The dropped frames of local endpoints, by MAC address and reason, with the time of the last
+    /// drop.
     #[serde(skip)]
     pub local_drops: BTreeMap<(MacAddr, DropReason), (u64, Instant)>,
     /// Rejected datagrams, by reason.
@@ -73,7 +75,9 @@ impl Counters {
 
     fn drop_for(&mut self, mac: Option<&[u8]>, reason: DropReason, now: Instant) {
         self.drop(reason);
-        let Some(mac) = mac.and_then(MacAddr::from_slice) else { return };
+        let Some(mac) = mac.and_then(MacAddr::from_slice) else {
+            return;
+        };
         if self.local_drops.len() >= LOCAL_DROPS_LIMIT {
             self.local_drops.clear();
         }
@@ -98,7 +102,8 @@ pub struct IoCounters {
     pub capture_dropped: u64,
     /// Datagrams or GRO runs that the kernel dropped for the same reason.
     pub socket_dropped: u64,
-    /// How often the capture filter was set to drop a flood (`overload.rs`). The kernel does not count its frames.
+    /// How often the capture filter was set to drop a flood (`overload.rs`). The kernel does not
+    /// count its frames.
     pub floods_filtered: u64,
     /// Frames that got an ECN mark because their flow had a standing queue.
     pub marked: u64,

@@ -8,8 +8,9 @@
 //!                 ╰────────── a share for each sender ────────────╯
 //! ```
 //!
-//! Each sender paces to the rate that the receiver has published. While several send at once, the receiver gives each
-//! its max-min fair share. A share expires by itself, so a single sender and an idle link need no messages.
+//! Each sender paces to the rate that the receiver has published. While several send at once, the
+//! receiver gives each its max-min fair share. A share expires by itself, so a single sender and an
+//! idle link need no messages.
 
 use crate::{
     queue::{Dequeued, Packet, Shaper},
@@ -28,7 +29,8 @@ const LIFETIME: Duration = Duration::from_secs(1);
 const WHOLE: u16 = 1000;
 /// A larger share than this is not worth a message: it is within the margin that a shaper leaves.
 const NEARLY_WHOLE: u16 = 980;
-/// A sender is assumed to want this many thousandths of what it has used, so that it has room to grow.
+/// A sender is assumed to want this many thousandths of what it has used, so that it has room to
+/// grow.
 const HEADROOM: u128 = 1250;
 
 /// The queues in front of the downlinks of other sites' gateways.
@@ -42,7 +44,8 @@ pub(super) struct Downlinks {
 }
 
 impl Downlinks {
-    /// Sets the rate of a gateway. Its queue goes with its rate, which happens only if it has restarted or left.
+    /// Sets the rate of a gateway. Its queue goes with its rate, which happens only if it has
+    /// restarted or left.
     pub(super) fn set_rate(&mut self, gateway: PeerName, rate: Option<Rate>, now: Instant) {
         if self.all.get(&gateway).map(|(known, _)| *known) == rate {
             return;
@@ -74,7 +77,9 @@ impl Downlinks {
         now: Instant,
         out: &mut Dequeued,
     ) -> Option<Packet> {
-        let Some((_, shaper)) = self.all.get_mut(&gateway) else { return Some(packet) };
+        let Some((_, shaper)) = self.all.get_mut(&gateway) else {
+            return Some(packet);
+        };
         shaper.push(packet, now, out);
         self.waiting.insert(gateway);
         None
@@ -89,10 +94,14 @@ impl Downlinks {
 
     /// Returns when [`Downlinks::release`] is next due.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.waiting.iter().filter_map(|gateway| self.shaper(*gateway)?.deadline()).min()
+        self.waiting
+            .iter()
+            .filter_map(|gateway| self.shaper(*gateway)?.deadline())
+            .min()
     }
 
-    /// Moves the packets that may be sent now to `out`. `last_share` returns what a gateway has granted, and when.
+    /// Moves the packets that may be sent now to `out`. `last_share` returns what a gateway has
+    /// granted, and when.
     pub(super) fn release(
         &mut self,
         last_share: impl Fn(PeerName) -> Option<(u16, Instant)>,
@@ -100,7 +109,9 @@ impl Downlinks {
         out: &mut Dequeued,
     ) {
         self.waiting.retain(|gateway| {
-            let Some((rate, shaper)) = self.all.get_mut(gateway) else { return false };
+            let Some((rate, shaper)) = self.all.get_mut(gateway) else {
+                return false;
+            };
             if shaper.deadline().is_some_and(|due| due <= now) {
                 let share = last_share(*gateway).filter(|(_, granted)| now < *granted + LIFETIME);
                 shaper.set_rate(rate.part(share.map_or(WHOLE, |(share, _)| share)));
@@ -121,15 +132,24 @@ pub(super) struct Divider {
 
 impl Divider {
     pub(super) fn new(rate: Rate, now: Instant) -> Self {
-        Self { rate, divided_at: now, received: BTreeMap::new() }
+        Self {
+            rate,
+            divided_at: now,
+            received: BTreeMap::new(),
+        }
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
         now >= self.divided_at + INTERVAL
     }
 
-    /// Takes the bytes received from each gateway so far. Returns the shares of those that could soon exceed them.
-    pub(super) fn divide(&mut self, received: BTreeMap<PeerName, u64>, now: Instant) -> Vec<(PeerName, u16)> {
+    /// Takes the bytes received from each gateway so far. Returns the shares of those that could
+    /// soon exceed them.
+    pub(super) fn divide(
+        &mut self,
+        received: BTreeMap<PeerName, u64>,
+        now: Instant,
+    ) -> Vec<(PeerName, u16)> {
         let elapsed = now.saturating_duration_since(self.divided_at).max(INTERVAL);
         let capacity = self.rate.bytes_per_second() as u128 * elapsed.as_millis() / 1000;
         let mut demands = Vec::new();
@@ -149,7 +169,8 @@ impl Divider {
     }
 }
 
-/// Returns what a gateway would get if it wanted everything. `demands` are in ascending order, and include its own.
+/// Returns what a gateway would get if it wanted everything. `demands` are in ascending order, and
+/// include its own.
 fn fair_share(gateway: PeerName, demands: &[(u16, PeerName)]) -> u16 {
     let senders = u16::try_from(demands.len()).unwrap_or(u16::MAX);
     let others = demands.iter().filter(|(_, other)| *other != gateway);

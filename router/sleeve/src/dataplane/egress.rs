@@ -1,5 +1,6 @@
-//! The last step before encryption: a packet is sent at once, or waits in the shaper of its link (`queue/shaper.rs`).
-//! A packet for a gateway with a slow downlink first waits in the shaper of that downlink (`downlink.rs`).
+//! The last step before encryption: a packet is sent at once, or waits in the shaper of its link
+//! (`queue/shaper.rs`). A packet for a gateway with a slow downlink first waits in the shaper of
+//! that downlink (`downlink.rs`).
 
 use super::downlink::{Divider, Downlinks};
 use super::{Dataplane, Event};
@@ -20,8 +21,8 @@ use crate::{
 use std::{net::SocketAddr, time::Instant};
 use weft_gossip::PeerName;
 
-/// The least standing backlog that activates a shaper, in bytes. Within a site, it is more than the kernel holds for a
-/// neighbour that does not answer ARP.
+/// The least standing backlog that activates a shaper, in bytes. Within a site, it is more than the
+/// kernel holds for a neighbour that does not answer ARP.
 const SITE_BACKLOG: usize = 256 << 10;
 const UPLINK_BACKLOG: usize = 32 << 10;
 
@@ -54,12 +55,19 @@ impl Links {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.shapers.iter().filter_map(Shaper::deadline).chain(self.downlinks.deadline()).min()
+        self.shapers
+            .iter()
+            .filter_map(Shaper::deadline)
+            .chain(self.downlinks.deadline())
+            .min()
     }
 
     /// Returns the shapers on the way to a next hop.
     fn towards(&self, hop: PeerName, egress: Egress) -> impl Iterator<Item = &Shaper> {
-        self.downlinks.shaper(hop).into_iter().chain([&self.shapers[egress as usize]])
+        self.downlinks
+            .shaper(hop)
+            .into_iter()
+            .chain([&self.shapers[egress as usize]])
     }
 
     /// Queues a packet in the first of them.
@@ -77,10 +85,18 @@ impl Dataplane {
         for transmit in &transmits {
             let bytes = transmit.wire_bytes();
             self.links.shapers[transmit.egress as usize].count(bytes, self.batch.now);
-            let Some(gateway) = transmit.gateway else { continue };
+            let Some(gateway) = transmit.gateway else {
+                continue;
+            };
             self.links.sent += bytes as u64;
             self.links.downlinks.count(gateway, bytes, self.batch.now);
-            self.count_link_traffic(gateway, Traffic { sent: bytes as u64, received: 0 });
+            self.count_link_traffic(
+                gateway,
+                Traffic {
+                    sent: bytes as u64,
+                    received: 0,
+                },
+            );
         }
         self.batch.transmits = transmits;
     }
@@ -88,17 +104,27 @@ impl Dataplane {
     /// Accounts for a UDP payload of `length` bytes with frames, whose last hop was `hop`.
     pub(super) fn count_received(&mut self, hop: PeerName, from: SocketAddr, length: usize) {
         let bytes = length + usize::from(udp_overhead(from)) + ETHERNET_OVERHEAD;
-        self.count_link_traffic(hop, Traffic { sent: 0, received: bytes as u64 });
+        self.count_link_traffic(
+            hop,
+            Traffic {
+                sent: 0,
+                received: bytes as u64,
+            },
+        );
     }
 
     fn count_link_traffic(&mut self, hop: PeerName, more: Traffic) {
-        if let Some(session) = self.sessions.get_mut(&hop).filter(|session| session.paths.is_inter_site()) {
+        if let Some(session) = self
+            .sessions
+            .get_mut(&hop)
+            .filter(|session| session.paths.is_inter_site())
+        {
             session.paths.record_link_traffic(more, &mut self.batch);
         }
     }
 
-    /// Takes the bytes that the sockets of each link have yet to send. Call it before [`Dataplane::handle_timeout`];
-    /// `backlog` is evaluated only where it is needed.
+    /// Takes the bytes that the sockets of each link have yet to send. Call it before
+    /// [`Dataplane::handle_timeout`]; `backlog` is evaluated only where it is needed.
     pub fn handle_backlog(&mut self, backlog: impl Fn(Egress) -> usize, now: Instant) {
         for egress in Egress::ALL {
             if self.is_release_due(egress, now) {
@@ -109,25 +135,48 @@ impl Dataplane {
 
     fn is_release_due(&self, egress: Egress, now: Instant) -> bool {
         // What a downlink releases passes the uplink's shaper in the same step.
-        let fed = self.links.downlinks.deadline().filter(|_| egress == Egress::Uplink);
-        self.links.shapers[egress as usize].deadline().into_iter().chain(fed).any(|due| due <= now)
+        let fed = self
+            .links
+            .downlinks
+            .deadline()
+            .filter(|_| egress == Egress::Uplink);
+        self.links.shapers[egress as usize]
+            .deadline()
+            .into_iter()
+            .chain(fed)
+            .any(|due| due <= now)
     }
 
     /// Returns the link to a next hop.
     pub(super) fn egress_to(&self, hop: PeerName) -> Egress {
-        let is_inter_site = self.sessions.get(&hop).is_some_and(|session| session.paths.is_inter_site());
-        if is_inter_site { Egress::Uplink } else { Egress::Site }
+        let is_inter_site = self
+            .sessions
+            .get(&hop)
+            .is_some_and(|session| session.paths.is_inter_site());
+        if is_inter_site {
+            Egress::Uplink
+        } else {
+            Egress::Site
+        }
     }
 
     /// Returns the next hop of frames to a peer.
     pub(super) fn first_hop(&self, peer: PeerName) -> PeerName {
-        let path = self.sessions.get(&peer).and_then(|session| session.paths.used());
-        path.and_then(|path| path.relays().first().copied()).unwrap_or(peer)
+        let path = self
+            .sessions
+            .get(&peer)
+            .and_then(|session| session.paths.used());
+        path.and_then(|path| path.relays().first().copied())
+            .unwrap_or(peer)
     }
 
     /// Sends a frame from the bridge to a peer, or queues it.
     #[inline]
-    pub(super) fn send_frame(&mut self, peer: PeerName, frame: Frame<'_>) -> Result<(), DropReason> {
+    pub(super) fn send_frame(
+        &mut self,
+        peer: PeerName,
+        frame: Frame<'_>,
+    ) -> Result<(), DropReason> {
         if self.links.shapers.iter().any(Shaper::is_active) || !self.links.downlinks.is_empty() {
             let hop = self.first_hop(peer);
             let egress = self.egress_to(hop);
@@ -151,13 +200,19 @@ impl Dataplane {
         egress: Egress,
     ) -> Result<(), DropReason> {
         let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
-        let unlimited = InterSitePath { room: usize::MAX, is_high_latency: false };
+        let unlimited = InterSitePath {
+            room: usize::MAX,
+            is_high_latency: false,
+        };
         let mut path = session.paths.inter_site_path().unwrap_or(unlimited);
         // A slow link delays a whole GSO frame as much as distance does.
         path.is_high_latency |= self.links.towards(hop, egress).any(Shaper::is_slow);
         let queued = prepare(frame, path, &mut self.batch.scratch, &mut |frame| {
             let bytes = self.batch.frame_pool.copy(frame.bytes);
-            let packet = Packet { origin: Origin::Switched(peer, frame.vnet), bytes };
+            let packet = Packet {
+                origin: Origin::Switched(peer, frame.vnet),
+                bytes,
+            };
             self.links.push(hop, egress, packet, self.batch.now);
             Ok(())
         });
@@ -174,13 +229,17 @@ impl Dataplane {
     ) -> Result<(), RejectReason> {
         let (next, to) = self.addresses.next_hop(header, from)?;
         let egress = self.egress_to(next);
-        if let Some((previous, _)) = header.neighbours(self.config.me).filter(|_| header.flow != CONTROL_FLOW)
+        if let Some((previous, _)) = header
+            .neighbours(self.config.me)
+            .filter(|_| header.flow != CONTROL_FLOW)
         {
             self.count_received(previous, from, datagram.len());
         }
         if header.flow != CONTROL_FLOW && self.links.towards(next, egress).any(Shaper::is_active) {
-            let packet =
-                Packet { origin: Origin::Transit(from), bytes: self.batch.frame_pool.copy(datagram) };
+            let packet = Packet {
+                origin: Origin::Transit(from),
+                bytes: self.batch.frame_pool.copy(datagram),
+            };
             self.links.push(next, egress, packet, self.batch.now);
             self.count_shaper_drops(egress);
         } else {
@@ -189,8 +248,19 @@ impl Dataplane {
         Ok(())
     }
 
-    fn send_relayed(&mut self, (next, to): (PeerName, SocketAddr), egress: Egress, datagram: &[u8]) {
-        self.batch.send_datagram(Route { to, relays: Vec::new() }, datagram);
+    fn send_relayed(
+        &mut self,
+        (next, to): (PeerName, SocketAddr),
+        egress: Egress,
+        datagram: &[u8],
+    ) {
+        self.batch.send_datagram(
+            Route {
+                to,
+                relays: Vec::new(),
+            },
+            datagram,
+        );
         if let Some(transmit) = self.batch.transmits.last_mut() {
             transmit.egress = egress;
             if egress == Egress::Uplink && datagram.get(FLOW_AT) != Some(&CONTROL_FLOW) {
@@ -200,7 +270,8 @@ impl Dataplane {
         self.counters.relayed.add(datagram.len());
     }
 
-    /// Sends the queued packets that their links can take now. Only one thread does this, so flows keep their order.
+    /// Sends the queued packets that their links can take now. Only one thread does this, so flows
+    /// keep their order.
     pub(super) fn release(&mut self, now: Instant) {
         for egress in Egress::ALL {
             if !self.is_release_due(egress, now) {
@@ -209,13 +280,20 @@ impl Dataplane {
             if egress == Egress::Uplink {
                 self.release_downlinks(now);
             }
-            let Links { shapers, backlogs, dequeued, .. } = &mut self.links;
+            let Links {
+                shapers,
+                backlogs,
+                dequeued,
+                ..
+            } = &mut self.links;
             let shaper = &mut shapers[egress as usize];
             if shaper.deadline().is_some_and(|due| due <= now) {
                 shaper.release(backlogs[egress as usize], now, dequeued);
             }
             let mut packets = std::mem::take(&mut dequeued.packets);
-            packets.drain(..).for_each(|packet| self.send_released(packet, egress));
+            packets
+                .drain(..)
+                .for_each(|packet| self.send_released(packet, egress));
             self.links.dequeued.packets = packets;
             self.count_shaper_drops(egress);
         }
@@ -223,12 +301,23 @@ impl Dataplane {
 
     /// Dequeues what the downlinks can take now. If the uplink has a queue, the packets join that.
     fn release_downlinks(&mut self, now: Instant) {
-        let Links { shapers, downlinks, dequeued, .. } = &mut self.links;
-        downlinks.release(|gateway| self.sessions.get(&gateway)?.paths.share, now, dequeued);
+        let Links {
+            shapers,
+            downlinks,
+            dequeued,
+            ..
+        } = &mut self.links;
+        downlinks.release(
+            |gateway| self.sessions.get(&gateway)?.paths.share,
+            now,
+            dequeued,
+        );
         let uplink = &mut shapers[Egress::Uplink as usize];
         if uplink.is_active() {
             let mut packets = std::mem::take(&mut dequeued.packets);
-            packets.drain(..).for_each(|packet| uplink.push(packet, now, dequeued));
+            packets
+                .drain(..)
+                .for_each(|packet| uplink.push(packet, now, dequeued));
             dequeued.packets = packets;
         }
     }
@@ -237,13 +326,20 @@ impl Dataplane {
         match origin {
             Origin::Switched(peer, vnet) => {
                 let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath);
-                let frame = Frame { bytes: &bytes, vnet };
-                if let Err(reason) = session.and_then(|session| session.send(frame, &mut self.batch)) {
+                let frame = Frame {
+                    bytes: &bytes,
+                    vnet,
+                };
+                if let Err(reason) =
+                    session.and_then(|session| session.send(frame, &mut self.batch))
+                {
                     self.counters.drop_captured(&bytes, reason, self.batch.now);
                 }
             }
             Origin::Transit(from) => {
-                match RelayHeader::parse(&bytes).and_then(|header| self.addresses.next_hop(&header, from)) {
+                match RelayHeader::parse(&bytes)
+                    .and_then(|header| self.addresses.next_hop(&header, from))
+                {
                     Ok(hop) => self.send_relayed(hop, egress, &bytes),
                     Err(reason) => self.counters.reject(reason),
                 }
@@ -259,14 +355,23 @@ impl Dataplane {
             let is_uplink_full = egress == Egress::Uplink && reason == DropReason::QueueFull;
             self.handle_queue_drop(
                 &packet,
-                if is_uplink_full { DropReason::SiteLimit } else { reason },
+                if is_uplink_full {
+                    DropReason::SiteLimit
+                } else {
+                    reason
+                },
                 self.batch.now,
             );
             self.batch.frame_pool.recycle(packet.bytes);
         }
     }
 
-    pub(super) fn set_downlink_rate(&mut self, gateway: PeerName, rate: Option<Rate>, now: Instant) {
+    pub(super) fn set_downlink_rate(
+        &mut self,
+        gateway: PeerName,
+        rate: Option<Rate>,
+        now: Instant,
+    ) {
         if gateway == self.config.me {
             self.links.divider = rate.map(|rate| Divider::new(rate, now));
         } else {
@@ -274,29 +379,57 @@ impl Dataplane {
         }
     }
 
-    /// Sends other gateways their shares of the downlink. The heartbeats of busy links make this run often enough.
+    /// Sends other gateways their shares of the downlink. The heartbeats of busy links make this
+    /// run often enough.
     pub(super) fn divide_downlink(&mut self, now: Instant) {
-        let Some(divider) = self.links.divider.as_mut().filter(|divider| divider.is_due(now)) else { return };
-        let received =
-            self.sessions.iter().map(|(peer, session)| (*peer, session.paths.link_traffic.received));
-        for (gateway, share) in divider.divide(received.filter(|(_, bytes)| *bytes > 0).collect(), now) {
+        let Some(divider) = self
+            .links
+            .divider
+            .as_mut()
+            .filter(|divider| divider.is_due(now))
+        else {
+            return;
+        };
+        let received = self
+            .sessions
+            .iter()
+            .map(|(peer, session)| (*peer, session.paths.link_traffic.received));
+        for (gateway, share) in
+            divider.divide(received.filter(|(_, bytes)| *bytes > 0).collect(), now)
+        {
             if let Some(session) = self.sessions.get_mut(&gateway)
                 && let Some(route) = session.paths.direct().and_then(|link| link.route.as_ref())
             {
-                self.batch.send_control(&mut session.keys, route, 0, Control::Share(share), 0);
+                self.batch
+                    .send_control(&mut session.keys, route, 0, Control::Share(share), 0);
             }
         }
     }
 
-    /// Reports a queue that this gateway builds in the network. The heartbeats of its links make this run often enough.
+    /// Reports a queue that this gateway builds in the network. The heartbeats of its links make
+    /// this run often enough.
     pub(super) fn watch_uplink(&mut self, now: Instant) {
         if !self.links.congestion.is_due(now) {
             return;
         }
-        let elsewhere = self.sessions.iter().filter(|(_, session)| session.paths.is_inter_site());
-        let received: u64 = elsewhere.clone().map(|(_, session)| session.paths.link_traffic.received).sum();
-        let round_trips = elsewhere.filter_map(|(peer, session)| Some((*peer, session.paths.link_rtt()?)));
-        let sample = Sample { at: now, sent: self.links.sent, received, round_trips: round_trips.collect() };
-        self.batch.events.extend(self.links.congestion.add(sample).map(Event::Congested));
+        let elsewhere = self
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.paths.is_inter_site());
+        let received: u64 = elsewhere
+            .clone()
+            .map(|(_, session)| session.paths.link_traffic.received)
+            .sum();
+        let round_trips =
+            elsewhere.filter_map(|(peer, session)| Some((*peer, session.paths.link_rtt()?)));
+        let sample = Sample {
+            at: now,
+            sent: self.links.sent,
+            received,
+            round_trips: round_trips.collect(),
+        };
+        self.batch
+            .events
+            .extend(self.links.congestion.add(sample).map(Event::Congested));
     }
 }

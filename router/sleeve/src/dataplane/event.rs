@@ -20,8 +20,9 @@ pub enum Event {
         /// The message.
         bytes: Vec<u8>,
     },
-    /// The session with a peer needs a handshake: it has no keys, rekeying is due, or the peer has stopped responding
-    /// under the current keys. Repeated every few seconds until [`super::Command::Install`].
+    /// The session with a peer needs a handshake: it has no keys, rekeying is due, or the peer has
+    /// stopped responding under the current keys. Repeated every few seconds until
+    /// [`super::Command::Install`].
     KeysWanted {
         /// The peer.
         peer: PeerName,

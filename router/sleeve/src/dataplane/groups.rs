@@ -11,7 +11,8 @@ use crate::ip::IpHeader;
 const IGMP: u8 = 2;
 const HOP_BY_HOP: u8 = 0;
 
-/// Whether a multicast group is link-local. Its members need not report it (RFC 4541), so every peer gets it.
+/// Whether a multicast group is link-local. Its members need not report it (RFC 4541), so every
+/// peer gets it.
 pub fn is_always_flooded(group: IpAddr) -> bool {
     match group {
         IpAddr::V4(group) => matches!(group.octets(), [224, 0, 0, _]),
@@ -19,7 +20,8 @@ pub fn is_always_flooded(group: IpAddr) -> bool {
     }
 }
 
-/// Returns the group of a frame that only members need. IGMP and MLD go to everyone, for the switches of bridged LANs.
+/// Returns the group of a frame that only members need. IGMP and MLD go to everyone, for the
+/// switches of bridged LANs.
 pub(super) fn stream_group(frame: &[u8]) -> Option<IpAddr> {
     let header = IpHeader::parse(frame)?;
     let group = match (header.is_ipv6, header.protocol) {
@@ -44,7 +46,11 @@ impl Groups {
 
     /// Whether a peer wants a flooded frame, given its [`stream_group`].
     pub(super) fn wants(&self, peer: PeerName, group: Option<IpAddr>) -> bool {
-        group.is_none_or(|group| self.0.get(&peer).is_none_or(|groups| groups.contains(&group)))
+        group.is_none_or(|group| {
+            self.0
+                .get(&peer)
+                .is_none_or(|groups| groups.contains(&group))
+        })
     }
 }
 
@@ -54,14 +60,20 @@ mod tests {
 
     fn frame(to: &str, protocol: u8) -> Vec<u8> {
         match to.parse().unwrap() {
-            IpAddr::V4(to) => {
-                [&[1; 12][..], &[8, 0, 0x45, 0, 0, 20, 0, 0, 0, 0, 1, protocol], &[0; 6], &to.octets()]
-                    .concat()
-            }
-            IpAddr::V6(to) => {
-                [&[1; 12][..], &[0x86, 0xdd, 0x60, 0, 0, 0, 0, 0, protocol, 1], &[0; 16], &to.octets()]
-                    .concat()
-            }
+            IpAddr::V4(to) => [
+                &[1; 12][..],
+                &[8, 0, 0x45, 0, 0, 20, 0, 0, 0, 0, 1, protocol],
+                &[0; 6],
+                &to.octets(),
+            ]
+            .concat(),
+            IpAddr::V6(to) => [
+                &[1; 12][..],
+                &[0x86, 0xdd, 0x60, 0, 0, 0, 0, 0, protocol, 1],
+                &[0; 16],
+                &to.octets(),
+            ]
+            .concat(),
         }
     }
 
@@ -69,18 +81,40 @@ mod tests {
     fn a_peer_gets_its_groups_and_everything_that_is_not_a_stream() {
         let peer = PeerName::from_u64(1);
         let mut groups = Groups::default();
-        groups.set(peer, Some(["239.1.1.1", "ff05::1:3"].map(|text| text.parse().unwrap()).into()));
+        groups.set(
+            peer,
+            Some(
+                ["239.1.1.1", "ff05::1:3"]
+                    .map(|text| text.parse().unwrap())
+                    .into(),
+            ),
+        );
         let wants = |to, protocol| groups.wants(peer, stream_group(&frame(to, protocol)));
-        for to in
-            ["239.1.1.1", "ff05::1:3", "224.0.0.251", "ff02::fb", "ff12::8", "255.255.255.255", "10.0.0.1"]
-        {
+        for to in [
+            "239.1.1.1",
+            "ff05::1:3",
+            "224.0.0.251",
+            "ff02::fb",
+            "ff12::8",
+            "255.255.255.255",
+            "10.0.0.1",
+        ] {
             assert!(wants(to, 17), "{to}");
         }
-        for to in ["238.1.1.1", "224.0.1.129", "239.0.0.251", "ff05::fb", "ff3e::1:3"] {
+        for to in [
+            "238.1.1.1",
+            "224.0.1.129",
+            "239.0.0.251",
+            "ff05::fb",
+            "ff3e::1:3",
+        ] {
             assert!(!wants(to, 17), "{to}");
         }
         assert!(wants("238.1.1.1", IGMP) && wants("ff05::fb", HOP_BY_HOP));
         groups.set(peer, None);
-        assert!(groups.wants(peer, stream_group(&frame("238.1.1.1", 17))), "a peer that announces nothing");
+        assert!(
+            groups.wants(peer, stream_group(&frame("238.1.1.1", 17))),
+            "a peer that announces nothing"
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Protection against handshake floods, as in WireGuard.
 //!
-//! An initiation costs the responder four Diffie-Hellman operations. Above [`FREE`] initiations per second, each sender
-//! must first prove that it owns its source address: it receives a *cookie* there, and must use it in its next
-//! initiation. A per-address rate limit then applies. The responder keeps no state for unverified senders.
+//! An initiation costs the responder four Diffie-Hellman operations. Above [`FREE`] initiations per
+//! second, each sender must first prove that it owns its source address: it receives a *cookie*
+//! there, and must use it in its next initiation. A per-address rate limit then applies. The
+//! responder keeps no state for unverified senders.
 
 use super::message::{Mac, Message, NONCE, has_cookie, labelled, mac, mac1};
 use crate::packet::Destination;
@@ -49,7 +50,14 @@ pub(super) struct FloodGuard {
 impl FloodGuard {
     pub(super) fn new(noise_key: &[u8; 32]) -> Self {
         let (secret, addresses) = ([0; 32], BTreeMap::new());
-        Self { key: cookie_key(noise_key), secret, drawn: None, second: None, count: 0, addresses }
+        Self {
+            key: cookie_key(noise_key),
+            secret,
+            drawn: None,
+            second: None,
+            count: 0,
+            addresses,
+        }
     }
 
     /// Returns the verdict on an initiation; `sender` is its sender index.
@@ -72,7 +80,8 @@ impl FloodGuard {
         if self.drawn.is_none_or(|drawn| now >= drawn + COOKIE_LIFE) {
             (self.secret, self.drawn) = (entropy.bytes(), Some(now));
         }
-        // The cookie is a MAC of the source. Any encoding works, as long as it is unique per address and path.
+        // The cookie is a MAC of the source. Any encoding works, as long as it is unique per
+        // address and path.
         let cookie = mac(&self.secret, format!("{from:?}").as_bytes());
         if !has_cookie(message, &cookie) {
             return seal(&self.key, sender, message, cookie, entropy)
@@ -84,11 +93,16 @@ impl FloodGuard {
         }
         let count = self.addresses.entry(address).or_default();
         *count += 1;
-        if *count > PER_ADDRESS { Verdict::Reject } else { Verdict::Accept }
+        if *count > PER_ADDRESS {
+            Verdict::Reject
+        } else {
+            Verdict::Accept
+        }
     }
 }
 
-/// Derives a router's cookie encryption key from its public key. Decryption also needs the initiation's `mac1`.
+/// Derives a router's cookie encryption key from its public key. Decryption also needs the
+/// initiation's `mac1`.
 fn cookie_key(noise_key: &[u8; 32]) -> [u8; 32] {
     labelled(b"weft sleeve cookie", noise_key)
 }
@@ -104,19 +118,34 @@ fn host(from: Destination) -> Destination {
     }
 }
 
-fn seal(key: &[u8; 32], sender: u32, message: &[u8], cookie: Mac, entropy: &mut Entropy) -> Option<Vec<u8>> {
+fn seal(
+    key: &[u8; 32],
+    sender: u32,
+    message: &[u8],
+    cookie: Mac,
+    entropy: &mut Entropy,
+) -> Option<Vec<u8>> {
     let nonce: [u8; NONCE] = entropy.bytes();
     let mut sealed = [0; 32];
     let (body, tag) = sealed.split_at_mut(16);
     body.copy_from_slice(&cookie);
     let cipher = XChaCha20Poly1305::new(key.into());
-    let made = cipher.encrypt_inout_detached(&nonce.into(), mac1(message)?, (&mut *body).into()).ok()?;
+    let made = cipher
+        .encrypt_inout_detached(&nonce.into(), mac1(message)?, (&mut *body).into())
+        .ok()?;
     tag.copy_from_slice(&made);
-    Some(Message::Cookie { receiver: sender, nonce: &nonce, sealed: &sealed }.write())
+    Some(
+        Message::Cookie {
+            receiver: sender,
+            nonce: &nonce,
+            sealed: &sealed,
+        }
+        .write(),
+    )
 }
 
-/// Decrypts a cookie issued by the peer whose public key is `noise_key`. `initiation_mac1` is the `mac1` of the
-/// initiation that triggered the cookie reply.
+/// Decrypts a cookie issued by the peer whose public key is `noise_key`. `initiation_mac1` is the
+/// `mac1` of the initiation that triggered the cookie reply.
 pub(super) fn open(
     noise_key: &[u8; 32],
     nonce: &[u8; NONCE],
@@ -127,7 +156,12 @@ pub(super) fn open(
     let (body, tag) = sealed.split_first_chunk::<16>()?;
     let (mut cookie, tag): (Mac, Mac) = (*body, tag.try_into().ok()?);
     cipher
-        .decrypt_inout_detached(nonce.into(), initiation_mac1, (&mut cookie[..]).into(), (&tag).into())
+        .decrypt_inout_detached(
+            nonce.into(),
+            initiation_mac1,
+            (&mut cookie[..]).into(),
+            (&tag).into(),
+        )
         .ok()?;
     Some(cookie)
 }

@@ -1,10 +1,12 @@
 //! Frame capture and injection on the bridge's sleeve port: one trait with two backends.
 //!
-//! `vnet.rs` transfers GSO frames of up to 64 KiB with their virtio-net header. `pcap.rs` works everywhere, but handles
-//! only MTU-sized frames. They interoperate: the pcap backend segments GSO frames in software before injecting them.
+//! `vnet.rs` transfers GSO frames of up to 64 KiB with their virtio-net header. `pcap.rs` works
+//! everywhere, but handles only MTU-sized frames. They interoperate: the pcap backend segments GSO
+//! frames in software before injecting them.
 //!
-//! Both use the same in-kernel BPF filter, compiled by libpcap. The bridge floods every broadcast to the sleeve port,
-//! even if all peers are on fastpath. In that case the filter rejects everything, so the router is not woken.
+//! Both use the same in-kernel BPF filter, compiled by libpcap. The bridge floods every broadcast
+//! to the sleeve port, even if all peers are on fastpath. In that case the filter rejects
+//! everything, so the router is not woken.
 
 use super::{
     pcap::{self, PcapCapture},
@@ -20,7 +22,8 @@ use std::{collections::BTreeSet, fmt, io, os::fd::BorrowedFd};
 /// - ARP requests for 192.0.0.8, which are fastpath's own probes.
 const CARRIED: &str = "not (ether[0:4] = 0x0180c200 and ether[4:2] > 0 and ether[4:2] < 0x10) \
                        and ether[6] & 1 = 0 and not (arp and arp[24:4] = 0xc0000008)";
-/// A filter that matches nothing: no frame is 13 bytes or shorter. libpcap rejects filters that are trivially false.
+/// A filter that matches nothing: no frame is 13 bytes or shorter. libpcap rejects filters that are
+/// trivially false.
 const NOTHING: &str = "less 13";
 
 /// A callback that receives one captured frame.
@@ -31,15 +34,16 @@ pub trait Capture: Send {
     /// Returns a descriptor that is readable while frames are queued.
     fn fd(&self) -> BorrowedFd<'_>;
 
-    /// Passes a batch of queued frames to `take`, or a single frame if `only_one` is set. Returns `true` if the batch
-    /// was full, in which case more frames may be queued.
+    /// Passes a batch of queued frames to `take`, or a single frame if `only_one` is set. Returns
+    /// `true` if the batch was full, in which case more frames may be queued.
     ///
     /// # Errors
-    /// `WouldBlock` if no frame is queued, and `EINVAL` if the kernel dropped a frame. Any other error means that the
-    /// interface is gone and the capture is unusable.
+    /// `WouldBlock` if no frame is queued, and `EINVAL` if the kernel dropped a frame. Any other
+    /// error means that the interface is gone and the capture is unusable.
     fn read(&mut self, only_one: bool, pool: &mut FramePool, take: Take<'_>) -> io::Result<bool>;
 
-    /// Sends frames out of the interface, into the bridge. Returns how many of them could not be written.
+    /// Sends frames out of the interface, into the bridge. Returns how many of them could not be
+    /// written.
     fn inject(&mut self, frames: &[OwnedFrame]) -> usize;
 
     /// Whether the kernel's buffer holds a backlog that may soon overflow it.
@@ -49,12 +53,16 @@ pub trait Capture: Send {
     fn dropped(&mut self) -> u64;
 }
 
-/// Attaches the capture filter. It accepts the frames that sleeve forwards if `frames` is true, and nothing otherwise.
+/// Attaches the capture filter. It accepts the frames that sleeve forwards if `frames` is true, and
+/// nothing otherwise.
 ///
 /// # Errors
 /// If libpcap cannot compile the filter or the kernel rejects it.
 pub(super) fn filter(socket: BorrowedFd<'_>, frames: bool) -> io::Result<()> {
-    sys::attach_filter(socket, &pcap::compile(if frames { CARRIED } else { NOTHING })?)
+    sys::attach_filter(
+        socket,
+        &pcap::compile(if frames { CARRIED } else { NOTHING })?,
+    )
 }
 
 /// Attaches the filter that accepts sleeve's frames, except those of `floods`.
@@ -68,7 +76,9 @@ pub(super) fn filter_without(socket: BorrowedFd<'_>, floods: &BTreeSet<Flood>) -
 fn carried_without(floods: &BTreeSet<Flood>) -> String {
     let mut expression = CARRIED.to_owned();
     expression.extend(floods.iter().map(|Flood { source, ports }| match ports {
-        Some([from, to]) => format!(" and not (ether src {source} and src port {from} and dst port {to})"),
+        Some([from, to]) => {
+            format!(" and not (ether src {source} and src port {from} and dst port {to})")
+        }
         None => format!(" and not ether src {source}"),
     }));
     expression
@@ -86,7 +96,8 @@ pub enum CaptureMode {
     Vnet,
 }
 
-/// The capture backend in use. With `pcap`, offloads must be disabled on the bridge side of the sleeve port.
+/// The capture backend in use. With `pcap`, offloads must be disabled on the bridge side of the
+/// sleeve port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CaptureKind {
     /// libpcap.
@@ -105,7 +116,8 @@ impl fmt::Display for CaptureKind {
 }
 
 impl CaptureMode {
-    /// Selects the backend. For `Auto` it probes the kernel, which does not require the interface to exist.
+    /// Selects the backend. For `Auto` it probes the kernel, which does not require the interface
+    /// to exist.
     pub fn resolve(self) -> CaptureKind {
         match self {
             Self::Pcap => CaptureKind::Pcap,
@@ -125,12 +137,17 @@ impl CaptureKind {
         }
     }
 
-    /// Opens `count` captures on an interface with this MTU. The kernel distributes frames among them by flow hash.
-    /// Nothing is captured until `filter` enables it.
+    /// Opens `count` captures on an interface with this MTU. The kernel distributes frames among
+    /// them by flow hash. Nothing is captured until `filter` enables it.
     ///
     /// # Errors
     /// `NotFound` if the interface does not exist; otherwise the error from the kernel or libpcap.
-    pub fn open(self, interface: &str, mtu: u16, count: usize) -> io::Result<Vec<Box<dyn Capture>>> {
+    pub fn open(
+        self,
+        interface: &str,
+        mtu: u16,
+        count: usize,
+    ) -> io::Result<Vec<Box<dyn Capture>>> {
         let index = nix::net::if_::if_nametoindex(interface).map_err(|_| missing(interface))?;
         let open = || -> io::Result<Box<dyn Capture>> {
             match self {
@@ -138,15 +155,24 @@ impl CaptureKind {
                 Self::Vnet => Ok(Box::new(VnetCapture::open(index)?)),
             }
         };
-        let captures: Vec<_> = (0..count).map(|_| open()).collect::<io::Result<_>>().map_err(explained)?;
+        let captures: Vec<_> = (0..count)
+            .map(|_| open())
+            .collect::<io::Result<_>>()
+            .map_err(explained)?;
         if count > 1 {
-            sys::join_fanout(&captures.iter().map(|capture| capture.fd()).collect::<Vec<_>>())?;
+            sys::join_fanout(
+                &captures
+                    .iter()
+                    .map(|capture| capture.fd())
+                    .collect::<Vec<_>>(),
+            )?;
         }
         Ok(captures)
     }
 }
 
-/// Adds a hint about `CAP_NET_RAW` to a permission error. libpcap reports permission errors only as text.
+/// Adds a hint about `CAP_NET_RAW` to a permission error. libpcap reports permission errors only as
+/// text.
 fn explained(error: io::Error) -> io::Error {
     let denied = io::ErrorKind::PermissionDenied;
     if error.kind() == denied || error.to_string().contains("Operation not permitted") {
@@ -157,10 +183,14 @@ fn explained(error: io::Error) -> io::Error {
 
 /// Returns the error for a missing interface.
 fn missing(interface: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("interface {interface} does not exist"))
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        format!("interface {interface} does not exist"),
+    )
 }
 
-/// Excludes injected frames from the capture (`PACKET_IGNORE_OUTGOING`, Linux 4.20 or later). Both backends require it.
+/// Excludes injected frames from the capture (`PACKET_IGNORE_OUTGOING`, Linux 4.20 or later). Both
+/// backends require it.
 pub(super) fn ignore_own(socket: BorrowedFd<'_>) -> io::Result<()> {
     sys::enable(socket, sys::PacketOption::IgnoreOutgoing)
 }
@@ -179,7 +209,8 @@ mod tests {
             frame.resize(60, 0);
             frame
         };
-        let arp = |target: [u8; 4]| [&[8, 6, 0, 1, 8, 0, 6, 4, 0, 1][..], &[0; 16], &target].concat();
+        let arp =
+            |target: [u8; 4]| [&[8, 6, 0, 1, 8, 0, 6, 4, 0, 1][..], &[0; 16], &target].concat();
         let (broadcast, container) = ([255; 6], [2, 0, 0, 0, 0, 2]);
         let passed = [
             frame(container, 2, &[8, 0, 0x45]),
@@ -197,7 +228,14 @@ mod tests {
         assert!(passed.iter().all(|frame| carried.filter(frame)));
         assert!(!rejected.iter().any(|frame| carried.filter(frame)));
         let without = |source, ports| {
-            pcap::program(&carried_without(&[Flood { source: MacAddr::new(source), ports }].into())).unwrap()
+            pcap::program(&carried_without(
+                &[Flood {
+                    source: MacAddr::new(source),
+                    ports,
+                }]
+                .into(),
+            ))
+            .unwrap()
         };
         let other_flows = without([2; 6], Some([1, 2]));
         for ipv6 in [false, true] {
@@ -209,15 +247,27 @@ mod tests {
         let others = without([2, 0, 0, 0, 0, 1], None);
         assert!(!others.filter(&passed[0]) && others.filter(&frame(container, 6, &[8, 0, 0x45])));
         let nothing = pcap::program(NOTHING).unwrap();
-        assert!(!passed.iter().chain(&rejected).any(|frame| nothing.filter(frame)));
+        assert!(
+            !passed
+                .iter()
+                .chain(&rejected)
+                .any(|frame| nothing.filter(frame))
+        );
     }
 
     #[test]
     fn permission_errors_name_the_missing_capability() {
         let words = io::Error::other("libpcap error: socket: Operation not permitted");
         for error in [words, io::Error::from_raw_os_error(libc::EPERM)] {
-            assert!(explained(error).to_string().ends_with("(CAP_NET_RAW is needed)"));
+            assert!(
+                explained(error)
+                    .to_string()
+                    .ends_with("(CAP_NET_RAW is needed)")
+            );
         }
-        assert_eq!(explained(io::Error::other("no buffers")).to_string(), "no buffers");
+        assert_eq!(
+            explained(io::Error::other("no buffers")).to_string(),
+            "no buffers"
+        );
     }
 }

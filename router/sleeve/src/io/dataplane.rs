@@ -6,15 +6,17 @@
 //!  network ── hashed by peer and lane ──▶ worker ──╯    (locked)       ╰── inject ─────────▶ bridge
 //! ```
 //!
-//! Each worker (`worker.rs`) has its own sockets, capture and flow queues. The kernel steers a flow, or a peer's lane, to
-//! the same worker every time, so frames of a flow stay in order. The workers share one data plane behind a mutex
-//! (`driver.rs`). Reading, encryption and writing, which take longer, run in parallel outside the lock.
+//! Each worker (`worker.rs`) has its own sockets, capture and flow queues. The kernel steers a
+//! flow, or a peer's lane, to the same worker every time, so frames of a flow stay in order. The
+//! workers share one data plane behind a mutex (`driver.rs`). Reading, encryption and writing,
+//! which take longer, run in parallel outside the lock.
 //!
-//! One more thread (`coordinator.rs`) handles commands, timers and events. Events go into a bounded channel, with a
-//! bounded backlog for overflow. Handshake messages may fill only half of the channel, so that a handshake flood never
-//! delays other events.
+//! One more thread (`coordinator.rs`) handles commands, timers and events. Events go into a bounded
+//! channel, with a bounded backlog for overflow. Handshake messages may fill only half of the
+//! channel, so that a handshake flood never delays other events.
 //!
-//! If the capture interface disappears, the coordinator reopens it when it returns. Sessions stay up meanwhile.
+//! If the capture interface disappears, the coordinator reopens it when it returns. Sessions stay
+//! up meanwhile.
 
 mod coordinator;
 mod cpu_wait;
@@ -42,13 +44,15 @@ use tokio::sync::mpsc;
 use weft_gossip::{PeerName, Psk};
 use worker::Worker;
 
-/// The upper limit for the default number of workers. Additional workers would mostly wait for the data plane lock.
+/// The upper limit for the default number of workers. Additional workers would mostly wait for the
+/// data plane lock.
 const MAX_THREADS: u8 = 8;
 
 /// The name of the worker threads.
 const WORKER_NAME: &str = "weft-data";
 
-/// The stack size per thread. It is a quarter of the default, because even unused stack counts against memory limits.
+/// The stack size per thread. It is a quarter of the default, because even unused stack counts
+/// against memory limits.
 const STACK: usize = 512 << 10;
 
 /// The configuration of the data plane and its threads.
@@ -73,7 +77,8 @@ pub struct DataplaneConfig {
 /// Opens the captures and starts the threads. `events` is closed when the data plane stops.
 ///
 /// # Errors
-/// If a socket cannot be bound or the capture cannot be opened. A missing interface is not an error: it is retried.
+/// If a socket cannot be bound or the capture cannot be opened. A missing interface is not an
+/// error: it is retried.
 pub fn spawn(
     config: DataplaneConfig,
     mut sockets: Sockets,
@@ -88,16 +93,27 @@ pub fn spawn(
         psk: config.psk.clone(),
         limits: KeyLimits::default(),
     };
-    let data = Dataplane::new(&setup, now()).with_lanes(lanes).with_flow_seed(random_seed());
+    let data = Dataplane::new(&setup, now())
+        .with_lanes(lanes)
+        .with_flow_seed(random_seed());
     let (notices, inbox) = channel();
     let shared = Arc::new(Shared::new(data, sockets, notices, count)?);
-    let mut handle = DataplaneHandle { shared: Arc::clone(&shared), threads: Vec::new() };
-    let thread = |name: &str| std::thread::Builder::new().name(name.into()).stack_size(STACK);
+    let mut handle = DataplaneHandle {
+        shared: Arc::clone(&shared),
+        threads: Vec::new(),
+    };
+    let thread = |name: &str| {
+        std::thread::Builder::new()
+            .name(name.into())
+            .stack_size(STACK)
+    };
     let mut workers = Vec::new();
     for number in 0..count {
         let (sender, captures) = channel();
         let worker = Worker::new(number, &shared, captures)?;
-        handle.threads.push(thread(WORKER_NAME).spawn(move || worker.run())?);
+        handle
+            .threads
+            .push(thread(WORKER_NAME).spawn(move || worker.run())?);
         workers.push(sender);
     }
     let mut coordinator = Coordinator::new(Driver::new(shared), workers, config, kind, events);
@@ -105,19 +121,28 @@ pub fn spawn(
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         opened => opened?,
     }
-    handle.threads.push(thread("weft-timers").spawn(move || coordinator.run(&inbox))?);
+    handle
+        .threads
+        .push(thread("weft-timers").spawn(move || coordinator.run(&inbox))?);
     Ok(handle)
 }
 
-/// Returns the default number of workers: one per CPU, up to eight. A host with two CPUs gets only one worker, because
-/// a second would take CPU time from the containers.
+/// Returns the default number of workers: one per CPU, up to eight. A host with two CPUs gets only
+/// one worker, because a second would take CPU time from the containers.
 pub fn suitable_threads() -> NonZero<u8> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let threads = if cpus <= 2 { 1 } else { u8::try_from(cpus).unwrap_or(u8::MAX) };
+    let threads = if cpus <= 2 {
+        1
+    } else {
+        u8::try_from(cpus).unwrap_or(u8::MAX)
+    };
     NonZero::new(threads.min(MAX_THREADS)).unwrap_or(NonZero::<u8>::MIN)
 }
 
-#[expect(clippy::disallowed_methods, reason = "code under io/ may read the clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "code under io/ may read the clock"
+)]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }

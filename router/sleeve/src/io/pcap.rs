@@ -1,9 +1,10 @@
 //! The libpcap capture backend, and the filter compiler for both backends.
 //!
-//! Capture uses immediate mode; otherwise every frame would wait for a buffer timeout. Each frame occupies snaplen
-//! bytes of the ring, which counts towards this process's memory. The snaplen is therefore derived from the MTU: 4 MiB
-//! hold 2,500 frames at an MTU of 1,500, but only 64 at a snaplen of 65,535. `PACKET_IGNORE_OUTGOING` excludes injected
-//! frames, which libpcap's direction filter would let through.
+//! Capture uses immediate mode; otherwise every frame would wait for a buffer timeout. Each frame
+//! occupies snaplen bytes of the ring, which counts towards this process's memory. The snaplen is
+//! therefore derived from the MTU: 4 MiB hold 2,500 frames at an MTU of 1,500, but only 64 at a
+//! snaplen of 65,535. `PACKET_IGNORE_OUTGOING` excludes injected frames, which libpcap's direction
+//! filter would let through.
 
 use super::{
     capture::{Capture, Take, filter, ignore_own},
@@ -19,7 +20,8 @@ use std::{
 /// The maximum number of frames per read.
 const BATCH: usize = 64;
 const RING: i32 = 4 << 20;
-/// The margin between the MTU and the snaplen, in bytes: the Ethernet header, two VLAN tags and some slack.
+/// The margin between the MTU and the snaplen, in bytes: the Ethernet header, two VLAN tags and
+/// some slack.
 const SNAPLEN_EXTRA: i32 = 32;
 
 /// Compiles a filter expression for Ethernet frames.
@@ -27,7 +29,9 @@ const SNAPLEN_EXTRA: i32 = 32;
 /// # Errors
 /// If libpcap cannot compile the expression.
 pub fn program(expression: &str) -> io::Result<BpfProgram> {
-    pcap::Capture::dead(Linktype::ETHERNET).and_then(|dead| dead.compile(expression, true)).map_err(failed)
+    pcap::Capture::dead(Linktype::ETHERNET)
+        .and_then(|dead| dead.compile(expression, true))
+        .map_err(failed)
 }
 
 /// Compiles a filter expression into instructions for the kernel.
@@ -35,16 +39,27 @@ pub fn program(expression: &str) -> io::Result<BpfProgram> {
 /// # Errors
 /// If libpcap cannot compile the expression.
 pub(super) fn compile(expression: &str) -> io::Result<Vec<Instruction>> {
-    // The fields of libpcap's instructions are private, so parse their text form: four numbers, as in `tcpdump -ddd`.
+    // The fields of libpcap's instructions are private, so parse their text form: four numbers, as
+    // in `tcpdump -ddd`.
     let read = |text: String| {
         let mut numbers = text.split(' ').map(|number| number.parse::<u32>().ok());
         let mut next = || numbers.next().flatten();
         let (code, jt, jf, k) = (next()?, next()?, next()?, next()?);
-        Some((u16::try_from(code).ok()?, u8::try_from(jt).ok()?, u8::try_from(jf).ok()?, k))
+        Some((
+            u16::try_from(code).ok()?,
+            u8::try_from(jt).ok()?,
+            u8::try_from(jf).ok()?,
+            k,
+        ))
     };
     let program = program(expression)?;
-    let instructions = program.get_instructions().iter().map(|instruction| read(instruction.to_string()));
-    instructions.collect::<Option<_>>().ok_or_else(|| io::Error::other("cannot parse libpcap's BPF program"))
+    let instructions = program
+        .get_instructions()
+        .iter()
+        .map(|instruction| read(instruction.to_string()));
+    instructions
+        .collect::<Option<_>>()
+        .ok_or_else(|| io::Error::other("cannot parse libpcap's BPF program"))
 }
 
 /// An open libpcap handle for capturing and injecting frames.
@@ -75,11 +90,19 @@ impl PcapCapture {
         ignore_own(handle.as_fd())?;
         filter(handle.as_fd(), false)?;
         let slots = (RING / (i32::from(mtu) + SNAPLEN_EXTRA)).unsigned_abs();
-        Ok(Self { handle, scratch: Vec::new(), slots, read: 0, reported: 0 })
+        Ok(Self {
+            handle,
+            scratch: Vec::new(),
+            slots,
+            read: 0,
+            reported: 0,
+        })
     }
 
     fn send(&mut self, frame: &[u8], vnet: Option<VnetHeader>) -> io::Result<()> {
-        let Some(vnet) = vnet else { return self.handle.sendpacket(frame).map_err(failed) };
+        let Some(vnet) = vnet else {
+            return self.handle.sendpacket(frame).map_err(failed);
+        };
         let (handle, mut sent) = (&mut self.handle, Ok(()));
         let finished = segment::finish(frame, &vnet.into(), &mut self.scratch, &mut |segment| {
             if sent.is_ok() {
@@ -99,27 +122,44 @@ impl Capture for PcapCapture {
     fn read(&mut self, _only_one: bool, pool: &mut FramePool, take: Take<'_>) -> io::Result<bool> {
         let taken = self.handle.dispatch(Some(BATCH), |packet| {
             self.read = self.read.wrapping_add(1);
-            // A truncated frame means that offloads were re-enabled on the port. Replace it with an empty frame, which
-            // the data plane counts as a drop.
-            let frame = if packet.header.caplen < packet.header.len { &[] } else { packet.data };
+            // A truncated frame means that offloads were re-enabled on the port. Replace it with an
+            // empty frame, which the data plane counts as a drop.
+            let frame = if packet.header.caplen < packet.header.len {
+                &[]
+            } else {
+                packet.data
+            };
             take(pool.copy(frame), None);
         });
         taken.map(|taken| taken == BATCH).map_err(failed)
     }
 
     fn inject(&mut self, frames: &[OwnedFrame]) -> usize {
-        frames.iter().filter(|(frame, vnet)| self.send(frame, *vnet).is_err()).count()
+        frames
+            .iter()
+            .filter(|(frame, vnet)| self.send(frame, *vnet).is_err())
+            .count()
     }
 
     fn is_congested(&mut self) -> bool {
-        let Ok(counted) = self.handle.stats() else { return false };
-        let waiting = counted.received.wrapping_sub(counted.dropped).wrapping_sub(self.read);
+        let Ok(counted) = self.handle.stats() else {
+            return false;
+        };
+        let waiting = counted
+            .received
+            .wrapping_sub(counted.dropped)
+            .wrapping_sub(self.read);
         waiting > self.slots / 2
     }
 
     fn dropped(&mut self) -> u64 {
-        let total = self.handle.stats().map_or(self.reported, |stats| stats.dropped);
-        total.wrapping_sub(std::mem::replace(&mut self.reported, total)).into()
+        let total = self
+            .handle
+            .stats()
+            .map_or(self.reported, |stats| stats.dropped);
+        total
+            .wrapping_sub(std::mem::replace(&mut self.reported, total))
+            .into()
     }
 }
 

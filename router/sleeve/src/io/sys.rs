@@ -1,4 +1,5 @@
-//! System calls without a safe wrapper: packet sockets and batched I/O. All `unsafe` code of this crate is here.
+//! System calls without a safe wrapper: packet sockets and batched I/O. All `unsafe` code of this
+//! crate is here.
 
 use crate::{
     chunk::{VNET_HEADER, VnetHeader},
@@ -39,24 +40,48 @@ fn set(socket: impl AsFd, option: PacketOption, value: u32) -> io::Result<()> {
     set_at(socket, libc::SOL_PACKET, option as libc::c_int, value)
 }
 
-/// Sets DF on a UDP socket and ignores ICMP path MTU updates (`IP_PMTUDISC_PROBE`). Only the interface MTU limits
-/// sends.
+/// Sets DF on a UDP socket and ignores ICMP path MTU updates (`IP_PMTUDISC_PROBE`). Only the
+/// interface MTU limits sends.
 ///
 /// # Errors
 /// If `setsockopt` fails.
 pub(super) fn never_fragment(socket: impl AsFd, ipv4: bool) -> io::Result<()> {
     if ipv4 {
-        set_at(socket, libc::SOL_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE.cast_unsigned())
+        set_at(
+            socket,
+            libc::SOL_IP,
+            libc::IP_MTU_DISCOVER,
+            libc::IP_PMTUDISC_PROBE.cast_unsigned(),
+        )
     } else {
-        set_at(socket, libc::SOL_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE.cast_unsigned())
+        set_at(
+            socket,
+            libc::SOL_IPV6,
+            libc::IPV6_MTU_DISCOVER,
+            libc::IPV6_PMTUDISC_PROBE.cast_unsigned(),
+        )
     }
 }
 
 /// Sets an option of a socket. `T` must be the plain C structure or number that the kernel expects.
-fn set_at<T>(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: T) -> io::Result<()> {
+fn set_at<T>(
+    socket: impl AsFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: T,
+) -> io::Result<()> {
     let fd = socket.as_fd().as_raw_fd();
-    // SAFETY: the pointer and length describe `value`, which outlives the call; the descriptor is borrowed.
-    let result = unsafe { libc::setsockopt(fd, level, option, (&raw const value).cast(), length_of::<T>()) };
+    // SAFETY: the pointer and length describe `value`, which outlives the call; the descriptor is
+    // borrowed.
+    let result = unsafe {
+        libc::setsockopt(
+            fd,
+            level,
+            option,
+            (&raw const value).cast(),
+            length_of::<T>(),
+        )
+    };
     check(result.into()).map(drop)
 }
 
@@ -65,14 +90,19 @@ fn set_at<T>(socket: impl AsFd, level: libc::c_int, option: libc::c_int, value: 
 /// # Errors
 /// If the kernel cannot create the group or add a socket to it.
 pub(super) fn join_fanout(sockets: &[impl AsFd]) -> io::Result<()> {
-    // Since Linux 6.2, `IGNORE_OUTGOING` makes the group skip outgoing frames early. Even without the flag, the kernel
-    // never delivers frames sent by a group member back to the group.
-    const BY_FLOW: u32 = (libc::PACKET_FANOUT_HASH | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING) << 16;
+    // Since Linux 6.2, `IGNORE_OUTGOING` makes the group skip outgoing frames early. Even without
+    // the flag, the kernel never delivers frames sent by a group member back to the group.
+    const BY_FLOW: u32 =
+        (libc::PACKET_FANOUT_HASH | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING) << 16;
     const NEW_GROUP: u32 = libc::PACKET_FANOUT_FLAG_UNIQUEID << 16;
-    let Some((first, others)) = sockets.split_first() else { return Ok(()) };
+    let Some((first, others)) = sockets.split_first() else {
+        return Ok(());
+    };
     set(first, PacketOption::Fanout, BY_FLOW | NEW_GROUP)?;
     let group = get::<u32>(first, libc::SOL_PACKET, PacketOption::Fanout as libc::c_int)? & 0xffff;
-    others.iter().try_for_each(|other| set(other, PacketOption::Fanout, BY_FLOW | group))
+    others
+        .iter()
+        .try_for_each(|other| set(other, PacketOption::Fanout, BY_FLOW | group))
 }
 
 /// One instruction of classic BPF: operation, jump if true, jump if false, operand.
@@ -84,20 +114,41 @@ pub(super) type Instruction = (u16, u8, u8, u32);
 /// If the kernel rejects the program.
 pub(super) fn attach_filter(socket: impl AsFd, instructions: &[Instruction]) -> io::Result<()> {
     const RETURN: u16 = 6;
-    // A filter's return value is the number of bytes to capture. libpcap returns 65,535, which would truncate large GSO
-    // frames, so raise the value.
+    // A filter's return value is the number of bytes to capture. libpcap returns 65,535, which
+    // would truncate large GSO frames, so raise the value.
     let whole = |&(code, jt, jf, k): &Instruction| {
-        (code, jt, jf, if code == RETURN && k != 0 { u32::MAX } else { k })
+        (
+            code,
+            jt,
+            jf,
+            if code == RETURN && k != 0 {
+                u32::MAX
+            } else {
+                k
+            },
+        )
     };
-    attach(socket, libc::SO_ATTACH_FILTER, instructions.iter().map(whole))
+    attach(
+        socket,
+        libc::SO_ATTACH_FILTER,
+        instructions.iter().map(whole),
+    )
 }
 
-/// Attaches a BPF program that selects a socket in this socket's `SO_REUSEPORT` group, by index in bind order.
+/// Attaches a BPF program that selects a socket in this socket's `SO_REUSEPORT` group, by index in
+/// bind order.
 ///
 /// # Errors
 /// If the kernel rejects the program.
-pub(super) fn attach_reuseport_program(socket: impl AsFd, instructions: &[Instruction]) -> io::Result<()> {
-    attach(socket, libc::SO_ATTACH_REUSEPORT_CBPF, instructions.iter().copied())
+pub(super) fn attach_reuseport_program(
+    socket: impl AsFd,
+    instructions: &[Instruction],
+) -> io::Result<()> {
+    attach(
+        socket,
+        libc::SO_ATTACH_REUSEPORT_CBPF,
+        instructions.iter().copied(),
+    )
 }
 
 fn attach(
@@ -105,11 +156,20 @@ fn attach(
     option: libc::c_int,
     instructions: impl Iterator<Item = Instruction>,
 ) -> io::Result<()> {
-    let mut filter: Vec<_> =
-        instructions.map(|(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k }).collect();
+    let mut filter: Vec<_> = instructions
+        .map(|(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k })
+        .collect();
     let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
     // The kernel copies `filter` before the call returns.
-    set_at(socket, libc::SOL_SOCKET, option, libc::sock_fprog { len, filter: filter.as_mut_ptr() })
+    set_at(
+        socket,
+        libc::SOL_SOCKET,
+        option,
+        libc::sock_fprog {
+            len,
+            filter: filter.as_mut_ptr(),
+        },
+    )
 }
 
 /// Creates an unbound packet socket, which receives nothing yet.
@@ -130,7 +190,9 @@ pub(super) fn packet_socket() -> io::Result<OwnedFd> {
 /// # Errors
 /// If `bind` fails; `ENODEV` if the interface does not exist.
 pub(super) fn bind_to_interface(socket: impl AsFd, index: u32) -> io::Result<()> {
-    let protocol = u16::try_from(libc::ETH_P_ALL).map_err(io::Error::other)?.to_be();
+    let protocol = u16::try_from(libc::ETH_P_ALL)
+        .map_err(io::Error::other)?
+        .to_be();
     // SAFETY: an all-zero sockaddr_ll is a valid value of this plain C structure.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
@@ -138,12 +200,17 @@ pub(super) fn bind_to_interface(socket: impl AsFd, index: u32) -> io::Result<()>
     address.sll_ifindex = i32::try_from(index).map_err(io::Error::other)?;
     // SAFETY: the pointer and length describe `address`, which outlives the call.
     let result = unsafe {
-        libc::bind(socket.as_fd().as_raw_fd(), (&raw const address).cast(), length_of::<libc::sockaddr_ll>())
+        libc::bind(
+            socket.as_fd().as_raw_fd(),
+            (&raw const address).cast(),
+            length_of::<libc::sockaddr_ll>(),
+        )
     };
     check(result.into()).map(drop)
 }
 
-/// The number of messages per `recvmmsg` call, small enough that even large ones stay in the CPU cache.
+/// The number of messages per `recvmmsg` call, small enough that even large ones stay in the CPU
+/// cache.
 const MESSAGES: u8 = 8;
 /// The sizes of a message's source address buffer (`sockaddr_in6`) and control buffer, in bytes.
 const SENDER: libc::socklen_t = 28;
@@ -179,7 +246,8 @@ struct Slot {
     control: [u8; CONTROL],
     /// A `struct sockaddr_in6`.
     sender: [u32; SENDER as usize / 4],
-    /// A `struct iovec` each for `vnet` and `bytes`, as integers because a raw pointer would make the type `!Send`.
+    /// A `struct iovec` each for `vnet` and `bytes`, as integers because a raw pointer would make
+    /// the type `!Send`.
     vectors: [[usize; 2]; 2],
     vnet: [u8; VNET_HEADER],
     bytes: Vec<u8>,
@@ -195,56 +263,85 @@ impl RecvBuffers {
             vnet: Default::default(),
             bytes: Vec::with_capacity(LARGEST),
         };
-        Self { slots: (0..MESSAGES).map(slot).collect(), has_vnet: false, messages: Vec::new() }
+        Self {
+            slots: (0..MESSAGES).map(slot).collect(),
+            has_vnet: false,
+            messages: Vec::new(),
+        }
     }
 
     /// Creates the buffers for a packet socket with [`PacketOption::VnetHeader`].
     pub(super) fn for_frames() -> Self {
-        Self { has_vnet: true, ..Self::for_datagrams() }
+        Self {
+            has_vnet: true,
+            ..Self::for_datagrams()
+        }
     }
 
-    /// Reads queued messages from a non-blocking socket. Returns `true` if all buffers were filled, in which case more
-    /// messages may be queued.
+    /// Reads queued messages from a non-blocking socket. Returns `true` if all buffers were filled,
+    /// in which case more messages may be queued.
     ///
     /// # Errors
     /// If `recvmmsg` fails; `WouldBlock` if nothing is queued.
     pub(super) fn read(&mut self, socket: impl AsFd, only_one: bool) -> io::Result<bool> {
         self.messages.clear();
-        let (fd, most) = (socket.as_fd().as_raw_fd(), if only_one { 1 } else { MESSAGES });
+        let (fd, most) = (
+            socket.as_fd().as_raw_fd(),
+            if only_one { 1 } else { MESSAGES },
+        );
         // SAFETY: these are plain C structures, for which all-zero bytes are a valid value.
         let mut headers: [libc::mmsghdr; MESSAGES as usize] = unsafe { std::mem::zeroed() };
         for (header, slot) in headers.iter_mut().zip(&mut self.slots[..most.into()]) {
             slot.vectors = [
                 [slot.vnet.as_mut_ptr().expose_provenance(), VNET_HEADER],
-                [slot.bytes.as_mut_ptr().expose_provenance(), slot.bytes.capacity()],
+                [
+                    slot.bytes.as_mut_ptr().expose_provenance(),
+                    slot.bytes.capacity(),
+                ],
             ];
             let vectors = &mut slot.vectors[usize::from(!self.has_vnet)..];
             let header = &mut header.msg_hdr;
-            (header.msg_iovlen, header.msg_iov) =
-                (if self.has_vnet { 2 } else { 1 }, vectors.as_mut_ptr().cast());
+            (header.msg_iovlen, header.msg_iov) = (
+                if self.has_vnet { 2 } else { 1 },
+                vectors.as_mut_ptr().cast(),
+            );
             (header.msg_name, header.msg_namelen) = ((&raw mut slot.sender).cast(), SENDER);
-            (header.msg_control, header.msg_controllen) = ((&raw mut slot.control).cast(), CONTROL as _);
+            (header.msg_control, header.msg_controllen) =
+                ((&raw mut slot.control).cast(), CONTROL as _);
         }
-        // SAFETY: the first `most` headers hold valid pointers and lengths for buffers in `self`, which stays borrowed.
-        let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most.into(), 0, ptr::null_mut()) };
+        // SAFETY: the first `most` headers hold valid pointers and lengths for buffers in `self`,
+        // which stays borrowed.
+        let count =
+            unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), most.into(), 0, ptr::null_mut()) };
         let read = &headers[..usize::try_from(count).map_err(|_| io::Error::last_os_error())?];
         let prefix = if self.has_vnet { VNET_HEADER } else { 0 };
         for (header, slot) in read.iter().zip(&mut self.slots) {
-            self.messages.push(RecvMeta { vnet: VnetHeader(slot.vnet), ..RecvMeta::of(&header.msg_hdr) });
-            // SAFETY: without `MSG_TRUNC`, `msg_len` is the number of bytes that the kernel has written to the vectors.
-            unsafe { slot.bytes.set_len((header.msg_len as usize).saturating_sub(prefix)) };
+            self.messages.push(RecvMeta {
+                vnet: VnetHeader(slot.vnet),
+                ..RecvMeta::of(&header.msg_hdr)
+            });
+            // SAFETY: without `MSG_TRUNC`, `msg_len` is the number of bytes that the kernel has
+            // written to the vectors.
+            unsafe {
+                slot.bytes
+                    .set_len((header.msg_len as usize).saturating_sub(prefix))
+            };
         }
         Ok(read.len() == usize::from(MESSAGES))
     }
 
-    /// Returns the messages from the last read. The caller may swap a buffer for another of the same capacity.
+    /// Returns the messages from the last read. The caller may swap a buffer for another of the
+    /// same capacity.
     pub(super) fn messages(&mut self) -> impl Iterator<Item = (&mut Vec<u8>, RecvMeta)> {
-        self.slots.iter_mut().zip(&self.messages).map(|(slot, meta)| (&mut slot.bytes, *meta))
+        self.slots
+            .iter_mut()
+            .zip(&self.messages)
+            .map(|(slot, meta)| (&mut slot.bytes, *meta))
     }
 }
 
-/// Writes the first frames to a packet socket with [`PacketOption::VnetHeader`], by one `sendmmsg` call. Returns how
-/// many were written.
+/// Writes the first frames to a packet socket with [`PacketOption::VnetHeader`], by one `sendmmsg`
+/// call. Returns how many were written.
 ///
 /// # Errors
 /// If the first frame cannot be written.
@@ -255,13 +352,17 @@ pub(super) fn send_frames(socket: impl AsFd, frames: &[OwnedFrame]) -> io::Resul
     let mut headers: [libc::mmsghdr; AT_ONCE] = unsafe { std::mem::zeroed() };
     let mut count = 0;
     for ((header, vector), (frame, vnet)) in headers.iter_mut().zip(&mut vectors).zip(frames) {
-        *vector =
-            [IoSlice::new(vnet.as_ref().map_or(&[0; VNET_HEADER], |vnet| &vnet.0)), IoSlice::new(frame)];
+        *vector = [
+            IoSlice::new(vnet.as_ref().map_or(&[0; VNET_HEADER], |vnet| &vnet.0)),
+            IoSlice::new(frame),
+        ];
         (header.msg_hdr.msg_iov, header.msg_hdr.msg_iovlen) = (vector.as_mut_ptr().cast(), 2);
         count += 1;
     }
-    // SAFETY: the first `count` headers point to `vectors`, and `IoSlice` has the layout of `struct iovec`.
-    let sent = unsafe { libc::sendmmsg(socket.as_fd().as_raw_fd(), headers.as_mut_ptr(), count, 0) };
+    // SAFETY: the first `count` headers point to `vectors`, and `IoSlice` has the layout of
+    // `struct iovec`.
+    let sent =
+        unsafe { libc::sendmmsg(socket.as_fd().as_raw_fd(), headers.as_mut_ptr(), count, 0) };
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
@@ -269,9 +370,9 @@ impl RecvMeta {
     /// Parses a header that [`RecvBuffers::read`] has prepared and the kernel has filled in.
     fn of(header: &libc::msghdr) -> Self {
         let mut meta = Self::default();
-        // SAFETY: `msg_name` points into a slot. The CMSG macros stay within the length that the kernel has set, and
-        // a slot has room for every control message that these sockets enable. Each message is read as the structure
-        // that the kernel documents for its level and type.
+        // SAFETY: `msg_name` points into a slot. The CMSG macros stay within the length that the
+        // kernel has set, and a slot has room for every control message that these sockets enable.
+        // Each message is read as the structure that the kernel documents for its level and type.
         unsafe {
             meta.from = address(&header.msg_name.cast::<libc::sockaddr_in6>().read());
             let mut next = libc::CMSG_FIRSTHDR(header);
@@ -307,21 +408,25 @@ fn ipv6_of(info: libc::in6_pktinfo) -> IpAddr {
     info.ipi6_addr.s6_addr.into()
 }
 
-/// Decodes a `sockaddr_in` or `sockaddr_in6`. The IPv4 address has the same offset as `sin6_flowinfo`.
+/// Decodes a `sockaddr_in` or `sockaddr_in6`. The IPv4 address has the same offset as
+/// `sin6_flowinfo`.
 fn address(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
     let port = u16::from_be(name.sin6_port);
     match name.sin6_family.into() {
         libc::AF_INET => Some((Ipv4Addr::from(name.sin6_flowinfo.to_ne_bytes()), port).into()),
-        libc::AF_INET6 => {
-            Some(SocketAddrV6::new(name.sin6_addr.s6_addr.into(), port, 0, name.sin6_scope_id).into())
-        }
+        libc::AF_INET6 => Some(
+            SocketAddrV6::new(name.sin6_addr.s6_addr.into(), port, 0, name.sin6_scope_id).into(),
+        ),
         _ => None,
     }
 }
 
 fn vlan(data: libc::tpacket_auxdata) -> Option<[u8; 4]> {
-    let protocol =
-        if data.tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0 { data.tp_vlan_tpid } else { 0x8100 };
+    let protocol = if data.tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0 {
+        data.tp_vlan_tpid
+    } else {
+        0x8100
+    };
     let tag = u32::from(protocol) << 16 | u32::from(data.tp_vlan_tci);
     (data.tp_status & libc::TP_STATUS_VLAN_VALID != 0).then_some(tag.to_be_bytes())
 }
@@ -349,11 +454,8 @@ pub(super) struct ReceiveBuffer {
 /// # Errors
 /// If `getsockopt` fails.
 pub(super) fn receive_buffer(socket: impl AsFd) -> io::Result<ReceiveBuffer> {
-    get::<[u32; 9]>(socket, libc::SOL_SOCKET, SO_MEMINFO).map(|[used, size, .., drops]| ReceiveBuffer {
-        used,
-        size,
-        drops,
-    })
+    get::<[u32; 9]>(socket, libc::SOL_SOCKET, SO_MEMINFO)
+        .map(|[used, size, .., drops]| ReceiveBuffer { used, size, drops })
 }
 
 /// Returns the memory of the datagrams that a socket has sent and the NIC has not, in bytes.
@@ -371,13 +473,23 @@ fn get<T: Copy>(socket: impl AsFd, level: libc::c_int, option: libc::c_int) -> i
     let mut length = length_of::<T>();
     // SAFETY: pointer and length describe `value`, and `length` itself outlives the call.
     let result = unsafe {
-        libc::getsockopt(socket.as_fd().as_raw_fd(), level, option, (&raw mut value).cast(), &raw mut length)
+        libc::getsockopt(
+            socket.as_fd().as_raw_fd(),
+            level,
+            option,
+            (&raw mut value).cast(),
+            &raw mut length,
+        )
     };
     check(result.into()).map(|_| value)
 }
 
 fn check(result: i64) -> io::Result<i64> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(result)
+    }
 }
 
 fn length_of<T>() -> libc::socklen_t {

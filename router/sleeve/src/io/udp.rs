@@ -1,11 +1,13 @@
-//! Sleeve's UDP sockets. They send with GSO (`UDP_SEGMENT`), receive with `UDP_GRO`, and never use IP fragmentation.
+//! Sleeve's UDP sockets. They send with GSO (`UDP_SEGMENT`), receive with `UDP_GRO`, and never use
+//! IP fragmentation.
 //!
-//! A wildcard listen address needs two sockets, one per address family; a specific address needs one. Each worker has
-//! such a set on the router's port. Every worker except the first also has send-only sockets on an ephemeral port, for
-//! its lane (`paths.rs`).
+//! A wildcard listen address needs two sockets, one per address family; a specific address needs
+//! one. Each worker has such a set on the router's port. Every worker except the first also has
+//! send-only sockets on an ephemeral port, for its lane (`paths.rs`).
 //!
-//! On a gateway, QUIC shares these sockets, and its packets are demultiplexed here on receipt. A gateway sends frames
-//! to other sites from one more set on the same port, so that the backlog of its uplink can be read separately.
+//! On a gateway, QUIC shares these sockets, and its packets are demultiplexed here on receipt. A
+//! gateway sends frames to other sites from one more set on the same port, so that the backlog of
+//! its uplink can be read separately.
 
 mod spare;
 
@@ -16,7 +18,8 @@ use crate::{
 };
 use nix::errno::Errno;
 use nix::sys::socket::{
-    self, AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt,
+    self, AddressFamily, ControlMessage, MsgFlags, SockFlag, SockType, SockaddrStorage, setsockopt,
+    sockopt,
 };
 use spare::SparePorts;
 use std::{
@@ -52,7 +55,8 @@ pub struct Sockets {
     listening: Vec<Vec<Socket>>,
     /// The send-only sockets of each lane, starting with lane 1.
     lanes: Vec<Vec<Socket>>,
-    /// The send-only sockets for other sites, on the router's port; empty unless this router is a gateway.
+    /// The send-only sockets for other sites, on the router's port; empty unless this router is a
+    /// gateway.
     uplink: Vec<Socket>,
     /// The spare ports from which QUIC can dial; `None` unless this router is a gateway.
     spare: Option<Arc<SparePorts>>,
@@ -62,11 +66,15 @@ impl Sockets {
     /// Binds to `listen`. An unspecified address binds the wildcard addresses of both families.
     ///
     /// # Errors
-    /// If binding fails, typically with `AddrInUse`. With a wildcard address, missing IPv6 support is not an error.
+    /// If binding fails, typically with `AddrInUse`. With a wildcard address, missing IPv6 support
+    /// is not an error.
     pub fn bind(listen: SocketAddr) -> io::Result<Self> {
         let mut sockets = Vec::new();
         if listen.ip().is_unspecified() {
-            let four = Socket::bind(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), listen.port()), false)?;
+            let four = Socket::bind(
+                SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), listen.port()),
+                false,
+            )?;
             let port = four.socket.local_addr()?.port();
             sockets.push(four);
             match Socket::bind(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port), false) {
@@ -76,7 +84,12 @@ impl Sockets {
         } else {
             sockets.push(Socket::bind(listen, false)?);
         }
-        Ok(Self { listening: vec![sockets], lanes: Vec::new(), uplink: Vec::new(), spare: None })
+        Ok(Self {
+            listening: vec![sockets],
+            lanes: Vec::new(),
+            uplink: Vec::new(),
+            spare: None,
+        })
     }
 
     /// Adds the sockets for `threads` workers. Returns the number of lanes.
@@ -85,18 +98,31 @@ impl Sockets {
     /// If a socket cannot be created, configured or bound.
     pub(super) fn share(&mut self, threads: u8) -> io::Result<u8> {
         for thread in 1..threads {
-            let listening = self.listening[0].iter().map(Socket::on_same_port).collect::<io::Result<_>>()?;
+            let listening = self.listening[0]
+                .iter()
+                .map(Socket::on_same_port)
+                .collect::<io::Result<_>>()?;
             self.listening.push(listening);
             if thread < LANES {
-                self.lanes
-                    .push(self.listening[0].iter().map(Socket::on_other_port).collect::<io::Result<_>>()?);
+                self.lanes.push(
+                    self.listening[0]
+                        .iter()
+                        .map(Socket::on_other_port)
+                        .collect::<io::Result<_>>()?,
+                );
             }
         }
         if self.spare.is_some() {
             // These join the port last, so the steering program never selects them.
-            self.uplink = self.listening[0].iter().map(Socket::on_same_port).collect::<io::Result<_>>()?;
+            self.uplink = self.listening[0]
+                .iter()
+                .map(Socket::on_same_port)
+                .collect::<io::Result<_>>()?;
         }
-        for socket in self.listening[0].iter().filter(|_| threads > 1 || self.spare.is_some()) {
+        for socket in self.listening[0]
+            .iter()
+            .filter(|_| threads > 1 || self.spare.is_some())
+        {
             sys::attach_reuseport_program(socket, &steering_program(socket.ipv4, threads))?;
         }
         Ok(threads.min(LANES))
@@ -107,14 +133,21 @@ impl Sockets {
     /// # Errors
     /// When QUIC cannot be started.
     pub fn start_quic(&mut self, transport: &mut Transport, identity: &Identity) -> io::Result<()> {
-        let copies = self.listening[0].iter().map(|socket| socket.socket.try_clone());
+        let copies = self.listening[0]
+            .iter()
+            .map(|socket| socket.socket.try_clone());
         let copies: Vec<UdpSocket> = copies.collect::<io::Result<_>>()?;
-        let listen = copies.first().ok_or(io::ErrorKind::InvalidInput)?.local_addr()?;
+        let listen = copies
+            .first()
+            .ok_or(io::ErrorKind::InvalidInput)?
+            .local_addr()?;
         let spare = Arc::new(SparePorts::new(listen.ip())?);
         self.spare = Some(Arc::clone(&spare));
         let open_port = Arc::new(move |remote, inbox| spare.open(remote, inbox));
         let quic = transport.start_quic(identity, copies, open_port)?;
-        self.listening[0].iter_mut().for_each(|socket| socket.quic = Some(quic.clone()));
+        self.listening[0]
+            .iter_mut()
+            .for_each(|socket| socket.quic = Some(quic.clone()));
         Ok(())
     }
 
@@ -145,20 +178,37 @@ impl Sockets {
     ///
     /// # Errors
     /// If the send fails; `EMSGSIZE` if the datagrams exceed the interface MTU.
-    pub(super) fn send(&self, egress: Egress, source: Option<Source>, run: Run<'_>) -> io::Result<()> {
+    pub(super) fn send(
+        &self,
+        egress: Egress,
+        source: Option<Source>,
+        run: Run<'_>,
+    ) -> io::Result<()> {
         let is_uplink = egress == Egress::Uplink && !self.uplink.is_empty();
-        let main = socket_for(run.to, if is_uplink { &self.uplink } else { &self.listening[0] })?;
+        let main = socket_for(
+            run.to,
+            if is_uplink {
+                &self.uplink
+            } else {
+                &self.listening[0]
+            },
+        )?;
         match source {
             None => main.send(run),
-            Some(Source::Lane(lane)) => socket_for(run.to, &self.lanes[usize::from(lane) - 1])?.send(run),
-            // The kernel chooses the source if the host has lost `address`. The peer then follows to the new source.
-            Some(Source::Address(address)) => {
-                main.send_from(address, run).or_else(|error| match error.raw_os_error() {
-                    Some(libc::ENETUNREACH | libc::EINVAL) => main.send(run),
-                    _ => Err(error),
-                })
+            Some(Source::Lane(lane)) => {
+                socket_for(run.to, &self.lanes[usize::from(lane) - 1])?.send(run)
             }
-            Some(Source::Port(port)) => match self.spare.as_ref().and_then(|ports| ports.get(port)) {
+            // The kernel chooses the source if the host has lost `address`. The peer then follows
+            // to the new source.
+            Some(Source::Address(address)) => {
+                main.send_from(address, run)
+                    .or_else(|error| match error.raw_os_error() {
+                        Some(libc::ENETUNREACH | libc::EINVAL) => main.send(run),
+                        _ => Err(error),
+                    })
+            }
+            Some(Source::Port(port)) => match self.spare.as_ref().and_then(|ports| ports.get(port))
+            {
                 Some(spare) if spare.ipv4 == run.to.is_ipv4() => spare.send(run),
                 _ => main.send(run),
             },
@@ -168,9 +218,11 @@ impl Sockets {
     /// Returns the bytes that the sockets of a link have sent, and that still wait in the kernel.
     pub(super) fn backlog(&self, egress: Egress) -> usize {
         match egress {
-            Egress::Site => {
-                self.listening[0].iter().chain(self.lanes.iter().flatten()).map(Socket::backlog).sum()
-            }
+            Egress::Site => self.listening[0]
+                .iter()
+                .chain(self.lanes.iter().flatten())
+                .map(Socket::backlog)
+                .sum(),
             Egress::Uplink => self
                 .uplink
                 .iter()
@@ -183,11 +235,15 @@ impl Sockets {
 
 /// Returns the socket whose address family matches `to`.
 fn socket_for(to: SocketAddr, sockets: &[Socket]) -> io::Result<&Socket> {
-    Ok(sockets.iter().find(|socket| socket.ipv4 == to.is_ipv4()).ok_or(io::ErrorKind::AddrNotAvailable)?)
+    Ok(sockets
+        .iter()
+        .find(|socket| socket.ipv4 == to.is_ipv4())
+        .ok_or(io::ErrorKind::AddrNotAvailable)?)
 }
 
-/// Builds the `SO_REUSEPORT` BPF program that steers each datagram to a worker. The program adds the lane number to a
-/// hash of the source address, so a peer's lanes go to different workers. Hashing the ports would not guarantee that.
+/// Builds the `SO_REUSEPORT` BPF program that steers each datagram to a worker. The program adds
+/// the lane number to a hash of the source address, so a peer's lanes go to different workers.
+/// Hashing the ports would not guarantee that.
 fn steering_program(ipv4: bool, threads: u8) -> [Instruction; 11] {
     const IP_HEADER: u32 = libc::SKF_NET_OFF.cast_unsigned();
     let end_of_sender = IP_HEADER + if ipv4 { 12 } else { 20 };
@@ -198,11 +254,11 @@ fn steering_program(ipv4: bool, threads: u8) -> [Instruction; 11] {
         (0x74, 0, 0, 4),                        // A >>= 4
         (0x07, 0, 0, 0),                        // X = A, which is the lane
         (0x20, 0, 0, end_of_sender),            // A = the last four bytes of the sender's address
-        (0x24, 0, 0, 0x9e37_79b1),              // A *= 2³² / the golden ratio (Knuth's multiplicative hash)
-        (0x74, 0, 0, 16),                       // A >>= 16
-        (0x0c, 0, 0, 0),                        // A += X
-        (0x94, 0, 0, threads.into()),           // A %= threads
-        (0x16, 0, 0, 0),                        // return A
+        (0x24, 0, 0, 0x9e37_79b1), // A *= 2³² / the golden ratio (Knuth's multiplicative hash)
+        (0x74, 0, 0, 16),          // A >>= 16
+        (0x0c, 0, 0, 0),           // A += X
+        (0x94, 0, 0, threads.into()), // A %= threads
+        (0x16, 0, 0, 0),           // return A
     ]
 }
 
@@ -215,7 +271,11 @@ impl AsFd for Socket {
 impl Socket {
     /// Binds a socket, with `SO_REUSEPORT` if `shared` is set.
     fn bind(address: SocketAddr, shared: bool) -> io::Result<Self> {
-        let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        let family = if address.is_ipv4() {
+            AddressFamily::Inet
+        } else {
+            AddressFamily::Inet6
+        };
         let fd = socket::socket(
             family,
             SockType::Datagram,
@@ -240,11 +300,17 @@ impl Socket {
         sys::never_fragment(&socket, address.is_ipv4())?;
         // GRO is optional: without it, datagrams arrive one at a time.
         let _ = setsockopt(&socket, sockopt::UdpGroSegment, &true);
-        Ok(Self { socket, ipv4: address.is_ipv4(), quic: None, reported_drops: AtomicU32::new(0) })
+        Ok(Self {
+            socket,
+            ipv4: address.is_ipv4(),
+            quic: None,
+            reported_drops: AtomicU32::new(0),
+        })
     }
 
     fn on_same_port(&self) -> io::Result<Self> {
-        // Enable `SO_REUSEPORT` only after the first bind, so that the bind fails if another process uses the port.
+        // Enable `SO_REUSEPORT` only after the first bind, so that the bind fails if another
+        // process uses the port.
         setsockopt(&self.socket, sockopt::ReusePort, &true)?;
         let socket = Self::bind(self.socket.local_addr()?, true)?;
         // QUIC needs the destination address of each datagram.
@@ -253,7 +319,10 @@ impl Socket {
             Some(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?,
             None => {}
         }
-        Ok(Self { quic: self.quic.clone(), ..socket })
+        Ok(Self {
+            quic: self.quic.clone(),
+            ..socket
+        })
     }
 
     /// Binds a send-only socket on an ephemeral port.
@@ -282,14 +351,22 @@ impl Socket {
         let (four, six);
         let source = match address {
             IpAddr::V4(address) => {
-                let address = libc::in_addr { s_addr: address.to_bits().to_be() };
-                four = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
+                let address = libc::in_addr {
+                    s_addr: address.to_bits().to_be(),
+                };
+                four = libc::in_pktinfo {
+                    ipi_ifindex: 0,
+                    ipi_spec_dst: address,
+                    ipi_addr: address,
+                };
                 ControlMessage::Ipv4PacketInfo(&four)
             }
             IpAddr::V6(address) => {
                 six = libc::in6_pktinfo {
                     ipi6_ifindex: 0,
-                    ipi6_addr: libc::in6_addr { s6_addr: address.octets() },
+                    ipi6_addr: libc::in6_addr {
+                        s6_addr: address.octets(),
+                    },
                 };
                 ControlMessage::Ipv6PacketInfo(&six)
             }
@@ -299,20 +376,27 @@ impl Socket {
             return Ok(self.send_with(&[source], run)?);
         }
         match self.send_with(&[source, ControlMessage::UdpGsoSegments(&size)], run) {
-            Err(Errno::EIO | Errno::EINVAL) => {
-                run.one_by_one().try_for_each(|one| self.send_from(address, one))
-            }
+            Err(Errno::EIO | Errno::EINVAL) => run
+                .one_by_one()
+                .try_for_each(|one| self.send_from(address, one)),
             sent => Ok(sent?),
         }
     }
 
     fn send_with(&self, control: &[ControlMessage<'_>], run: Run<'_>) -> nix::Result<()> {
         let (fd, to) = (self.socket.as_raw_fd(), SockaddrStorage::from(run.to));
-        socket::sendmsg(fd, &[IoSlice::new(run.bytes)], control, MsgFlags::empty(), Some(&to)).map(drop)
+        socket::sendmsg(
+            fd,
+            &[IoSlice::new(run.bytes)],
+            control,
+            MsgFlags::empty(),
+            Some(&to),
+        )
+        .map(drop)
     }
 
-    /// Returns the datagrams from the last read, with their source addresses. On a gateway, QUIC packets are passed to
-    /// the QUIC endpoint instead of being returned.
+    /// Returns the datagrams from the last read, with their source addresses. On a gateway, QUIC
+    /// packets are passed to the QUIC endpoint instead of being returned.
     pub(super) fn datagrams<'a>(
         &'a self,
         buffers: &'a mut RecvBuffers,
@@ -333,16 +417,23 @@ impl Socket {
 
     /// Returns how many datagrams or GRO runs the kernel has dropped since the last call.
     pub(super) fn dropped(&self) -> u64 {
-        let Ok(total) = sys::receive_buffer(self).map(|buffer| buffer.drops) else { return 0 };
-        total.wrapping_sub(self.reported_drops.swap(total, Ordering::Relaxed)).into()
+        let Ok(total) = sys::receive_buffer(self).map(|buffer| buffer.drops) else {
+            return 0;
+        };
+        total
+            .wrapping_sub(self.reported_drops.swap(total, Ordering::Relaxed))
+            .into()
     }
 }
 
-/// Splits a GRO run into its datagrams. An empty datagram is yielded too, so that it is rejected and counted.
+/// Splits a GRO run into its datagrams. An empty datagram is yielded too, so that it is rejected
+/// and counted.
 fn split(run: &mut [u8], meta: RecvMeta) -> impl Iterator<Item = (&mut [u8], RecvMeta)> {
     let segment = meta.segment.unwrap_or(usize::MAX).max(1);
     let (first, others) = run.split_at_mut(segment.min(run.len()));
-    std::iter::once(first).chain(others.chunks_mut(segment)).map(move |datagram| (datagram, meta))
+    std::iter::once(first)
+        .chain(others.chunks_mut(segment))
+        .map(move |datagram| (datagram, meta))
 }
 
 #[cfg(test)]
@@ -359,11 +450,18 @@ mod tests {
 
     /// Drains the datagrams queued for a worker.
     fn received(sockets: &Sockets, thread: u8) -> Vec<(SocketAddr, Vec<u8>)> {
-        let (socket, mut buffers, mut all) =
-            (&sockets.of(thread)[0], RecvBuffers::for_datagrams(), Vec::new());
+        let (socket, mut buffers, mut all) = (
+            &sockets.of(thread)[0],
+            RecvBuffers::for_datagrams(),
+            Vec::new(),
+        );
         loop {
             let may_have_more = buffers.read(socket, false).unwrap_or(false);
-            all.extend(socket.datagrams(&mut buffers).map(|(from, bytes)| (from, bytes.to_vec())));
+            all.extend(
+                socket
+                    .datagrams(&mut buffers)
+                    .map(|(from, bytes)| (from, bytes.to_vec())),
+            );
             if !may_have_more {
                 return all;
             }
@@ -379,7 +477,11 @@ mod tests {
         let from = sender.local_addr().unwrap();
         assert_eq!(
             received(&sockets, 0),
-            [(from, b"first".to_vec()), (from, Vec::new()), (from, b"last".to_vec())]
+            [
+                (from, b"first".to_vec()),
+                (from, Vec::new()),
+                (from, b"last".to_vec())
+            ]
         );
     }
 
@@ -387,11 +489,24 @@ mod tests {
     async fn datagrams_of_quic_are_sorted_out_of_a_run() {
         let (mut sockets, to) = bind();
         let mut transport = Transport::bind(SocketAddr::new(to.ip(), 0)).await.unwrap();
-        sockets.start_quic(&mut transport, &Identity::from_secret([1; 32])).unwrap();
         sockets
-            .send(Egress::Site, None, Run { to, segment: 2, bytes: &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0] })
+            .start_quic(&mut transport, &Identity::from_secret([1; 32]))
             .unwrap();
-        assert_eq!(received(&sockets, 0), [(to, vec![0x24, 1]), (to, vec![0x25, 3])]);
+        sockets
+            .send(
+                Egress::Site,
+                None,
+                Run {
+                    to,
+                    segment: 2,
+                    bytes: &[0x24, 1, 0x41, 2, 0x25, 3, 0xc0],
+                },
+            )
+            .unwrap();
+        assert_eq!(
+            received(&sockets, 0),
+            [(to, vec![0x24, 1]), (to, vec![0x25, 3])]
+        );
     }
 
     #[test]
@@ -407,7 +522,10 @@ mod tests {
         for thread in 0..4 {
             let all = received(&sockets, thread);
             let senders: BTreeSet<_> = all.iter().map(|(from, _)| from).collect();
-            assert!(senders.len() >= 5 && all.len() == senders.len() * 5, "{senders:?}");
+            assert!(
+                senders.len() >= 5 && all.len() == senders.len() * 5,
+                "{senders:?}"
+            );
         }
     }
 
@@ -418,13 +536,23 @@ mod tests {
     }
 
     fn lanes_spread(address: IpAddr) {
-        let [mut near, mut far] = [(); 2].map(|()| Sockets::bind(SocketAddr::new(address, 0)).unwrap());
+        let [mut near, mut far] =
+            [(); 2].map(|()| Sockets::bind(SocketAddr::new(address, 0)).unwrap());
         let to = SocketAddr::new(address, far.port().unwrap());
         assert_eq!((near.share(4).unwrap(), far.share(4).unwrap()), (4, 4));
         for lane in 0..4 {
-            let header = Header { index: 1, counter: Header::first_counter(lane) }.bytes();
-            let run = Run { to, segment: header.len(), bytes: &header.repeat(3) };
-            near.send(Egress::Site, (lane > 0).then_some(Source::Lane(lane)), run).unwrap();
+            let header = Header {
+                index: 1,
+                counter: Header::first_counter(lane),
+            }
+            .bytes();
+            let run = Run {
+                to,
+                segment: header.len(),
+                bytes: &header.repeat(3),
+            };
+            near.send(Egress::Site, (lane > 0).then_some(Source::Lane(lane)), run)
+                .unwrap();
         }
         let mut ports = BTreeSet::new();
         for thread in 0..4 {

@@ -1,8 +1,9 @@
-//! The capture backend that uses a packet socket with virtio-net headers. One read or write moves up to 64 KiB.
+//! The capture backend that uses a packet socket with virtio-net headers. One read or write moves
+//! up to 64 KiB.
 //!
-//! Containers keep their offloads: GSO frames cross the overlay unsegmented, and the receiving kernel completes them.
-//! The socket is bound only after its options and filter are set, so it never reads a frame without the header, or one
-//! that it has injected itself.
+//! Containers keep their offloads: GSO frames cross the overlay unsegmented, and the receiving
+//! kernel completes them. The socket is bound only after its options and filter are set, so it
+//! never reads a frame without the header, or one that it has injected itself.
 
 use super::{
     capture::{Capture, Take, filter, ignore_own},
@@ -32,7 +33,8 @@ const VLAN_AT: usize = 12;
 pub(crate) struct VnetCapture {
     socket: OwnedFd,
     buffers: RecvBuffers,
-    /// Whether to coalesce UDP datagrams. Cleared when the kernel rejects the result, as it does before Linux 6.2.
+    /// Whether to coalesce UDP datagrams. Cleared when the kernel rejects the result, as it does
+    /// before Linux 6.2.
     has_udp_gso: bool,
     /// The buffer for a coalesced frame.
     scratch: Vec<u8>,
@@ -55,7 +57,12 @@ impl VnetCapture {
         }
         filter(socket.as_fd(), false)?;
         sys::bind_to_interface(&socket, index)?;
-        Ok(Self { socket, buffers: RecvBuffers::for_frames(), has_udp_gso: true, scratch: Vec::new() })
+        Ok(Self {
+            socket,
+            buffers: RecvBuffers::for_frames(),
+            has_udp_gso: true,
+            scratch: Vec::new(),
+        })
     }
 
     /// Injects one frame.
@@ -108,7 +115,9 @@ impl Capture for VnetCapture {
     fn read(&mut self, only_one: bool, pool: &mut FramePool, take: Take<'_>) -> io::Result<bool> {
         let may_have_more = self.buffers.read(&self.socket, only_one)?;
         for (frame, meta) in self.buffers.messages() {
-            let vnet = meta.vlan.map_or(meta.vnet, |tag| insert_tag(frame, meta.vnet, tag));
+            let vnet = meta
+                .vlan
+                .map_or(meta.vnet, |tag| insert_tag(frame, meta.vnet, tag));
             take(pool.detach(frame), Some(vnet));
         }
         Ok(may_have_more)

@@ -8,11 +8,18 @@ use chacha20poly1305::{AeadInOut as _, ChaCha20Poly1305, KeyInit as _};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
-const LIMITS: KeyLimits = KeyLimits { age: Duration::from_secs(120), datagrams: 100 };
+const LIMITS: KeyLimits = KeyLimits {
+    age: Duration::from_secs(120),
+    datagrams: 100,
+};
 
 /// Returns the initiator's and the responder's keys of handshake `number`.
 fn handshake(number: u8) -> (SessionKeys, SessionKeys) {
-    let (send, receive, suite) = (Box::new([number; 32]), Box::new([number + 100; 32]), Suite::Aes);
+    let (send, receive, suite) = (
+        Box::new([number; 32]),
+        Box::new([number + 100; 32]),
+        Suite::Aes,
+    );
     let [one, two] = [u32::from(number), u32::from(number) + 100];
     let responder = SessionKeys {
         receive_index: two,
@@ -22,7 +29,17 @@ fn handshake(number: u8) -> (SessionKeys, SessionKeys) {
         receive: send.clone(),
         initiator: false,
     };
-    (SessionKeys { receive_index: one, send_index: two, suite, send, receive, initiator: true }, responder)
+    (
+        SessionKeys {
+            receive_index: one,
+            send_index: two,
+            suite,
+            send,
+            receive,
+            initiator: true,
+        },
+        responder,
+    )
 }
 
 fn seal(keys: &mut Keys, body: &[u8]) -> Option<Vec<u8>> {
@@ -32,17 +49,20 @@ fn seal(keys: &mut Keys, body: &[u8]) -> Option<Vec<u8>> {
     Some([&header.bytes()[..], &sealed].concat())
 }
 
-/// Derives the key from the header: in [`handshake`], every byte of a receive key equals the other end's index.
+/// Derives the key from the header: in [`handshake`], every byte of a receive key equals the other
+/// end's index.
 fn open(keys: &mut Keys, datagram: &[u8], now: Instant) -> Result<Vec<u8>, RejectReason> {
     let (header, mut sealed) = (Header::parse(datagram)?, datagram[HEADER..].to_vec());
     let key = [u8::try_from((header.index + 100) % 200).unwrap(); 32];
-    let body = Cipher::new(Suite::Aes, &key).open(header.counter, &datagram[..HEADER], &mut sealed)?;
+    let body =
+        Cipher::new(Suite::Aes, &key).open(header.counter, &datagram[..HEADER], &mut sealed)?;
     keys.accept(header, now)?;
     Ok(body.to_vec())
 }
 
 fn pair(now: Instant) -> (Keys, Keys) {
-    let (mut one, mut two, (initiator, responder)) = (Keys::new(LIMITS), Keys::new(LIMITS), handshake(1));
+    let (mut one, mut two, (initiator, responder)) =
+        (Keys::new(LIMITS), Keys::new(LIMITS), handshake(1));
     two.install(&responder, now);
     one.install(&initiator, now);
     (one, two)
@@ -58,7 +78,11 @@ fn a_datagram_opens_once_and_only_unchanged() {
     assert_eq!(open(&mut two, &changed, now), Err(RejectReason::Forged));
     assert_eq!(open(&mut two, &datagram, now).unwrap(), b"frame");
     assert_eq!(open(&mut two, &datagram, now), Err(RejectReason::Replayed));
-    assert_eq!(open(&mut one, &datagram, now), Err(RejectReason::UnknownIndex), "it cannot be sent back");
+    assert_eq!(
+        open(&mut one, &datagram, now),
+        Err(RejectReason::UnknownIndex),
+        "it cannot be sent back"
+    );
 }
 
 #[test]
@@ -67,11 +91,27 @@ fn a_lane_that_is_held_up_does_not_fall_out_of_the_replay_window() {
     let (mut one, mut two) = pair(now);
     let (late, _) = one.reserve(3, 1).unwrap();
     for lane in [0, 5] {
-        two.accept(Header { counter: Header::first_counter(lane) + 1_000_000, ..late }, now).unwrap();
+        two.accept(
+            Header {
+                counter: Header::first_counter(lane) + 1_000_000,
+                ..late
+            },
+            now,
+        )
+        .unwrap();
     }
-    assert!(two.is_newest(late) && !two.is_newest(Header { counter: 999_999, ..late }));
+    assert!(
+        two.is_newest(late)
+            && !two.is_newest(Header {
+                counter: 999_999,
+                ..late
+            })
+    );
     assert!(two.accept(late, now).is_ok());
-    assert!(!two.is_newest(late), "a replayed datagram must not move the address of its sender");
+    assert!(
+        !two.is_newest(late),
+        "a replayed datagram must not move the address of its sender"
+    );
     assert_eq!(two.accept(late, now), Err(RejectReason::Replayed));
 }
 
@@ -84,8 +124,18 @@ fn a_peer_can_roam_after_handshakes_that_have_crossed() {
     let (old, _) = one.reserve(0, 1).unwrap();
     assert!(two.is_newest(old));
 
-    two.accept(Header { index: responder.send_index, ..old }, now).unwrap();
-    assert!(!two.is_newest(old), "the peer has gone on to the later pair");
+    two.accept(
+        Header {
+            index: responder.send_index,
+            ..old
+        },
+        now,
+    )
+    .unwrap();
+    assert!(
+        !two.is_newest(old),
+        "the peer has gone on to the later pair"
+    );
 }
 
 #[test]
@@ -107,7 +157,11 @@ fn the_old_key_pair_is_kept_for_the_grace_period() {
     let late = seal(&mut one, b"late").unwrap();
     let (initiator, responder) = handshake(2);
     two.install(&responder, now);
-    assert_eq!(seal(&mut two, b"b").unwrap()[1..5], [0, 0, 0, 1], "still under the old pair");
+    assert_eq!(
+        seal(&mut two, b"b").unwrap()[1..5],
+        [0, 0, 0, 1],
+        "still under the old pair"
+    );
     one.install(&initiator, now);
     open(&mut two, &seal(&mut one, b"c").unwrap(), now).unwrap();
     assert_eq!(seal(&mut two, b"d").unwrap()[1..5], [0, 0, 0, 2]);
@@ -128,7 +182,10 @@ fn no_pair_outlives_its_time_even_if_there_is_no_other() {
     assert!(end <= now + Duration::from_secs(300));
     assert!(one.expire(end - Duration::from_secs(1)).is_empty());
     assert_eq!((one.expire(end), two.expire(end)), (vec![1], vec![101]));
-    assert_eq!((seal(&mut one, b"b"), one.suite(), one.end()), (None, None, None));
+    assert_eq!(
+        (seal(&mut one, b"b"), one.suite(), one.end()),
+        (None, None, None)
+    );
 }
 
 #[test]
@@ -136,7 +193,9 @@ fn many_handshakes_never_push_out_the_pair_in_use() {
     let now = Instant::now();
     let (mut one, mut two) = pair(now);
     open(&mut two, &seal(&mut one, b"a").unwrap(), now).unwrap();
-    let dropped: Vec<_> = (2..20).flat_map(|number| two.install(&handshake(number).1, now)).collect();
+    let dropped: Vec<_> = (2..20)
+        .flat_map(|number| two.install(&handshake(number).1, now))
+        .collect();
     assert_eq!((dropped.len(), dropped.contains(&101)), (15, false));
     open(&mut two, &seal(&mut one, b"b").unwrap(), now).unwrap();
 }
@@ -194,7 +253,10 @@ struct Model {
 
 impl Model {
     fn accept(&mut self, counter: u64) -> bool {
-        let old = self.seen.last().is_some_and(|highest| *highest > counter && highest - counter >= WINDOW);
+        let old = self
+            .seen
+            .last()
+            .is_some_and(|highest| *highest > counter && highest - counter >= WINDOW);
         counter != u64::MAX && !old && self.seen.insert(counter)
     }
 }

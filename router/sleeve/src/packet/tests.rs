@@ -35,31 +35,62 @@ proptest! {
 
 #[test]
 fn the_headers_are_laid_out_as_drawn() {
-    let header = Header { index: 0x0102_0304, counter: 5 };
+    let header = Header {
+        index: 0x0102_0304,
+        counter: 5,
+    };
     assert_eq!(header.bytes(), [0x24, 1, 2, 3, 4, 0, 0, 0, 0, 0, 0, 0, 5]);
     let path = Path::through(&[name(2)]).unwrap();
     let mut bytes = Vec::new();
-    RelayHeader { flow: 7, sender: name(1), path, receiver: name(3) }.write(&mut bytes);
-    let names = [[0, 0, 0, 0, 0, 0, 0, 1], [0, 0, 0, 0, 0, 0, 0, 2], [0, 0, 0, 0, 0, 0, 0, 3]];
+    RelayHeader {
+        flow: 7,
+        sender: name(1),
+        path,
+        receiver: name(3),
+    }
+    .write(&mut bytes);
+    let names = [
+        [0, 0, 0, 0, 0, 0, 0, 1],
+        [0, 0, 0, 0, 0, 0, 0, 2],
+        [0, 0, 0, 0, 0, 0, 0, 3],
+    ];
     assert_eq!(bytes, [&[0x25, 1, 7][..], names.as_flattened()].concat());
     assert_eq!(Kind::of(&[0x24]), Ok(Kind::Data));
     assert_eq!(Kind::of(&[]), Err(RejectReason::Truncated));
-    assert_eq!([0x14, 0x20, 0x26, 0x34].map(|byte| Kind::of(&[byte])), [Err(RejectReason::UnknownKind); 4]);
+    assert_eq!(
+        [0x14, 0x20, 0x26, 0x34].map(|byte| Kind::of(&[byte])),
+        [Err(RejectReason::UnknownKind); 4]
+    );
 }
 
 #[test]
 fn a_relay_finds_its_previous_and_next_hop() {
     let path = Path::through(&[name(2), name(3)]).unwrap();
-    let header = RelayHeader { flow: 7, sender: name(1), path, receiver: name(4) };
+    let header = RelayHeader {
+        flow: 7,
+        sender: name(1),
+        path,
+        receiver: name(4),
+    };
     assert_eq!(header.neighbours(name(2)), Some((name(1), name(3))));
     assert_eq!(header.neighbours(name(3)), Some((name(2), name(4))));
-    assert_eq!([1, 4, 5].map(|other| header.neighbours(name(other))), [None; 3]);
+    assert_eq!(
+        [1, 4, 5].map(|other| header.neighbours(name(other))),
+        [None; 3]
+    );
 }
 
 #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
 fn keys() -> Keys {
     let (suite, send, receive) = (Suite::Aes, Box::new([1; 32]), Box::new([2; 32]));
-    let keys = SessionKeys { receive_index: 1, send_index: 2, suite, send, receive, initiator: true };
+    let keys = SessionKeys {
+        receive_index: 1,
+        send_index: 2,
+        suite,
+        send,
+        receive,
+        initiator: true,
+    };
     let mut all = Keys::new(KeyLimits::default());
     all.install(&keys, std::time::Instant::now());
     all

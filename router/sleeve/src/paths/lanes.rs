@@ -62,7 +62,11 @@ impl Lane {
             return None;
         }
         // A short probe must not open a lane that loses long datagrams.
-        let length = if self.is_open() { self.longest.min(full) } else { full };
+        let length = if self.is_open() {
+            self.longest.min(full)
+        } else {
+            full
+        };
         if self.sent >= TRAFFIC_PER_PROBE * length {
             return Some(length);
         }
@@ -82,7 +86,10 @@ impl Lanes {
             sent: 0,
             longest: 0,
         };
-        Self { all: vec![closed; threads.saturating_sub(1).into()], next_probes: now }
+        Self {
+            all: vec![closed; threads.saturating_sub(1).into()],
+            next_probes: now,
+        }
     }
 
     /// Notes that frames may precede the first probes. Their threads then change lanes once without
@@ -95,7 +102,9 @@ impl Lanes {
 
     /// Returns the lane on which a worker thread sends now: its own if usable, otherwise lane 0.
     pub(super) fn choose(&mut self, thread: u8, now: Instant) -> u8 {
-        let Some(lane) = self.lane(thread) else { return 0 };
+        let Some(lane) = self.lane(thread) else {
+            return 0;
+        };
         lane.is_used = lane.is_open() && (lane.is_used || lane.is_late || now >= lane.usable_from);
         lane.is_late &= !lane.is_used;
         lane.usable_from = now + PAUSE;
@@ -119,7 +128,9 @@ impl Lanes {
         }
         self.next_probes = now + PROBE_INTERVAL;
         for (number, lane) in (1..).zip(&mut self.all) {
-            let Some(length) = lane.due_probe(full, now) else { continue };
+            let Some(length) = lane.due_probe(full, now) else {
+                continue;
+            };
             lane.unacked = lane.unacked.saturating_add(1);
             lane.probed_at = now;
             lane.sent = 0;
@@ -131,7 +142,9 @@ impl Lanes {
 
     /// Whether an open lane waits for the ack of a probe.
     pub(super) fn awaits_ack(&self) -> bool {
-        self.all.iter().any(|lane| lane.is_open() && lane.unacked > 0)
+        self.all
+            .iter()
+            .any(|lane| lane.is_open() && lane.unacked > 0)
     }
 
     /// Handles the ack of a lane probe.

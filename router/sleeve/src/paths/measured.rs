@@ -15,14 +15,17 @@
 //! Detection takes longer only if the RTT exceeds 150 ms. An idle path has a heartbeat every ten
 //! seconds. The idle paths of a router are synchronised, so that all peers cause a single wakeup.
 //!
-//! Many paths share the same relays: two gateways carry the heartbeats of all host pairs between their sites, which is
-//! 250,000 pairs for 500 hosts each. So relayed paths have one heartbeat per minute when idle, and back off when down.
+//! Many paths share the same relays: two gateways carry the heartbeats of all host pairs between
+//! their sites, which is 250,000 pairs for 500 hosts each. So relayed paths have one heartbeat per
+//! minute when idle, and back off when down.
 //!
-//! All hosts of two sites depend on the link between their gateways, so that link has more frequent heartbeats,
-//! especially while it is losing packets. It may be metered, though: once frames stop, the interval doubles with each
-//! heartbeat. A failure is then still detected within about the gap between two frames.
+//! All hosts of two sites depend on the link between their gateways, so that link has more frequent
+//! heartbeats, especially while it is losing packets. It may be metered, though: once frames stop,
+//! the interval doubles with each heartbeat. A failure is then still detected within about the gap
+//! between two frames.
 //!
-//! Only acks prove liveness. Other datagrams from the peer say nothing about the outbound direction.
+//! Only acks prove liveness. Other datagrams from the peer say nothing about the outbound
+//! direction.
 
 use crate::{
     chunk::{Control, Heartbeat, MtuProbe},
@@ -51,13 +54,15 @@ const LINK_BUSY_FOR: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The heartbeat interval of a path that is down.
 const DOWN_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum heartbeat interval of a relayed path that is down. The interval is a quarter of the downtime so far.
+/// The maximum heartbeat interval of a relayed path that is down. The interval is a quarter of the
+/// downtime so far.
 const LONGEST_DOWN_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of heartbeat retries before a suspect path is declared down.
 const RETRIES: u8 = 3;
 const SHORTEST_TIMEOUT: Duration = Duration::from_millis(150);
 const LONGEST_TIMEOUT: Duration = Duration::from_millis(300);
-/// The least ack timeout of an idle inter-site link. A mobile modem wakes slowly, and a false alarm costs MTU probes.
+/// The least ack timeout of an idle inter-site link. A mobile modem wakes slowly, and a false alarm
+/// costs MTU probes.
 const LINK_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new path may go without an ack before it is reported as down.
 const TRYING_FOR: Duration = Duration::from_millis(700);
@@ -65,13 +70,16 @@ const TRYING_FOR: Duration = Duration::from_millis(700);
 const LINK_IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const LINK_BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const LINK_LOSING_INTERVAL: Duration = Duration::from_millis(20);
-/// The loss percentage at or above which a link counts as lossy, even if its latest heartbeats were acknowledged.
+/// The loss percentage at or above which a link counts as lossy, even if its latest heartbeats were
+/// acknowledged.
 const LOSING: u8 = 7;
-/// The minimum sample size for the loss percentage, in heartbeats. Inter-site links use `SAMPLE` instead.
+/// The minimum sample size for the loss percentage, in heartbeats. Inter-site links use `SAMPLE`
+/// instead.
 const SMALL_SAMPLE: usize = 32;
 /// The minimum interval between reports of a changed RTT or loss.
 const QUALITY_REPORTS: Duration = Duration::from_secs(10);
-/// The minimum interval between reports of an inter-site link. Its state is reported even if it is unchanged.
+/// The minimum interval between reports of an inter-site link. Its state is reported even if it is
+/// unchanged.
 const LINK_REPORTS: Duration = Duration::from_millis(500);
 
 /// One path from this router to the peer, with its liveness and path MTU state.
@@ -94,38 +102,73 @@ pub(crate) struct MeasuredPath {
 impl MeasuredPath {
     /// Creates an unmeasured path.
     pub(crate) fn new(path: Path, number: u8, epoch: Instant, now: Instant) -> Self {
-        let (live, mtu) = (Liveness::new(!path.is_direct(), epoch, now), PathMtu::new(0, now));
-        Self { path, number, route: None, live, mtu, reported: PathState::Trying, reported_at: now }
+        let (live, mtu) = (
+            Liveness::new(!path.is_direct(), epoch, now),
+            PathMtu::new(0, now),
+        );
+        Self {
+            path,
+            number,
+            route: None,
+            live,
+            mtu,
+            reported: PathState::Trying,
+            reported_at: now,
+        }
     }
 
     /// When the next heartbeat is due, or an MTU probe if the caller `may_probe`.
     pub(crate) fn deadline(&self, may_probe: bool) -> Instant {
-        let mtu = self.mtu.deadline().filter(|_| may_probe && self.may_search_mtu());
+        let mtu = self
+            .mtu
+            .deadline()
+            .filter(|_| may_probe && self.may_search_mtu());
         mtu.map_or(self.live.deadline(), |mtu| mtu.min(self.live.deadline()))
     }
 
     /// Sends a heartbeat if one is due.
     pub(crate) fn send_heartbeat(&mut self, keys: &mut Keys, batch: &mut Batch) {
-        let Some(sequence) = self.live.timeout(batch.now) else { return };
+        let Some(sequence) = self.live.timeout(batch.now) else {
+            return;
+        };
         let Some(route) = &self.route else { return };
-        batch.send_control(keys, route, 0, Control::Heartbeat(Heartbeat { path: self.number, sequence }), 0);
+        batch.send_control(
+            keys,
+            route,
+            0,
+            Control::Heartbeat(Heartbeat {
+                path: self.number,
+                sequence,
+            }),
+            0,
+        );
     }
 
     /// Sends the MTU probes that are due.
     pub(crate) fn probe_mtu(&mut self, keys: &mut Keys, batch: &mut Batch) {
-        let round =
-            if self.may_search_mtu() { self.mtu.timeout(self.live.current_rtt(), batch.now) } else { None };
-        let (Some(round), Some(route)) = (round, &self.route) else { return };
+        let round = if self.may_search_mtu() {
+            self.mtu.timeout(self.live.current_rtt(), batch.now)
+        } else {
+            None
+        };
+        let (Some(round), Some(route)) = (round, &self.route) else {
+            return;
+        };
         for size in round.sizes {
             let length = usize::from(size.saturating_sub(udp_overhead(route.to)));
-            let probe = Control::MtuProbe(MtuProbe { path: self.number, round: round.number, size });
+            let probe = Control::MtuProbe(MtuProbe {
+                path: self.number,
+                round: round.number,
+                size,
+            });
             batch.send_control(keys, route, 0, probe, length);
         }
     }
 
     /// Restarts path MTU discovery.
     pub(crate) fn search_mtu(&mut self, now: Instant) {
-        self.mtu.restart(self.route.as_ref().map_or(0, Route::overhead), now);
+        self.mtu
+            .restart(self.route.as_ref().map_or(0, Route::overhead), now);
     }
 
     /// Whether MTU probes may be sent. On an unresponsive path, every size would appear too large.
@@ -138,7 +181,8 @@ impl MeasuredPath {
         }
     }
 
-    /// Returns the state of the path if it should be reported to the control plane again, and records it as reported.
+    /// Returns the state of the path if it should be reported to the control plane again, and
+    /// records it as reported.
     pub(crate) fn report(&mut self, now: Instant) -> Option<PathState> {
         let state = self.state();
         match (self.reported, state) {
@@ -155,13 +199,17 @@ impl MeasuredPath {
 
     /// Whether the RTT, loss or MTU of a path that is still up should be reported again.
     fn has_new_measurements(&self, now: Instant) -> bool {
-        let PathState::Up { rtt, mtu, loss } = self.reported else { return true };
+        let PathState::Up { rtt, mtu, loss } = self.reported else {
+            return true;
+        };
         let is_due = if self.live.is_site_link {
             now >= self.reported_at + LINK_REPORTS
         } else {
-            let (latest, apart) =
-                (self.live.shown_rtt(), |one, two| one > two * 2 + Duration::from_millis(1));
-            let other_quality = apart(latest, rtt) || apart(rtt, latest) || self.live.loss() != loss;
+            let (latest, apart) = (self.live.shown_rtt(), |one, two| {
+                one > two * 2 + Duration::from_millis(1)
+            });
+            let other_quality =
+                apart(latest, rtt) || apart(rtt, latest) || self.live.loss() != loss;
             other_quality && now >= self.reported_at + QUALITY_REPORTS
         };
         is_due || (self.mtu.is_settled() && self.mtu.usable() != mtu)
@@ -171,7 +219,11 @@ impl MeasuredPath {
         let live = &self.live;
         match live.stage {
             Stage::Trying => PathState::Trying,
-            Stage::Up => PathState::Up { rtt: live.shown_rtt(), mtu: self.mtu.usable(), loss: live.loss() },
+            Stage::Up => PathState::Up {
+                rtt: live.shown_rtt(),
+                mtu: self.mtu.usable(),
+                loss: live.loss(),
+            },
             Stage::Suspect => PathState::Suspect,
             Stage::Down => PathState::Down,
         }
@@ -233,7 +285,8 @@ pub(crate) struct Liveness {
 }
 
 impl Liveness {
-    /// Creates the state for a new path, with a heartbeat due at once. All paths of a router must share one `epoch`.
+    /// Creates the state for a new path, with a heartbeat due at once. All paths of a router must
+    /// share one `epoch`.
     fn new(relayed: bool, epoch: Instant, now: Instant) -> Self {
         Self {
             is_site_link: false,
@@ -267,25 +320,35 @@ impl Liveness {
         self.rtt
     }
 
-    /// Returns the lower of the smoothed RTT and the latest sample. Acks delayed by an outage or a busy router inflate
-    /// the smoothed RTT for minutes, so a faster sample takes effect immediately.
+    /// Returns the lower of the smoothed RTT and the latest sample. Acks delayed by an outage or a
+    /// busy router inflate the smoothed RTT for minutes, so a faster sample takes effect
+    /// immediately.
     fn current_rtt(&self) -> Option<Duration> {
         self.rtt.map(|smoothed| smoothed.min(self.latest_rtt))
     }
 
-    /// Returns the RTT for reports. For an inter-site link it is the recent minimum, which excludes queueing delay.
+    /// Returns the RTT for reports. For an inter-site link it is the recent minimum, which excludes
+    /// queueing delay.
     pub(crate) fn shown_rtt(&self) -> Duration {
         let shortest = self.summary.round_trip.filter(|_| self.is_site_link);
-        shortest.or(self.rtt).unwrap_or_default().min(self.latest_rtt)
+        shortest
+            .or(self.rtt)
+            .unwrap_or_default()
+            .min(self.latest_rtt)
     }
 
     /// Returns the percentage of recent heartbeats that were lost.
     fn loss(&self) -> u8 {
-        let fewest = if self.is_site_link { SAMPLE } else { SMALL_SAMPLE };
+        let fewest = if self.is_site_link {
+            SAMPLE
+        } else {
+            SMALL_SAMPLE
+        };
         u8::try_from(self.summary.lost * 100 / self.summary.resolved.max(fewest)).unwrap_or(100)
     }
 
-    /// Whether a heartbeat was missed: its ack is overdue, and no other ack has arrived since it was sent.
+    /// Whether a heartbeat was missed: its ack is overdue, and no other ack has arrived since it
+    /// was sent.
     pub(crate) fn has_missed(&self, now: Instant) -> bool {
         let is_silent_since = |sent| self.last_ack.is_none_or(|ack| ack < sent);
         self.is_overdue(now) && self.unacked.is_some_and(is_silent_since)
@@ -295,10 +358,15 @@ impl Liveness {
         self.ack_due().is_some_and(|due| now >= due)
     }
 
-    /// Returns the deadline for the ack of the oldest unacknowledged heartbeat, while the path is up.
+    /// Returns the deadline for the ack of the oldest unacknowledged heartbeat, while the path is
+    /// up.
     fn ack_due(&self) -> Option<Instant> {
         let sent = self.unacked.filter(|_| self.stage == Stage::Up)?;
-        let least = if self.is_site_link && !self.is_busy(sent) { LINK_IDLE_TIMEOUT } else { Duration::ZERO };
+        let least = if self.is_site_link && !self.is_busy(sent) {
+            LINK_IDLE_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
         Some(sent + self.ack_timeout().max(least))
     }
 
@@ -362,15 +430,16 @@ impl Liveness {
         Some(sample)
     }
 
-    /// Handles a repeated heartbeat ack, which shows that the peer is still receiving frames. A suspect path returns
-    /// to `Up`, but a path that is down stays down.
+    /// Handles a repeated heartbeat ack, which shows that the peer is still receiving frames. A
+    /// suspect path returns to `Up`, but a path that is down stays down.
     fn handle_repeated_ack(&mut self, now: Instant) {
         if self.stage == Stage::Suspect {
             self.enter(Stage::Up, now);
         }
     }
 
-    /// Advances the state machine. Returns the sequence number of a heartbeat to send now, if one is due.
+    /// Advances the state machine. Returns the sequence number of a heartbeat to send now, if one
+    /// is due.
     fn timeout(&mut self, now: Instant) -> Option<u32> {
         self.expire_overdue_ack(now);
         if now < self.next {
@@ -391,7 +460,8 @@ impl Liveness {
         Some(sequence)
     }
 
-    /// Stops waiting for an overdue ack. The path becomes suspect unless another ack has arrived meanwhile.
+    /// Stops waiting for an overdue ack. The path becomes suspect unless another ack has arrived
+    /// meanwhile.
     fn expire_overdue_ack(&mut self, now: Instant) {
         if self.has_missed(now) {
             self.misses += 1;
@@ -402,8 +472,8 @@ impl Liveness {
         }
     }
 
-    /// Counts a retry on an unresponsive path, and marks the path down once the retries are exhausted. Returns the
-    /// delay until the next heartbeat.
+    /// Counts a retry on an unresponsive path, and marks the path down once the retries are
+    /// exhausted. Returns the delay until the next heartbeat.
     fn retry_silent_path(&mut self, now: Instant) -> Duration {
         if self.stage == Stage::Suspect && self.retries < RETRIES {
             self.retries += 1;
@@ -414,16 +484,29 @@ impl Liveness {
             self.enter(Stage::Down, now);
         }
         let silent = now.saturating_duration_since(self.since);
-        if self.relayed { (silent / 4).clamp(DOWN_INTERVAL, LONGEST_DOWN_INTERVAL) } else { DOWN_INTERVAL }
+        if self.relayed {
+            (silent / 4).clamp(DOWN_INTERVAL, LONGEST_DOWN_INTERVAL)
+        } else {
+            DOWN_INTERVAL
+        }
     }
 
     /// Returns the delay until the next heartbeat on a new path. On a relayed path it doubles.
     fn trying_interval(&self, now: Instant) -> Duration {
-        if self.relayed { RETRY_INTERVAL + now.saturating_duration_since(self.since) } else { RETRY_INTERVAL }
+        if self.relayed {
+            RETRY_INTERVAL + now.saturating_duration_since(self.since)
+        } else {
+            RETRY_INTERVAL
+        }
     }
 
     fn link_interval(&self, now: Instant) -> Duration {
-        let Summary { lost, resolved, lost_recently, .. } = self.summary;
+        let Summary {
+            lost,
+            resolved,
+            lost_recently,
+            ..
+        } = self.summary;
         let silence = now.saturating_duration_since(self.active_at);
         // On an idle link, a single loss is not worth a closer look.
         let is_losing = lost > 1 && lost * 100 >= resolved * usize::from(LOSING);
@@ -436,11 +519,16 @@ impl Liveness {
 
     /// Whether this inter-site link has carried a frame within the last [`LINK_BUSY_FOR`].
     fn is_busy(&self, now: Instant) -> bool {
-        self.last_frame.is_some_and(|sent| now < sent + LINK_BUSY_FOR)
+        self.last_frame
+            .is_some_and(|sent| now < sent + LINK_BUSY_FOR)
     }
 
     fn next_idle(&self, now: Instant) -> Instant {
-        let interval = if self.relayed { RELAYED_IDLE_INTERVAL } else { IDLE_INTERVAL };
+        let interval = if self.relayed {
+            RELAYED_IDLE_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
         let passed = now.saturating_duration_since(self.epoch).as_secs() / interval.as_secs();
         self.epoch + interval * u32::try_from(passed + 1).unwrap_or(u32::MAX)
     }
@@ -449,7 +537,8 @@ impl Liveness {
         (self.stage, self.since, self.retries, self.unacked) = (stage, now, 0, None);
     }
 
-    /// Returns the ack timeout: four RTTs, clamped to between 150 and 300 ms, but never less than two RTTs.
+    /// Returns the ack timeout: four RTTs, clamped to between 150 and 300 ms, but never less than
+    /// two RTTs.
     fn ack_timeout(&self) -> Duration {
         let rtt = self.rtt.unwrap_or_default();
         (rtt * 4).clamp(SHORTEST_TIMEOUT, LONGEST_TIMEOUT.max(rtt * 2))

@@ -1,4 +1,5 @@
-//! CoDel (RFC 8289): a FIFO that absorbs bursts, and signals congestion at a rising rate while its delay stays high.
+//! CoDel (RFC 8289): a FIFO that absorbs bursts, and signals congestion at a rising rate while its
+//! delay stays high.
 
 use super::{Dequeued, Discipline, Queued};
 use crate::drop_reason::DropReason;
@@ -9,7 +10,8 @@ use std::{
 
 /// The acceptable standing delay (section 4.3).
 pub(super) const TARGET: Duration = Duration::from_millis(5);
-/// How long the delay may exceed the target: the time that a distant sender needs to react (section 4.2).
+/// How long the delay may exceed the target: the time that a distant sender needs to react (section
+/// 4.2).
 pub(super) const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The queue of one flow.
@@ -39,7 +41,9 @@ enum State {
 
 impl Codel {
     fn pop_front(&mut self) -> Option<Queued> {
-        self.packets.pop_front().inspect(|queued| self.memory -= queued.packet.memory())
+        self.packets
+            .pop_front()
+            .inspect(|queued| self.memory -= queued.packet.memory())
     }
 
     /// Decides whether to mark or drop the packet that has just left the queue after `delay`.
@@ -55,8 +59,14 @@ impl Codel {
             }
             State::AboveTarget { since } if now >= since + INTERVAL => {
                 // Resume near the rate that controlled the queue last time (section 5.5).
-                let is_recent = self.last_signal.is_some_and(|last| now < last + 16 * INTERVAL);
-                self.count = if is_recent { (self.count - self.initial_count).max(1) } else { 1 };
+                let is_recent = self
+                    .last_signal
+                    .is_some_and(|last| now < last + 16 * INTERVAL);
+                self.count = if is_recent {
+                    (self.count - self.initial_count).max(1)
+                } else {
+                    1
+                };
                 self.initial_count = self.count;
                 now
             }
@@ -66,7 +76,9 @@ impl Codel {
             }
             State::AboveTarget { .. } | State::Dropping { .. } => return false,
         };
-        self.state = State::Dropping { next: due + INTERVAL.div_f64(f64::from(self.count).sqrt()) };
+        self.state = State::Dropping {
+            next: due + INTERVAL.div_f64(f64::from(self.count).sqrt()),
+        };
         self.last_signal = Some(now);
         true
     }
@@ -82,7 +94,11 @@ impl Discipline for Codel {
 
     fn pop(&mut self, now: Instant, out: &mut Dequeued) -> Option<usize> {
         loop {
-            let Queued { mut packet, cost, since } = self.pop_front()?;
+            let Queued {
+                mut packet,
+                cost,
+                since,
+            } = self.pop_front()?;
             if self.should_signal(now.saturating_duration_since(since), now) {
                 if !packet.mark() {
                     out.dropped.push((packet, DropReason::Congestion));

@@ -1,4 +1,5 @@
-//! The scheduler of FQ-CoDel: deficit round robin, with priority for queues that were idle (RFC 8290, section 4.2).
+//! The scheduler of FQ-CoDel: deficit round robin, with priority for queues that were idle (RFC
+//! 8290, section 4.2).
 
 use super::{Dequeued, Discipline, Queued};
 use std::{
@@ -6,7 +7,8 @@ use std::{
     time::Instant,
 };
 
-/// Serves queues of type `Q` equally: each may send the cost `QUANTUM` per round. Only active queues take memory.
+/// Serves queues of type `Q` equally: each may send the cost `QUANTUM` per round. Only active
+/// queues take memory.
 #[derive(Default)]
 pub(super) struct Fair<Q, const QUANTUM: usize> {
     queues: BTreeMap<u64, Active<Q>>,
@@ -41,7 +43,8 @@ impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
             let is_new = !self.new.is_empty();
             let list = if is_new { &mut self.new } else { &mut self.old };
             let key = *list.front()?;
-            let Active { queue, spent } = self.queues.get_mut(&key).expect("a listed queue is active");
+            let Active { queue, spent } =
+                self.queues.get_mut(&key).expect("a listed queue is active");
             let before = queue.memory();
             if *spent >= QUANTUM {
                 *spent -= QUANTUM;
@@ -54,7 +57,8 @@ impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
                 self.queues.remove(&key);
                 continue;
             }
-            // A new queue becomes old even if it is empty. Otherwise it could stay new and starve the others.
+            // A new queue becomes old even if it is empty. Otherwise it could stay new and starve
+            // the others.
             list.pop_front();
             self.old.push_back(key);
         }
@@ -64,12 +68,24 @@ impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
         self.memory
     }
 
-    /// Drops from the longest queues, an eighth at a time, so that the search is shared by many drops.
+    /// Drops from the longest queues, an eighth at a time, so that the search is shared by many
+    /// drops.
     fn shrink_to(&mut self, limit: usize, out: &mut Dequeued) {
         while self.memory > limit {
-            let longest = self.queues.values().map(|active| active.queue.memory()).max().unwrap_or(0);
-            self.queues.values_mut().for_each(|active| active.queue.shrink_to(longest / 8 * 7, out));
-            self.memory = self.queues.values().map(|active| active.queue.memory()).sum();
+            let longest = self
+                .queues
+                .values()
+                .map(|active| active.queue.memory())
+                .max()
+                .unwrap_or(0);
+            self.queues
+                .values_mut()
+                .for_each(|active| active.queue.shrink_to(longest / 8 * 7, out));
+            self.memory = self
+                .queues
+                .values()
+                .map(|active| active.queue.memory())
+                .sum();
         }
     }
 }

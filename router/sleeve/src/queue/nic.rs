@@ -1,7 +1,8 @@
 //! Keeps the queue of a slow NIC short, as TCP Small Queues and BQL do in the kernel.
 //!
-//! The *backlog* is the memory of the datagrams that sleeve has sent and the NIC has not. While it stands, sleeve sends
-//! only as much as fits into a window, which adapts to what the NIC drains between two looks.
+//! The *backlog* is the memory of the datagrams that sleeve has sent and the NIC has not. While it
+//! stands, sleeve sends only as much as fits into a window, which adapts to what the NIC drains
+//! between two looks.
 //!
 //! ```text
 //!            the backlog stands for three samples
@@ -17,14 +18,16 @@ use std::time::{Duration, Instant};
 const SAMPLE_BYTES: usize = 32 << 10;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 const STANDING_SAMPLES: u8 = 3;
-/// No limit applies above this many bytes per millisecond (1.6 Gbit/s), because one thread sends all limited traffic.
+/// No limit applies above this many bytes per millisecond (1.6 Gbit/s), because one thread sends
+/// all limited traffic.
 const FAST: usize = 200_000;
 /// The range of the window, in bytes. The smallest holds three datagrams.
 const MIN_WINDOW: usize = 6 << 10;
 const MAX_WINDOW: usize = 2 << 20;
 /// The limit ends when it has not been reached for this long.
 const UNREACHED: Duration = Duration::from_secs(1);
-/// A backlog that does not shrink for this long waits for something else, such as ARP. It is then ignored for a while.
+/// A backlog that does not shrink for this long waits for something else, such as ARP. It is then
+/// ignored for a while.
 const STUCK: Duration = Duration::from_millis(100);
 const IGNORED: Duration = Duration::from_secs(10);
 
@@ -49,7 +52,14 @@ struct Limit {
 
 impl Nic {
     pub(super) fn new(threshold: usize, now: Instant) -> Self {
-        Self { threshold, sent: 0, sampled_at: now, next_sample: now, standing: 0, limit: None }
+        Self {
+            threshold,
+            sent: 0,
+            sampled_at: now,
+            next_sample: now,
+            standing: 0,
+            limit: None,
+        }
     }
 
     pub(super) fn count(&mut self, bytes: usize) {
@@ -66,13 +76,15 @@ impl Nic {
         (self.sent >= SAMPLE_BYTES).then_some(self.next_sample)
     }
 
-    /// Takes the current backlog, and returns how many bytes may be sent. `was_reached` says whether packets had to
-    /// stay behind last time.
+    /// Takes the current backlog, and returns how many bytes may be sent. `was_reached` says
+    /// whether packets had to stay behind last time.
     pub(super) fn allowance(&mut self, backlog: usize, was_reached: bool, now: Instant) -> usize {
         if self.deadline().is_some_and(|due| now >= due) {
             self.sample(backlog, now);
         }
-        let Some(limit) = &mut self.limit else { return usize::MAX };
+        let Some(limit) = &mut self.limit else {
+            return usize::MAX;
+        };
         limit.adapt(backlog, was_reached, now);
         let is_stuck = now >= limit.lowest.1 + STUCK;
         if is_stuck {
@@ -82,20 +94,33 @@ impl Nic {
             self.limit = None;
             self.standing = 0;
         }
-        self.window().map_or(usize::MAX, |window| window.saturating_sub(backlog))
+        self.window()
+            .map_or(usize::MAX, |window| window.saturating_sub(backlog))
     }
 
     fn sample(&mut self, backlog: usize, now: Instant) {
-        let milliseconds = |time: Duration| usize::try_from(time.as_millis()).unwrap_or(usize::MAX).max(1);
+        let milliseconds = |time: Duration| {
+            usize::try_from(time.as_millis())
+                .unwrap_or(usize::MAX)
+                .max(1)
+        };
         let speed = std::mem::take(&mut self.sent) / milliseconds(now - self.sampled_at);
         self.sampled_at = now;
         self.next_sample = now + SAMPLE_INTERVAL;
         let stands = speed < FAST && backlog >= self.threshold.max(speed * milliseconds(TARGET));
-        self.standing = if stands { self.standing.saturating_add(1) } else { 0 };
+        self.standing = if stands {
+            self.standing.saturating_add(1)
+        } else {
+            0
+        };
         if speed >= FAST {
             self.limit = None;
         } else if self.standing >= STANDING_SAMPLES {
-            self.limit.get_or_insert(Limit { window: MIN_WINDOW, reached_at: now, lowest: (backlog, now) });
+            self.limit.get_or_insert(Limit {
+                window: MIN_WINDOW,
+                reached_at: now,
+                lowest: (backlog, now),
+            });
         }
     }
 }

@@ -1,5 +1,6 @@
-//! The flow queues in front of a link. They release packets no faster than its configured rate, and no faster than the
-//! NIC drains them (`nic.rs`). So the queue builds here, where sparse flows can pass, and not in a FIFO further on.
+//! The flow queues in front of a link. They release packets no faster than its configured rate, and
+//! no faster than the NIC drains them (`nic.rs`). So the queue builds here, where sparse flows can
+//! pass, and not in a FIFO further on.
 
 use super::{Dequeued, Discipline, MEMORY, Packet, Queued, Sources, nic::Nic};
 use crate::{flow::FlowHasher, rate::Rate};
@@ -9,8 +10,8 @@ use std::time::{Duration, Instant};
 const QUANTUM: usize = 1600;
 /// About what sleeve's headers add to a frame, in bytes.
 const OVERHEAD: usize = 80;
-/// The share of the configured rate that is used, in per cent. The rest drains the link's queue after a burst, and
-/// carries gossip and heartbeats.
+/// The share of the configured rate that is used, in per cent. The rest drains the link's queue
+/// after a burst, and carries gossip and heartbeats.
 const SHARE: usize = 95;
 /// The shortest time between two releases from a standing queue.
 const TICK: Duration = Duration::from_millis(1);
@@ -36,7 +37,8 @@ pub(crate) struct Shaper {
 }
 
 impl Shaper {
-    /// Creates a shaper that holds nothing back until the sockets have a standing backlog of `threshold` bytes.
+    /// Creates a shaper that holds nothing back until the sockets have a standing backlog of
+    /// `threshold` bytes.
     pub(crate) fn new(threshold: usize, now: Instant) -> Self {
         Self {
             hasher: FlowHasher::new(0),
@@ -74,22 +76,35 @@ impl Shaper {
 
     /// Estimates the link's bytes per second. A window lasts for about two ticks.
     fn speed(&self) -> usize {
-        self.pace.into_iter().chain(self.nic.window().map(|window| window * 500)).min().unwrap_or(usize::MAX)
+        self.pace
+            .into_iter()
+            .chain(self.nic.window().map(|window| window * 500))
+            .min()
+            .unwrap_or(usize::MAX)
     }
 
     /// Queues a packet. If the queues are full, moves packets of the longest to `out.dropped`.
     pub(crate) fn push(&mut self, packet: Packet, now: Instant, out: &mut Dequeued) {
         let key = packet.classify(&mut self.hasher);
         let cost = packet.bytes.len() + OVERHEAD;
-        self.sources.push(key, Queued { packet, cost, since: now });
-        self.sources.shrink_to(self.speed().clamp(MIN_MEMORY, MEMORY), out);
+        self.sources.push(
+            key,
+            Queued {
+                packet,
+                cost,
+                since: now,
+            },
+        );
+        self.sources
+            .shrink_to(self.speed().clamp(MIN_MEMORY, MEMORY), out);
     }
 
     /// Accounts for bytes that go onto the link, whether they were queued or not.
     pub(crate) fn count(&mut self, bytes: usize, now: Instant) {
         self.nic.count(bytes);
         if let Some(pace) = self.pace {
-            self.free_at = self.busy_until(now) + Duration::from_secs_f64(bytes as f64 / pace as f64);
+            self.free_at =
+                self.busy_until(now) + Duration::from_secs_f64(bytes as f64 / pace as f64);
         }
     }
 
@@ -106,11 +121,16 @@ impl Shaper {
         }
     }
 
-    /// Moves the packets that may be sent now to `out`. `backlog` is the bytes that the sockets have yet to send.
+    /// Moves the packets that may be sent now to `out`. `backlog` is the bytes that the sockets
+    /// have yet to send.
     pub(crate) fn release(&mut self, backlog: usize, now: Instant, out: &mut Dequeued) {
         let allowance = self.nic.allowance(backlog, self.was_limited, now);
-        let unused = now.saturating_duration_since(self.busy_until(now)).as_micros();
-        let credit = self.pace.and_then(|pace| usize::try_from(unused * pace as u128 / 1_000_000).ok());
+        let unused = now
+            .saturating_duration_since(self.busy_until(now))
+            .as_micros();
+        let credit = self
+            .pace
+            .and_then(|pace| usize::try_from(unused * pace as u128 / 1_000_000).ok());
         let mut total = 0;
         while total < allowance
             && credit.is_none_or(|credit| total <= credit)
@@ -129,12 +149,14 @@ mod tests {
     use super::*;
     use crate::{io::dataplane::now, ip::tests::datagram, queue::Origin};
 
-    /// Offers 40 Mbit/s and a ping every 100 ms for three seconds, to a NIC that drains `drained` bytes per millisecond
-    /// and never the first `stuck`. Returns the Mbit/s and the longest delay of a ping in ms, both in the last second.
+    /// Offers 40 Mbit/s and a ping every 100 ms for three seconds, to a NIC that drains `drained`
+    /// bytes per millisecond and never the first `stuck`. Returns the Mbit/s and the longest delay
+    /// of a ping in ms, both in the last second.
     fn load(rate: Option<&str>, drained: usize, stuck: usize) -> (usize, usize) {
         let start = now();
         let mut shaper = Shaper::new(32 << 10, start);
-        rate.iter().for_each(|rate| shaper.set_rate(rate.parse().unwrap()));
+        rate.iter()
+            .for_each(|rate| shaper.set_rate(rate.parse().unwrap()));
         let mut backlog = 0_usize;
         let mut carried = 0;
         let mut ping_sent = 0;
@@ -146,8 +168,15 @@ mod tests {
             ping_sent = ping.map_or(ping_sent, |_| tick);
             for (port, length) in (1..=4).map(|port| (port, 1128)).chain(ping) {
                 let (bytes, vnet) = datagram(false, port, &vec![0; length]);
-                let packet = Packet { origin: Origin::Captured(vnet), bytes };
-                if shaper.is_active() { shaper.push(packet, now, &mut out) } else { out.packets.push(packet) }
+                let packet = Packet {
+                    origin: Origin::Captured(vnet),
+                    bytes,
+                };
+                if shaper.is_active() {
+                    shaper.push(packet, now, &mut out)
+                } else {
+                    out.packets.push(packet)
+                }
             }
             if shaper.deadline().is_some_and(|due| due <= now) {
                 shaper.release(backlog + stuck, now, &mut out);
@@ -159,7 +188,11 @@ mod tests {
                     longest = longest.max(tick - ping_sent + backlog / drained);
                 }
             }
-            carried += if tick >= 2000 { backlog.min(drained) } else { 0 };
+            carried += if tick >= 2000 {
+                backlog.min(drained)
+            } else {
+                0
+            };
             backlog = backlog.saturating_sub(drained);
         }
         (carried / 125_000, longest)
@@ -168,13 +201,19 @@ mod tests {
     #[test]
     fn a_configured_rate_is_kept_and_a_sparse_flow_passes() {
         let (megabits, delay) = load(Some("20mbit"), 100_000, 0);
-        assert!((18..=19).contains(&megabits) && delay <= 2, "{megabits} Mbit/s, {delay} ms");
+        assert!(
+            (18..=19).contains(&megabits) && delay <= 2,
+            "{megabits} Mbit/s, {delay} ms"
+        );
     }
 
     #[test]
     fn a_slow_nic_stays_busy_with_a_short_queue() {
         let (megabits, delay) = load(None, 2500, 0);
-        assert!(megabits == 20 && delay <= 10, "{megabits} Mbit/s, {delay} ms");
+        assert!(
+            megabits == 20 && delay <= 10,
+            "{megabits} Mbit/s, {delay} ms"
+        );
     }
 
     #[test]

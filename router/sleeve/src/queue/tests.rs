@@ -17,14 +17,26 @@ fn packet(container: u8, port: u16, length: usize) -> Packet {
     let (mut bytes, vnet) = datagram(false, port, &vec![0; length]);
     bytes[11] = container;
     bytes.shrink_to_fit();
-    Packet { origin: Origin::Captured(vnet), bytes }
+    Packet {
+        origin: Origin::Captured(vnet),
+        bytes,
+    }
 }
 
 fn transit(sender: usize, flow: u8) -> Packet {
     let mut bytes = Vec::new();
-    RelayHeader { flow, sender: name(sender), path: path(&[8]), receiver: name(9) }.write(&mut bytes);
+    RelayHeader {
+        flow,
+        sender: name(sender),
+        path: path(&[8]),
+        receiver: name(9),
+    }
+    .write(&mut bytes);
     bytes.resize(1400, 0);
-    Packet { origin: Origin::Transit(([10, 0, 0, 1], 6783).into()), bytes }
+    Packet {
+        origin: Origin::Transit(([10, 0, 0, 1], 6783).into()),
+        bytes,
+    }
 }
 
 fn pop(queue: &mut FlowQueue, batches: usize, now: Instant) -> Dequeued {
@@ -45,7 +57,10 @@ fn a_sparse_flow_is_first_in_the_next_batch() {
         (&datagrams, transit(2, 1)),
     ] {
         let (mut queue, now) = (FlowQueue::new(1), now());
-        bulk.iter().cycle().take(4000).for_each(|packet| queue.push(packet.clone(), now));
+        bulk.iter()
+            .cycle()
+            .take(4000)
+            .for_each(|packet| queue.push(packet.clone(), now));
         for _ in 0..3 {
             pop(&mut queue, 4, now);
             queue.push(sparse.clone(), now);
@@ -61,35 +76,72 @@ fn a_container_gains_nothing_by_opening_more_flows() {
     (0..20_000).for_each(|port| queue.push(packet(1, port, 1400), now));
     (0..1000).for_each(|_| queue.push(modest.clone(), now));
     let out = pop(&mut queue, 8, now);
-    let share = out.packets.iter().filter(|packet| **packet == modest).count() * 100 / out.packets.len();
+    let share = out
+        .packets
+        .iter()
+        .filter(|packet| **packet == modest)
+        .count()
+        * 100
+        / out.packets.len();
     assert!((48..=52).contains(&share), "{share} %");
     assert!(out.dropped.len() > 10_000 && queue.sources.memory() <= MEMORY);
-    assert!(out.dropped.iter().all(|(packet, reason)| *packet != modest && *reason == DropReason::QueueFull));
+    assert!(
+        out.dropped
+            .iter()
+            .all(|(packet, reason)| *packet != modest && *reason == DropReason::QueueFull)
+    );
 }
 
 #[test]
 fn a_multicast_sender_pays_for_every_copy() {
-    let (mut queue, now) = (FlowQueue { flood_copies: 10, ..FlowQueue::new(1) }, now());
+    let (mut queue, now) = (
+        FlowQueue {
+            flood_copies: 10,
+            ..FlowQueue::new(1)
+        },
+        now(),
+    );
     let (mut multicast, unicast) = (packet(1, 1, 1400), packet(2, 1, 1400));
     multicast.bytes[0] = 1;
-    [multicast, unicast].iter().cycle().take(4000).for_each(|packet| queue.push(packet.clone(), now));
+    [multicast, unicast]
+        .iter()
+        .cycle()
+        .take(4000)
+        .for_each(|packet| queue.push(packet.clone(), now));
     let sent = pop(&mut queue, 10, now).packets;
     let flooded = sent.iter().filter(|packet| packet.is_flooded()).count();
-    assert!((9..=10).contains(&((sent.len() - flooded) / flooded)), "{flooded} of {}", sent.len());
+    assert!(
+        (9..=10).contains(&((sent.len() - flooded) / flooded)),
+        "{flooded} of {}",
+        sent.len()
+    );
 }
 
-/// Keeps a standing queue of `delay` ms for 400 ms. Returns when a packet was dropped, and when one was marked, in ms.
+/// Keeps a standing queue of `delay` ms for 400 ms. Returns when a packet was dropped, and when one
+/// was marked, in ms.
 fn signals(packet: &Packet, delay: u32) -> [Vec<u32>; 2] {
     let (mut queue, start) = (Codel::default(), now());
     let (mut drops, mut marks) = (Vec::new(), Vec::new());
     for tick in 0..400 {
         let (mut out, now) = (Dequeued::default(), start + MILLI * tick);
-        queue.push((), Queued { packet: packet.clone(), cost: 1, since: now });
+        queue.push(
+            (),
+            Queued {
+                packet: packet.clone(),
+                cost: 1,
+                since: now,
+            },
+        );
         if tick >= delay {
             queue.pop(now, &mut out);
         }
         drops.extend(out.dropped.iter().map(|_| tick));
-        marks.extend(out.packets.iter().filter(|sent| *sent != packet && out.marked == 1).map(|_| tick));
+        marks.extend(
+            out.packets
+                .iter()
+                .filter(|sent| *sent != packet && out.marked == 1)
+                .map(|_| tick),
+        );
     }
     [drops, marks]
 }
@@ -98,7 +150,11 @@ fn signals(packet: &Packet, delay: u32) -> [Vec<u32>; 2] {
 fn a_standing_queue_gets_drops_or_marks_at_a_rising_rate() {
     let mut packet = packet(1, 1, 1400);
     assert_eq!(signals(&packet, 4), [[], []]);
-    assert_eq!(signals(&packet, 6), [vec![106, 206], vec![]], "two drops bring the delay below the target");
+    assert_eq!(
+        signals(&packet, 6),
+        [vec![106, 206], vec![]],
+        "two drops bring the delay below the target"
+    );
     let times = vec![120, 220, 291, 349, 399];
     assert_eq!(signals(&packet, 20), [times.clone(), vec![]]);
     assert_eq!(signals(&transit(1, 1), 20), [times.clone(), vec![]]);
@@ -110,7 +166,11 @@ fn a_standing_queue_gets_drops_or_marks_at_a_rising_rate() {
 fn a_burst_that_drains_within_the_interval_loses_nothing() {
     let (mut queue, start) = (FlowQueue::new(1), now());
     (0..5000).for_each(|_| queue.push(packet(1, 1, 1400), start));
-    let sent = |tick| pop(&mut queue, 1, start + TARGET + INTERVAL * tick / 100).packets.len();
+    let sent = |tick| {
+        pop(&mut queue, 1, start + TARGET + INTERVAL * tick / 100)
+            .packets
+            .len()
+    };
     assert_eq!((0..100).map(sent).sum::<usize>(), 5000);
 }
 

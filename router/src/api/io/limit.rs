@@ -19,8 +19,8 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 enum Limit {
     /// The new connection waits in the listen backlog until another connection closes.
     Wait(Arc<Semaphore>),
-    /// The oldest connection is closed, so that idle clients cannot lock others out. Holds the limit and one sender per
-    /// open connection; dropping a sender closes its connection.
+    /// The oldest connection is closed, so that idle clients cannot lock others out. Holds the
+    /// limit and one sender per open connection; dropping a sender closes its connection.
     EndOldest(usize, VecDeque<oneshot::Sender<()>>),
 }
 
@@ -34,20 +34,30 @@ pub struct Bounded<L> {
 impl<L> Bounded<L> {
     /// Creates a listener that leaves new connections in the backlog while it is at the limit.
     pub fn new(listener: L, connections: usize, lifetime: Duration) -> Self {
-        Self { listener, limit: Limit::Wait(Arc::new(Semaphore::new(connections))), lifetime }
+        Self {
+            listener,
+            limit: Limit::Wait(Arc::new(Semaphore::new(connections))),
+            lifetime,
+        }
     }
 
     /// Creates a listener that closes its oldest connection when a new one would exceed the limit.
     pub fn ending_oldest(listener: L, connections: usize, lifetime: Duration) -> Self {
-        Self { listener, limit: Limit::EndOldest(connections, VecDeque::new()), lifetime }
+        Self {
+            listener,
+            limit: Limit::EndOldest(connections, VecDeque::new()),
+            lifetime,
+        }
     }
 }
 
 impl Limit {
-    /// Evicts the oldest connection if the limit is reached. Returns the eviction signal for the new connection, or
-    /// `None` for `Limit::Wait`, which never evicts.
+    /// Evicts the oldest connection if the limit is reached. Returns the eviction signal for the
+    /// new connection, or `None` for `Limit::Wait`, which never evicts.
     fn make_room(&mut self) -> Option<oneshot::Receiver<()>> {
-        let Self::EndOldest(limit, open) = self else { return None };
+        let Self::EndOldest(limit, open) = self else {
+            return None;
+        };
         open.retain(|end| !end.is_closed());
         if open.len() >= *limit {
             open.pop_front();
@@ -70,7 +80,16 @@ impl<L: Listener> Listener for Bounded<L> {
         };
         let (stream, address) = self.listener.accept().await;
         let (ended, end) = (self.limit.make_room(), Box::pin(sleep(FIRST_BYTE_TIMEOUT)));
-        (Limited { stream, end, ended, lifetime: Some(self.lifetime), _permit: permit }, address)
+        (
+            Limited {
+                stream,
+                end,
+                ended,
+                lifetime: Some(self.lifetime),
+                _permit: permit,
+            },
+            address,
+        )
     }
 
     fn local_addr(&self) -> io::Result<Self::Addr> {
@@ -84,7 +103,8 @@ pub struct Limited<S> {
     end: Pin<Box<Sleep>>,
     /// Ready when the connection is evicted.
     ended: Option<oneshot::Receiver<()>>,
-    /// The maximum lifetime of the connection, counted from its first byte; `None` once that byte has arrived.
+    /// The maximum lifetime of the connection, counted from its first byte; `None` once that byte
+    /// has arrived.
     lifetime: Option<Duration>,
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -169,8 +189,14 @@ mod tests {
         let (mut client, mut server) = pair(Duration::from_millis(30)).await;
         client.write_u8(7).await.unwrap();
         assert_eq!(server.read_u8().await.unwrap(), 7);
-        assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(server.write_u8(7).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            server.read_u8().await.unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
+        assert_eq!(
+            server.write_u8(7).await.unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
     }
 
     #[tokio::test]
@@ -178,13 +204,19 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut bounded = Bounded::new(listener, 1, FIRST_BYTE_TIMEOUT);
-        let _clients =
-            (TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap());
+        let _clients = (
+            TcpStream::connect(address).await.unwrap(),
+            TcpStream::connect(address).await.unwrap(),
+        );
         let (first, _) = bounded.accept().await;
         let short = Duration::from_millis(50);
         assert!(tokio::time::timeout(short, bounded.accept()).await.is_err());
         drop(first);
-        assert!(tokio::time::timeout(FIRST_BYTE_TIMEOUT, bounded.accept()).await.is_ok());
+        assert!(
+            tokio::time::timeout(FIRST_BYTE_TIMEOUT, bounded.accept())
+                .await
+                .is_ok()
+        );
     }
 
     #[tokio::test]
@@ -197,9 +229,14 @@ mod tests {
             clients.push(TcpStream::connect(address).await.unwrap());
             servers.push(bounded.accept().await.0);
         }
-        clients.iter_mut().for_each(|client| drop(client.try_write(b"x")));
+        clients
+            .iter_mut()
+            .for_each(|client| drop(client.try_write(b"x")));
         for _ in 0..2 {
-            assert_eq!(servers[0].read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert_eq!(
+                servers[0].read_u8().await.unwrap_err().kind(),
+                io::ErrorKind::TimedOut
+            );
         }
         assert_eq!(servers[1].read_u8().await.unwrap(), b'x');
         assert_eq!(servers[2].read_u8().await.unwrap(), b'x');

@@ -1,4 +1,5 @@
-//! The API server, the queue of calls to the control loop, and the table of clients that await a response.
+//! The API server, the queue of calls to the control loop, and the table of clients that await a
+//! response.
 //!
 //! The API is HTTP on a unix socket. The number and the duration of its connections are limited.
 
@@ -22,11 +23,13 @@ use super::socket::{SocketError, SocketFile, bind_private};
 use crate::api::CallId;
 use cni_times::CniTimes;
 
-/// The maximum number of concurrent API connections. Further connections wait in the listen backlog.
+/// The maximum number of concurrent API connections. Further connections wait in the listen
+/// backlog.
 const API_CONNECTIONS: usize = 64;
 /// The maximum lifetime of an API connection. It exceeds the longest request timeout.
 const API_LIFETIME: Duration = Duration::from_secs(3_700);
-/// The maximum size of a request body, in bytes. Only the network policies of a large cluster approach it.
+/// The maximum size of a request body, in bytes. Only the network policies of a large cluster
+/// approach it.
 const LARGEST_REQUEST: usize = 64 << 20;
 
 /// The API server, with a bound socket. It accepts connections once [`Self::serve`] is called.
@@ -44,24 +47,37 @@ impl Api {
     /// Returns `SocketError::Live` if another router is listening on `path`.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
         let (listener, file) = bind_private(path, SockType::Stream)?;
-        let listener = UnixListener::from_std(listener)
-            .map_err(|reason| SocketError::Refused { path: path.to_owned(), reason })?;
+        let listener = UnixListener::from_std(listener).map_err(|reason| SocketError::Refused {
+            path: path.to_owned(),
+            reason,
+        })?;
         Ok(Self { listener, file })
     }
 
-    /// Serves until the receiver of `calls` is dropped, then finishes the responses in progress and removes the
-    /// socket. This shutdown has no timeout, so the caller must apply one.
+    /// Serves until the receiver of `calls` is dropped, then finishes the responses in progress and
+    /// removes the socket. This shutdown has no timeout, so the caller must apply one.
     pub async fn serve(mut self, calls: mpsc::Sender<IncomingCall>) {
         self.file.keep_directories();
         let end = calls.clone();
         let router = Router::new()
-            .route(CALL_PATH, post(call).layer(DefaultBodyLimit::max(LARGEST_REQUEST)))
-            .route("/v1/status", get(|calls: CallQueue| document(calls, Request::Status)))
-            .route("/v1/report", get(|calls: CallQueue| document(calls, Request::Report)))
+            .route(
+                CALL_PATH,
+                post(call).layer(DefaultBodyLimit::max(LARGEST_REQUEST)),
+            )
+            .route(
+                "/v1/status",
+                get(|calls: CallQueue| document(calls, Request::Status)),
+            )
+            .route(
+                "/v1/report",
+                get(|calls: CallQueue| document(calls, Request::Report)),
+            )
             .with_state(calls);
         let listener = Bounded::new(self.listener, API_CONNECTIONS, API_LIFETIME);
         // axum's serve never fails.
-        let _ = axum::serve(listener, router).with_graceful_shutdown(async move { end.closed().await }).await;
+        let _ = axum::serve(listener, router)
+            .with_graceful_shutdown(async move { end.closed().await })
+            .await;
     }
 }
 
@@ -69,7 +85,10 @@ impl Api {
 pub(crate) type CallQueue = State<mpsc::Sender<IncomingCall>>;
 
 /// `POST /v1/call`.
-async fn call(State(calls): CallQueue, request: Result<Json<Request>, JsonRejection>) -> HttpResponse {
+async fn call(
+    State(calls): CallQueue,
+    request: Result<Json<Request>, JsonRejection>,
+) -> HttpResponse {
     let result = match request {
         Ok(Json(Request::Attach(_) | Request::CniAdd(_))) => Err(ApiError::usage(
             "this request requires namespace file descriptors; send it to the attach socket",
@@ -106,7 +125,8 @@ pub struct IncomingCall {
     pub request: Request,
     /// The file descriptors of the container's network namespace, for requests that need them.
     pub descriptors: Option<Descriptors>,
-    /// The channel for the response. If it is dropped unused, the client is notified that the router is stopping.
+    /// The channel for the response. If it is dropped unused, the client is notified that the
+    /// router is stopping.
     pub reply: oneshot::Sender<Result<Response, ApiError>>,
 }
 
@@ -122,11 +142,21 @@ pub(crate) async fn ask(
     let ending = || ApiError::no_router("the router is stopping");
     let asked = async {
         let (reply, answer) = oneshot::channel();
-        calls.send(IncomingCall { request, descriptors, reply }).await.map_err(|_| ending())?;
+        calls
+            .send(IncomingCall {
+                request,
+                descriptors,
+                reply,
+            })
+            .await
+            .map_err(|_| ending())?;
         answer.await.map_err(|_| ending())?
     };
     let late = |_| {
-        ApiError::not_now(format!("the request to the router timed out after {} s", client_timeout.as_secs()))
+        ApiError::not_now(format!(
+            "the request to the router timed out after {} s",
+            client_timeout.as_secs()
+        ))
     };
     timeout(client_timeout, asked).await.map_err(late)?
 }
@@ -152,7 +182,14 @@ impl Callers {
         let id = CallId(self.next);
         self.next += 1;
         let cni = cni_times::verb(&call.request).map(|verb| (verb, now));
-        self.waiting.insert(id, Caller { reply: call.reply, descriptors: call.descriptors, cni });
+        self.waiting.insert(
+            id,
+            Caller {
+                reply: call.reply,
+                descriptors: call.descriptors,
+                cni,
+            },
+        );
         (id, call.request)
     }
 
@@ -163,7 +200,9 @@ impl Callers {
 
     /// Sends the response to a call. It is discarded if the client has disconnected.
     pub fn answer(&mut self, call: CallId, result: Result<Response, ApiError>) {
-        let Some(caller) = self.waiting.remove(&call) else { return };
+        let Some(caller) = self.waiting.remove(&call) else {
+            return;
+        };
         if let Some((verb, began)) = caller.cni {
             self.cni_times.add(verb, began.elapsed(), result.is_err());
         }

@@ -1,5 +1,6 @@
-//! Listens on a unix socket in the file system. Only one router can use a path. The file has mode 0600 from the start
-//! and is removed when the router ends; a file left by a router that was killed is replaced.
+//! Listens on a unix socket in the file system. Only one router can use a path. The file has mode
+//! 0600 from the start and is removed when the router ends; a file left by a router that was killed
+//! is replaced.
 
 use std::fs;
 use std::io;
@@ -9,7 +10,9 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, connect, listen, socket};
+use nix::sys::socket::{
+    AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, connect, listen, socket,
+};
 use nix::sys::stat::{Mode, fchmod};
 
 use crate::io::directory::CreatedDirectories;
@@ -42,8 +45,8 @@ pub(crate) struct SocketFile {
 }
 
 impl SocketFile {
-    /// Prevents the socket's parent directories from being removed on drop, because other processes may have
-    /// bind-mounted them.
+    /// Prevents the socket's parent directories from being removed on drop, because other processes
+    /// may have bind-mounted them.
     pub(crate) fn keep_directories(&mut self) {
         self.made.keep();
     }
@@ -60,11 +63,19 @@ impl Drop for SocketFile {
 
 /// Creates a non-blocking unix listener at `path`, with file mode 0600.
 ///
-/// The caller holds the lock of the state directory, so a second start of the same router cannot race with this one.
+/// The caller holds the lock of the state directory, so a second start of the same router cannot
+/// race with this one.
 ///
-/// `kind` may also be `SOCK_SEQPACKET`: `UnixListener` only calls `accept`, which works for both socket types.
-pub(crate) fn bind_private(path: &Path, kind: SockType) -> Result<(UnixListener, SocketFile), SocketError> {
-    let refused = |reason: io::Error| SocketError::Refused { path: path.to_owned(), reason };
+/// `kind` may also be `SOCK_SEQPACKET`: `UnixListener` only calls `accept`, which works for both
+/// socket types.
+pub(crate) fn bind_private(
+    path: &Path,
+    kind: SockType,
+) -> Result<(UnixListener, SocketFile), SocketError> {
+    let refused = |reason: io::Error| SocketError::Refused {
+        path: path.to_owned(),
+        reason,
+    };
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
@@ -73,18 +84,34 @@ pub(crate) fn bind_private(path: &Path, kind: SockType) -> Result<(UnixListener,
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(refused(error)),
-        Ok(file) if !file.file_type().is_socket() => return Err(SocketError::NotASocket(path.to_owned())),
-        Ok(_) if is_live(path, kind).map_err(refused)? => return Err(SocketError::Live(path.to_owned())),
+        Ok(file) if !file.file_type().is_socket() => {
+            return Err(SocketError::NotASocket(path.to_owned()));
+        }
+        Ok(_) if is_live(path, kind).map_err(refused)? => {
+            return Err(SocketError::Live(path.to_owned()));
+        }
         Ok(_) => fs::remove_file(path).map_err(refused)?,
     }
     let socket = listening(path, kind).map_err(|error| refused(error.into()))?;
     let inode = fs::symlink_metadata(path).map_err(refused)?.ino();
-    Ok((UnixListener::from(socket), SocketFile { path: path.to_owned(), inode, made }))
+    Ok((
+        UnixListener::from(socket),
+        SocketFile {
+            path: path.to_owned(),
+            inode,
+            made,
+        },
+    ))
 }
 
 /// Whether a process listens on the socket. A full backlog counts as listening.
 fn is_live(path: &Path, kind: SockType) -> io::Result<bool> {
-    let probe = socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
+    let probe = socket(
+        AddressFamily::Unix,
+        kind,
+        SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
+        None,
+    )?;
     match connect(probe.as_raw_fd(), &UnixAddr::new(path)?) {
         Err(Errno::ECONNREFUSED | Errno::ENOENT) => Ok(false),
         Ok(()) | Err(Errno::EAGAIN | Errno::EPROTOTYPE) => Ok(true),
@@ -94,8 +121,14 @@ fn is_live(path: &Path, kind: SockType) -> io::Result<bool> {
 
 fn listening(path: &Path, kind: SockType) -> nix::Result<OwnedFd> {
     let address = UnixAddr::new(path)?;
-    let socket = socket(AddressFamily::Unix, kind, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
-    // bind() copies the socket's mode to the new file. Setting the mode first means that other users never have access.
+    let socket = socket(
+        AddressFamily::Unix,
+        kind,
+        SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
+        None,
+    )?;
+    // bind() copies the socket's mode to the new file. Setting the mode first means that other
+    // users never have access.
     fchmod(&socket, Mode::S_IRUSR | Mode::S_IWUSR)?;
     bind(socket.as_raw_fd(), &address)?;
     listen(&socket, Backlog::new(128)?)?;
@@ -114,7 +147,10 @@ mod tests {
         let dir = Directory::new();
         let path = dir.path().join("run").join("weft.sock");
         let (listener, file) = bind_private(&path, SockType::Stream).unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         drop((listener, file));
         assert!(!path.exists());
     }
@@ -138,7 +174,10 @@ mod tests {
         for kind in [SockType::Stream, SockType::SeqPacket] {
             let (listener, file) = bind_private(&path, kind).unwrap();
             let error = bind_private(&path, kind).unwrap_err();
-            assert_eq!(error.to_string(), format!("another router answers on {}", path.display()));
+            assert_eq!(
+                error.to_string(),
+                format!("another router answers on {}", path.display())
+            );
             assert!(path.exists(), "a refused launch removes nothing");
             drop(listener);
             std::mem::forget(file); // as after kill -9
@@ -152,7 +191,10 @@ mod tests {
         let dir = Directory::new();
         let path = dir.path().join("weft.sock");
         fs::write(&path, "precious").unwrap();
-        assert!(matches!(bind_private(&path, SockType::Stream), Err(SocketError::NotASocket(_))));
+        assert!(matches!(
+            bind_private(&path, SockType::Stream),
+            Err(SocketError::NotASocket(_))
+        ));
         assert_eq!(fs::read(&path).unwrap(), b"precious");
     }
 

@@ -20,17 +20,34 @@ pub(super) fn compare(docker: &DockerHeartbeat, containers: &Containers) -> Vec<
     }
     let mut problems = missing_networks(docker, containers);
     problems.extend(stale_networks(docker, containers));
-    let attached: BTreeSet<&String> = containers.iter().map(|attachment| &attachment.netns).collect();
+    let attached: BTreeSet<&String> = containers
+        .iter()
+        .map(|attachment| &attachment.netns)
+        .collect();
     let is_detached = |container: &&DockerContainer| {
-        container.is_running && container.netns.as_ref().is_none_or(|netns| !attached.contains(netns))
+        container.is_running
+            && container
+                .netns
+                .as_ref()
+                .is_none_or(|netns| !attached.contains(netns))
     };
-    problems.extend(docker.containers.iter().filter(is_detached).take(CONTAINER_LIMIT).map(detached));
+    problems.extend(
+        docker
+            .containers
+            .iter()
+            .filter(is_detached)
+            .take(CONTAINER_LIMIT)
+            .map(detached),
+    );
     problems
 }
 
-/// Reports the networks that stopped containers need, or else that Docker has no Weft network at all.
+/// Reports the networks that stopped containers need, or else that Docker has no Weft network at
+/// all.
 fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Problem> {
-    let Some(range) = containers.settings.range else { return Vec::new() };
+    let Some(range) = containers.settings.range else {
+        return Vec::new();
+    };
     let missing = |network: &str, message: String, advice: &str| {
         let create = format!("{CREATE} --subnet {range} {network}");
         let remedy = Remedy::new(advice).with(containers.settings.host.run(create.split(' ')));
@@ -38,16 +55,27 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
     };
     // Only the router knows that a network which is gone was one of Weft's.
     let was_attached = |container: &&DockerContainer| {
-        containers.host().stopped.iter().any(|stopped| container.id.starts_with(&stopped.id))
+        containers
+            .host()
+            .stopped
+            .iter()
+            .any(|stopped| container.id.starts_with(&stopped.id))
     };
-    let stopped = docker.containers.iter().filter(|container| !container.is_running);
-    let needed: BTreeSet<&String> =
-        stopped.filter(was_attached).map(|container| &container.network).collect();
+    let stopped = docker
+        .containers
+        .iter()
+        .filter(|container| !container.is_running);
+    let needed: BTreeSet<&String> = stopped
+        .filter(was_attached)
+        .map(|container| &container.network)
+        .collect();
     if needed.is_empty() && docker.has_networks == Some(false) {
-        let message = "Docker has no Weft network, so its containers cannot reach those of other hosts";
+        let message =
+            "Docker has no Weft network, so its containers cannot reach those of other hosts";
         return vec![missing("weft", message.to_owned(), "create one")];
     }
-    let advice = "remove them, or create the network again, with its former options or with Compose";
+    let advice =
+        "remove them, or create the network again, with its former options or with Compose";
     let for_stopped = |network: &String| {
         missing(
             network,
@@ -60,18 +88,21 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
 
 fn stale_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Problem> {
     let range = containers.settings.range;
-    let stale =
-        docker.subnets.iter().filter(|(_, subnet)| !range.is_some_and(|range| range.contains(*subnet)));
+    let stale = docker
+        .subnets
+        .iter()
+        .filter(|(_, subnet)| !range.is_some_and(|range| range.contains(*subnet)));
     let problem = |(network, _): (&String, _)| {
         Problem::error(
             Code::DockerNetworkStale,
             network,
             format!(
-                "the subnet of the Docker network {network} is outside the router's range, so no container starts on it"
+                "the subnet of the Docker network {network} is outside the router's range, so no \
+                 container starts on it"
             ),
             format!(
-                "remove its containers, run `docker network rm {network}`, and create it again: with \
-                 `weft init`, with Compose, or as before"
+                "remove its containers, run `docker network rm {network}`, and create it again: \
+                 with `weft init`, with Compose, or as before"
             ),
         )
     };
@@ -87,6 +118,7 @@ fn detached(container: &DockerContainer) -> Problem {
              `docker network connect {network} {name}`"
         ),
     };
-    let message = format!("the Docker container {name} runs, but is not connected to its network {network}");
+    let message =
+        format!("the Docker container {name} runs, but is not connected to its network {network}");
     Problem::error(Code::DockerContainerDetached, name, message, remedy)
 }

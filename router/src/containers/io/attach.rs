@@ -1,7 +1,9 @@
-//! The attach socket: a client sends one packet with a request and two descriptors, and receives one with the answer.
+//! The attach socket: a client sends one packet with a request and two descriptors, and receives
+//! one with the answer.
 //!
-//! This socket is separate from the HTTP API because HTTP cannot carry file descriptors. The first descriptor must be
-//! a network namespace other than the router's own, and the second must be a netlink socket.
+//! This socket is separate from the HTTP API because HTTP cannot carry file descriptors. The first
+//! descriptor must be a network namespace other than the router's own, and the second must be a
+//! netlink socket.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -20,8 +22,8 @@ use super::spool::Spool;
 use crate::api::io::server::{IncomingCall, ask};
 use crate::api::io::socket::{SocketError, SocketFile, bind_private};
 
-/// The maximum number of concurrent connections; further clients wait in the listen backlog. Concurrent calls share one
-/// write of the state file.
+/// The maximum number of concurrent connections; further clients wait in the listen backlog.
+/// Concurrent calls share one write of the state file.
 const CONNECTIONS: usize = 64;
 /// How long a client may take to send its packet or to receive the answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +37,8 @@ pub struct AttachSocket {
 }
 
 impl AttachSocket {
-    /// Listens on the path derived from the API socket `api`. Must be called within the tokio runtime.
+    /// Listens on the path derived from the API socket `api`. Must be called within the tokio
+    /// runtime.
     ///
     /// # Errors
     ///
@@ -43,13 +46,17 @@ impl AttachSocket {
     pub fn bind(api: &Path) -> Result<Self, SocketError> {
         let path = attach_socket(api);
         let (listener, file) = bind_private(&path, SockType::SeqPacket)?;
-        let listener =
-            UnixListener::from_std(listener).map_err(|reason| SocketError::Refused { path, reason })?;
-        Ok(Self { listener, file, api: api.to_owned() })
+        let listener = UnixListener::from_std(listener)
+            .map_err(|reason| SocketError::Refused { path, reason })?;
+        Ok(Self {
+            listener,
+            file,
+            api: api.to_owned(),
+        })
     }
 
-    /// Serves clients until the receiver of `calls` is dropped, then finishes the replies in progress and removes the
-    /// socket. The caller must apply its own timeout to this shutdown.
+    /// Serves clients until the receiver of `calls` is dropped, then finishes the replies in
+    /// progress and removes the socket. The caller must apply its own timeout to this shutdown.
     pub async fn serve(mut self, calls: mpsc::Sender<IncomingCall>) {
         self.file.keep_directories();
         let mut spool = Spool::of(&self.api);
@@ -71,7 +78,8 @@ impl AttachSocket {
     }
 }
 
-/// Backs off after a failed `accept`. If the process is out of descriptors, an immediate retry would spin.
+/// Backs off after a failed `accept`. If the process is out of descriptors, an immediate retry
+/// would spin.
 async fn pause_after(error: io::Error) {
     tracing::warn!(%error, "failed to accept a connection on the attach socket");
     sleep(Duration::from_millis(100)).await;
@@ -87,7 +95,8 @@ async fn serve_one(stream: UnixStream, calls: mpsc::Sender<IncomingCall>) {
     let result = match first {
         Ok(Ok((body, descriptors))) => tokio::select! {
             biased;
-            // The client has closed the connection, or has sent a second packet, which is not allowed.
+            // The client has closed the connection, or has sent a second packet, which is not
+            // allowed.
             _ = packet(&stream) => return,
             result = pass_on(&body, descriptors, &calls) => result,
         },
@@ -101,14 +110,18 @@ async fn serve_one(stream: UnixStream, calls: mpsc::Sender<IncomingCall>) {
 fn unreadable(error: &io::Error) -> ApiError {
     // The kernel could not hand over the descriptors that came with the packet.
     if error.raw_os_error() == Some(libc::ENOBUFS) {
-        return ApiError::not_now("the router has reached its limit of open files (`ulimit -n`); try again");
+        return ApiError::not_now(
+            "the router has reached its limit of open files (`ulimit -n`); try again",
+        );
     }
     ApiError::usage(format!("malformed packet: {error}"))
 }
 
 /// Waits for a packet and its descriptors.
 async fn packet(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
-    stream.async_io(Interest::READABLE, || receive(stream.as_fd())).await
+    stream
+        .async_io(Interest::READABLE, || receive(stream.as_fd()))
+        .await
 }
 
 /// Validates a packet and forwards the request to the event loop.
@@ -124,7 +137,9 @@ async fn pass_on(
 fn decode(body: &[u8]) -> Result<Request, ApiError> {
     match serde_json::from_slice(body) {
         Ok(request @ (Request::Attach(_) | Request::CniAdd(_))) => Ok(request),
-        Ok(_) => Err(ApiError::usage("only requests to attach a container can be sent to the attach socket")),
+        Ok(_) => Err(ApiError::usage(
+            "only requests to attach a container can be sent to the attach socket",
+        )),
         Err(error) => Err(ApiError::undecodable(error)),
     }
 }
@@ -132,18 +147,28 @@ fn decode(body: &[u8]) -> Result<Request, ApiError> {
 /// Checks that the client sent exactly two descriptors: a network namespace and a netlink socket.
 fn checked(descriptors: Vec<OwnedFd>) -> Result<Descriptors, ApiError> {
     let [netns, netlink] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|descriptors| {
-        ApiError::usage(format!("a request to attach has two descriptors, not {}", descriptors.len()))
+        ApiError::usage(format!(
+            "a request to attach has two descriptors, not {}",
+            descriptors.len()
+        ))
     })?;
-    let broken =
-        |error: io::Error| ApiError::failed(format!("cannot inspect the network namespace: {error}"));
+    let broken = |error: io::Error| {
+        ApiError::failed(format!("cannot inspect the network namespace: {error}"))
+    };
     if !netns::is_network_namespace(&netns).map_err(broken)? {
-        return Err(ApiError::usage("the first descriptor is not a network namespace"));
+        return Err(ApiError::usage(
+            "the first descriptor is not a network namespace",
+        ));
     }
     if netns::is_own(&netns).map_err(broken)? {
-        return Err(ApiError::failed("that is the network namespace of the router itself"));
+        return Err(ApiError::failed(
+            "that is the network namespace of the router itself",
+        ));
     }
     if getsockname::<NetlinkAddr>(netlink.as_raw_fd()).is_err() {
-        return Err(ApiError::usage("the second descriptor is not a netlink socket"));
+        return Err(ApiError::usage(
+            "the second descriptor is not a netlink socket",
+        ));
     }
     Ok(Descriptors { netns, netlink })
 }
@@ -151,7 +176,15 @@ fn checked(descriptors: Vec<OwnedFd>) -> Result<Descriptors, ApiError> {
 async fn send(stream: &UnixStream, result: Result<Response, ApiError>) -> io::Result<usize> {
     let body = serde_json::to_vec(&Answer::from(result))?;
     let parts = [IoSlice::new(&body)];
-    let send = || Ok(sendmsg::<()>(stream.as_raw_fd(), &parts, &[], MsgFlags::MSG_NOSIGNAL, None)?);
+    let send = || {
+        Ok(sendmsg::<()>(
+            stream.as_raw_fd(),
+            &parts,
+            &[],
+            MsgFlags::MSG_NOSIGNAL,
+            None,
+        )?)
+    };
     stream.async_io(Interest::WRITABLE, send).await
 }
 

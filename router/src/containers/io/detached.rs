@@ -1,4 +1,5 @@
-//! Cleanup after a detach: records the event for `weft events`, and removes the namespace's `resolv.conf`.
+//! Cleanup after a detach: records the event for `weft events`, and removes the namespace's
+//! `resolv.conf`.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -15,9 +16,9 @@ const REMEMBERED: usize = 128;
 pub(crate) struct Detached(VecDeque<(u64, Attachment)>);
 
 impl Detached {
-    /// Records a detach event. If this was the namespace's last attachment (`was_last`), also removes its `resolv.conf`
-    /// so that a new namespace with the same name does not inherit the file. If the router cannot write to `/etc`,
-    /// `weft detach` removes the file instead.
+    /// Records a detach event. If this was the namespace's last attachment (`was_last`), also
+    /// removes its `resolv.conf` so that a new namespace with the same name does not inherit the
+    /// file. If the router cannot write to `/etc`, `weft detach` removes the file instead.
     pub(crate) fn add(&mut self, attachment: Attachment, was_last: bool) {
         if was_last && let Some(resolver) = ResolvConf::of(Path::new(&attachment.netns)) {
             resolver.remove();

@@ -1,8 +1,8 @@
-//! Manages `/etc/netns/NAME/resolv.conf`, which `ip netns exec NAME` mounts over `/etc/resolv.conf`. It lets processes
-//! in a named network namespace resolve other containers.
+//! Manages `/etc/netns/NAME/resolv.conf`, which `ip netns exec NAME` mounts over
+//! `/etc/resolv.conf`. It lets processes in a named network namespace resolve other containers.
 //!
-//! `ip netns delete` leaves the file behind, and the router may be unable to write to `/etc`. So each `weft attach` and
-//! `weft detach` removes the files of namespaces that are gone.
+//! `ip netns delete` leaves the file behind, and the router may be unable to write to `/etc`. So
+//! each `weft attach` and `weft detach` removes the files of namespaces that are gone.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -23,15 +23,16 @@ const FILE: &str = "resolv.conf";
 /// The `resolv.conf` of one namespace.
 pub struct ResolvConf(PathBuf);
 
-/// Prepends the header, which has a checksum of `body`. A file without the matching header was written or edited by
-/// the user, and is never modified.
+/// Prepends the header, which has a checksum of `body`. A file without the matching header was
+/// written or edited by the user, and is never modified.
 fn with_header(body: &str) -> String {
     let checksum = hex::encode(&Blake2s256::digest(body)[..4]);
     format!("# Made by 'weft attach', removed by 'weft detach' unless edited ({checksum}).\n{body}")
 }
 
-/// Identifies the `/run/netns` directory that a `resolv.conf` was written for. Stored in the file's last line, so that
-/// processes that share `/etc` but not `/run` do not remove each other's files as orphans.
+/// Identifies the `/run/netns` directory that a `resolv.conf` was written for. Stored in the file's
+/// last line, so that processes that share `/etc` but not `/run` do not remove each other's files
+/// as orphans.
 struct Origin {
     boot: String,
     /// The device number of the file system that holds `/run/netns`.
@@ -51,16 +52,24 @@ impl Origin {
     }
 
     fn parse(line: &str) -> Option<Self> {
-        let (boot, device) = line.strip_prefix("# Origin: ")?.trim_end().split_once(' ')?;
-        Some(Self { boot: boot.to_owned(), device: device.parse().ok()? })
+        let (boot, device) = line
+            .strip_prefix("# Origin: ")?
+            .trim_end()
+            .split_once(' ')?;
+        Some(Self {
+            boot: boot.to_owned(),
+            device: device.parse().ok()?,
+        })
     }
 }
 
 impl ResolvConf {
-    /// Returns the `resolv.conf` of a namespace, whether or not the file exists; `None` if the namespace is not in
-    /// `/run/netns`.
+    /// Returns the `resolv.conf` of a namespace, whether or not the file exists; `None` if the
+    /// namespace is not in `/run/netns`.
     pub fn of(netns: &Path) -> Option<Self> {
-        let name = netns.file_name().filter(|_| netns.parent() == Some(Path::new(NAMESPACES)))?;
+        let name = netns
+            .file_name()
+            .filter(|_| netns.parent() == Some(Path::new(NAMESPACES)))?;
         Some(Self(Path::new(SETTINGS).join(name).join(FILE)))
     }
 
@@ -78,12 +87,20 @@ impl ResolvConf {
         let text = with_header(&(weft_dns::container_resolv_conf() + &Origin::here().line()));
         // Update the file in place, because running processes have it mounted.
         let open = |()| {
-            OpenOptions::new().write(true).truncate(true).create_new(self.origin().is_none()).open(&self.0)
+            OpenOptions::new()
+                .write(true)
+                .truncate(true)
+                .create_new(self.origin().is_none())
+                .open(&self.0)
         };
-        match directory.and_then(open).and_then(|mut file| file.write_all(text.as_bytes())) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                Err(io::Error::new(error.kind(), format!("cannot write {}: {error}", self.0.display())))
-            }
+        match directory
+            .and_then(open)
+            .and_then(|mut file| file.write_all(text.as_bytes()))
+        {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(io::Error::new(
+                error.kind(),
+                format!("cannot write {}: {error}", self.0.display()),
+            )),
             Ok(()) | Err(_) => Ok(()),
         }
     }
@@ -91,7 +108,9 @@ impl ResolvConf {
     /// Reads the file's origin line; `None` if Weft did not write the file.
     fn origin(&self) -> Option<Origin> {
         let text = fs::read_to_string(&self.0).ok()?;
-        let (_, body) = text.split_once('\n').filter(|(_, body)| with_header(body) == text)?;
+        let (_, body) = text
+            .split_once('\n')
+            .filter(|(_, body)| with_header(body) == text)?;
         Origin::parse(body.lines().last()?)
     }
 
@@ -100,15 +119,19 @@ impl ResolvConf {
         if self.origin().is_some() {
             let removed = || -> io::Result<()> {
                 fs::remove_file(&self.0)?;
-                self.0.ancestors().skip(1).take(2).try_for_each(fs::remove_dir)
+                self.0
+                    .ancestors()
+                    .skip(1)
+                    .take(2)
+                    .try_for_each(fs::remove_dir)
             };
             let _ = removed(); // A directory with other files in it stays.
         }
     }
 }
 
-/// Removes the `resolv.conf` files that a reset has made useless. Those of namespaces that another router on this
-/// machine serves stay.
+/// Removes the `resolv.conf` files that a reset has made useless. Those of namespaces that another
+/// router on this machine serves stay.
 pub fn remove_unused() {
     remove_orphans();
     for entry in fs::read_dir(SETTINGS).into_iter().flatten().flatten() {
@@ -121,7 +144,8 @@ pub fn remove_unused() {
     }
 }
 
-/// Whether a namespace has the route to the DNS server that comes with an attachment; `None` if it cannot be entered.
+/// Whether a namespace has the route to the DNS server that comes with an attachment; `None` if it
+/// cannot be entered.
 fn has_dns_route(netns: &Path) -> Option<bool> {
     let netns = File::open(netns).ok()?;
     let read = move || {
@@ -130,10 +154,15 @@ fn has_dns_route(netns: &Path) -> Option<bool> {
     };
     let routes = thread::Builder::new().spawn(read).ok()?.join().ok()??;
     let server = format!("{:08X}", u32::from_ne_bytes(DNS_ADDRESS.octets()));
-    Some(routes.lines().any(|route| route.split_whitespace().nth(1) == Some(&server)))
+    Some(
+        routes
+            .lines()
+            .any(|route| route.split_whitespace().nth(1) == Some(&server)),
+    )
 }
 
-/// Removes the `resolv.conf` files of namespaces that were deleted without a `weft detach`, or lost in a reboot.
+/// Removes the `resolv.conf` files of namespaces that were deleted without a `weft detach`, or lost
+/// in a reboot.
 pub fn remove_orphans() {
     remove_orphans_in(Path::new(SETTINGS), Path::new(NAMESPACES), &Origin::here());
 }
@@ -142,7 +171,9 @@ fn remove_orphans_in(settings: &Path, namespaces: &Path, here: &Origin) {
     for entry in fs::read_dir(settings).into_iter().flatten().flatten() {
         let resolver = ResolvConf(entry.path().join(FILE));
         if matches!(namespaces.join(entry.file_name()).try_exists(), Ok(false))
-            && resolver.origin().is_some_and(|made| made.boot != here.boot || made.device == here.device)
+            && resolver
+                .origin()
+                .is_some_and(|made| made.boot != here.boot || made.device == here.device)
         {
             resolver.remove();
         }
@@ -155,7 +186,10 @@ mod tests {
 
     #[test]
     fn only_the_files_of_namespaces_that_are_surely_gone_are_orphans() {
-        let (settings, namespaces) = (weft_testbed::Directory::new(), weft_testbed::Directory::new());
+        let (settings, namespaces) = (
+            weft_testbed::Directory::new(),
+            weft_testbed::Directory::new(),
+        );
         fs::write(namespaces.path().join("alive"), "").unwrap();
         for (name, origin, stays) in [
             ("alive", "now 1", true),
@@ -166,8 +200,19 @@ mod tests {
         ] {
             let directory = settings.path().join(name);
             fs::create_dir(&directory).unwrap();
-            fs::write(directory.join(FILE), with_header(&format!("# Origin: {origin}\n"))).unwrap();
-            remove_orphans_in(settings.path(), namespaces.path(), &Origin { boot: "now".into(), device: 1 });
+            fs::write(
+                directory.join(FILE),
+                with_header(&format!("# Origin: {origin}\n")),
+            )
+            .unwrap();
+            remove_orphans_in(
+                settings.path(),
+                namespaces.path(),
+                &Origin {
+                    boot: "now".into(),
+                    device: 1,
+                },
+            );
             assert_eq!(directory.exists(), stays, "{name}");
         }
     }
@@ -189,7 +234,10 @@ mod tests {
         fs::write(&resolver.0, "nameserver 192.0.2.1\n").unwrap();
         resolver.write().unwrap();
         resolver.remove();
-        assert_eq!(fs::read_to_string(&resolver.0).unwrap(), "nameserver 192.0.2.1\n");
+        assert_eq!(
+            fs::read_to_string(&resolver.0).unwrap(),
+            "nameserver 192.0.2.1\n"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Runs the [`Querier`] on a thread of its own, so that a flood of reports cannot delay the control plane.
+//! Runs the [`Querier`] on a thread of its own, so that a flood of reports cannot delay the control
+//! plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,7 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The groups that this host wants; `None` for all.
 type Wanted = Option<BTreeSet<IpAddr>>;
 
-/// The handle of the thread. The thread starts with the first receivers, and ends when the handle is dropped.
+/// The handle of the thread. The thread starts with the first receivers, and ends when the handle
+/// is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Snooper {
     thread: Option<(watch::Sender<Receivers>, watch::Receiver<Wanted>)>,
@@ -43,21 +45,31 @@ impl Snooper {
 
     /// Waits until the wanted groups change, and returns them. Cancel-safe.
     pub(crate) async fn changed(&mut self) -> Wanted {
-        let has_ended = or_never(self.thread.as_mut().map(|(_, wanted)| wanted.changed())).await.is_err();
+        let has_ended = or_never(self.thread.as_mut().map(|(_, wanted)| wanted.changed()))
+            .await
+            .is_err();
         if has_ended {
             self.thread = None;
         }
-        self.thread.as_mut().and_then(|(_, wanted)| wanted.borrow_and_update().clone())
+        self.thread
+            .as_mut()
+            .and_then(|(_, wanted)| wanted.borrow_and_update().clone())
     }
 }
 
 fn spawn(mut inbox: watch::Receiver<Receivers>, outbox: watch::Sender<Wanted>) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let work = async move {
         let mut failures = 0_u32;
         while let Err(error) = snoop(&mut inbox, &outbox).await {
             let has_worked = outbox.send_replace(None).is_some();
-            failures = if has_worked { 1 } else { failures.saturating_add(1) };
+            failures = if has_worked {
+                1
+            } else {
+                failures.saturating_add(1)
+            };
             // One failure is normal: after a boot, the bridge does not exist yet.
             if failures == 2 {
                 warn(&error);
@@ -70,11 +82,15 @@ fn spawn(mut inbox: watch::Receiver<Receivers>, outbox: watch::Sender<Wanted>) -
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "cannot follow IGMP and MLD, so other sites send this host all multicast");
+    tracing::warn!(%error, "cannot follow IGMP and MLD, so other sites send this host all \
+                            multicast");
 }
 
 /// Follows the receivers until the handle is dropped, or the socket fails.
-async fn snoop(inbox: &mut watch::Receiver<Receivers>, outbox: &watch::Sender<Wanted>) -> io::Result<()> {
+async fn snoop(
+    inbox: &mut watch::Receiver<Receivers>,
+    outbox: &watch::Sender<Wanted>,
+) -> io::Result<()> {
     if outbox.is_closed() {
         return Ok(());
     }
@@ -97,7 +113,11 @@ async fn snoop(inbox: &mut watch::Receiver<Receivers>, outbox: &watch::Sender<Wa
         if session.socket.has_lost_reports()? {
             session.querier.handle_loss(clock::now());
         }
-        if session.querier.poll_timeout().is_some_and(|due| due <= clock::now()) {
+        if session
+            .querier
+            .poll_timeout()
+            .is_some_and(|due| due <= clock::now())
+        {
             session.query()?;
             let wanted = session.querier.wanted();
             if *outbox.borrow() != wanted {
@@ -117,11 +137,20 @@ struct Session {
 impl Session {
     fn open(bridge: &BridgeName, host: MacAddr) -> io::Result<Self> {
         let socket = ReportSocket::open(bridge, host)?;
-        Ok(Self { socket, querier: Querier::new(clock::now()), host_veths: BTreeMap::new() })
+        Ok(Self {
+            socket,
+            querier: Querier::new(clock::now()),
+            host_veths: BTreeMap::new(),
+        })
     }
 
     fn set_receivers(&mut self, receivers: Receivers) {
-        let macs = receivers.containers.keys().copied().chain([receivers.host]).collect();
+        let macs = receivers
+            .containers
+            .keys()
+            .copied()
+            .chain([receivers.host])
+            .collect();
         self.querier.set_ports(&macs, clock::now());
         self.host_veths = receivers.containers;
     }
@@ -130,11 +159,13 @@ impl Session {
     fn query(&mut self) -> io::Result<()> {
         for mac in self.querier.handle_timeout(clock::now()) {
             let Some(host_veth) = self.host_veths.get(&mac) else {
-                self.querier.handle_report(&self.socket.own_report()?, clock::now());
+                self.querier
+                    .handle_report(&self.socket.own_report()?, clock::now());
                 continue;
             };
             if let Err(error) = self.socket.query(host_veth) {
-                tracing::debug!(%error, host_veth, "cannot ask a container for its multicast groups");
+                tracing::debug!(%error, host_veth, "cannot ask a container for its multicast \
+                                                    groups");
             }
         }
         Ok(())

@@ -1,8 +1,10 @@
-//! Executes the requests that the CNI plugin or `weft cni install` spooled to files while the router was down.
+//! Executes the requests that the CNI plugin or `weft cni install` spooled to files while the
+//! router was down.
 //!
-//! The spool directory is next to the API socket. It is read before the first pod is attached, and then every second,
-//! because the plugin also spools a request when the router is merely busy. The directory is locked during processing,
-//! so a plugin that reattaches a pod sees either the spooled request or its result.
+//! The spool directory is next to the API socket. It is read before the first pod is attached, and
+//! then every second, because the plugin also spools a request when the router is merely busy. The
+//! directory is locked during processing, so a plugin that reattaches a pod sees either the spooled
+//! request or its result.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
@@ -22,8 +24,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_SIZE: u64 = 4096;
 /// The maximum number of requests per scan, so that plugins do not wait long for the lock.
 const MAX_REQUESTS: usize = 256;
-/// The age in seconds after which an incomplete, unlocked spool file counts as abandoned and is removed. The CNI plugin
-/// locks each file right after creating it.
+/// The age in seconds after which an incomplete, unlocked spool file counts as abandoned and is
+/// removed. The CNI plugin locks each file right after creating it.
 const ABANDONED_AGE: i64 = 2;
 
 /// The spool directory of one router.
@@ -37,7 +39,11 @@ impl Spool {
     /// Creates the spool directory that belongs to this API socket.
     pub(crate) fn of(socket: &Path) -> Self {
         let directory = pending_directory(socket);
-        if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(&directory) {
+        if let Err(error) = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&directory)
+        {
             tracing::warn!(directory = %directory.display(), %error, "cannot create the spool directory for CNI requests");
         }
         let mut timer = interval(SCAN_INTERVAL);
@@ -61,7 +67,9 @@ impl Spool {
                 return;
             }
         };
-        let Ok(directory) = File::open(&self.directory) else { return };
+        let Ok(directory) = File::open(&self.directory) else {
+            return;
+        };
         // If a CNI plugin holds the directory lock, leave the files for the next scan.
         if directory.try_lock().is_err() {
             return;
@@ -87,12 +95,14 @@ impl Spool {
                 let _ = fs::remove_file(file);
             }
             Err(error) => {
-                tracing::debug!(?operation, %error, "a spooled CNI request failed and will be retried")
+                tracing::debug!(?operation, %error, "a spooled CNI request failed and will be \
+                                                     retried")
             }
         }
     }
 
-    /// Returns the complete spool files, sorted by name, and removes incomplete ones whose writer has died.
+    /// Returns the complete spool files, sorted by name, and removes incomplete ones whose writer
+    /// has died.
     fn list(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
@@ -112,7 +122,10 @@ impl Spool {
 
 /// Whether a spool file is still locked by the process that is writing it.
 fn is_held(file: &Path) -> bool {
-    let opened = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(file);
+    let opened = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(file);
     opened.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
@@ -126,9 +139,15 @@ fn age(file: &Path) -> Option<i64> {
 /// Reads a spooled request without following symbolic links or blocking on a FIFO.
 fn read(file: &Path) -> io::Result<PendingOperation> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(file)?;
+    let file = OpenOptions::new()
+        .read(true)
+        .custom_flags(flags)
+        .open(file)?;
     if !file.metadata()?.is_file() {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "not a regular file"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "not a regular file",
+        ));
     }
     let mut text = Vec::new();
     file.take(MAX_SIZE).read_to_end(&mut text)?;
@@ -143,7 +162,10 @@ mod tests {
     use weft_testbed::Directory;
 
     fn operation(container: &str) -> PendingOperation {
-        PendingOperation::Del(CniName { container: container.into(), ifname: "eth0".into() })
+        PendingOperation::Del(CniName {
+            container: container.into(),
+            ifname: "eth0".into(),
+        })
     }
 
     fn leave(spool: &Spool, operation: &PendingOperation) -> PathBuf {
@@ -156,7 +178,10 @@ mod tests {
     async fn a_request_is_removed_when_it_is_done_or_invalid_and_kept_when_it_fails() {
         let dir = Directory::new();
         let spool = Spool::of(&dir.path().join("weft.sock"));
-        let (done, waits) = (leave(&spool, &operation("a")), leave(&spool, &operation("b")));
+        let (done, waits) = (
+            leave(&spool, &operation("a")),
+            leave(&spool, &operation("b")),
+        );
         let rubbish = spool.directory.join("link-c");
         fs::write(&rubbish, "{").unwrap();
         let link = spool.directory.join("link-d");

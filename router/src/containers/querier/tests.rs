@@ -19,7 +19,11 @@ impl Host {
         let now = Instant::now();
         let mut querier = Querier::new(now);
         querier.set_ports(&[PORT].into(), now);
-        Self { querier, now, answer: Vec::new() }
+        Self {
+            querier,
+            now,
+            answer: Vec::new(),
+        }
     }
 
     fn settled() -> Self {
@@ -30,14 +34,26 @@ impl Host {
 
     fn report(&mut self, groups: &[IpAddr], interest: Interest) {
         let groups = groups.iter().map(|group| (*group, interest)).collect();
-        self.querier.handle_report(&Report { sender: PORT, groups }, self.now);
+        self.querier.handle_report(
+            &Report {
+                sender: PORT,
+                groups,
+            },
+            self.now,
+        );
     }
 
     fn run(&mut self, time: Duration) -> Option<BTreeSet<IpAddr>> {
         self.now += time;
         while let Some(due) = self.querier.poll_timeout().filter(|due| *due <= self.now) {
             for sender in self.querier.handle_timeout(due) {
-                self.querier.handle_report(&Report { sender, groups: self.answer.clone() }, due);
+                self.querier.handle_report(
+                    &Report {
+                        sender,
+                        groups: self.answer.clone(),
+                    },
+                    due,
+                );
             }
         }
         self.querier.wanted()
@@ -47,7 +63,10 @@ impl Host {
 #[test]
 fn a_new_router_wants_everything_until_its_queries_are_answered() {
     let mut host = Host::starting();
-    host.answer = vec![(GROUP, Interest::Confirmed), ("ff02::fb".parse().unwrap(), Interest::Confirmed)];
+    host.answer = vec![
+        (GROUP, Interest::Confirmed),
+        ("ff02::fb".parse().unwrap(), Interest::Confirmed),
+    ];
     assert_eq!(host.run(SECOND), None);
     assert_eq!(host.run(SECOND), Some([GROUP].into()));
 }
@@ -96,15 +115,19 @@ fn only_the_current_ports_are_members() {
 #[test]
 fn too_many_groups_mean_everything_until_the_container_leaves_them() {
     let mut host = Host::settled();
-    let groups: Vec<IpAddr> =
-        (0..5000).map(|number| Ipv4Addr::from_bits(0xef00_0000 + number).into()).collect();
+    let groups: Vec<IpAddr> = (0..5000)
+        .map(|number| Ipv4Addr::from_bits(0xef00_0000 + number).into())
+        .collect();
     host.report(&groups, Interest::Joined);
     assert_eq!(host.run(SECOND), None);
     assert_eq!(host.querier.ports[&PORT].groups.len(), GROUP_LIMIT + 1);
     // The group that remains is one that did not fit.
     host.answer = vec![(groups[4999], Interest::Confirmed)];
     host.report(&groups[..4999], Interest::Left);
-    assert!((0..200).all(|_| host.run(SECOND).is_none_or(|wanted| wanted.contains(&groups[4999]))));
+    assert!((0..200).all(|_| {
+        host.run(SECOND)
+            .is_none_or(|wanted| wanted.contains(&groups[4999]))
+    }));
     assert_eq!(host.run(SECOND), Some([groups[4999]].into()));
 }
 

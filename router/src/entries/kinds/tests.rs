@@ -64,36 +64,94 @@ fn offer() -> Offer {
 }
 
 fn peers(golden: &mut Golden) {
-    golden.entry("software", &(), &Software { version: "0.1.0".into() });
-    let problems = HostProblems { errors: vec!["firewall-drops".into()], warnings: vec!["sysctl".into()] };
+    golden.entry(
+        "software",
+        &(),
+        &Software {
+            version: "0.1.0".into(),
+        },
+    );
+    let problems = HostProblems {
+        errors: vec!["firewall-drops".into()],
+        warnings: vec!["sysctl".into()],
+    };
     golden.entry("host-problems", &(), &problems);
     golden.entry("offer", &(), &offer());
     let plaintext = Plaintext::Within(vec![parse("192.0.2.0/24"), parse("2001:db8::/32")]);
     golden.entry(
         "offer-without-fastpath",
         &(),
-        &Offer { fastpath: Fastpath::SwitchedOff, plaintext, ..offer() },
+        &Offer {
+            fastpath: Fastpath::SwitchedOff,
+            plaintext,
+            ..offer()
+        },
     );
     let fastpath = Fastpath::Impossible("no VXLAN".into());
-    golden.entry("offer-without-vxlan", &(), &Offer { sleeve: None, fastpath, native: None, ..offer() });
+    golden.entry(
+        "offer-without-vxlan",
+        &(),
+        &Offer {
+            sleeve: None,
+            fastpath,
+            native: None,
+            ..offer()
+        },
+    );
     let addresses = [parse("10.32.0.2"), parse("fd00::2")].into();
-    golden.entry("endpoint", &MAC, &Endpoint { addresses, moves: 3, attached: true, ..Endpoint::default() });
-    golden.entry("endpoint-pinned", &MAC, &Endpoint { is_pinned: true, ..Endpoint::default() });
-    golden.entry("link-quality", &PEER, &LinkQuality { round_trip: 300, loss: 5, is_full: false });
+    golden.entry(
+        "endpoint",
+        &MAC,
+        &Endpoint {
+            addresses,
+            moves: 3,
+            attached: true,
+            ..Endpoint::default()
+        },
+    );
+    golden.entry(
+        "endpoint-pinned",
+        &MAC,
+        &Endpoint {
+            is_pinned: true,
+            ..Endpoint::default()
+        },
+    );
+    golden.entry(
+        "link-quality",
+        &PEER,
+        &LinkQuality {
+            round_trip: 300,
+            loss: 5,
+            is_full: false,
+        },
+    );
     golden.entry("relayed-peer", &PEER, &RelayedPeer);
     golden.entry("vxlan-source", &PEER, &VxlanSource(parse("192.0.2.9")));
     golden.entry("remove-after", &(), &RemoveAfter(Duration::from_secs(600)));
-    let vote =
-        RemovalVote { is_proposal: true, incarnation: Some(Incarnation(4)), silence: Duration::from_secs(9) };
+    let vote = RemovalVote {
+        is_proposal: true,
+        incarnation: Some(Incarnation(4)),
+        silence: Duration::from_secs(9),
+    };
     golden.entry("removal-vote", &PEER, &vote);
 }
 
 fn ipam(golden: &mut Golden) {
     let cluster_id = ClusterId::from_bytes([0xc1; 16]);
-    let ballot = |round| Ballot { round, proposer: PEER };
+    let ballot = |round| Ballot {
+        round,
+        proposer: PEER,
+    };
     let vote = Vote {
         promised: Some(ballot(3)),
-        accepted: Some((ballot(2), Decree { cluster_id, members: vec![PEER] })),
+        accepted: Some((
+            ballot(2),
+            Decree {
+                cluster_id,
+                members: vec![PEER],
+            },
+        )),
     };
     let summary = AllocatorSummary {
         range: parse("10.32.0.0/12"),
@@ -103,22 +161,51 @@ fn ipam(golden: &mut Golden) {
         awaited: vec!["host2".into()],
     };
     golden.entry("allocator-summary", &(), &summary);
-    let assignment = Assignment { owner: PEER, epoch: Epoch { fence: 1, grant: 2, bid: 3 } };
+    let assignment = Assignment {
+        owner: PEER,
+        epoch: Epoch {
+            fence: 1,
+            grant: 2,
+            bid: 3,
+        },
+    };
     let span = Span::new(0x0a20_0000, 0x0a20_00ff).unwrap();
     golden.entry("segment", &span.first(), &Segment { span, assignment });
     golden.entry(
         "query-within",
         &9,
-        &Query { goal: Goal::Within(parse("10.32.0.0/24")), asked: [PEER].into() },
+        &Query {
+            goal: Goal::Within(parse("10.32.0.0/24")),
+            asked: [PEER].into(),
+        },
     );
-    golden.entry("query-exactly", &9, &Query { goal: Goal::Exactly(0x0a20_0002), asked: [].into() });
+    golden.entry(
+        "query-exactly",
+        &9,
+        &Query {
+            goal: Goal::Exactly(0x0a20_0002),
+            asked: [].into(),
+        },
+    );
     golden.entry("denial", &(PEER, 9), &Denial);
     for (name, lessee, has_yielded) in [
         ("lease-container", Lessee::Container, true),
         ("lease-bridge", Lessee::Bridge, false),
-        ("lease-external", Lessee::External(Some("vm1".into())), false),
+        (
+            "lease-external",
+            Lessee::External(Some("vm1".into())),
+            false,
+        ),
     ] {
-        golden.entry(name, &parse("10.32.0.2"), &Lease { since: NOON, lessee, has_yielded });
+        golden.entry(
+            name,
+            &parse("10.32.0.2"),
+            &Lease {
+                since: NOON,
+                lessee,
+                has_yielded,
+            },
+        );
     }
 }
 
@@ -126,32 +213,65 @@ fn containers(golden: &mut Golden) {
     let labels = [("app".into(), "web".into())].into();
     let pod = Pod {
         network: "weft".into(),
-        name: Some(PodName { namespace: "shop".into(), name: "web-0".into() }),
+        name: Some(PodName {
+            namespace: "shop".into(),
+            name: "web-0".into(),
+        }),
         mtu: Some(1400),
         hairpin: true,
         ports: vec![parse("192.0.2.1:8080:80/tcp"), parse("5353:53/udp")],
     };
-    let naming =
-        Naming { at: NOON, addresses: vec![parse("10.32.0.2/12")], spoof_check: true, pod: Some(pod) };
+    let naming = Naming {
+        at: NOON,
+        addresses: vec![parse("10.32.0.2/12")],
+        spoof_check: true,
+        pod: Some(pod),
+    };
     let names = ["web.shop".into(), "www.shop".into()].into();
     golden.entry(
         "container",
         &MAC,
-        &Container { names, id: Some("c1".into()), labels, naming: Some(naming) },
+        &Container {
+            names,
+            id: Some("c1".into()),
+            labels,
+            naming: Some(naming),
+        },
     );
-    golden.entry("not-serving", &MAC, &Registered { cannot_serve: true, ..Registered::default() });
+    golden.entry(
+        "not-serving",
+        &MAC,
+        &Registered {
+            cannot_serve: true,
+            ..Registered::default()
+        },
+    );
     golden.entry(
         "reservation",
         &parse("10.32.0.2"),
-        &Reservation { cluster: "k1".into(), name: "shop/db-0".into() },
+        &Reservation {
+            cluster: "k1".into(),
+            name: "shop/db-0".into(),
+        },
     );
 }
 
 fn policies(golden: &mut Golden) {
     golden.entry("policy", &"shop/db".to_owned(), &AppliedPolicy("{}".into()));
-    let state = PolicyState { known: Some(1), enforced: Some(2), has_unreadable: false };
+    let state = PolicyState {
+        known: Some(1),
+        enforced: Some(2),
+        has_unreadable: false,
+    };
     golden.entry("policy-state", &(), &state);
-    golden.entry("policy-state-unreadable", &(), &PolicyState { has_unreadable: true, ..state });
+    golden.entry(
+        "policy-state-unreadable",
+        &(),
+        &PolicyState {
+            has_unreadable: true,
+            ..state
+        },
+    );
     let denied = DeniedConnection {
         time: "2026-01-01T12:00:00Z".into(),
         from: "web".into(),
@@ -175,20 +295,43 @@ fn vips(golden: &mut Golden) {
         golden.entry(
             name,
             &(parse(at), protocol),
-            &Published { name: "web".into(), port: 8080, is_local: false },
+            &Published {
+                name: "web".into(),
+                port: 8080,
+                is_local: false,
+            },
         );
     }
     golden.entry("egress", &("web".to_owned(), false), &Egress(vip));
-    golden.entry("egress-users", &vip, &EgressUsers([parse("10.32.0.2")].into()));
+    golden.entry(
+        "egress-users",
+        &vip,
+        &EgressUsers([parse("10.32.0.2")].into()),
+    );
     golden.entry("inquiry", &parse("2001:db8::50"), &Inquiry);
     for (name, state) in [
-        ("candidate-ineligible", CandidateState::Ineligible("no carrier".into())),
+        (
+            "candidate-ineligible",
+            CandidateState::Ineligible("no carrier".into()),
+        ),
         ("candidate-probing", CandidateState::Probing),
         ("candidate-silent", CandidateState::Silent),
-        ("candidate-in-use", CandidateState::InUse(MacAddr::new([2, 0, 0, 0, 0, 7]))),
+        (
+            "candidate-in-use",
+            CandidateState::InUse(MacAddr::new([2, 0, 0, 0, 0, 7])),
+        ),
         ("candidate-owner", CandidateState::Owner(3)),
     ] {
-        golden.entry(name, &vip, &Candidate { mac: MAC, state, has_container: true, lacks_rules: false });
+        golden.entry(
+            name,
+            &vip,
+            &Candidate {
+                mac: MAC,
+                state,
+                has_container: true,
+                lacks_rules: false,
+            },
+        );
     }
 }
 
@@ -213,31 +356,68 @@ fn a_registration_keeps_its_meaning() {
             health,
             ..Default::default()
         };
-        golden.entry(health.as_str(), &MAC, &Registered { registration, cannot_serve: false });
+        golden.entry(
+            health.as_str(),
+            &MAC,
+            &Registered {
+                registration,
+                cannot_serve: false,
+            },
+        );
     }
     golden.finish();
 }
 
 #[test]
 fn the_names_that_stay_inside_a_network_keep_their_meaning() {
-    let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/network-only.txt"));
-    let registration = weft_api::Registration { network_only: vec!["db".into()], ..Default::default() };
-    golden.entry("network-only", &MAC, &Registered { registration, cannot_serve: false });
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.1/entries/network-only.txt"
+    ));
+    let registration = weft_api::Registration {
+        network_only: vec!["db".into()],
+        ..Default::default()
+    };
+    golden.entry(
+        "network-only",
+        &MAC,
+        &Registered {
+            registration,
+            cannot_serve: false,
+        },
+    );
     golden.finish();
 }
 
 #[test]
 fn a_local_port_keeps_its_meaning() {
-    let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/local-port.txt"));
-    let to = Published { name: "web".into(), port: 8080, is_local: true };
-    golden.entry("published-local", &(parse("192.0.2.50:80"), Protocol::Tcp), &to);
+    let mut golden = Golden::parse(include_str!(
+        "../../../../tests/golden/0.1/entries/local-port.txt"
+    ));
+    let to = Published {
+        name: "web".into(),
+        port: 8080,
+        is_local: true,
+    };
+    golden.entry(
+        "published-local",
+        &(parse("192.0.2.50:80"), Protocol::Tcp),
+        &to,
+    );
     golden.finish();
 }
 
 #[test]
 fn the_mtu_entry_keeps_its_meaning() {
     let mut golden = Golden::parse(MTU);
-    golden.entry("container-mtu", &(), &ContainerMtu { bytes: 1450, is_agreed: true, is_pinned: true });
+    golden.entry(
+        "container-mtu",
+        &(),
+        &ContainerMtu {
+            bytes: 1450,
+            is_agreed: true,
+            is_pinned: true,
+        },
+    );
     golden.finish();
 }
 
@@ -247,13 +427,25 @@ fn the_entries_of_subnet_routes_keep_their_meaning() {
     golden.entry(
         "routed-subnet",
         &(parse("192.0.2.0"), 24),
-        &RoutedSubnet { reach: weft_fastpath::Reach::CutOff },
+        &RoutedSubnet {
+            reach: weft_fastpath::Reach::CutOff,
+        },
     );
-    golden.entry("route-approval", &(PEER, (parse("2001:db8::"), 64)), &RouteApproval);
+    golden.entry(
+        "route-approval",
+        &(PEER, (parse("2001:db8::"), 64)),
+        &RouteApproval,
+    );
     golden.finish();
     let mut golden = Golden::parse(ROUTE_CHOICE);
     let id = (parse("192.0.2.0"), 24);
-    golden.entry("by-default-route", &id, &RoutedSubnet { reach: weft_fastpath::Reach::DefaultRoute });
+    golden.entry(
+        "by-default-route",
+        &id,
+        &RoutedSubnet {
+            reach: weft_fastpath::Reach::DefaultRoute,
+        },
+    );
     golden.entry("route-withdrawal", &(PEER, id), &RouteWithdrawal);
     golden.finish();
 }
@@ -261,8 +453,19 @@ fn the_entries_of_subnet_routes_keep_their_meaning() {
 #[test]
 fn every_kind_has_a_golden_entry() {
     let files = FILES.map(Golden::parse);
-    let pinned: BTreeSet<u16> = files.iter().flat_map(Golden::entries).map(|entry| entry.kind).collect();
-    let is_known = |kind: &u16| reencode(RawEntry { kind: *kind, id: &[], value: &[] }).is_some();
+    let pinned: BTreeSet<u16> = files
+        .iter()
+        .flat_map(Golden::entries)
+        .map(|entry| entry.kind)
+        .collect();
+    let is_known = |kind: &u16| {
+        reencode(RawEntry {
+            kind: *kind,
+            id: &[],
+            value: &[],
+        })
+        .is_some()
+    };
     assert_eq!(pinned, (0..=u16::MAX).filter(is_known).collect());
 }
 
@@ -275,7 +478,15 @@ fn host_ports_keep_their_meaning() {
         proxy: Some(parse("172.18.0.1")),
     }];
     let addresses = [parse("192.0.2.1/24")].into();
-    golden.entry("host-ports", &(), &HostPorts { addresses, publishers, is_truncated: true });
+    golden.entry(
+        "host-ports",
+        &(),
+        &HostPorts {
+            addresses,
+            publishers,
+            is_truncated: true,
+        },
+    );
     golden.finish();
 }
 
@@ -284,11 +495,19 @@ fn no_kind_reads_a_value_above_its_size_limit() {
     let files = FILES.map(Golden::parse);
     for entry in files.iter().flat_map(Golden::entries) {
         let is_large = entry.kind == AppliedPolicy::KIND || entry.kind == 0xff03;
-        let padding = weft_gossip::golden::UNKNOWN_FIELD.repeat(if is_large { 1_400_000 } else { 11_000 });
+        let padding =
+            weft_gossip::golden::UNKNOWN_FIELD.repeat(if is_large { 1_400_000 } else { 11_000 });
         let value = [entry.value, &padding].concat();
-        assert!(matches!(reencode(entry), Some(Ok(_))), "kind {}", entry.kind);
+        assert!(
+            matches!(reencode(entry), Some(Ok(_))),
+            "kind {}",
+            entry.kind
+        );
         assert_eq!(
-            reencode(RawEntry { value: &value, ..entry }),
+            reencode(RawEntry {
+                value: &value,
+                ..entry
+            }),
             Some(Err(Unreadable)),
             "kind {}",
             entry.kind
@@ -302,16 +521,31 @@ fn link_capacities_keep_their_meaning() {
     golden.entry(
         "link-rates",
         &(),
-        &LinkRates { uplink: Some(parse("2mbit")), downlink: Some(parse("10gbit")) },
+        &LinkRates {
+            uplink: Some(parse("2mbit")),
+            downlink: Some(parse("10gbit")),
+        },
     );
-    golden.entry("link-quality-full", &PEER, &LinkQuality { round_trip: 300, loss: 0, is_full: true });
+    golden.entry(
+        "link-quality-full",
+        &PEER,
+        &LinkQuality {
+            round_trip: 300,
+            loss: 0,
+            is_full: true,
+        },
+    );
     golden.finish();
 }
 
 #[test]
 fn multicast_groups_keep_their_meaning() {
     let mut golden = Golden::parse(MULTICAST);
-    golden.entry("multicast-groups", &(), &MulticastGroups([parse("239.1.1.1"), parse("ff05::1:3")].into()));
+    golden.entry(
+        "multicast-groups",
+        &(),
+        &MulticastGroups([parse("239.1.1.1"), parse("ff05::1:3")].into()),
+    );
     golden.entry("multicast-groups-none", &(), &MulticastGroups([].into()));
     golden.finish();
 }
@@ -330,9 +564,16 @@ fn an_offer_with_unknown_cases_still_offers_sleeve_and_no_plaintext() {
 
 #[test]
 fn a_lease_for_an_unknown_purpose_keeps_its_address() {
-    let wire = weft_schema::ipam::Lease { since: NOON.0, ..Default::default() };
+    let wire = weft_schema::ipam::Lease {
+        since: NOON.0,
+        ..Default::default()
+    };
     assert_eq!(
         Lease::from_wire(wire),
-        Ok(Lease { since: NOON, lessee: Lessee::External(None), has_yielded: false })
+        Ok(Lease {
+            since: NOON,
+            lessee: Lessee::External(None),
+            has_yielded: false
+        })
     );
 }

@@ -22,7 +22,11 @@ impl LocalHost {
         let is_due = if self.is_snooping {
             changed.contains(&self.settings.me)
         } else {
-            !changed.is_empty() && network.mesh.records().any(|record| record.site != self.settings.site)
+            !changed.is_empty()
+                && network
+                    .mesh
+                    .records()
+                    .any(|record| record.site != self.settings.site)
         };
         if is_due {
             self.is_snooping = true;

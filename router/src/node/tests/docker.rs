@@ -8,13 +8,19 @@ use super::*;
 use crate::peers::entries::HostProblems;
 
 fn heartbeat(bench: &mut Bench, has_networks: Option<bool>) {
-    bench.call(Request::DockerHeartbeat(DockerHeartbeat { has_networks, ..DockerHeartbeat::default() }));
+    bench.call(Request::DockerHeartbeat(DockerHeartbeat {
+        has_networks,
+        ..DockerHeartbeat::default()
+    }));
     bench.quiet();
 }
 
 fn is_reported_after(bench: &Bench, seconds: u64) -> bool {
     let status = bench.node.status(bench.now + Duration::from_secs(seconds));
-    status.problems.iter().any(|problem| problem.code == Code::DockerPluginDown)
+    status
+        .problems
+        .iter()
+        .any(|problem| problem.code == Code::DockerPluginDown)
 }
 
 #[test]
@@ -25,7 +31,10 @@ fn a_silent_plugin_is_a_problem_only_while_docker_has_a_weft_network() {
     // Four seconds have passed since the heartbeat.
     assert!(!is_reported_after(&bench, 0) && is_reported_after(&bench, 2));
     heartbeat(&mut bench, None);
-    assert!(is_reported_after(&bench, 6), "the plugin does not know better yet");
+    assert!(
+        is_reported_after(&bench, 6),
+        "the plugin does not know better yet"
+    );
     heartbeat(&mut bench, Some(false));
     assert!(!is_reported_after(&bench, 60));
 }
@@ -41,28 +50,56 @@ fn a_plugin_that_does_not_return_after_a_reboot_is_reported() {
 #[test]
 fn a_plugin_that_cannot_use_docker_is_reported() {
     let mut bench = Bench::new();
-    let call = bench.call(Request::Attach(Attach { netns: weft_api::DOCKER_NETNS.into(), ..attach("c1") }));
+    let call = bench.call(Request::Attach(Attach {
+        netns: weft_api::DOCKER_NETNS.into(),
+        ..attach("c1")
+    }));
     bench.quiet();
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     let error = Some("connection refused".to_owned());
-    bench.call(Request::DockerHeartbeat(DockerHeartbeat { error, ..DockerHeartbeat::default() }));
+    bench.call(Request::DockerHeartbeat(DockerHeartbeat {
+        error,
+        ..DockerHeartbeat::default()
+    }));
     bench.assert_problem(Code::DockerUnreachable);
 }
 
 /// Attaches a container as the plugin does.
 fn run(bench: &mut Bench, id: &str, name: &str, network: &str, health: Health) {
-    let call = bench
-        .call(Request::Attach(Attach { netns: format!("{}{id}", weft_api::DOCKER_NETNS), ..attach(id) }));
+    let call = bench.call(Request::Attach(Attach {
+        netns: format!("{}{id}", weft_api::DOCKER_NETNS),
+        ..attach(id)
+    }));
     bench.quiet();
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    let registration = Registration { network: Some(network.to_owned()), health, ..Registration::default() };
-    bench.call(Request::Register { id: id.into(), registration });
-    bench.call(Request::SetNames { id: id.into(), names: vec![name.into()], labels: ContainerLabels::new() });
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    let registration = Registration {
+        network: Some(network.to_owned()),
+        health,
+        ..Registration::default()
+    };
+    bench.call(Request::Register {
+        id: id.into(),
+        registration,
+    });
+    bench.call(Request::SetNames {
+        id: id.into(),
+        names: vec![name.into()],
+        labels: ContainerLabels::new(),
+    });
     bench.quiet();
 }
 
 fn is_shadowed(bench: &Bench) -> bool {
-    bench.node.status(bench.now).problems.iter().any(|problem| problem.code == Code::NameShadowed)
+    bench
+        .node
+        .status(bench.now)
+        .problems
+        .iter()
+        .any(|problem| problem.code == Code::NameShadowed)
 }
 
 #[test]
@@ -100,7 +137,9 @@ fn in_a_range_without_a_static_block_only_an_ip_range_protects_a_static_address(
         }));
         let problems = bench.node.status(bench.now).problems;
         assert_eq!(
-            problems.iter().any(|one| one.code == Code::StaticAddressUnprotected),
+            problems
+                .iter()
+                .any(|one| one.code == Code::StaticAddressUnprotected),
             is_reported,
             "{pool}"
         );
@@ -111,7 +150,10 @@ fn in_a_range_without_a_static_block_only_an_ip_range_protects_a_static_address(
 fn the_record_has_the_code_of_a_silent_plugin_until_it_returns() {
     let errors = |bench: &Bench| {
         let entries = &bench.node.peers.network.mesh.own_record().entries;
-        entries.get::<HostProblems>(&()).readable().map(|problems| problems.errors)
+        entries
+            .get::<HostProblems>(&())
+            .readable()
+            .map(|problems| problems.errors)
     };
     let mut bench = Bench::new();
     assert_eq!(errors(&bench), None, "the kernel has not reported yet");
@@ -137,7 +179,10 @@ fn a_port_of_the_host_has_no_verdict_until_the_plugin_has_reported_the_published
     run(&mut bench, "c1", "web", "weft", Health::Ready);
     assert!(!has_verdict(&mut bench));
     heartbeat(&mut bench, None);
-    assert!(!has_verdict(&mut bench), "the plugin has not asked Docker yet");
+    assert!(
+        !has_verdict(&mut bench),
+        "the plugin has not asked Docker yet"
+    );
     heartbeat(&mut bench, Some(true));
     assert!(has_verdict(&mut bench));
 }

@@ -17,12 +17,17 @@ const RESPONSES: &str = include_str!("../../../../tests/golden/0.1/api/responses
 
 /// Returns a page on which every metric has a sample.
 fn page() -> String {
-    let line = RESPONSES.lines().find(|line| line.contains(r#""kind":"metrics""#)).unwrap();
+    let line = RESPONSES
+        .lines()
+        .find(|line| line.contains(r#""kind":"metrics""#))
+        .unwrap();
     let Answer::Done(Response::Metrics(mut snapshot)) = serde_json::from_str(line).unwrap() else {
         panic!("{line}")
     };
     snapshot.status.peers[0].site = "west".to_owned();
-    snapshot.status.bad_links[0].from_peer.clone_from(&snapshot.status.peer.name);
+    snapshot.status.bad_links[0]
+        .from_peer
+        .clone_from(&snapshot.status.peer.name);
     let bench = Bench::new();
     snapshot.counters = bench.node.metrics(bench.now).counters;
     snapshot.counters.extend(on_demand());
@@ -36,16 +41,34 @@ fn describe(family: &str) -> String {
     let samples: Vec<_> = lines.filter(|line| line.starts_with(name)).collect();
     assert!(!samples.is_empty(), "{name} needs a sample");
     let pairs = samples.iter().flat_map(|sample| sample.split(['{', ',']));
-    let mut labels: BTreeSet<_> = pairs.filter_map(|pair| Some(pair.split_once('=')?.0)).collect();
+    let mut labels: BTreeSet<_> = pairs
+        .filter_map(|pair| Some(pair.split_once('=')?.0))
+        .collect();
     labels.remove("le");
     let suffix = if kind == "counter" { "_total" } else { "" };
-    labels.into_iter().fold(format!("{name}{suffix} {kind}"), |line, label| line + " " + label)
+    labels
+        .into_iter()
+        .fold(format!("{name}{suffix} {kind}"), |line, label| {
+            line + " " + label
+        })
 }
 
 #[test]
 fn metrics_keep_their_golden_names_types_and_labels() {
     let exported: BTreeSet<_> = page().split("# TYPE ").skip(1).map(describe).collect();
-    let golden: BTreeSet<_> = GOLDEN.into_iter().flat_map(str::lines).map(str::to_owned).collect();
-    assert!(golden.is_subset(&exported), "removed or changed: {:#?}", &golden - &exported);
-    assert!(exported.is_subset(&golden), "add a golden file with these lines: {:#?}", &exported - &golden);
+    let golden: BTreeSet<_> = GOLDEN
+        .into_iter()
+        .flat_map(str::lines)
+        .map(str::to_owned)
+        .collect();
+    assert!(
+        golden.is_subset(&exported),
+        "removed or changed: {:#?}",
+        &golden - &exported
+    );
+    assert!(
+        exported.is_subset(&golden),
+        "add a golden file with these lines: {:#?}",
+        &exported - &golden
+    );
 }

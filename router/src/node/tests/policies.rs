@@ -15,13 +15,17 @@ pub(super) fn apply(policies: &[Object]) -> Request {
         let id = AppliedPolicy::id_of(&policy.namespace, &policy.name);
         hex::encode(ClusterEntry::new(&id, Some(&AppliedPolicy::from(policy))).encode())
     };
-    Request::SetClusterEntries { entries: policies.iter().map(entry).collect() }
+    Request::SetClusterEntries {
+        entries: policies.iter().map(entry).collect(),
+    }
 }
 
 /// The call of `weft policy remove`.
 pub(super) fn remove(id: &str) -> Request {
     let tombstone = ClusterEntry::new::<AppliedPolicy>(&id.to_owned(), None);
-    Request::SetClusterEntries { entries: vec![hex::encode(tombstone.encode())] }
+    Request::SetClusterEntries {
+        entries: vec![hex::encode(tombstone.encode())],
+    }
 }
 
 pub(super) fn deny_all() -> Object {
@@ -35,7 +39,11 @@ pub(super) fn deny_all() -> Object {
 
 /// Policies that isolate all pods of the namespace `default` and list these pods as endpoints.
 pub(super) fn isolate(pods: &[&str]) -> Policies {
-    let pod = |name: &&str| Pod { namespace: "default".into(), name: (*name).to_owned(), ..Pod::default() };
+    let pod = |name: &&str| Pod {
+        namespace: "default".into(),
+        name: (*name).to_owned(),
+        ..Pod::default()
+    };
     let spec = json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]});
     Objects {
         pods: pods.iter().map(pod).collect(),
@@ -52,14 +60,23 @@ pub(super) fn isolate(pods: &[&str]) -> Policies {
 }
 
 pub(super) fn named(namespace: &str, name: &str) -> CniAdd {
-    CniAdd { pod: Some(PodName { namespace: namespace.into(), name: name.into() }), ..add(name) }
+    CniAdd {
+        pod: Some(PodName {
+            namespace: namespace.into(),
+            name: name.into(),
+        }),
+        ..add(name)
+    }
 }
 
 /// Returns, for each `Connect`, how many containers the preceding kernel update isolates.
 fn jobs(outputs: &[Output]) -> Vec<usize> {
     let (mut jobs, mut isolated) = (Vec::new(), 0);
     for output in outputs {
-        if let Output::KernelUpdate(KernelUpdate { host: Some(host), .. }) = output {
+        if let Output::KernelUpdate(KernelUpdate {
+            host: Some(host), ..
+        }) = output
+        {
             isolated = host.enforcement.count();
         } else if let Output::Connect(..) = output {
             jobs.push(isolated);
@@ -79,7 +96,8 @@ impl Bench {
 
     /// Returns the reason why this connection is allowed or denied.
     pub(super) fn evaluate(&self, from: &str, to: &str, port: &str) -> Result<String, ApiError> {
-        let (verdict, _) = crate::status::verdict::evaluate(&self.node.overview(self.now), from, to, port)?;
+        let (verdict, _) =
+            crate::status::verdict::evaluate(&self.node.overview(self.now), from, to, port)?;
         Ok(verdict.reason)
     }
 }
@@ -88,11 +106,19 @@ impl Bench {
 fn a_pod_is_isolated_before_it_is_attached() {
     let mut bench = Bench::new();
     bench.set_policies(&isolate(&["web"]));
-    assert_eq!(jobs(&bench.quiet()).len(), 0, "no container is attached yet");
+    assert_eq!(
+        jobs(&bench.quiet()).len(),
+        0,
+        "no container is attached yet"
+    );
     bench.call(Request::CniAdd(Box::new(named("default", "web"))));
     assert_eq!(jobs(&bench.quiet()), [1]);
     bench.call(Request::CniAdd(Box::new(named("other", "free"))));
-    assert_eq!(jobs(&bench.quiet()), [1], "no policy is about its namespace");
+    assert_eq!(
+        jobs(&bench.quiet()),
+        [1],
+        "no policy is about its namespace"
+    );
 }
 
 #[test]
@@ -117,18 +143,27 @@ fn beside_weft_kube_a_pod_starts_only_when_it_is_confirmed() {
     let mut bench = Bench::new();
     bench.node.local.policies.wait_for_confirmation();
     let starts = |bench: &mut Bench, name: &str, uid: Option<&str>| {
-        let add = CniAdd { pod_uid: uid.map(str::to_owned), ..named("default", name) };
+        let add = CniAdd {
+            pod_uid: uid.map(str::to_owned),
+            ..named("default", name)
+        };
         bench.call(Request::CniAdd(Box::new(add)));
         !jobs(&bench.quiet()).is_empty()
     };
-    assert!(!starts(&mut bench, "web", Some("1-1")), "weft-kube has said nothing yet");
+    assert!(
+        !starts(&mut bench, "web", Some("1-1")),
+        "weft-kube has said nothing yet"
+    );
     assert!(!starts(&mut bench, "static", None));
     bench.call(Request::SetPolicies {
         policies: Policies::default().into(),
         confirmed: ["1-1".to_owned()].into(),
         nodes: Vec::new(),
     });
-    assert!(!starts(&mut bench, "web", Some("2-2")), "another pod of that name may have other policies");
+    assert!(
+        !starts(&mut bench, "web", Some("2-2")),
+        "another pod of that name may have other policies"
+    );
     assert!(starts(&mut bench, "web", Some("1-1")));
     assert!(starts(&mut bench, "static", None));
 }
@@ -137,11 +172,25 @@ fn beside_weft_kube_a_pod_starts_only_when_it_is_confirmed() {
 fn a_running_pod_that_the_policies_no_longer_name_is_closed_and_reported() {
     let mut bench = Bench::new();
     let (call, _) = bench.pod(named("default", "web"));
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     bench.set_policies(&isolate(&[]));
     bench.quiet();
-    assert!(bench.node.desired_host().enforcement.permits().unwrap().ports.is_empty());
-    assert_eq!(bench.assert_problem(Code::ContainerClosed).subject, "default/web");
+    assert!(
+        bench
+            .node
+            .desired_host()
+            .enforcement
+            .permits()
+            .unwrap()
+            .ports
+            .is_empty()
+    );
+    assert_eq!(
+        bench.assert_problem(Code::ContainerClosed).subject,
+        "default/web"
+    );
 }
 
 #[test]
@@ -153,7 +202,11 @@ fn a_pod_that_is_deleted_while_it_waits_is_never_attached() {
     bench.call(Request::CniDel(add("short").name));
     let outputs = bench.quiet();
     assert_eq!(jobs(&outputs).len(), 0);
-    assert!(outputs.iter().any(|output| matches!(output, Output::Reply(to, Err(_)) if *to == call)));
+    assert!(
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::Reply(to, Err(_)) if *to == call))
+    );
 }
 
 #[test]
@@ -167,7 +220,11 @@ fn a_call_is_answered_when_the_policies_are_in_force_or_with_the_reason_why_not(
         spec: json!({"podSelector": {"matchLabels": {"id": "c1"}}}),
     };
     bench.call(apply(&[object("one")]));
-    assert_eq!(words(&bench.quiet()), ["persist"], "the kernel has not answered yet");
+    assert_eq!(
+        words(&bench.quiet()),
+        ["persist"],
+        "the kernel has not answered yet"
+    );
     bench.applied(None);
     assert_eq!(words(&bench.drain()), ["yes"]);
 
@@ -187,7 +244,9 @@ fn policies_are_enforced_from_the_first_moment_after_a_restart() {
     let mut bench = Bench::new();
     bench.set_policies(&isolate(&["web"]));
     let (call, _) = bench.pod(named("default", "web"));
-    bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+    bench
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     bench.quiet();
     let state = State::decode(&bench.node.state().encode()).unwrap();
     let again = Bench::with(state);
@@ -196,20 +255,27 @@ fn policies_are_enforced_from_the_first_moment_after_a_restart() {
 }
 
 #[test]
-#[expect(clippy::wildcard_enum_match_arm, reason = "a test looks for some outputs among all")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for some outputs among all"
+)]
 fn a_container_that_is_being_detached_stays_isolated_until_its_link_is_gone() {
     let mut bench = Bench::new();
     bench.set_policies(&isolate(&["web", "other"]));
     for name in ["web", "other"] {
         let (call, _) = bench.pod(named("default", name));
-        bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+        bench
+            .node
+            .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
         bench.quiet();
     }
     bench.call(Request::CniDel(add("web").name));
     bench.set_policies(&Policies::default());
     let outputs = bench.quiet();
     let isolated = outputs.iter().filter_map(|output| match output {
-        Output::KernelUpdate(update) => Some((update.gone.len(), update.host.as_ref()?.enforcement.count())),
+        Output::KernelUpdate(update) => {
+            Some((update.gone.len(), update.host.as_ref()?.enforcement.count()))
+        }
         _ => None,
     });
     assert_eq!(
@@ -227,25 +293,57 @@ fn a_denial_names_its_policy() {
     }
     let from = json!([{"podSelector": {"matchLabels": {"id": "front"}}}]);
     let spec = json!({"podSelector": {"matchLabels": {"id": "web"}}, "ingress": [{"from": from, "ports": [{"port": 80}]}]});
-    let object = Object { kind: Kind::NetworkPolicy, namespace: String::new(), name: "web".into(), spec };
+    let object = Object {
+        kind: Kind::NetworkPolicy,
+        namespace: String::new(),
+        name: "web".into(),
+        spec,
+    };
     bench.call(apply(&[object]));
     bench.quiet();
     let test = |from, to, port| bench.evaluate(from, to, port);
     assert_eq!(test("front", "web", "80").unwrap(), "allowed");
-    assert_eq!(test("front", "web", "80/udp").unwrap(), "denied by web (ingress)");
-    assert_eq!(test("10.99.0.1", "web", "80").unwrap(), "denied by web (ingress)");
+    assert_eq!(
+        test("front", "web", "80/udp").unwrap(),
+        "denied by web (ingress)"
+    );
+    assert_eq!(
+        test("10.99.0.1", "web", "80").unwrap(),
+        "denied by web (ingress)"
+    );
     assert_eq!(test("web", "front", "icmp").unwrap(), "allowed");
-    assert!(test("web", "nobody", "80").unwrap_err().message.contains("no container is called nobody"));
-    let shown = bench.node.local.policies.resolved().views(&bench.node.local.workloads());
-    assert_eq!((shown[0].here.join(" "), &shown[0].egress), ("web".to_owned(), &None));
-    assert_eq!(shown[0].ingress.as_deref(), Some(&["containers id=front: TCP 80".to_owned()][..]));
+    assert!(
+        test("web", "nobody", "80")
+            .unwrap_err()
+            .message
+            .contains("no container is called nobody")
+    );
+    let shown = bench
+        .node
+        .local
+        .policies
+        .resolved()
+        .views(&bench.node.local.workloads());
+    assert_eq!(
+        (shown[0].here.join(" "), &shown[0].egress),
+        ("web".to_owned(), &None)
+    );
+    assert_eq!(
+        shown[0].ingress.as_deref(),
+        Some(&["containers id=front: TCP 80".to_owned()][..])
+    );
 }
 
 #[test]
 fn a_policy_that_is_not_understood_is_refused_and_changes_nothing() {
     let mut bench = Bench::new();
     let spec = json!({"podSelector": {}, "ingress": [{"from": [{"serviceSelector": {}}]}]});
-    let object = Object { kind: Kind::NetworkPolicy, namespace: String::new(), name: "web".into(), spec };
+    let object = Object {
+        kind: Kind::NetworkPolicy,
+        namespace: String::new(),
+        name: "web".into(),
+        spec,
+    };
     bench.call(apply(&[object]));
     let outputs = bench.quiet();
     let refused = |output: &Output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("serviceSelector"));
@@ -259,7 +357,10 @@ fn a_policy_that_is_not_understood_is_refused_and_changes_nothing() {
 impl Bench {
     /// A router that has lost its state, and finds one running container.
     fn after_lost_state(running: Ipv4Addr) -> Self {
-        let state = State { cluster_entries: weft_gossip::EntryBatch::lost(), ..State::default() };
+        let state = State {
+            cluster_entries: weft_gossip::EntryBatch::lost(),
+            ..State::default()
+        };
         let mut bench = Self::with(state);
         bench.links(&[standing("old", true, Some(running))]);
         bench.quiet();
@@ -275,7 +376,10 @@ impl Bench {
 fn a_router_that_has_lost_its_state_does_not_take_silence_for_no_policies() {
     let mut bench = Bench::after_lost_state(Ipv4Addr::new(10, 32, 0, 1));
     assert_eq!(bench.node.status(bench.now).policies.hash, None);
-    assert!(!bench.node.desired_host().enforcement.has_tables(), "the running container stays as it was");
+    assert!(
+        !bench.node.desired_host().enforcement.has_tables(),
+        "the running container stays as it was"
+    );
     bench.call(Request::Found { force: false });
     bench.quiet();
     assert!(bench.node.status(bench.now).policies.hash.is_some());
@@ -290,7 +394,11 @@ fn a_router_that_has_lost_its_state_does_not_take_silence_for_no_policies() {
     assert_eq!(bench.closed(), ["old"], "its name is lost");
     bench.attached("old");
     assert!(bench.closed().is_empty());
-    assert_eq!(bench.node.desired_host().enforcement.count(), 1, "it has the name of its namespace again");
+    assert_eq!(
+        bench.node.desired_host().enforcement.count(),
+        1,
+        "it has the name of its namespace again"
+    );
 }
 
 #[test]
@@ -313,7 +421,13 @@ fn a_pod_whose_name_was_lost_is_recognised_by_its_address() {
 pub(super) fn receive(bench: &mut Bench, id: &str, object: Option<serde_json::Value>) {
     let policy = object.map(|object| AppliedPolicy(object.to_string()));
     let entry = ClusterEntry::new(&id.to_owned(), policy.as_ref());
-    bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
+    bench
+        .node
+        .peers
+        .network
+        .mesh
+        .set_cluster_entry(entry, bench.now)
+        .unwrap();
     bench.node.handle_timeout(bench.now);
     bench.quiet();
 }
@@ -325,7 +439,10 @@ fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
         ("kind", json!("LaterPolicy")),
         ("kind", json!("ClusterNetworkPolicy")),
         ("priority", json!(1)),
-        ("spec", json!({"podSelector": {}, "ingress": [{"unless": []}]})),
+        (
+            "spec",
+            json!({"podSelector": {}, "ingress": [{"unless": []}]}),
+        ),
     ] {
         let mut bench = Bench::new();
         bench.attached("db");
@@ -338,11 +455,21 @@ fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
         let mut restarted = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
         restarted.quiet();
         for one in [&bench, &restarted] {
-            assert_eq!(one.node.local.policies.resolved().policies().policies.len(), 1);
+            assert_eq!(
+                one.node.local.policies.resolved().policies().policies.len(),
+                1
+            );
             one.assert_problem(Code::PolicyUnreadable);
         }
         receive(&mut bench, "default/db", None);
-        assert!(bench.node.status(bench.now).problems.iter().all(|one| one.code != Code::PolicyUnreadable));
+        assert!(
+            bench
+                .node
+                .status(bench.now)
+                .problems
+                .iter()
+                .all(|one| one.code != Code::PolicyUnreadable)
+        );
     }
 }
 
@@ -353,11 +480,19 @@ fn an_unreadable_policy_without_a_version_before_it_closes_what_it_could_select(
     for (id, closed) in [("shop/web", 0), ("default/web", 1), ("shop", 1)] {
         receive(&mut bench, id, Some(json!({"format": 2})));
         assert_eq!(bench.closed().len(), closed, "{id}");
-        assert_eq!(bench.assert_problem(Code::PolicyUnreadable).subject, format!("policy/{id}"));
+        assert_eq!(
+            bench.assert_problem(Code::PolicyUnreadable).subject,
+            format!("policy/{id}")
+        );
         if closed > 0 {
             bench.attach("new");
             assert_eq!(
-                words(&[bench.quiet(), bench.quiet()].into_iter().flatten().collect::<Vec<_>>()),
+                words(
+                    &[bench.quiet(), bench.quiet()]
+                        .into_iter()
+                        .flatten()
+                        .collect::<Vec<_>>()
+                ),
                 ["no"]
             );
         }
@@ -373,7 +508,10 @@ fn entries_near_their_size_limit_are_reported() {
     let padded = AppliedPolicy(format!("[{}]", " ".repeat(200_000)));
     for number in 0..100 {
         if mesh
-            .set_cluster_entry(ClusterEntry::new(&format!("shop/p{number}"), Some(&padded)), bench.now)
+            .set_cluster_entry(
+                ClusterEntry::new(&format!("shop/p{number}"), Some(&padded)),
+                bench.now,
+            )
             .is_err()
         {
             break;

@@ -1,4 +1,5 @@
-//! Tests that only what can serve is advertised, and that former records restore only what they describe.
+//! Tests that only what can serve is advertised, and that former records restore only what they
+//! describe.
 
 use std::net::SocketAddr;
 
@@ -14,7 +15,8 @@ use crate::vip::entries::Published;
 
 pub(super) const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 50);
 
-/// Connects the host to the VIP's LAN, with the VIP left on its NIC. Returns the number of backends, if it keeps it.
+/// Connects the host to the VIP's LAN, with the VIP left on its NIC. Returns the number of
+/// backends, if it keeps it.
 pub(super) fn backends_as_owner(bench: &mut Bench) -> Option<usize> {
     let nic = LanNic {
         index: 2,
@@ -23,10 +25,15 @@ pub(super) fn backends_as_owner(bench: &mut Bench) -> Option<usize> {
         vips: [VIP.into()].into(),
         ..LanNic::default()
     };
-    bench.node.handle_nics(Nics { all: [("eth0".to_owned(), nic)].into(), ..Nics::default() });
+    bench.node.handle_nics(Nics {
+        all: [("eth0".to_owned(), nic)].into(),
+        ..Nics::default()
+    });
     bench.quiet();
     let vips = bench.node.desired_host().rules.vips;
-    vips.owned.contains_key(&VIP.into()).then(|| vips.ingress.values().flatten().count())
+    vips.owned
+        .contains_key(&VIP.into())
+        .then(|| vips.ingress.values().flatten().count())
 }
 
 /// Returns the state of a host with the container `web` behind a VIP.
@@ -39,8 +46,21 @@ fn published_with(is_local: bool) -> State {
     bench.attached("web");
     bench.call(Request::Expose { cidr: None });
     let port = (SocketAddr::from((VIP, 80)), Protocol::Tcp);
-    let entry = ClusterEntry::new(&port, Some(&Published { name: "web".into(), port: 80, is_local }));
-    bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
+    let entry = ClusterEntry::new(
+        &port,
+        Some(&Published {
+            name: "web".into(),
+            port: 80,
+            is_local,
+        }),
+    );
+    bench
+        .node
+        .peers
+        .network
+        .mesh
+        .set_cluster_entry(entry, bench.now)
+        .unwrap();
     bench.quiet();
     bench.node.state()
 }
@@ -56,22 +76,38 @@ fn without_policies(mut state: State) -> State {
 
 /// Returns how many containers a router would give to its DNS server for `peer`.
 fn in_dns(bench: &Bench, peer: PeerName) -> usize {
-    bench.node.local.names.for_dns(peer).iter().filter(|named| !named.is_host).count()
+    bench
+        .node
+        .local
+        .names
+        .for_dns(peer)
+        .iter()
+        .filter(|named| !named.is_host)
+        .count()
 }
 
 #[test]
 fn a_host_without_policies_gives_up_its_vip_and_its_names_until_it_has_some() {
     let mut open = Bench::with(published());
     let me = open.node.local.settings.me;
-    assert_eq!((backends_as_owner(&mut open), in_dns(&open, me)), (Some(1), 1));
+    assert_eq!(
+        (backends_as_owner(&mut open), in_dns(&open, me)),
+        (Some(1), 1)
+    );
 
     let mut closed = Bench::with(without_policies(published()));
     assert_eq!(closed.node.status(closed.now).policies.closed, ["web"]);
-    assert_eq!((backends_as_owner(&mut closed), in_dns(&closed, me)), (None, 0));
+    assert_eq!(
+        (backends_as_owner(&mut closed), in_dns(&closed, me)),
+        (None, 0)
+    );
 
     closed.call(remove(AppliedPolicy::NONE));
     closed.quiet();
-    assert_eq!((backends_as_owner(&mut closed), in_dns(&closed, me)), (Some(1), 1));
+    assert_eq!(
+        (backends_as_owner(&mut closed), in_dns(&closed, me)),
+        (Some(1), 1)
+    );
 }
 
 #[test]
@@ -80,10 +116,18 @@ fn a_candidate_asks_for_the_trust_of_backends_only_once_its_kernel_has_their_pol
     backends_as_owner(&mut bench);
     let lacks_rules = |bench: &Bench| {
         let entries = &bench.node.peers.network.mesh.own_record().entries;
-        entries.get::<crate::vip::election::Candidate>(&VIP.into()).readable().unwrap().lacks_rules
+        entries
+            .get::<crate::vip::election::Candidate>(&VIP.into())
+            .readable()
+            .unwrap()
+            .lacks_rules
     };
     assert!(lacks_rules(&bench));
-    bench.node.local.vips.set_written(&bench.node.desired_host().rules.vips.closed);
+    bench
+        .node
+        .local
+        .vips
+        .set_written(&bench.node.desired_host().rules.vips.closed);
     bench.node.handle_timeout(bench.now);
     bench.quiet();
     assert!(!lacks_rules(&bench));
@@ -100,33 +144,62 @@ fn other_hosts_send_no_client_to_a_closed_container_but_their_policies_still_sel
         state.host.exposed = vec!["10.32.0.200/24".parse().unwrap()];
         let identity = Identity::from_secret([8; 32]);
         let directory = first.node.directory();
-        let mut second =
-            Bench::launched(state, None, None, |mesh| MeshConfig { identity, directory, ..mesh });
+        let mut second = Bench::launched(state, None, None, |mesh| MeshConfig {
+            identity,
+            directory,
+            ..mesh
+        });
         assert_eq!(backends_as_owner(&mut second), Some(serving));
         assert_eq!(in_dns(&second, first.node.local.settings.me), serving);
-        assert!(second.node.local.names.called_elsewhere("web").next().is_some());
+        assert!(
+            second
+                .node
+                .local
+                .names
+                .called_elsewhere("web")
+                .next()
+                .is_some()
+        );
     }
 }
 
 #[test]
-fn a_former_record_restores_a_container_with_all_its_addresses_but_not_a_later_one_at_its_address() {
+fn a_former_record_restores_a_container_with_all_its_addresses_but_not_a_later_one_at_its_address()
+{
     let mut before = Bench::new();
     let addresses = vec!["10.32.0.7/24".to_owned(), "10.32.0.8/24".to_owned()];
-    let call = before.call(Request::Attach(Attach { addresses: addresses.clone(), ..attach("web") }));
+    let call = before.call(Request::Attach(Attach {
+        addresses: addresses.clone(),
+        ..attach("web")
+    }));
     before.quiet();
-    before.node.handle_kernel(KernelReport::Attached(call, Ok(())), before.now);
+    before
+        .node
+        .handle_kernel(KernelReport::Attached(call, Ok(())), before.now);
     before.quiet();
     let since = before.node.state().attachments[0].since.0;
     for (leased_at, is_same) in [(since, true), (since + 1, false)] {
         let mut again = Bench::new();
         let link = standing("web", true, Some(Ipv4Addr::new(10, 32, 0, 7)));
-        again.links(&[AttachedLink { leased_at: Some(leased_at), plain_spoof_check: false, ..link }]);
+        again.links(&[AttachedLink {
+            leased_at: Some(leased_at),
+            plain_spoof_check: false,
+            ..link
+        }]);
         let former = &before.node.peers.network.mesh.own_record().entries;
-        again.node.local.containers.recover_names(former, &mut again.node.peers.addresses, again.now);
+        again.node.local.containers.recover_names(
+            former,
+            &mut again.node.peers.addresses,
+            again.now,
+        );
         again.quiet();
         let shown = again.node.status(again.now).attachments.remove(0);
         let found = Vec::from_iter(shown.addresses.iter().map(ToString::to_string));
-        let restored = [shown.names == ["web"], found == addresses, shown.spoof_check];
+        let restored = [
+            shown.names == ["web"],
+            found == addresses,
+            shown.spoof_check,
+        ];
         assert_eq!(restored, [is_same; 3]);
     }
 }
@@ -134,8 +207,13 @@ fn a_former_record_restores_a_container_with_all_its_addresses_but_not_a_later_o
 #[test]
 fn a_former_record_restores_a_pods_host_ports_unless_another_pod_has_taken_them() {
     let publish = |bench: &mut Bench, name| {
-        let (call, _) = bench.pod(weft_api::CniAdd { ports: vec!["8080:80/tcp".into()], ..pods::add(name) });
-        bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+        let (call, _) = bench.pod(weft_api::CniAdd {
+            ports: vec!["8080:80/tcp".into()],
+            ..pods::add(name)
+        });
+        bench
+            .node
+            .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
         bench.quiet();
     };
     let mut before = Bench::new();
@@ -144,22 +222,35 @@ fn a_former_record_restores_a_pods_host_ports_unless_another_pod_has_taken_them(
     for is_taken in [false, true] {
         let mut again = Bench::new();
         let link = standing("web", true, Some(saved.addresses[0].addr()));
-        again.links(&[AttachedLink { leased_at: Some(saved.since.0), ..link }]);
+        again.links(&[AttachedLink {
+            leased_at: Some(saved.since.0),
+            ..link
+        }]);
         if is_taken {
             again.call(Request::Found { force: false });
             again.quiet();
             publish(&mut again, "later");
         }
         let former = &before.node.peers.network.mesh.own_record().entries;
-        again.node.local.containers.recover_names(former, &mut again.node.peers.addresses, again.now);
-        let publishing = again.node.local.containers.iter().filter(|one| one.ports() == saved.ports());
+        again.node.local.containers.recover_names(
+            former,
+            &mut again.node.peers.addresses,
+            again.now,
+        );
+        let publishing = again
+            .node
+            .local
+            .containers
+            .iter()
+            .filter(|one| one.ports() == saved.ports());
         let publishing: Vec<&str> = publishing.map(|one| one.key.id.as_str()).collect();
         assert_eq!(publishing, [if is_taken { "later" } else { "web" }]);
     }
 }
 
 fn has_sample(bench: &Bench, sample: &str) -> bool {
-    let page = crate::status::io::http::metrics::encode(bench.node.metrics(bench.now), Vec::new()).unwrap();
+    let page = crate::status::io::http::metrics::encode(bench.node.metrics(bench.now), Vec::new())
+        .unwrap();
     page.lines().any(|line| line == sample)
 }
 
@@ -172,13 +263,23 @@ fn has_backends(bench: &Bench, count: u8) -> bool {
 fn the_metrics_follow_the_owner_and_the_backends_of_a_vip() {
     let mut bench = Bench::with(published());
     assert!(bench.assert_problem(Code::VipWithoutOwner).is_error());
-    assert!(has_sample(&bench, r#"weft_vip_owned{vip="192.0.2.50"} 0.0"#));
+    assert!(has_sample(
+        &bench,
+        r#"weft_vip_owned{vip="192.0.2.50"} 0.0"#
+    ));
     backends_as_owner(&mut bench);
-    assert!(has_sample(&bench, r#"weft_vip_owned{vip="192.0.2.50"} 1.0"#));
+    assert!(has_sample(
+        &bench,
+        r#"weft_vip_owned{vip="192.0.2.50"} 1.0"#
+    ));
     assert!(has_backends(&bench, 1) && has_sample(&bench, "weft_containers 1.0"));
 
     let names = vec!["other".to_owned()];
-    bench.call(Request::SetNames { id: "web".into(), names, labels: weft_api::ContainerLabels::new() });
+    bench.call(Request::SetNames {
+        id: "web".into(),
+        names,
+        labels: weft_api::ContainerLabels::new(),
+    });
     bench.quiet();
     assert!(bench.assert_problem(Code::VipWithoutBackend).is_error());
     assert!(has_backends(&bench, 0));
@@ -195,12 +296,26 @@ fn a_closed_container_is_no_backend() {
 fn a_container_that_is_not_ready_is_no_backend_but_stays_in_dns_also_after_a_restart() {
     let mut bench = Bench::with(published());
     let me = bench.node.local.settings.me;
-    for (health, backends) in [(Health::Starting, 0), (Health::Ready, 1), (Health::Stopping, 0)] {
-        let registration = Registration { health, ..Registration::default() };
-        bench.call(Request::Register { id: "web".into(), registration });
+    for (health, backends) in [
+        (Health::Starting, 0),
+        (Health::Ready, 1),
+        (Health::Stopping, 0),
+    ] {
+        let registration = Registration {
+            health,
+            ..Registration::default()
+        };
+        bench.call(Request::Register {
+            id: "web".into(),
+            registration,
+        });
         bench.quiet();
         bench = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
-        assert_eq!((backends_as_owner(&mut bench), in_dns(&bench, me)), (Some(backends), 1), "{health}");
+        assert_eq!(
+            (backends_as_owner(&mut bench), in_dns(&bench, me)),
+            (Some(backends), 1),
+            "{health}"
+        );
     }
     bench.assert_problem(Code::VipWithoutBackend);
 }
@@ -220,12 +335,24 @@ fn names_and_vips_show_a_paused_backend() {
     let shown = |bench: &Bench| {
         let port = bench.node.status(bench.now).published.remove(0);
         let endpoints = bench.node.overview(bench.now).endpoints();
-        let in_names = endpoints.iter().find_map(|endpoint| endpoint.out_of_rotation);
-        (port.serving, port.out_of_rotation.first().map(|idle| idle.reason), in_names)
+        let in_names = endpoints
+            .iter()
+            .find_map(|endpoint| endpoint.out_of_rotation);
+        (
+            port.serving,
+            port.out_of_rotation.first().map(|idle| idle.reason),
+            in_names,
+        )
     };
     assert_eq!(shown(&bench), (Some(1), None, None));
-    let registration = Registration { health: Health::Paused, ..Default::default() };
-    bench.call(Request::Register { id: "web".into(), registration });
+    let registration = Registration {
+        health: Health::Paused,
+        ..Default::default()
+    };
+    bench.call(Request::Register {
+        id: "web".into(),
+        registration,
+    });
     bench.quiet();
     let paused = Some(weft_api::OutOfRotation::Paused);
     assert_eq!(shown(&bench), (Some(0), paused, paused));
@@ -242,6 +369,12 @@ fn a_router_without_its_policies_is_ready_only_for_the_pods_of_kubernetes() {
 
     bench.node.local.policies.wait_for_confirmation();
     let status = bench.node.status(bench.now);
-    assert!(status.ready && status.problems.iter().all(|problem| !problem.code.makes_unready()));
+    assert!(
+        status.ready
+            && status
+                .problems
+                .iter()
+                .all(|problem| !problem.code.makes_unready())
+    );
     assert!(bench.node.overview(bench.now).takes_pods(true).is_ok());
 }

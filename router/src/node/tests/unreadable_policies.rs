@@ -25,7 +25,13 @@ fn with_unknown_field(value: &Value) -> Vec<Value> {
 
 /// Returns a copy of `value` for each of these enum values, with an unknown one in its place.
 fn with_unknown_value(value: &Value, known: &[&str]) -> Vec<Value> {
-    let replace = |word| value.to_string().replace(&format!("\"{word}\""), "\"Later\"").parse().unwrap();
+    let replace = |word| {
+        value
+            .to_string()
+            .replace(&format!("\"{word}\""), "\"Later\"")
+            .parse()
+            .unwrap()
+    };
     known.iter().map(replace).collect()
 }
 
@@ -44,18 +50,26 @@ impl Bench {
     }
 
     fn reads_all_policies(&self) -> bool {
-        self.node.status(self.now).problems.iter().all(|one| one.code != Code::PolicyUnreadable)
+        self.node
+            .status(self.now)
+            .problems
+            .iter()
+            .all(|one| one.code != Code::PolicyUnreadable)
     }
 
     fn send_json(&mut self, policies: &Value) -> Vec<Output> {
-        self.call(serde_json::from_value(json!({"verb": "set_policies", "policies": policies})).unwrap());
+        self.call(
+            serde_json::from_value(json!({"verb": "set_policies", "policies": policies})).unwrap(),
+        );
         self.quiet()
     }
 
     fn with_pod() -> Self {
         let mut bench = Self::new();
         let (call, _) = bench.pod(named("default", "web"));
-        bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
+        bench
+            .node
+            .handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
         bench.quiet();
         bench
     }
@@ -63,9 +77,9 @@ impl Bench {
 
 #[test]
 fn an_unknown_field_or_value_at_any_depth_makes_a_policy_unreadable() {
-    let selector = json!({"matchLabels": {}, "matchExpressions": [{"key": "id", "operator": "Exists"}]});
-    let peers =
-        json!([{"podSelector": selector, "namespaceSelector": {}}, {"ipBlock": {"cidr": "10.0.0.0/8"}}]);
+    let selector =
+        json!({"matchLabels": {}, "matchExpressions": [{"key": "id", "operator": "Exists"}]});
+    let peers = json!([{"podSelector": selector, "namespaceSelector": {}}, {"ipBlock": {"cidr": "10.0.0.0/8"}}]);
     let ports = json!([{"protocol": "TCP", "port": 80}]);
     let spec = json!({
         "podSelector": selector,
@@ -83,7 +97,10 @@ fn an_unknown_field_or_value_at_any_depth_makes_a_policy_unreadable() {
         receive(&mut bench, "default/db", Some(known.clone()));
         assert!(bench.reads_all_policies());
         receive(&mut bench, "default/db", Some(later.clone()));
-        assert!(bench.closed().is_empty() && bench.isolated() == 1, "{later}");
+        assert!(
+            bench.closed().is_empty() && bench.isolated() == 1,
+            "{later}"
+        );
         bench.assert_problem(Code::PolicyUnreadable);
         receive(&mut bench, "default/db", None);
     }
@@ -95,14 +112,35 @@ fn containers_that_an_unreadable_policy_may_have_taken_over_stay_isolated() {
     for change in [None, Some(policy("db", &selecting("other")))] {
         let mut bench = Bench::new();
         bench.attached("db");
-        receive(&mut bench, "default/db", Some(policy("db", &selecting("db"))));
-        receive(&mut bench, "default/web", Some(policy("web", &selecting("web"))));
-        receive(&mut bench, "default/web", Some(policy("web", &json!({"podSelector": {}, "unless": 1}))));
+        receive(
+            &mut bench,
+            "default/db",
+            Some(policy("db", &selecting("db"))),
+        );
+        receive(
+            &mut bench,
+            "default/web",
+            Some(policy("web", &selecting("web"))),
+        );
+        receive(
+            &mut bench,
+            "default/web",
+            Some(policy("web", &json!({"podSelector": {}, "unless": 1}))),
+        );
         receive(&mut bench, "default/db", change);
         assert_eq!(bench.isolated(), 1);
-        assert!(bench.assert_problem(Code::PolicyUnreadable).message.contains("stay isolated"));
+        assert!(
+            bench
+                .assert_problem(Code::PolicyUnreadable)
+                .message
+                .contains("stay isolated")
+        );
         assert_eq!(bench.restarted().restarted().isolated(), 1);
-        receive(&mut bench, "default/web", Some(policy("web", &selecting("web"))));
+        receive(
+            &mut bench,
+            "default/web",
+            Some(policy("web", &selecting("web"))),
+        );
         assert_eq!(bench.isolated(), 0);
     }
 }
@@ -111,13 +149,18 @@ fn containers_that_an_unreadable_policy_may_have_taken_over_stay_isolated() {
 fn an_unreadable_policy_of_another_namespace_keeps_nothing_isolated() {
     let mut bench = Bench::new();
     bench.attached("db");
-    receive(&mut bench, "default/db", Some(policy("db", &json!({"podSelector": {}}))));
+    receive(
+        &mut bench,
+        "default/db",
+        Some(policy("db", &json!({"podSelector": {}}))),
+    );
     receive(&mut bench, "shop/web", Some(json!({"format": 2})));
     receive(&mut bench, "default/db", None);
     assert!(bench.closed().is_empty() && bench.isolated() == 0);
 }
 
-/// Returns policies of Kubernetes with every kind of part, and the same as later versions may write them.
+/// Returns policies of Kubernetes with every kind of part, and the same as later versions may write
+/// them.
 fn kubernetes_policies() -> (Value, Vec<Value>) {
     let mut known = json!(isolate(&["web"]));
     known["policies"][0]["ingress"] = json!([{
@@ -125,7 +168,10 @@ fn kubernetes_policies() -> (Value, Vec<Value>) {
         "peers": {"groups": [0], "blocks": [{"net": "10.0.0.0/8", "except": []}]},
         "ports": [{"protocol": "TCP", "first": 80, "last": 80}],
     }]);
-    let later = [with_unknown_field(&known), with_unknown_value(&known, &["Network", "Accept", "TCP"])];
+    let later = [
+        with_unknown_field(&known),
+        with_unknown_value(&known, &["Network", "Accept", "TCP"]),
+    ];
     (known, later.concat())
 }
 
@@ -154,13 +200,27 @@ fn a_router_that_can_read_all_policies_names_the_peer_that_cannot() {
     let mut member = Bench::new();
     member.attached("db");
     let state = member.node.state();
-    let of_older = State { launch: state.launch.clone(), ..State::default() };
+    let of_older = State {
+        launch: state.launch.clone(),
+        ..State::default()
+    };
     let identity = Identity::from_secret([8; 32]);
     let nickname = "older".to_owned();
-    let mut older = Bench::launched(of_older, None, None, |mesh| MeshConfig { identity, nickname, ..mesh });
+    let mut older = Bench::launched(of_older, None, None, |mesh| MeshConfig {
+        identity,
+        nickname,
+        ..mesh
+    });
     receive(&mut older, "default/db", Some(json!({"format": 2})));
     let directory = older.node.directory();
     let mut newer = Bench::launched(state, None, None, |mesh| MeshConfig { directory, ..mesh });
-    receive(&mut newer, "default/db", Some(policy("db", &json!({"podSelector": {}}))));
-    assert_eq!(newer.assert_problem(Code::PolicyUnreadable).subject, "older");
+    receive(
+        &mut newer,
+        "default/db",
+        Some(policy("db", &json!({"podSelector": {}}))),
+    );
+    assert_eq!(
+        newer.assert_problem(Code::PolicyUnreadable).subject,
+        "older"
+    );
 }

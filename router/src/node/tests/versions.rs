@@ -26,41 +26,78 @@ impl<const KIND: u16> RecordEntry for Later<KIND> {
 
 /// Returns a router that knows the record of a peer with Weft 0.2.0 and an entry of this kind.
 fn beside_later<const KIND: u16>() -> Bench {
-    let other =
-        |mesh| MeshConfig { identity: Identity::from_secret([8; 32]), nickname: "there".into(), ..mesh };
+    let other = |mesh| MeshConfig {
+        identity: Identity::from_secret([8; 32]),
+        nickname: "there".into(),
+        ..mesh
+    };
     let mut there = Bench::launched(State::default(), None, None, other);
     let mesh = &mut there.node.peers.network.mesh;
-    mesh.set(&(), Some(&Software { version: "0.2.0".into() }), there.now);
+    mesh.set(
+        &(),
+        Some(&Software {
+            version: "0.2.0".into(),
+        }),
+        there.now,
+    );
     mesh.set(&(), Some(&Later::<KIND>), there.now);
     there.quiet();
     let mesh = &there.node.peers.network.mesh;
     let directory = mesh.directory();
     let cluster_id = mesh.cluster_id();
-    Bench::launched(State::default(), None, None, |mesh| MeshConfig { directory, cluster_id, ..mesh })
+    Bench::launched(State::default(), None, None, |mesh| MeshConfig {
+        directory,
+        cluster_id,
+        ..mesh
+    })
 }
 
 fn is_reported(bench: &Bench) -> bool {
-    bench.node.status(bench.now).problems.iter().any(|problem| problem.code == Code::EntryUnreadable)
+    bench
+        .node
+        .status(bench.now)
+        .problems
+        .iter()
+        .any(|problem| problem.code == Code::EntryUnreadable)
 }
 
 #[test]
 fn an_unreadable_record_entry_is_reported_with_the_version_that_reads_it() {
-    let problem = beside_later::<{ Kind::AllocatorSummary as u16 }>().assert_problem(Code::EntryUnreadable);
-    assert_eq!(problem.message, "there: this router cannot read part of its record (AllocatorSummary)");
-    assert!(problem.remedy.text.contains("upgrade this host to Weft 0.2.0"), "{problem:?}");
+    let problem =
+        beside_later::<{ Kind::AllocatorSummary as u16 }>().assert_problem(Code::EntryUnreadable);
+    assert_eq!(
+        problem.message,
+        "there: this router cannot read part of its record (AllocatorSummary)"
+    );
+    assert!(
+        problem
+            .remedy
+            .text
+            .contains("upgrade this host to Weft 0.2.0"),
+        "{problem:?}"
+    );
 }
 
 #[test]
 fn a_record_entry_of_an_unknown_kind_is_no_problem() {
     let bench = beside_later::<1000>();
-    assert_eq!(bench.node.status(bench.now).peers[0].version.as_deref(), Some("0.2.0"));
+    assert_eq!(
+        bench.node.status(bench.now).peers[0].version.as_deref(),
+        Some("0.2.0")
+    );
     assert!(!is_reported(&bench));
 }
 
 #[test]
 fn a_cluster_entry_of_an_unknown_kind_is_reported_and_survives_a_restart_until_it_is_removed() {
     let write = |bench: &mut Bench, value: Option<&Later<1000>>| {
-        bench.node.peers.network.mesh.set_cluster_entry(ClusterEntry::new(&(), value), bench.now).unwrap();
+        bench
+            .node
+            .peers
+            .network
+            .mesh
+            .set_cluster_entry(ClusterEntry::new(&(), value), bench.now)
+            .unwrap();
         bench.quiet();
     };
     let mut bench = Bench::new();
@@ -68,8 +105,14 @@ fn a_cluster_entry_of_an_unknown_kind_is_reported_and_survives_a_restart_until_i
     write(&mut bench, Some(&Later));
     let state = State::decode(&bench.node.state().encode()).unwrap();
     let cluster_entries = state.cluster_entries.clone();
-    let mut bench = Bench::launched(state, None, None, |mesh| MeshConfig { cluster_entries, ..mesh });
-    assert_eq!(bench.assert_problem(Code::EntryUnreadable).subject, "unknown/1000");
+    let mut bench = Bench::launched(state, None, None, |mesh| MeshConfig {
+        cluster_entries,
+        ..mesh
+    });
+    assert_eq!(
+        bench.assert_problem(Code::EntryUnreadable).subject,
+        "unknown/1000"
+    );
     write(&mut bench, None);
     assert!(!is_reported(&bench));
 }
@@ -77,9 +120,22 @@ fn a_cluster_entry_of_an_unknown_kind_is_reported_and_survives_a_restart_until_i
 #[test]
 fn a_later_code_keeps_its_name_but_other_text_is_not_shown() {
     let mut bench = Bench::new();
-    let errors = vec!["later-code".to_owned(), "run `reboot`".to_owned(), "x".repeat(41)];
+    let errors = vec![
+        "later-code".to_owned(),
+        "run `reboot`".to_owned(),
+        "x".repeat(41),
+    ];
     let mesh = &mut bench.node.peers.network.mesh;
-    mesh.set(&(), Some(&HostProblems { errors, warnings: Vec::new() }), bench.now);
-    let codes = HostProblems::of(mesh.own_record()).into_iter().map(|problem| problem.code);
+    mesh.set(
+        &(),
+        Some(&HostProblems {
+            errors,
+            warnings: Vec::new(),
+        }),
+        bench.now,
+    );
+    let codes = HostProblems::of(mesh.own_record())
+        .into_iter()
+        .map(|problem| problem.code);
     assert_eq!(Vec::from_iter(codes), ["later-code", "unknown", "unknown"]);
 }

@@ -1,4 +1,5 @@
-//! Tests that VIP elections and plans, which are updated by subject, equal those that are computed from nothing.
+//! Tests that VIP elections and plans, which are updated by subject, equal those that are computed
+//! from nothing.
 
 use std::net::SocketAddr;
 
@@ -27,7 +28,11 @@ impl Peer {
     fn new(number: u8, bench: &Bench) -> Self {
         let cluster = bench.node.peers.network.mesh.cluster_id().unwrap();
         let host = ScriptedHost::new(number.into(), Self::address(number), cluster, Keyring::OPEN);
-        Self { number, host, session: None }
+        Self {
+            number,
+            host,
+            session: None,
+        }
     }
 
     fn address(number: u8) -> SocketAddr {
@@ -41,8 +46,12 @@ impl Peer {
         let container = codec::encode(&MacAddr::from_ip(address));
         let vip = codec::encode(&IpAddr::from(if random.random() { VIP } else { EGRESS }));
         let endpoint = |address: Ipv4Addr| {
-            wire::Endpoint { addresses: vec![address.to_wire()], attached: true, ..Default::default() }
-                .encode_to_vec()
+            wire::Endpoint {
+                addresses: vec![address.to_wire()],
+                attached: true,
+                ..Default::default()
+            }
+            .encode_to_vec()
         };
         let state = match random.random_range(0..4) {
             0 => CandidateState::Ineligible("eth0 has no link".into()),
@@ -51,32 +60,52 @@ impl Peer {
             _ => CandidateState::Silent,
         };
         let (kind, id, value) = match random.random_range(0..8) {
-            0 => (Kind::Endpoint, codec::encode(&mac), endpoint([10, 32, self.number, 9].into())),
+            0 => (
+                Kind::Endpoint,
+                codec::encode(&mac),
+                endpoint([10, 32, self.number, 9].into()),
+            ),
             1 => (Kind::Endpoint, container, endpoint(address)),
             2 => (
                 Kind::Container,
                 container,
-                wire::Container { names: vec!["web".into()], ..Default::default() }.encode_to_vec(),
+                wire::Container {
+                    names: vec!["web".into()],
+                    ..Default::default()
+                }
+                .encode_to_vec(),
             ),
             3 => (
                 Kind::EgressUsers,
                 vip,
                 schema::encode(&EgressUsers([[10, 32, 0, self.number].into()].into())),
             ),
-            4 => (Kind::Inquiry, codec::encode(&IpAddr::from([192, 0, 2, 52])), Vec::new()),
+            4 => (
+                Kind::Inquiry,
+                codec::encode(&IpAddr::from([192, 0, 2, 52])),
+                Vec::new(),
+            ),
             _ => (
                 Kind::Candidate,
                 vip,
-                schema::encode(&Candidate { mac, state, has_container: random.random(), lacks_rules: false }),
+                schema::encode(&Candidate {
+                    mac,
+                    state,
+                    has_container: random.random(),
+                    lacks_rules: false,
+                }),
             ),
         };
-        self.host.set(kind as u16, id, random.random_bool(0.7).then_some(value));
+        self.host
+            .set(kind as u16, id, random.random_bool(0.7).then_some(value));
         self.host.publish();
     }
 
     fn connect(&mut self, bench: &mut Bench) {
         if self.session.is_none() {
-            let connection = bench.node.accept(Connected::tcp(Self::address(self.number), None), bench.now);
+            let connection = bench
+                .node
+                .accept(Connected::tcp(Self::address(self.number), None), bench.now);
             self.session = Some((connection.unwrap(), self.host.session(true)));
         }
     }
@@ -88,16 +117,27 @@ fn exchange(bench: &mut Bench, peers: &mut [Peer]) {
     while std::mem::take(&mut is_busy) {
         let outputs = bench.drain();
         for Peer { host, session, .. } in &mut *peers {
-            let Some((connection, session)) = session else { continue };
+            let Some((connection, session)) = session else {
+                continue;
+            };
             for output in &outputs {
-                if let Output::Transport(weft_gossip::Output::Send { connection: to, bytes }) = output
+                if let Output::Transport(weft_gossip::Output::Send {
+                    connection: to,
+                    bytes,
+                }) = output
                     && to == connection
                 {
                     session.receive(bytes, |_, _| {});
                 }
             }
             if let Some(bytes) = session.take_output(host) {
-                bench.node.handle_transport(Input::Received { connection: *connection, bytes }, bench.now);
+                bench.node.handle_transport(
+                    Input::Received {
+                        connection: *connection,
+                        bytes,
+                    },
+                    bench.now,
+                );
                 is_busy = true;
             }
         }
@@ -108,7 +148,13 @@ fn exchange(bench: &mut Bench, peers: &mut [Peer]) {
 fn elections_and_plans_follow_every_change_of_the_peers() {
     let mut bench = Bench::with(published());
     let entry = ClusterEntry::new(&("web".to_owned(), false), Some(&Egress(EGRESS.into())));
-    bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
+    bench
+        .node
+        .peers
+        .network
+        .mesh
+        .set_cluster_entry(entry, bench.now)
+        .unwrap();
     backends_as_owner(&mut bench);
     let mut peers = [2, 3, 4].map(|number| Peer::new(number, &bench));
     let mut random = StdRng::seed_from_u64(1);
@@ -116,7 +162,13 @@ fn elections_and_plans_follow_every_change_of_the_peers() {
     for step in 0..1000 {
         let peer = &mut peers[random.random_range(0..3)];
         if let Some((connection, _)) = peer.session.take_if(|_| random.random_bool(0.1)) {
-            bench.node.handle_transport(Input::Closed { connection, error: None }, bench.now);
+            bench.node.handle_transport(
+                Input::Closed {
+                    connection,
+                    error: None,
+                },
+                bench.now,
+            );
         } else {
             peer.connect(&mut bench);
             peer.change(&mut random);
@@ -125,13 +177,25 @@ fn elections_and_plans_follow_every_change_of_the_peers() {
         bench.node.handle_timeout(bench.now);
         exchange(&mut bench, &mut peers);
         let incremental = bench.node.local.vips.derived_state();
-        bench.node.local.vips.forget_derived_state(&bench.node.peers.network.mesh);
+        bench
+            .node
+            .local
+            .vips
+            .forget_derived_state(&bench.node.peers.network.mesh);
         bench.node.handle_timeout(bench.now);
         exchange(&mut bench, &mut peers);
-        assert_eq!(incremental, bench.node.local.vips.derived_state(), "step {step}");
+        assert_eq!(
+            incremental,
+            bench.node.local.vips.derived_state(),
+            "step {step}"
+        );
         plans.insert(format!("{:?}", bench.node.local.vips.plan()));
     }
-    assert!(plans.len() > 30, "the peers have caused only {} plans", plans.len());
+    assert!(
+        plans.len() > 30,
+        "the peers have caused only {} plans",
+        plans.len()
+    );
 }
 
 #[test]
@@ -146,26 +210,71 @@ fn a_further_remote_backend_changes_neither_the_policy_chains_nor_the_host() {
     bench.node.handle_timeout(bench.now);
     exchange(&mut bench, &mut peers);
     // The first and the last replica bring and take the chains.
-    for (number, runs, is_small) in [(1, true, false), (2, true, true), (1, false, true), (2, false, false)] {
+    for (number, runs, is_small) in [
+        (1, true, false),
+        (2, true, true),
+        (1, false, true),
+        (2, false, false),
+    ] {
         let address = Ipv4Addr::new(10, 32, 2, number);
         let id = codec::encode(&MacAddr::from_ip(address));
-        let endpoint =
-            wire::Endpoint { addresses: vec![address.to_wire()], attached: true, ..Default::default() };
-        let container = wire::Container { names: vec!["web".into()], ..Default::default() };
-        let Peer { host, session: Some((connection, session)), .. } = &mut peers[0] else { unreachable!() };
-        host.set(Kind::Endpoint as u16, id.clone(), runs.then(|| endpoint.encode_to_vec()));
-        host.set(Kind::Container as u16, id, runs.then(|| container.encode_to_vec()));
+        let endpoint = wire::Endpoint {
+            addresses: vec![address.to_wire()],
+            attached: true,
+            ..Default::default()
+        };
+        let container = wire::Container {
+            names: vec!["web".into()],
+            ..Default::default()
+        };
+        let Peer {
+            host,
+            session: Some((connection, session)),
+            ..
+        } = &mut peers[0]
+        else {
+            unreachable!()
+        };
+        host.set(
+            Kind::Endpoint as u16,
+            id.clone(),
+            runs.then(|| endpoint.encode_to_vec()),
+        );
+        host.set(
+            Kind::Container as u16,
+            id,
+            runs.then(|| container.encode_to_vec()),
+        );
         host.publish();
         let bytes = session.take_output(host).unwrap();
         let before = bench.node.desired_host().enforcement;
-        bench.node.handle_transport(Input::Received { connection: *connection, bytes }, bench.now);
+        bench.node.handle_transport(
+            Input::Received {
+                connection: *connection,
+                bytes,
+            },
+            bench.now,
+        );
 
         let mut outputs = std::iter::from_fn(|| bench.node.poll_output());
-        let update = outputs
-            .find_map(|output| if let Output::KernelUpdate(update) = output { Some(update) } else { None });
-        assert_eq!(update.unwrap().host.is_none(), is_small, "backend {number}, running: {runs}");
+        let update = outputs.find_map(|output| {
+            if let Output::KernelUpdate(update) = output {
+                Some(update)
+            } else {
+                None
+            }
+        });
+        assert_eq!(
+            update.unwrap().host.is_none(),
+            is_small,
+            "backend {number}, running: {runs}"
+        );
         let local = &bench.node.local;
         assert!(!before.has_same_tables(&local.policies.enforcement()));
-        assert!(local.policies.matches_full_computation(&local.settings.kernel.bridge, &local.workloads()));
+        assert!(
+            local
+                .policies
+                .matches_full_computation(&local.settings.kernel.bridge, &local.workloads())
+        );
     }
 }

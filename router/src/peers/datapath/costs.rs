@@ -1,10 +1,12 @@
 //! Shortest paths between sites, by the link costs that the gateways publish.
 //!
-//! A link costs its RTT plus a penalty for loss, and a hop within a site is free. Paths that cost nearly the same as the
-//! cheapest are ties. Among those, the one with the fewest relays wins, and then a hash of the pair, which spreads the
-//! load over equal gateways. The choice has no memory: its hysteresis is that of the published costs (`links.rs`).
+//! A link costs its RTT plus a penalty for loss, and a hop within a site is free. Paths that cost
+//! nearly the same as the cheapest are ties. Among those, the one with the fewest relays wins, and
+//! then a hash of the pair, which spreads the load over equal gateways. The choice has no memory:
+//! its hysteresis is that of the published costs (`links.rs`).
 //!
-//! Capacity comes before cost: the search leaves out the hops that are much slower than the widest path.
+//! Capacity comes before cost: the search leaves out the hops that are much slower than the widest
+//! path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -68,7 +70,8 @@ pub(super) struct Relayed {
 }
 
 impl Graph<'_> {
-    /// Returns the best path without a relay from `avoid` (Bellman-Ford, limited to [`MAX_RELAYS`]).
+    /// Returns the best path without a relay from `avoid` (Bellman-Ford, limited to
+    /// [`MAX_RELAYS`]).
     pub(super) fn shortest(&self, avoid: &BTreeSet<PeerName>) -> Option<Relayed> {
         let may_relay = |relay: &PeerName| !avoid.contains(relay) && !self.pair.contains(relay);
         let widest = self.widest(may_relay)?;
@@ -76,24 +79,38 @@ impl Graph<'_> {
         let is_last_resort = widest < beside_direct;
         let slowest = slowest_beside(widest).max(if is_last_resort { 0 } else { beside_direct });
         let lowest = |hops: &Hops, rest: &Costs| {
-            at_least(slowest, hops).filter_map(|(to, cost)| Some(cost + rest.get(&to)?)).min()
+            at_least(slowest, hops)
+                .filter_map(|(to, cost)| Some(cost + rest.get(&to)?))
+                .min()
         };
-        // `rest[n]` is the lowest cost from each gateway to the receiver through exactly `n` more relays.
+        // `rest[n]` is the lowest cost from each gateway to the receiver through exactly `n` more
+        // relays.
         let mut rest: Vec<Costs> = Vec::new();
         for _ in 0..MAX_RELAYS {
             let costs: Costs = match rest.last() {
                 None => at_least(slowest, &self.last).collect(),
-                Some(known) => {
-                    self.between.iter().filter_map(|(at, hops)| Some((*at, lowest(hops, known)?))).collect()
-                }
+                Some(known) => self
+                    .between
+                    .iter()
+                    .filter_map(|(at, hops)| Some((*at, lowest(hops, known)?)))
+                    .collect(),
             };
-            rest.push(costs.into_iter().filter(|(relay, _)| may_relay(relay)).collect());
+            rest.push(
+                costs
+                    .into_iter()
+                    .filter(|(relay, _)| may_relay(relay))
+                    .collect(),
+            );
         }
-        let cheapest = rest.iter().filter_map(|known| lowest(&self.first, known)).min()?;
+        let cheapest = rest
+            .iter()
+            .filter_map(|known| lowest(&self.first, known))
+            .min()?;
         let tie = cheapest + cheapest / 4 + TIE_MARGIN;
         // A path with the fewest relays visits none twice.
-        let fewest =
-            rest.iter().position(|known| lowest(&self.first, known).is_some_and(|cost| cost <= tie))?;
+        let fewest = rest
+            .iter()
+            .position(|known| lowest(&self.first, known).is_some_and(|cost| cost <= tie))?;
         let mut relays = Vec::new();
         let mut hops = &self.first;
         let mut budget = tie;
@@ -105,23 +122,39 @@ impl Graph<'_> {
             budget -= cost;
             hops = self.between.get(&relay)?;
         }
-        let is_better = self.direct.is_some_and(|direct| direct.rate < slowest || tie < direct.cost);
-        Some(Relayed { relays, is_shortcut: is_better && !is_last_resort })
+        let is_better = self
+            .direct
+            .is_some_and(|direct| direct.rate < slowest || tie < direct.cost);
+        Some(Relayed {
+            relays,
+            is_shortcut: is_better && !is_last_resort,
+        })
     }
 
-    /// Returns the highest rate of any path through relays, in bit/s. A path has the rate of its slowest hop.
+    /// Returns the highest rate of any path through relays, in bit/s. A path has the rate of its
+    /// slowest hop.
     fn widest(&self, may_relay: impl Fn(&PeerName) -> bool) -> Option<u64> {
         let through = |hops: &Hops, rest: &BTreeMap<PeerName, u64>| {
             let usable = hops.iter().filter(|(to, _)| may_relay(to));
-            usable.filter_map(|(to, hop)| Some(hop.rate.min(*rest.get(to)?))).max()
+            usable
+                .filter_map(|(to, hop)| Some(hop.rate.min(*rest.get(to)?)))
+                .max()
         };
-        let mut rest = self.last.iter().map(|(from, hop)| (*from, hop.rate)).collect();
+        let mut rest = self
+            .last
+            .iter()
+            .map(|(from, hop)| (*from, hop.rate))
+            .collect();
         let mut widest = through(&self.first, &rest);
         for _ in 1..MAX_RELAYS {
             if widest == Some(UNLIMITED) {
                 break;
             }
-            rest = self.between.iter().filter_map(|(at, hops)| Some((*at, through(hops, &rest)?))).collect();
+            rest = self
+                .between
+                .iter()
+                .filter_map(|(at, hops)| Some((*at, through(hops, &rest)?)))
+                .collect();
             widest = widest.max(through(&self.first, &rest));
         }
         widest
@@ -136,12 +169,18 @@ impl Graph<'_> {
 
 /// Returns the lowest rate of a path that still competes with one of this rate.
 fn slowest_beside(rate: u64) -> u64 {
-    (if rate == UNLIMITED { ASSUMED_RATE } else { rate }) / MUCH_FASTER
+    (if rate == UNLIMITED {
+        ASSUMED_RATE
+    } else {
+        rate
+    }) / MUCH_FASTER
 }
 
 /// Returns the costs of the hops that have at least this rate.
 fn at_least(rate: u64, hops: &Hops) -> impl Iterator<Item = (PeerName, u32)> {
-    hops.iter().filter(move |(_, hop)| hop.rate >= rate).map(|(to, hop)| (*to, hop.cost))
+    hops.iter()
+        .filter(move |(_, hop)| hop.rate >= rate)
+        .map(|(to, hop)| (*to, hop.cost))
 }
 
 #[cfg(test)]
@@ -150,7 +189,11 @@ mod tests {
 
     /// Returns the relays from router 0 to router `to`, given the links as (one, two, cost).
     fn relays(to: u64, links: &[(u64, u64, u32)]) -> Option<Vec<u64>> {
-        let links = Vec::from_iter(links.iter().map(|&(one, two, cost)| (one, two, cost, UNLIMITED)));
+        let links = Vec::from_iter(
+            links
+                .iter()
+                .map(|&(one, two, cost)| (one, two, cost, UNLIMITED)),
+        );
         relays_by_rate(to, &links)
     }
 
@@ -159,16 +202,33 @@ mod tests {
         let mut between: BTreeMap<PeerName, Hops> = BTreeMap::new();
         for &(one, two, cost, megabits) in links {
             let [one, two] = [one, two].map(PeerName::from_u64);
-            let hop = Hop { cost, rate: megabits.saturating_mul(1_000_000) };
+            let hop = Hop {
+                cost,
+                rate: megabits.saturating_mul(1_000_000),
+            };
             between.entry(one).or_default().insert(two, hop);
             between.entry(two).or_default().insert(one, hop);
         }
         let pair = [0, to].map(PeerName::from_u64);
         let [first, last] = pair.map(|end| between[&end].clone());
         let direct = first.get(&pair[1]).copied();
-        let found = Graph { pair, direct, first, between: &between, last }.shortest(&BTreeSet::new())?;
+        let found = Graph {
+            pair,
+            direct,
+            first,
+            between: &between,
+            last,
+        }
+        .shortest(&BTreeSet::new())?;
         let is_taken = direct.is_none() || found.is_shortcut;
-        Some(found.relays.into_iter().filter(|_| is_taken).map(PeerName::as_u64).collect())
+        Some(
+            found
+                .relays
+                .into_iter()
+                .filter(|_| is_taken)
+                .map(PeerName::as_u64)
+                .collect(),
+        )
     }
 
     #[test]
@@ -177,37 +237,70 @@ mod tests {
         let beside = |more: &[_]| relays_by_rate(9, &[&near[..], more].concat()).unwrap();
         assert_eq!(beside(&[]), [1]);
         assert_eq!(beside(&[(0, 2, 300, 40), (2, 9, 300, 1000)]), [1]);
-        assert_eq!(beside(&[(0, 2, 300, 41), (2, 3, 0, UNLIMITED), (3, 9, 300, 1000)]), [2, 3]);
+        assert_eq!(
+            beside(&[(0, 2, 300, 41), (2, 3, 0, UNLIMITED), (3, 9, 300, 1000)]),
+            [2, 3]
+        );
         assert_eq!(beside(&[(0, 9, 900, 40)]), [1]);
         assert!(beside(&[(0, 9, 900, UNLIMITED)]).is_empty());
-        assert_eq!(beside(&[(0, 9, 1, 2)]), [1], "the direct link is the slow one");
+        assert_eq!(
+            beside(&[(0, 9, 1, 2)]),
+            [1],
+            "the direct link is the slow one"
+        );
     }
 
     #[test]
     fn a_fast_gateway_loses_nothing_by_stating_its_rate() {
-        let links = [(0, 1, 5, 100), (1, 9, 5, 100), (0, 2, 90, UNLIMITED), (2, 9, 90, UNLIMITED)];
+        let links = [
+            (0, 1, 5, 100),
+            (1, 9, 5, 100),
+            (0, 2, 90, UNLIMITED),
+            (2, 9, 90, UNLIMITED),
+        ];
         assert_eq!(relays_by_rate(9, &links).unwrap(), [1]);
     }
 
     #[test]
     fn the_hash_chooses_only_among_near_ties() {
         let chosen = |to| {
-            let hubs = [(0, 1, 50), (1, to, 50), (0, 2, 60), (2, to, 60), (0, 3, 100), (3, to, 100)];
+            let hubs = [
+                (0, 1, 50),
+                (1, to, 50),
+                (0, 2, 60),
+                (2, to, 60),
+                (0, 3, 100),
+                (3, to, 100),
+            ];
             relays(to, &hubs).unwrap()
         };
-        assert_eq!((100..200).flat_map(chosen).collect::<BTreeSet<_>>(), [1, 2].into());
+        assert_eq!(
+            (100..200).flat_map(chosen).collect::<BTreeSet<_>>(),
+            [1, 2].into()
+        );
     }
 
     #[test]
     fn more_relays_are_taken_only_if_they_are_clearly_cheaper() {
-        let with = |cost| relays(9, &[(0, 1, 0), (1, 9, cost), (1, 2, 40), (2, 3, 0), (3, 9, 40)]).unwrap();
+        let with = |cost| {
+            relays(
+                9,
+                &[(0, 1, 0), (1, 9, cost), (1, 2, 40), (2, 3, 0), (3, 9, 40)],
+            )
+            .unwrap()
+        };
         assert_eq!(with(120), [1]);
         assert_eq!(with(121), [1, 2, 3]);
     }
 
     #[test]
     fn a_path_has_at_most_four_relays() {
-        let chain = |to| relays(to, &(0..to).map(|one| (one, one + 1, 0)).collect::<Vec<_>>());
+        let chain = |to| {
+            relays(
+                to,
+                &(0..to).map(|one| (one, one + 1, 0)).collect::<Vec<_>>(),
+            )
+        };
         assert_eq!(chain(5), Some(vec![1, 2, 3, 4]));
         assert_eq!(chain(6), None);
     }

@@ -4,9 +4,9 @@
 //!  gateway heartbeats ──► SmoothedQuality ──► gateway's record ──► Topology, on every host ──► shortest paths
 //! ```
 //!
-//! Only gateways measure, because two sites have far fewer gateway links than host pairs. A degradation is published at
-//! once and an improvement only after a delay. This hysteresis keeps paths from flapping.
-//! What the link's own load has caused is no degradation (`load.rs`).
+//! Only gateways measure, because two sites have far fewer gateway links than host pairs. A
+//! degradation is published at once and an improvement only after a delay. This hysteresis keeps
+//! paths from flapping. What the link's own load has caused is no degradation (`load.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,17 +20,21 @@ use super::load::{Explained, LinkLoad};
 use super::paths::RELAY_PATHS;
 use crate::peers::entries::{LinkQuality, LinkRates, RelayedPeer};
 
-/// Round-trip loss below this percentage is not published, because such low values are mostly sampling noise.
+/// Round-trip loss below this percentage is not published, because such low values are mostly
+/// sampling noise.
 const LOSSY: u16 = 10;
-/// The smallest change in link quality that is published, in percentage points of loss or milliseconds of RTT.
+/// The smallest change in link quality that is published, in percentage points of loss or
+/// milliseconds of RTT.
 const STEP: u16 = 5;
 /// How long an improvement in link quality must last before it is published.
 const IMPROVEMENT_DELAY: Duration = Duration::from_secs(30);
-/// For this long after a link's first measurement, a lower RTT is published without `IMPROVEMENT_DELAY`.
+/// For this long after a link's first measurement, a lower RTT is published without
+/// `IMPROVEMENT_DELAY`.
 const NEW_FOR: Duration = Duration::from_secs(20);
 /// The cost of a link that has a session but no measurement yet, in milliseconds.
 const UNMEASURED: u32 = 1000;
-/// A link is reported as slow if it costs more than 1.5 times the best between the same sites, plus this many milliseconds.
+/// A link is reported as slow if it costs more than 1.5 times the best between the same sites, plus
+/// this many milliseconds.
 const MARGIN: u32 = 40;
 
 /// This router's view of the inter-site links.
@@ -44,7 +48,11 @@ pub(crate) struct SiteLinks {
 
 impl SiteLinks {
     pub(crate) fn new(own_site: String) -> Self {
-        Self { own_site, own: BTreeMap::new(), topology: Topology::default() }
+        Self {
+            own_site,
+            own: BTreeMap::new(),
+            topology: Topology::default(),
+        }
     }
 
     /// Publishes the quality of our link to a gateway. Returns whether the record changed.
@@ -76,7 +84,8 @@ impl SiteLinks {
         before != self.topology
     }
 
-    /// Returns the reachable sites by the cost of the cheapest path (Dijkstra), starting with this router's own.
+    /// Returns the reachable sites by the cost of the cheapest path (Dijkstra), starting with this
+    /// router's own.
     pub(crate) fn sites_by_distance(&self, me: PeerName) -> Vec<&str> {
         let mut sites = Vec::new();
         let mut visited = BTreeSet::new();
@@ -85,8 +94,12 @@ impl SiteLinks {
             if !visited.insert(router) {
                 continue;
             }
-            let site =
-                self.topology.sites.get(&router).map(String::as_str).filter(|site| !sites.contains(site));
+            let site = self
+                .topology
+                .sites
+                .get(&router)
+                .map(String::as_str)
+                .filter(|site| !sites.contains(site));
             sites.extend(site);
             let hops = self.topology.between.get(&router).into_iter().flatten();
             frontier.extend(hops.map(|(next, hop)| (distance.saturating_add(hop.cost), *next)));
@@ -94,40 +107,51 @@ impl SiteLinks {
         sites
     }
 
-    /// Returns the two gateways and the quality of each link that loses packets, or is much slower than another between
-    /// the same two sites.
+    /// Returns the two gateways and the quality of each link that loses packets, or is much slower
+    /// than another between the same two sites.
     pub(crate) fn degraded(&self) -> impl Iterator<Item = ([PeerName; 2], LinkQuality)> {
         let Topology { sites, links, .. } = &self.topology;
         let sites_of = move |[one, two]: &[PeerName; 2]| ends(sites.get(one), sites.get(two));
         let mut best = BTreeMap::new();
-        // The other links of a site may wait in the queue of a full one, whose cost does not show it.
+        // The other links of a site may wait in the queue of a full one, whose cost does not show
+        // it.
         let full = links.iter().filter(|(_, quality)| quality.is_full);
         let loaded: BTreeSet<_> = full.map(|(gateways, _)| sites_of(gateways)).collect();
         for (gateways, quality) in links {
             let lowest = best.entry(sites_of(gateways)).or_insert(u32::MAX);
             *lowest = cost(*quality).min(*lowest);
         }
-        links.iter().map(|(gateways, quality)| (*gateways, *quality)).filter(move |(gateways, quality)| {
-            let best = best[&sites_of(gateways)];
-            let is_slow = cost(*quality) > best + best / 2 + MARGIN;
-            quality.loss > 0 || (is_slow && !loaded.contains(&sites_of(gateways)))
-        })
+        links
+            .iter()
+            .map(|(gateways, quality)| (*gateways, *quality))
+            .filter(move |(gateways, quality)| {
+                let best = best[&sites_of(gateways)];
+                let is_slow = cost(*quality) > best + best / 2 + MARGIN;
+                quality.loss > 0 || (is_slow && !loaded.contains(&sites_of(gateways)))
+            })
     }
 
     /// Whether a path through relays is clearly better than this gateway's own link to a peer.
     pub(crate) fn has_shortcut(&self, mesh: &Mesh, to: PeerName) -> bool {
         self.direct(mesh, to).is_some()
-            && self.graph(mesh, to).shortest(&BTreeSet::new()).is_some_and(|path| path.is_shortcut)
+            && self
+                .graph(mesh, to)
+                .shortest(&BTreeSet::new())
+                .is_some_and(|path| path.is_shortcut)
     }
 
-    /// Returns the paths to a peer that use no relay in `avoid`, best first. The result always includes the direct
-    /// path, even if the peer cannot be reached directly.
+    /// Returns the paths to a peer that use no relay in `avoid`, best first. The result always
+    /// includes the direct path, even if the peer cannot be reached directly.
     pub(crate) fn paths(&self, mesh: &Mesh, to: PeerName, avoid: &BTreeSet<PeerName>) -> Vec<Path> {
         let found = if self.site(mesh, to) == Some(self.own_site.as_str()) {
             alternatives(avoid, |avoid| {
-                let relays =
-                    mesh.relay_paths(to, avoid.clone(), |one, two| are_direct(mesh, one, two)).next()?;
-                Some(Relayed { relays, is_shortcut: false })
+                let relays = mesh
+                    .relay_paths(to, avoid.clone(), |one, two| are_direct(mesh, one, two))
+                    .next()?;
+                Some(Relayed {
+                    relays,
+                    is_shortcut: false,
+                })
             })
         } else {
             let graph = self.graph(mesh, to);
@@ -136,7 +160,12 @@ impl SiteLinks {
         let (better, others): (Vec<_>, Vec<_>) = found.iter().partition(|path| path.is_shortcut);
         let through = |path: &Relayed| Path::through(&path.relays).ok();
         let others = others.into_iter().filter_map(through);
-        better.into_iter().filter_map(through).chain([Path::DIRECT]).chain(others).collect()
+        better
+            .into_iter()
+            .filter_map(through)
+            .chain([Path::DIRECT])
+            .chain(others)
+            .collect()
     }
 
     fn direct(&self, mesh: &Mesh, to: PeerName) -> Option<Hop> {
@@ -145,11 +174,17 @@ impl SiteLinks {
     }
 
     fn site<'a>(&'a self, mesh: &'a Mesh, peer: PeerName) -> Option<&'a str> {
-        if peer == mesh.name() { Some(&self.own_site) } else { Some(&mesh.record(peer)?.site) }
+        if peer == mesh.name() {
+            Some(&self.own_site)
+        } else {
+            Some(&mesh.record(peer)?.site)
+        }
     }
 
     fn graph(&self, mesh: &Mesh, to: PeerName) -> Graph<'_> {
-        let Self { topology, own_site, .. } = self;
+        let Self {
+            topology, own_site, ..
+        } = self;
         let me = mesh.name();
         let their_site = self.site(mesh, to).unwrap_or_default();
         Graph {
@@ -162,7 +197,8 @@ impl SiteLinks {
     }
 }
 
-/// A measurement with hysteresis: follows a large increase at once, and a large decrease after a delay.
+/// A measurement with hysteresis: follows a large increase at once, and a large decrease after a
+/// delay.
 #[derive(Debug, Default)]
 struct Hysteresis {
     value: u16,
@@ -197,7 +233,8 @@ struct SmoothedQuality {
 impl SmoothedQuality {
     /// Takes a measurement, and returns the quality to publish.
     fn follow(&mut self, sample: LinkSample, now: Instant) -> LinkQuality {
-        // Routers answer the first heartbeats late during startup, so a lower RTT on a new link is accepted at once.
+        // Routers answer the first heartbeats late during startup, so a lower RTT on a new link is
+        // accepted at once.
         let is_new = now < *self.first_measured.get_or_insert(now) + NEW_FOR;
         let usual = Duration::from_millis(self.round_trip.value.into());
         let loss = u16::from(sample.loss);
@@ -207,12 +244,24 @@ impl SmoothedQuality {
             Explained::DelayAndLoss => (sample.rtt.min(usual), loss.min(self.loss.value)),
         };
         let milliseconds = u16::try_from(round_trip.as_millis()).unwrap_or(u16::MAX);
-        self.round_trip.follow(milliseconds, if is_new { Duration::ZERO } else { IMPROVEMENT_DELAY }, now);
+        self.round_trip.follow(
+            milliseconds,
+            if is_new {
+                Duration::ZERO
+            } else {
+                IMPROVEMENT_DELAY
+            },
+            now,
+        );
         self.loss.follow(loss, IMPROVEMENT_DELAY, now);
         if self.loss.value < LOSSY {
             self.loss = Hysteresis::default();
         }
-        LinkQuality { round_trip: self.round_trip.value, loss: self.loss.value, is_full: self.load.is_full() }
+        LinkQuality {
+            round_trip: self.round_trip.value,
+            loss: self.loss.value,
+            is_full: self.load.is_full(),
+        }
     }
 }
 
@@ -226,7 +275,8 @@ fn ends<T: Ord>(one: T, two: T) -> [T; 2] {
 struct Topology {
     /// The site of each gateway, and of this router.
     sites: BTreeMap<PeerName, String>,
-    /// The measured inter-site links, by their two gateways, with the worse of the two ends' measurements.
+    /// The measured inter-site links, by their two gateways, with the worse of the two ends'
+    /// measurements.
     links: BTreeMap<[PeerName; 2], LinkQuality>,
     /// The gateways that have a configured rate.
     rates: BTreeMap<PeerName, LinkRates>,
@@ -235,13 +285,27 @@ struct Topology {
 
 impl Topology {
     fn of(mesh: &Mesh, own_site: &str) -> Self {
-        let gateways = mesh.records().filter(|record| record.gateway.is_some() && mesh.reaches(record.name));
-        let sites = gateways.map(|record| (record.name, record.site.clone())).collect();
-        let mut topology = Self { sites, ..Self::default() };
+        let gateways = mesh
+            .records()
+            .filter(|record| record.gateway.is_some() && mesh.reaches(record.name));
+        let sites = gateways
+            .map(|record| (record.name, record.site.clone()))
+            .collect();
+        let mut topology = Self {
+            sites,
+            ..Self::default()
+        };
         topology.sites.insert(mesh.name(), own_site.to_owned());
         for one in topology.sites.keys() {
-            let Some(entries) = mesh.record_entries(*one) else { continue };
-            topology.rates.extend(entries.get::<LinkRates>(&()).readable().map(|rates| (*one, rates)));
+            let Some(entries) = mesh.record_entries(*one) else {
+                continue;
+            };
+            topology.rates.extend(
+                entries
+                    .get::<LinkRates>(&())
+                    .readable()
+                    .map(|rates| (*one, rates)),
+            );
             for (two, reported) in entries.readable::<LinkQuality>() {
                 if topology.sites.contains_key(&two) && mesh.connected(*one, two) {
                     let quality = topology.links.entry(ends(*one, two)).or_default();
@@ -251,32 +315,59 @@ impl Topology {
                 }
             }
         }
-        let between = topology
-            .sites
-            .iter()
-            .map(|(one, site)| (*one, topology.hops(mesh, *one, site, |two| topology.link(*one, two))));
+        let between = topology.sites.iter().map(|(one, site)| {
+            (
+                *one,
+                topology.hops(mesh, *one, site, |two| topology.link(*one, two)),
+            )
+        });
         topology.between = between.collect();
         topology
     }
 
-    /// Returns one direction of a link between sites. A gateway with only one rate is taken to be symmetric.
+    /// Returns one direction of a link between sites. A gateway with only one rate is taken to be
+    /// symmetric.
     fn link(&self, from: PeerName, to: PeerName) -> Hop {
-        let sent = self.rates.get(&from).and_then(|rates| rates.uplink.or(rates.downlink));
-        let received = self.rates.get(&to).and_then(|rates| rates.downlink.or(rates.uplink));
+        let sent = self
+            .rates
+            .get(&from)
+            .and_then(|rates| rates.uplink.or(rates.downlink));
+        let received = self
+            .rates
+            .get(&to)
+            .and_then(|rates| rates.downlink.or(rates.uplink));
         Hop {
-            cost: self.links.get(&ends(from, to)).copied().map_or(UNMEASURED, cost),
-            rate: sent.into_iter().chain(received).min().map_or(UNLIMITED, Rate::bits_per_second),
+            cost: self
+                .links
+                .get(&ends(from, to))
+                .copied()
+                .map_or(UNMEASURED, cost),
+            rate: sent
+                .into_iter()
+                .chain(received)
+                .min()
+                .map_or(UNLIMITED, Rate::bits_per_second),
         }
     }
 
-    /// Returns the hops between a router of `site` and the gateways. Only a hop between sites needs a session,
-    /// and `link` describes it.
+    /// Returns the hops between a router of `site` and the gateways. Only a hop between sites needs
+    /// a session, and `link` describes it.
     fn hops(&self, mesh: &Mesh, one: PeerName, site: &str, link: impl Fn(PeerName) -> Hop) -> Hops {
         let mut hops = Hops::new();
         for (two, there) in self.sites.iter().filter(|(two, _)| **two != one) {
             let is_near = there == site;
             if (is_near || mesh.connected(one, *two)) && are_direct(mesh, one, *two) {
-                hops.insert(*two, if is_near { Hop { cost: 0, rate: UNLIMITED } } else { link(*two) });
+                hops.insert(
+                    *two,
+                    if is_near {
+                        Hop {
+                            cost: 0,
+                            rate: UNLIMITED,
+                        }
+                    } else {
+                        link(*two)
+                    },
+                );
             }
         }
         hops
@@ -285,13 +376,16 @@ impl Topology {
 
 /// Whether neither of two routers says that it needs a relay to reach the other.
 fn are_direct(mesh: &Mesh, one: PeerName, two: PeerName) -> bool {
-    let sends =
-        |from, to| mesh.record_entries(from).is_some_and(|entries| !entries.contains::<RelayedPeer>(&to));
+    let sends = |from, to| {
+        mesh.record_entries(from)
+            .is_some_and(|entries| !entries.contains::<RelayedPeer>(&to))
+    };
     sends(one, two) && sends(two, one)
 }
 
-/// Finds relay-disjoint paths with `best`, which takes the relays to avoid. If there is only one (for example, because
-/// a site has a single gateway), also returns, for each of its relays, a path that avoids that relay.
+/// Finds relay-disjoint paths with `best`, which takes the relays to avoid. If there is only one
+/// (for example, because a site has a single gateway), also returns, for each of its relays, a path
+/// that avoids that relay.
 fn alternatives(
     avoid: &BTreeSet<PeerName>,
     best: impl Fn(&BTreeSet<PeerName>) -> Option<Relayed>,
@@ -302,7 +396,9 @@ fn alternatives(
     if let [only] = found.as_slice() {
         for relay in only.relays.clone() {
             let other = best(&(avoid | &BTreeSet::from([relay])));
-            found.extend(other.filter(|other| found.iter().all(|known| known.relays != other.relays)));
+            found.extend(
+                other.filter(|other| found.iter().all(|known| known.relays != other.relays)),
+            );
         }
     }
     found
@@ -316,14 +412,19 @@ mod tests {
     use super::*;
 
     fn idle(round_trip: u64, loss: u8) -> LinkSample {
-        LinkSample { rtt: Duration::from_millis(round_trip), loss, traffic: Traffic::default() }
+        LinkSample {
+            rtt: Duration::from_millis(round_trip),
+            loss,
+            traffic: Traffic::default(),
+        }
     }
 
     #[test]
     fn link_quality_degrades_at_once_and_improves_after_a_delay() {
         let (mut steady, start) = (SmoothedQuality::default(), Instant::now());
         let mut at = |second, round_trip, loss| {
-            let quality = steady.follow(idle(round_trip, loss), start + Duration::from_secs(second));
+            let quality =
+                steady.follow(idle(round_trip, loss), start + Duration::from_secs(second));
             (quality.round_trip, quality.loss)
         };
         assert_eq!(at(0, 700, 0), (700, 0));
@@ -341,13 +442,22 @@ mod tests {
         let mut steady = SmoothedQuality::default();
         let start = Instant::now();
         for second in 0..300 {
-            let round_trip = if second > 30 && second % 20 < 10 { 200 } else { 20 };
+            let round_trip = if second > 30 && second % 20 < 10 {
+                200
+            } else {
+                20
+            };
             let published = steady.follow(idle(round_trip, 0), start + Duration::from_secs(second));
-            assert_eq!(published.round_trip, if second < 40 { 20 } else { 200 }, "after {second} s");
+            assert_eq!(
+                published.round_trip,
+                if second < 40 { 20 } else { 200 },
+                "after {second} s"
+            );
         }
     }
 
-    /// Runs phases of (seconds, Mbit/s, RTT, loss) on a link of 20 ms. Returns its highest cost, on which both ends agree.
+    /// Runs phases of (seconds, Mbit/s, RTT, loss) on a link of 20 ms. Returns its highest cost, on
+    /// which both ends agree.
     fn highest_cost(phases: &[(u32, u64, u64, u8)]) -> u32 {
         let [mut sender, mut receiver] = [(); 2].map(|()| SmoothedQuality::default());
         let mut now = Instant::now();
@@ -374,21 +484,50 @@ mod tests {
         let backup = [(3, 20, 20, 0), (600, 20, 270, 0)];
         assert_eq!(highest_cost(&backup), 20);
         for pause in 0..30 {
-            assert_eq!(highest_cost(&[&backup[..], &[(pause, 0, 20, 0)], &backup].concat()), 20, "{pause} s");
+            assert_eq!(
+                highest_cost(&[&backup[..], &[(pause, 0, 20, 0)], &backup].concat()),
+                20,
+                "{pause} s"
+            );
         }
-        assert_eq!(highest_cost(&[(60, 5, 20, 0), backup[0], backup[1]]), 20, "on top of other load");
         assert_eq!(
-            highest_cost(&[(60, 20, 20, 0), (5, 20, 40, 0), (5, 20, 60, 0), (5, 20, 99, 0)]),
+            highest_cost(&[(60, 5, 20, 0), backup[0], backup[1]]),
+            20,
+            "on top of other load"
+        );
+        assert_eq!(
+            highest_cost(&[
+                (60, 20, 20, 0),
+                (5, 20, 40, 0),
+                (5, 20, 60, 0),
+                (5, 20, 99, 0)
+            ]),
             20,
             "slowly"
         );
-        assert_eq!(highest_cost(&[(3, 40, 20, 30), (60, 40, 270, 50), (3, 0, 20, 20)]), 20, "a flood");
+        assert_eq!(
+            highest_cost(&[(3, 40, 20, 30), (60, 40, 270, 50), (3, 0, 20, 20)]),
+            20,
+            "a flood"
+        );
     }
 
     #[test]
     fn load_does_not_hide_a_link_that_has_become_worse() {
-        assert_eq!(highest_cost(&[(30, 20, 20, 0), (1, 20, 120, 0)]), 120, "a new route");
-        assert_eq!(highest_cost(&[(30, 20, 20, 0), (1, 20, 25, 10)]), 420, "loss without a queue");
-        assert_eq!(highest_cost(&[(30, 20, 270, 0), (5, 2, 270, 0)]), 270, "another sender's queue");
+        assert_eq!(
+            highest_cost(&[(30, 20, 20, 0), (1, 20, 120, 0)]),
+            120,
+            "a new route"
+        );
+        assert_eq!(
+            highest_cost(&[(30, 20, 20, 0), (1, 20, 25, 10)]),
+            420,
+            "loss without a queue"
+        );
+        assert_eq!(
+            highest_cost(&[(30, 20, 270, 0), (5, 2, 270, 0)]),
+            270,
+            "another sender's queue"
+        );
     }
 }

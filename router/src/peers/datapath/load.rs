@@ -1,7 +1,8 @@
 //! Tells a link that Weft has filled from a link that has become worse.
 //!
-//! Bulk traffic builds a queue on whichever link it takes. If that raised the link's cost, the traffic would move to
-//! any idle link, however slow, and back. So a rise is discounted while the load can explain it:
+//! Bulk traffic builds a queue on whichever link it takes. If that raised the link's cost, the
+//! traffic would move to any idle link, however slow, and back. So a rise is discounted while the
+//! load can explain it:
 //!
 //! | the load | the RTT | the cause |
 //! |---|---|---|
@@ -15,13 +16,15 @@ use std::time::{Duration, Instant};
 
 use weft_sleeve::path::{LinkSample, Traffic};
 
-/// The time over which the load is taken. It covers the delay with which a queue shows in a sample's RTT and loss.
+/// The time over which the load is taken. It covers the delay with which a queue shows in a
+/// sample's RTT and loss.
 const WINDOW: Duration = Duration::from_secs(5);
 /// Fewer bytes in a window are assumed to fill no link: 500 kbit/s.
 const LIGHT: u64 = 62_500 * WINDOW.as_secs();
 /// The growth of the RTT that counts as a queue or, between two samples, as a jump.
 const GROWTH: Duration = Duration::from_millis(30);
-/// How long a link counts as full after its last queue. This bridges the times in which TCP has backed off.
+/// How long a link counts as full after its last queue. This bridges the times in which TCP has
+/// backed off.
 const FULL_FOR: Duration = Duration::from_secs(15);
 
 /// The bytes sent and received in a window.
@@ -51,41 +54,69 @@ impl LinkLoad {
     }
 
     /// Takes a sample. `usual` is the link's RTT without a queue.
-    pub(super) fn explain(&mut self, sample: LinkSample, usual: Duration, now: Instant) -> Explained {
+    pub(super) fn explain(
+        &mut self,
+        sample: LinkSample,
+        usual: Duration,
+        now: Instant,
+    ) -> Explained {
         let previous = self.samples.back().map(|(_, previous)| previous.rtt);
         let [before, load] = self.add(sample, now);
-        self.full = self.full.filter(|(queued_at, _)| now < *queued_at + FULL_FOR);
+        self.full = self
+            .full
+            .filter(|(queued_at, _)| now < *queued_at + FULL_FOR);
         let peak = self.full.map(|(_, peak)| peak).unwrap_or_default();
         let is_heavy = exceeds(load, peak.map(|bytes| bytes / 4));
         let has_surged = exceeds(load, before.map(|bytes| bytes + bytes / 2));
-        let Some(previous) = previous.filter(|_| is_heavy) else { return Explained::Nothing };
+        let Some(previous) = previous.filter(|_| is_heavy) else {
+            return Explained::Nothing;
+        };
         if sample.rtt >= previous + GROWTH && !has_surged && !self.is_full() {
             return Explained::Nothing;
         }
         if sample.rtt >= usual + GROWTH {
-            self.full = Some((now, [0, 1].map(|direction| peak[direction].max(load[direction]))));
+            self.full = Some((
+                now,
+                [0, 1].map(|direction| peak[direction].max(load[direction])),
+            ));
         }
-        let had_queue = self.full.is_some_and(|(queued_at, _)| now < queued_at + WINDOW);
-        if had_queue || has_surged { Explained::DelayAndLoss } else { Explained::Delay }
+        let had_queue = self
+            .full
+            .is_some_and(|(queued_at, _)| now < queued_at + WINDOW);
+        if had_queue || has_surged {
+            Explained::DelayAndLoss
+        } else {
+            Explained::Delay
+        }
     }
 
     /// Stores a sample, and returns the load of the last two windows.
     fn add(&mut self, sample: LinkSample, now: Instant) -> [Load; 2] {
         self.samples.push_back((now, sample));
-        while self.samples.get(1).is_some_and(|(at, _)| *at + 2 * WINDOW <= now) {
+        while self
+            .samples
+            .get(1)
+            .is_some_and(|(at, _)| *at + 2 * WINDOW <= now)
+        {
             self.samples.pop_front();
         }
         let older = self.samples.partition_point(|(at, _)| *at + WINDOW <= now);
-        let [first, middle] = [0, older.saturating_sub(1)].map(|index| self.samples[index].1.traffic);
+        let [first, middle] =
+            [0, older.saturating_sub(1)].map(|index| self.samples[index].1.traffic);
         [between(first, middle), between(middle, sample.traffic)]
     }
 }
 
 fn between(earlier: Traffic, later: Traffic) -> Load {
-    [later.sent.saturating_sub(earlier.sent), later.received.saturating_sub(earlier.received)]
+    [
+        later.sent.saturating_sub(earlier.sent),
+        later.received.saturating_sub(earlier.received),
+    ]
 }
 
 /// Whether a load is above a limit and not light, in either direction.
 fn exceeds(load: Load, limit: Load) -> bool {
-    load.into_iter().zip(limit).any(|(bytes, limit)| bytes > limit.max(LIGHT))
+    load.into_iter()
+        .zip(limit)
+        .any(|(bytes, limit)| bytes > limit.max(LIGHT))
 }

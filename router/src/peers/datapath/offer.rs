@@ -1,4 +1,5 @@
-//! A router's offer: the datapaths on which it accepts frames, and the subnets with which it allows plaintext.
+//! A router's offer: the datapaths on which it accepts frames, and the subnets with which it allows
+//! plaintext.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -20,7 +21,8 @@ pub struct Offer {
     pub vni: u32,
     /// The underlay addresses with which the router exchanges unencrypted frames.
     pub plaintext: Plaintext,
-    /// The MAC address of the router's NIC, if it accepts natively routed packets (`--native-routing`).
+    /// The MAC address of the router's NIC, if it accepts natively routed packets
+    /// (`--native-routing`).
     pub native: Option<MacAddr>,
     /// The cipher suites that the router accepts for sleeve (`--cipher`).
     pub suites: Suites,
@@ -49,7 +51,8 @@ pub enum Plaintext {
 }
 
 impl Plaintext {
-    /// Whether frames to or from this address may be unencrypted. An unknown address matches no subnet.
+    /// Whether frames to or from this address may be unencrypted. An unknown address matches no
+    /// subnet.
     pub fn allows(&self, address: Option<IpAddr>) -> bool {
         match self {
             Self::Everywhere => true,

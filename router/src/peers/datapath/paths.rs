@@ -5,8 +5,8 @@
 //! | is in this site, or both routers are gateways | one | while the direct path is down or clearly costs more |
 //! | is any other router of another site | none | always two, through different gateways |
 //!
-//! The data plane sends heartbeats on exactly these paths and reports which are answered. `links.rs` orders the paths
-//! by loss and RTT.
+//! The data plane sends heartbeats on exactly these paths and reports which are answered.
+//! `links.rs` orders the paths by loss and RTT.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,15 +18,15 @@ use super::reason::Reason;
 
 /// How long a new direct path may go unanswered before relays are tried as well.
 const RELAY_DELAY: Duration = Duration::from_millis(300);
-/// The shortest and longest interval between relay searches while no path works. Within these bounds, the interval is
-/// a quarter of the time since a path last worked.
+/// The shortest and longest interval between relay searches while no path works. Within these
+/// bounds, the interval is a quarter of the time since a path last worked.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const LONGEST_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// The least interval between two searches for one peer, for each peer that does not answer.
 /// When a rack fails, this limits a router to ten repeated searches a second.
 const INTERVAL_PER_SILENT_PEER: Duration = Duration::from_millis(100);
-/// The interval between relay searches for a peer that has a working relayed path but no direct path. The search is
-/// repeated because the set of gateways changes.
+/// The interval between relay searches for a peer that has a working relayed path but no direct
+/// path. The search is repeated because the set of gateways changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a preferred path must be up again before traffic switches back to it.
 const RECOVERY: Duration = Duration::from_secs(3);
@@ -38,7 +38,8 @@ pub(super) const RELAY_PATHS: usize = 2;
 struct Candidate {
     path: Path,
     state: PathState,
-    /// The time since which heartbeats on this path have been answered; `None` while the path is down or untried.
+    /// The time since which heartbeats on this path have been answered; `None` while the path is
+    /// down or untried.
     works_since: Option<Instant>,
     quality: Option<Quality>,
 }
@@ -55,7 +56,12 @@ pub(super) struct Quality {
 
 impl Candidate {
     fn new(path: Path) -> Self {
-        Self { path, state: PathState::Trying, works_since: None, quality: None }
+        Self {
+            path,
+            state: PathState::Trying,
+            works_since: None,
+            quality: None,
+        }
     }
 
     fn works(&self) -> bool {
@@ -83,7 +89,11 @@ impl Paths {
     /// Starts with the direct path as the only candidate, if there is one.
     pub(super) fn new(has_direct: bool, now: Instant) -> Self {
         Self {
-            candidates: if has_direct { vec![Candidate::new(Path::DIRECT)] } else { Vec::new() },
+            candidates: if has_direct {
+                vec![Candidate::new(Path::DIRECT)]
+            } else {
+                Vec::new()
+            },
             used: None,
             since: now,
             searched: None,
@@ -115,7 +125,10 @@ impl Paths {
 
     /// Returns the latest measurement of the path in use.
     pub(super) fn quality(&self) -> Option<Quality> {
-        self.candidates.iter().find(|known| Some(known.path) == self.used)?.quality
+        self.candidates
+            .iter()
+            .find(|known| Some(known.path) == self.used)?
+            .quality
     }
 
     /// Whether frames are relayed because the preferred direct path is down.
@@ -130,7 +143,9 @@ impl Paths {
 
     /// Whether every candidate path is still waiting for its first heartbeat reply.
     pub(super) fn is_untried(&self) -> bool {
-        self.candidates.iter().all(|known| known.state == PathState::Trying)
+        self.candidates
+            .iter()
+            .all(|known| known.state == PathState::Trying)
     }
 
     /// Whether one of the candidates is the direct path.
@@ -146,7 +161,11 @@ impl Paths {
             match state {
                 PathState::Up { rtt, mtu, loss } => {
                     known.works_since.get_or_insert(now);
-                    known.quality = Some(Quality { round_trip: rtt, mtu, loss });
+                    known.quality = Some(Quality {
+                        round_trip: rtt,
+                        mtu,
+                        loss,
+                    });
                 }
                 // One heartbeat was missed. The path stays usable while alternatives are prepared.
                 PathState::Suspect => {}
@@ -161,11 +180,12 @@ impl Paths {
         self.choose(now);
     }
 
-    /// Replaces the relayed candidates with the result of `find`, which takes the relays to avoid and returns paths,
-    /// best first.
+    /// Replaces the relayed candidates with the result of `find`, which takes the relays to avoid
+    /// and returns paths, best first.
     ///
-    /// Relays in `unreached` are always avoided. Relays that failed earlier are avoided if there are alternatives. The
-    /// direct path ranks first unless `find` ranks it lower. The path in use is kept while it works.
+    /// Relays in `unreached` are always avoided. Relays that failed earlier are avoided if there
+    /// are alternatives. The direct path ranks first unless `find` ranks it lower. The path in use
+    /// is kept while it works.
     pub(super) fn find_relays(
         &mut self,
         unreached: &BTreeSet<PeerName>,
@@ -178,13 +198,22 @@ impl Paths {
         }
         let before = std::mem::take(&mut self.candidates);
         let known = |path: &Path| before.iter().find(|known| known.path == *path).copied();
-        let relayed = found.iter().filter(|path| !path.is_direct()).take(RELAY_PATHS);
-        self.candidates = relayed.map(|path| known(path).unwrap_or(Candidate::new(*path))).collect();
+        let relayed = found
+            .iter()
+            .filter(|path| !path.is_direct())
+            .take(RELAY_PATHS);
+        self.candidates = relayed
+            .map(|path| known(path).unwrap_or(Candidate::new(*path)))
+            .collect();
         if let Some(direct) = known(&Path::DIRECT) {
             let rank = found.iter().position(Path::is_direct).unwrap_or(0);
-            self.candidates.insert(rank.min(self.candidates.len()), direct);
+            self.candidates
+                .insert(rank.min(self.candidates.len()), direct);
         }
-        let used = self.used.and_then(|used| known(&used)).filter(Candidate::works);
+        let used = self
+            .used
+            .and_then(|used| known(&used))
+            .filter(Candidate::works);
         if let Some(used) = used.filter(|used| !self.all().contains(&used.path)) {
             self.candidates.push(used);
         }
@@ -199,7 +228,10 @@ impl Paths {
 
     /// Returns when [`Paths::handle_timeout`] is next due.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let better = self.better().filter_map(|path| path.works_since).map(|since| since + RECOVERY);
+        let better = self
+            .better()
+            .filter_map(|path| path.works_since)
+            .map(|since| since + RECOVERY);
         better.chain(self.relays_needed_at()).min()
     }
 
@@ -213,18 +245,22 @@ impl Paths {
         due
     }
 
-    /// Records the start of a relay search. If no path is up, marks the relays of the failed paths as ones to avoid.
+    /// Records the start of a relay search. If no path is up, marks the relays of the failed paths
+    /// as ones to avoid.
     fn begin_search(&mut self, now: Instant) {
         self.searched = Some(now);
         if !self.answers() {
             let silent = self.candidates.iter().filter(|known| !known.works());
-            self.silent_relays.extend(silent.flat_map(|known| known.path.relays()));
+            self.silent_relays
+                .extend(silent.flat_map(|known| known.path.relays()));
         }
     }
 
     /// Whether heartbeats are answered on any path.
     pub(super) fn answers(&self) -> bool {
-        self.candidates.iter().any(|known| matches!(known.state, PathState::Up { .. }))
+        self.candidates
+            .iter()
+            .any(|known| matches!(known.state, PathState::Up { .. }))
     }
 
     /// Returns when the next relay search is due; `None` if none is needed.
@@ -234,8 +270,15 @@ impl Paths {
             return None;
         }
         let is_first_try = self.has_direct() && self.is_untried();
-        let soonest = self.since + if is_first_try { RELAY_DELAY } else { Duration::ZERO };
-        let Some(searched) = self.searched else { return Some(soonest) };
+        let soonest = self.since
+            + if is_first_try {
+                RELAY_DELAY
+            } else {
+                Duration::ZERO
+            };
+        let Some(searched) = self.searched else {
+            return Some(soonest);
+        };
         let silent = searched.saturating_duration_since(self.since);
         let pause = (silent / 4).max(INTERVAL_PER_SILENT_PEER * self.silent_peers);
         let pause = pause.clamp(SEARCH_INTERVAL, LONGEST_SEARCH_INTERVAL);
@@ -244,15 +287,23 @@ impl Paths {
 
     /// The paths that are preferred to the one in use.
     fn better(&self) -> impl Iterator<Item = &Candidate> {
-        self.candidates.iter().take_while(|known| Some(known.path) != self.used)
+        self.candidates
+            .iter()
+            .take_while(|known| Some(known.path) != self.used)
     }
 
     /// Keeps the current path until it fails or a preferred path has been up for [`RECOVERY`].
     fn choose(&mut self, now: Instant) {
-        let works = |used: &Path| self.candidates.iter().any(|known| known.path == *used && known.works());
+        let works = |used: &Path| {
+            self.candidates
+                .iter()
+                .any(|known| known.path == *used && known.works())
+        };
         self.used = self.used.filter(works);
         let lasts = |since: Instant| self.used.is_none() || now >= since + RECOVERY;
-        let better = self.better().find(|known| known.works_since.is_some_and(lasts));
+        let better = self
+            .better()
+            .find(|known| known.works_since.is_some_and(lasts));
         self.used = better.map(|known| known.path).or(self.used);
     }
 }
@@ -262,7 +313,11 @@ impl Paths {
 mod tests {
     use super::*;
 
-    const UP: PathState = PathState::Up { rtt: Duration::from_micros(200), mtu: 1500, loss: 0 };
+    const UP: PathState = PathState::Up {
+        rtt: Duration::from_micros(200),
+        mtu: 1500,
+        loss: 0,
+    };
 
     fn through(relay: u64) -> Path {
         Path::through(&[PeerName::from_u64(relay)]).unwrap()
@@ -271,7 +326,9 @@ mod tests {
     /// Finds the paths through these relays.
     fn offer(paths: &mut Paths, relays: &[u64]) {
         let allowed = |avoid: &BTreeSet<PeerName>| {
-            let relays = relays.iter().filter(|relay| !avoid.contains(&PeerName::from_u64(**relay)));
+            let relays = relays
+                .iter()
+                .filter(|relay| !avoid.contains(&PeerName::from_u64(**relay)));
             relays.map(|relay| through(*relay)).collect()
         };
         paths.find_relays(&BTreeSet::new(), allowed);
@@ -300,7 +357,10 @@ mod tests {
         offer(&mut paths, &[7]);
         paths.handle_path(through(7), UP, start);
         paths.handle_path(Path::DIRECT, UP, start);
-        assert_eq!((paths.used(), paths.deadline()), (Some(through(7)), Some(start + RECOVERY)));
+        assert_eq!(
+            (paths.used(), paths.deadline()),
+            (Some(through(7)), Some(start + RECOVERY))
+        );
         paths.handle_timeout(start + RECOVERY);
         assert_eq!(paths.used(), Some(Path::DIRECT));
     }
@@ -327,27 +387,44 @@ mod tests {
             offer(&mut paths, &[7, 8, 9]);
             tried.push(paths.all().split_off(1));
         }
-        assert_eq!(tried, [vec![through(7), through(8)], vec![through(9)], vec![through(7), through(8)]]);
+        assert_eq!(
+            tried,
+            [
+                vec![through(7), through(8)],
+                vec![through(9)],
+                vec![through(7), through(8)]
+            ]
+        );
     }
 
     #[test]
     fn a_peer_in_another_site_keeps_two_paths_and_fails_back() {
         let start = Instant::now();
         let mut paths = Paths::new(false, start);
-        assert!(paths.handle_timeout(start), "without a direct path there is nothing to wait for");
+        assert!(
+            paths.handle_timeout(start),
+            "without a direct path there is nothing to wait for"
+        );
         offer(&mut paths, &[7, 8, 9]);
         assert_eq!(paths.all(), [7, 8].map(through));
         paths.handle_path(through(8), UP, start);
         paths.handle_path(through(7), UP, start);
-        assert_eq!((paths.used(), paths.is_relayed()), (Some(through(8)), false));
+        assert_eq!(
+            (paths.used(), paths.is_relayed()),
+            (Some(through(8)), false)
+        );
         paths.handle_timeout(start + RECOVERY);
         assert_eq!(paths.used(), Some(through(7)));
         paths.handle_path(through(7), PathState::Down, start + RECOVERY);
         assert_eq!(paths.used(), Some(through(8)));
-        // Both remain candidates, so that the recovery of the first is noticed. A new gateway is added to them.
+        // Both remain candidates, so that the recovery of the first is noticed. A new gateway is
+        // added to them.
         let later = start + REFRESH_INTERVAL;
         assert!(paths.handle_timeout(later) && paths.silent_relays.is_empty());
         offer(&mut paths, &[9, 7]);
-        assert_eq!((paths.all(), paths.used()), ([9, 7, 8].map(through).to_vec(), Some(through(8))));
+        assert_eq!(
+            (paths.all(), paths.used()),
+            ([9, 7, 8].map(through).to_vec(), Some(through(8)))
+        );
     }
 }

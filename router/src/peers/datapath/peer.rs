@@ -15,7 +15,8 @@ use super::probe::{Probe, State};
 use super::profile::{Allowed, LocalHost};
 use super::{Choice, Datapath, DatapathConfig, DatapathOutput, Plaintext, Profile, Reason};
 
-/// How long to wait for a first sleeve heartbeat reply before a peer without a datapath counts as cut off.
+/// How long to wait for a first sleeve heartbeat reply before a peer without a datapath counts as
+/// cut off.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 /// How long a sleeve session is kept on standby after fastpath recovers.
 const KEEP_SLEEVE: Duration = Duration::from_secs(30);
@@ -30,7 +31,8 @@ pub struct Peer {
     pub(super) probe: Option<Probe>,
     /// Probes of native routing, while it is allowed.
     pub(super) native_probe: Option<Probe>,
-    /// When a probe sent by the peer last arrived. `hears_probes` is true if that was within `RECENT_PROBE`.
+    /// When a probe sent by the peer last arrived. `hears_probes` is true if that was within
+    /// `RECENT_PROBE`.
     pub(super) heard_at: Option<Instant>,
     pub(super) hears_probes: bool,
     /// The sleeve paths to the peer; `None` while sleeve is not needed.
@@ -55,25 +57,44 @@ impl Peer {
             paths: None,
             path_in_use: None,
             keep_until: None,
-            choice: Choice { datapath: None, reason: Reason::NoOffer },
+            choice: Choice {
+                datapath: None,
+                reason: Reason::NoOffer,
+            },
         }
     }
 
-    /// Recomputes the allowed datapaths. Fastpath and native routing are probed only while they are allowed.
+    /// Recomputes the allowed datapaths. Fastpath and native routing are probed only while they are
+    /// allowed.
     pub(super) fn start_allowed_probes(&mut self, local: &LocalHost, now: Instant) {
         self.allowed = local.allows(&self.profile);
-        let vxlan = self.probe.take().unwrap_or_else(|| Probe::new(ProbeDatapath::Vxlan, now));
-        let native = self.native_probe.take().unwrap_or_else(|| Probe::new(ProbeDatapath::Native, now));
+        let vxlan = self
+            .probe
+            .take()
+            .unwrap_or_else(|| Probe::new(ProbeDatapath::Vxlan, now));
+        let native = self
+            .native_probe
+            .take()
+            .unwrap_or_else(|| Probe::new(ProbeDatapath::Native, now));
         self.probe = self.allowed.fastpath.is_ok().then_some(vxlan);
         self.native_probe = self.allowed.native.is_ok().then_some(native);
     }
 
-    /// Starts sleeve if VXLAN is not allowed or is failing. Ends sleeve once it has been unneeded for `KEEP_SLEEVE`.
-    pub(super) fn start_or_end_sleeve(&mut self, outputs: &mut VecDeque<DatapathOutput>, now: Instant) {
+    /// Starts sleeve if VXLAN is not allowed or is failing. Ends sleeve once it has been unneeded
+    /// for `KEEP_SLEEVE`.
+    pub(super) fn start_or_end_sleeve(
+        &mut self,
+        outputs: &mut VecDeque<DatapathOutput>,
+        now: Instant,
+    ) {
         if self.probe.as_ref().is_none_or(Probe::is_failing) && self.allowed.sleeve.is_ok() {
             self.keep_until = None;
             let direct = self.profile.address.is_some();
-            if self.paths.as_ref().is_none_or(|paths| paths.has_direct() != direct) {
+            if self
+                .paths
+                .as_ref()
+                .is_none_or(|paths| paths.has_direct() != direct)
+            {
                 self.paths = Some(Paths::new(direct, now));
                 outputs.extend(self.measure());
             }
@@ -88,7 +109,8 @@ impl Peer {
         }
     }
 
-    /// Returns the command that starts heartbeats on every sleeve path to this peer; `None` while sleeve is not needed.
+    /// Returns the command that starts heartbeats on every sleeve path to this peer; `None` while
+    /// sleeve is not needed.
     pub(super) fn measure(&self) -> Option<DatapathOutput> {
         let paths = self.paths.as_ref()?.all();
         Some(DatapathOutput::Data(Command::Measure {
@@ -98,8 +120,8 @@ impl Peer {
         }))
     }
 
-    /// Selects the datapath for frames to this peer. The peer takes no part in the choice: it accepts frames on every
-    /// datapath that its record offers.
+    /// Selects the datapath for frames to this peer. The peer takes no part in the choice: it
+    /// accepts frames on every datapath that its record offers.
     pub(super) fn choose(&self, local: &LocalHost) -> Choice {
         let (datapath, reason) = match (self.fastpath(local), self.sleeve()) {
             (Ok(reason), _) if local.native.is_none() => (Some(Datapath::Fastpath), reason),
@@ -109,24 +131,35 @@ impl Peer {
             },
             (Err(reason), Ok(path)) => (Some(Datapath::Sleeve(path)), reason),
             // Sleeve is unusable, so use VXLAN even though it carries only small packets.
-            (Err(reason @ Reason::PathTooSmall { .. }), Err(_)) => (Some(Datapath::Fastpath), reason),
+            (Err(reason @ Reason::PathTooSmall { .. }), Err(_)) => {
+                (Some(Datapath::Fastpath), reason)
+            }
             (Err(reason @ (Reason::NoOffer | Reason::OtherCluster)), Err(_)) => (None, reason),
-            (Err(fastpath), Err(sleeve)) => (None, Reason::Neither(Box::new(sleeve), Box::new(fastpath))),
+            (Err(fastpath), Err(sleeve)) => {
+                (None, Reason::Neither(Box::new(sleeve), Box::new(fastpath)))
+            }
         };
         Choice { datapath, reason }
     }
 
-    /// Checks whether fastpath works. `Ok` says why plaintext is allowed; `Err` says why fastpath is unusable.
+    /// Checks whether fastpath works. `Ok` says why plaintext is allowed; `Err` says why fastpath
+    /// is unusable.
     fn fastpath(&self, local: &LocalHost) -> Result<Reason, Reason> {
         let their_port = self.allowed.fastpath.clone()?;
         let port = local.config.fastpath.unwrap_or(their_port);
         match self.probe.as_ref().map_or(State::Untried, Probe::state) {
-            State::Works if local.config.plaintext == Plaintext::Everywhere => Ok(Reason::Plaintext),
+            State::Works if local.config.plaintext == Plaintext::Everywhere => {
+                Ok(Reason::Plaintext)
+            }
             State::Works => Ok(Reason::Trusted),
             State::Untried => Err(Reason::FastpathUntried),
             State::Recovering => Err(Reason::FastpathRecovering),
-            State::TooSmall => Err(Reason::PathTooSmall { needs: self.largest_packet(&local.config) }),
-            State::Silent if self.hears_probes => Err(Reason::FastpathBlockedThere { port: their_port }),
+            State::TooSmall => Err(Reason::PathTooSmall {
+                needs: self.largest_packet(&local.config),
+            }),
+            State::Silent if self.hears_probes => {
+                Err(Reason::FastpathBlockedThere { port: their_port })
+            }
             State::Silent => Err(Reason::FastpathBlocked { port }),
         }
     }
@@ -141,7 +174,11 @@ impl Peer {
     /// Returns `Ok` if native routing works, or the reason why it is unusable.
     fn native(&self) -> Result<(), Reason> {
         self.allowed.native.clone()?;
-        match self.native_probe.as_ref().map_or(State::Untried, Probe::state) {
+        match self
+            .native_probe
+            .as_ref()
+            .map_or(State::Untried, Probe::state)
+        {
             State::Works => Ok(()),
             State::Untried => Err(Reason::NativeUntried),
             State::Recovering => Err(Reason::NativeRecovering),
@@ -151,11 +188,19 @@ impl Peer {
 
     /// Returns the earliest deadline of the probes and paths.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let probes = self.probe.iter().chain(&self.native_probe).map(Probe::deadline);
-        probes.chain(self.paths.as_ref().and_then(Paths::deadline)).chain(self.keep_until).min()
+        let probes = self
+            .probe
+            .iter()
+            .chain(&self.native_probe)
+            .map(Probe::deadline);
+        probes
+            .chain(self.paths.as_ref().and_then(Paths::deadline))
+            .chain(self.keep_until)
+            .min()
     }
 
-    /// Returns the desired kernel state for this peer and its endpoints; `None` if it belongs to another cluster.
+    /// Returns the desired kernel state for this peer and its endpoints; `None` if it belongs to
+    /// another cluster.
     #[must_use]
     pub fn remote(&self, endpoints: BTreeMap<MacAddr, Vec<IpAddr>>) -> Option<Remote> {
         let used = self.choice.datapath == Some(Datapath::Native);
@@ -165,13 +210,19 @@ impl Peer {
             port: self.allowed.fastpath.clone().unwrap_or_default(),
             allows_fastpath: self.is_probed(),
             uplink: self.uplink(),
-            native: self.allowed.native.clone().ok().map(|mac| Hop { mac, used }),
+            native: self
+                .allowed
+                .native
+                .clone()
+                .ok()
+                .map(|mac| Hop { mac, used }),
             endpoints,
         })
     }
 
-    /// Returns the bridge port for frames to this peer. While no datapath is known to work, VXLAN is used in two cases:
-    /// before the first probe result, because it nearly always works, and when sleeve is not allowed.
+    /// Returns the bridge port for frames to this peer. While no datapath is known to work, VXLAN
+    /// is used in two cases: before the first probe result, because it nearly always works, and
+    /// when sleeve is not allowed.
     fn uplink(&self) -> Option<Uplink> {
         match self.choice.datapath {
             Some(Datapath::Native | Datapath::Fastpath) => Some(Uplink::Fastpath),
@@ -181,7 +232,8 @@ impl Peer {
         }
     }
 
-    /// Whether this peer is being probed over VXLAN, which is the case whenever fastpath is allowed.
+    /// Whether this peer is being probed over VXLAN, which is the case whenever fastpath is
+    /// allowed.
     #[must_use]
     pub fn is_probed(&self) -> bool {
         self.probe.is_some()
@@ -189,7 +241,9 @@ impl Peer {
 
     /// Whether the first VXLAN probes are still outstanding.
     fn is_untried(&self) -> bool {
-        self.probe.as_ref().is_some_and(|probe| probe.state() == State::Untried)
+        self.probe
+            .as_ref()
+            .is_some_and(|probe| probe.state() == State::Untried)
     }
 
     /// Whether all datapaths have been tried and none works.
@@ -204,27 +258,34 @@ impl Peer {
             && self.paths.as_ref().is_some_and(Paths::is_relayed)
     }
 
-    /// Whether the peer may be down: no datapath works, or VXLAN probes are lost in both directions.
+    /// Whether the peer may be down: no datapath works, or VXLAN probes are lost in both
+    /// directions.
     #[must_use]
     pub fn may_be_gone(&self) -> bool {
-        self.choice.datapath.is_none() || matches!(self.choice.reason, Reason::FastpathBlocked { .. })
+        self.choice.datapath.is_none()
+            || matches!(self.choice.reason, Reason::FastpathBlocked { .. })
     }
 
     /// Whether the peer has been without a datapath for longer than a path search takes.
     #[must_use]
     pub fn is_cut_off(&self, now: Instant) -> bool {
-        // Limit the wait to `SEARCH_TIME`: if the sleeve handshake never completes, the paths stay untried forever.
-        let tried = |paths: &Paths| !paths.is_untried() || now >= paths.silent_since() + SEARCH_TIME;
-        self.choice.datapath.is_none() && !self.is_untried() && self.paths.as_ref().is_none_or(tried)
+        // Limit the wait to `SEARCH_TIME`: if the sleeve handshake never completes, the paths stay
+        // untried forever.
+        let tried =
+            |paths: &Paths| !paths.is_untried() || now >= paths.silent_since() + SEARCH_TIME;
+        self.choice.datapath.is_none()
+            && !self.is_untried()
+            && self.paths.as_ref().is_none_or(tried)
     }
 
-    /// Whether the direct path may just be slow under load, in which case relaying would only add load. Allows
-    /// `extra_timeout` twice: once for the handshake reply and once for the first heartbeat reply.
+    /// Whether the direct path may just be slow under load, in which case relaying would only add
+    /// load. Allows `extra_timeout` twice: once for the handshake reply and once for the first
+    /// heartbeat reply.
     #[must_use]
     pub fn may_be_late(&self, extra_timeout: Duration, now: Instant) -> bool {
-        self.paths
-            .as_ref()
-            .is_some_and(|paths| paths.has_direct() && now < paths.silent_since() + 2 * extra_timeout)
+        self.paths.as_ref().is_some_and(|paths| {
+            paths.has_direct() && now < paths.silent_since() + 2 * extra_timeout
+        })
     }
 
     /// Returns the inputs of the datapath selection as JSON, for `weft report`.
@@ -246,7 +307,12 @@ impl Peer {
 
     /// Returns the size in bytes of a full-size container packet after VXLAN encapsulation.
     fn largest_packet(&self, local: &DatapathConfig) -> u16 {
-        local.mtu.saturating_add(self.profile.address.map_or(Underlay::V4, Underlay::of).overhead())
+        local.mtu.saturating_add(
+            self.profile
+                .address
+                .map_or(Underlay::V4, Underlay::of)
+                .overhead(),
+        )
     }
 
     /// Returns the peer's address and offer.
@@ -255,7 +321,8 @@ impl Peer {
         &self.profile
     }
 
-    /// Whether sleeve is active for this peer, either in use or on standby while frames take fastpath.
+    /// Whether sleeve is active for this peer, either in use or on standby while frames take
+    /// fastpath.
     #[must_use]
     pub fn has_sleeve(&self) -> bool {
         self.paths.is_some()
@@ -289,17 +356,22 @@ impl Peer {
         }
     }
 
-    /// Returns the recent heartbeat loss in per cent; `None` unless sleeve is in use, as only sleeve has heartbeats.
+    /// Returns the recent heartbeat loss in per cent; `None` unless sleeve is in use, as only
+    /// sleeve has heartbeats.
     #[must_use]
     pub fn loss(&self) -> Option<u8> {
-        let Some(Datapath::Sleeve(_)) = self.choice.datapath else { return None };
+        let Some(Datapath::Sleeve(_)) = self.choice.datapath else {
+            return None;
+        };
         self.quality().map(|quality| quality.loss)
     }
 
     /// Returns the cipher suite that encrypts frames to this peer; `None` unless they use sleeve.
     #[must_use]
     pub fn suite(&self) -> Option<Suite> {
-        let Some(Datapath::Sleeve(_)) = self.choice.datapath else { return None };
+        let Some(Datapath::Sleeve(_)) = self.choice.datapath else {
+            return None;
+        };
         self.allowed.sleeve.as_ref().ok().copied()
     }
 

@@ -1,4 +1,5 @@
-//! Periodic probes that test whether full-size VXLAN packets reach a peer. The peer's kernel answers, not its router.
+//! Periodic probes that test whether full-size VXLAN packets reach a peer. The peer's kernel
+//! answers, not its router.
 //!
 //! ```text
 //!            answered                three unanswered
@@ -16,7 +17,8 @@ use weft_fastpath::ProbeDatapath;
 
 /// The shortest probe interval for a working path.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The probe interval grows by this much per peer, which limits a router in a large mesh to 125 probes per second.
+/// The probe interval grows by this much per peer, which limits a router in a large mesh to 125
+/// probes per second.
 const INTERVAL_PER_PEER: Duration = Duration::from_millis(8);
 /// The shortest reply timeout. The timeout is twice the last RTT if that is longer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
@@ -24,9 +26,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this many unanswered probes in a row, the path counts as broken.
 const MISSES: u8 = 3;
-/// A probe of a working path may be sent up to this long before it is due, so that many probes share one wakeup.
+/// A probe of a working path may be sent up to this long before it is due, so that many probes
+/// share one wakeup.
 pub(super) const EARLY: Duration = Duration::from_millis(200);
-/// The most probes that are sent at once, and the pause after so many. The socket's buffers hold little more.
+/// The most probes that are sent at once, and the pause after so many. The socket's buffers hold
+/// little more.
 pub(super) const BURST: usize = 48;
 pub(super) const BURST_PAUSE: Duration = Duration::from_millis(5);
 /// The longest time that the first probe waits for the peer's FDB entry.
@@ -37,7 +41,8 @@ const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(200);
 /// The initial hold-down: how long a broken path must answer every probe before it is used again.
 const FIRST_RECOVERY: Duration = Duration::from_secs(1);
-/// The longest hold-down. The hold-down doubles each time a path fails before it has been up for [`STABLE`].
+/// The longest hold-down. The hold-down doubles each time a path fails before it has been up for
+/// [`STABLE`].
 const LONGEST_RECOVERY: Duration = Duration::from_secs(30);
 /// How long a path must be up before its hold-down is reset.
 const STABLE: Duration = Duration::from_secs(60);
@@ -125,7 +130,8 @@ impl Probe {
         self.state
     }
 
-    /// Whether a fallback datapath must be ready: the path is broken, or two probes in a row were lost.
+    /// Whether a fallback datapath must be ready: the path is broken, or two probes in a row were
+    /// lost.
     pub(super) fn is_failing(&self) -> bool {
         !matches!(self.state, State::Works | State::Untried) || self.misses > 1
     }
@@ -140,19 +146,26 @@ impl Probe {
         self.lost_at.unwrap_or(self.next)
     }
 
-    /// Returns the size of the probe to send now, if one is due. A working path is probed every `interval`.
+    /// Returns the size of the probe to send now, if one is due. A working path is probed every
+    /// `interval`.
     pub(super) fn handle_timeout(&mut self, interval: Duration, now: Instant) -> Option<Size> {
         if self.lost_at.take_if(|at| *at <= now).is_some() {
             self.missed(now);
         }
-        let early = if self.state == State::Works { EARLY } else { Duration::ZERO };
+        let early = if self.state == State::Works {
+            EARLY
+        } else {
+            Duration::ZERO
+        };
         if self.lost_at.is_some() || now + early < self.next {
             return None;
         }
         let (size, pause) = match self.state {
             State::Untried | State::Works => (Size::Full, interval),
             State::Recovering => (Size::Full, RECOVERY_INTERVAL),
-            State::Silent | State::TooSmall if self.size == Size::Full => (Size::Small, SILENT_INTERVAL),
+            State::Silent | State::TooSmall if self.size == Size::Full => {
+                (Size::Small, SILENT_INTERVAL)
+            }
             State::Silent | State::TooSmall => (Size::Full, SILENT_INTERVAL),
         };
         self.size = size;
@@ -165,7 +178,9 @@ impl Probe {
     /// Handles a reply from the peer's kernel.
     pub(super) fn handle_answer(&mut self, now: Instant) {
         // Ignore a reply while no probe is outstanding.
-        let (Some(_), Some(sent)) = (self.lost_at.take(), self.unanswered_since.take()) else { return };
+        let (Some(_), Some(sent)) = (self.lost_at.take(), self.unanswered_since.take()) else {
+            return;
+        };
         self.round_trip = Some(now.saturating_duration_since(sent).min(LONGEST_TIMEOUT));
         self.misses = 0;
         match (self.size, self.state) {
@@ -187,7 +202,11 @@ impl Probe {
         match (self.size, self.state) {
             (Size::Full, State::Works) if self.misses >= MISSES => {
                 let soon = now < self.since + STABLE;
-                self.recovery = if soon { (self.recovery * 2).min(LONGEST_RECOVERY) } else { FIRST_RECOVERY };
+                self.recovery = if soon {
+                    (self.recovery * 2).min(LONGEST_RECOVERY)
+                } else {
+                    FIRST_RECOVERY
+                };
                 self.enter(State::Silent, now);
             }
             (Size::Full, State::Untried) if self.misses >= MISSES => self.enter(State::Silent, now),
@@ -205,7 +224,9 @@ impl Probe {
     }
 
     fn timeout(&self) -> Duration {
-        self.round_trip.map_or(ANSWER_TIMEOUT, |trip| (trip * 2).clamp(ANSWER_TIMEOUT, LONGEST_TIMEOUT))
+        self.round_trip.map_or(ANSWER_TIMEOUT, |trip| {
+            (trip * 2).clamp(ANSWER_TIMEOUT, LONGEST_TIMEOUT)
+        })
     }
 }
 
@@ -218,8 +239,15 @@ mod tests {
 
     const TRIP: Duration = Duration::from_micros(200);
 
-    /// Advances time to `end`. `answers` selects the probes that the peer's kernel answers, with an RTT of `trip`.
-    fn run(probe: &mut Probe, from: Instant, end: Instant, trip: Duration, answers: impl Fn(Size) -> bool) {
+    /// Advances time to `end`. `answers` selects the probes that the peer's kernel answers, with an
+    /// RTT of `trip`.
+    fn run(
+        probe: &mut Probe,
+        from: Instant,
+        end: Instant,
+        trip: Duration,
+        answers: impl Fn(Size) -> bool,
+    ) {
         let (mut now, mut under_way) = (from, VecDeque::new());
         loop {
             let due = probe.deadline();
@@ -244,9 +272,18 @@ mod tests {
         let start = Instant::now();
         let mut probe = Probe::new(ProbeDatapath::Vxlan, start);
         run(&mut probe, start, start + 5 * INTERVAL, TRIP, |_| true);
-        assert_eq!((probe.state(), probe.round_trip()), (State::Works, Some(TRIP)));
+        assert_eq!(
+            (probe.state(), probe.round_trip()),
+            (State::Works, Some(TRIP))
+        );
         let cut = start + 5 * INTERVAL;
-        run(&mut probe, cut, cut + Duration::from_millis(900), TRIP, |_| false);
+        run(
+            &mut probe,
+            cut,
+            cut + Duration::from_millis(900),
+            TRIP,
+            |_| false,
+        );
         assert_eq!(probe.state(), State::Silent);
     }
 
@@ -255,15 +292,47 @@ mod tests {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let mut probe = Probe::new(ProbeDatapath::Vxlan, start);
         run(&mut probe, start, start + second, TRIP, |_| true);
-        run(&mut probe, start + second, start + 3 * second, TRIP, |_| false);
-        run(&mut probe, start + 3 * second, start + 4 * second, TRIP, |_| true);
+        run(&mut probe, start + second, start + 3 * second, TRIP, |_| {
+            false
+        });
+        run(
+            &mut probe,
+            start + 3 * second,
+            start + 4 * second,
+            TRIP,
+            |_| true,
+        );
         assert_eq!(probe.state(), State::Recovering);
-        run(&mut probe, start + 4 * second, start + 7 * second, TRIP, |_| true);
+        run(
+            &mut probe,
+            start + 4 * second,
+            start + 7 * second,
+            TRIP,
+            |_| true,
+        );
         assert_eq!(probe.state(), State::Works);
-        run(&mut probe, start + 7 * second, start + 9 * second, TRIP, |_| false);
-        run(&mut probe, start + 9 * second, start + 12 * second, TRIP, |_| true);
+        run(
+            &mut probe,
+            start + 7 * second,
+            start + 9 * second,
+            TRIP,
+            |_| false,
+        );
+        run(
+            &mut probe,
+            start + 9 * second,
+            start + 12 * second,
+            TRIP,
+            |_| true,
+        );
         assert_eq!(probe.state(), State::Recovering);
-        run(&mut probe, start + 12 * second, start + 16 * second, TRIP, |_| true);
+        run(
+            &mut probe,
+            start + 12 * second,
+            start + 16 * second,
+            TRIP,
+            |_| true,
+        );
         assert_eq!(probe.state(), State::Works);
     }
 
@@ -271,9 +340,21 @@ mod tests {
     fn a_path_that_answers_only_small_probes_is_too_small() {
         let start = Instant::now();
         let mut probe = Probe::new(ProbeDatapath::Vxlan, start);
-        run(&mut probe, start, start + Duration::from_secs(2), TRIP, |size| size == Size::Small);
+        run(
+            &mut probe,
+            start,
+            start + Duration::from_secs(2),
+            TRIP,
+            |size| size == Size::Small,
+        );
         assert_eq!(probe.state(), State::TooSmall);
-        run(&mut probe, start + Duration::from_secs(2), start + Duration::from_secs(4), TRIP, |_| false);
+        run(
+            &mut probe,
+            start + Duration::from_secs(2),
+            start + Duration::from_secs(4),
+            TRIP,
+            |_| false,
+        );
         assert_eq!(probe.state(), State::Silent);
     }
 
@@ -281,7 +362,13 @@ mod tests {
     fn a_path_with_a_long_round_trip_works() {
         let start = Instant::now();
         let mut probe = Probe::new(ProbeDatapath::Vxlan, start);
-        run(&mut probe, start, start + Duration::from_secs(5), Duration::from_millis(180), |_| true);
+        run(
+            &mut probe,
+            start,
+            start + Duration::from_secs(5),
+            Duration::from_millis(180),
+            |_| true,
+        );
         assert_eq!(probe.state(), State::Works);
         assert_eq!(probe.misses, 0);
     }

@@ -21,8 +21,8 @@ use crate::peers::entries::{LinkRates, VxlanSource};
 /// A peer's address and offer, taken from its record and its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Profile {
-    /// The peer's underlay address. It is `None` for a peer in another site, unless both routers are gateways, because
-    /// sites may use overlapping underlay addresses.
+    /// The peer's underlay address. It is `None` for a peer in another site, unless both routers
+    /// are gateways, because sites may use overlapping underlay addresses.
     pub address: Option<IpAddr>,
     /// The source address of the peer's VXLAN packets, if it is not `address`.
     pub source: Option<IpAddr>,
@@ -36,10 +36,11 @@ pub struct Profile {
     pub downlink: Option<Rate>,
     /// Whether the peer belongs to another cluster. If so, no frames are exchanged with it.
     pub other_cluster: bool,
-    /// Whether the peer's signed record lists `address`. If not, an on-path attacker may have substituted the address,
-    /// so plaintext is allowed only if no cluster secret is set.
+    /// Whether the peer's signed record lists `address`. If not, an on-path attacker may have
+    /// substituted the address, so plaintext is allowed only if no cluster secret is set.
     pub confirmed: bool,
-    /// This host's address as the peer sees it; `None` until it is learned from a session or a route lookup.
+    /// This host's address as the peer sees it; `None` until it is learned from a session or a
+    /// route lookup.
     pub our_address: Option<IpAddr>,
     /// The source address of this host's route to the peer; `None` until it has been looked up.
     pub our_source: Option<IpAddr>,
@@ -68,22 +69,40 @@ struct Session {
 
 impl Profiles {
     pub(crate) fn new(site: String, gateway: bool) -> Self {
-        Self { site, gateway, sessions: BTreeMap::new(), route_sources: BTreeMap::new() }
+        Self {
+            site,
+            gateway,
+            sessions: BTreeMap::new(),
+            route_sources: BTreeMap::new(),
+        }
     }
 
     /// Builds the profile of a peer; `None` for a peer of this site that has no address.
-    pub(crate) fn of(&self, record: &Record, mesh: &Mesh, before: Option<&Profile>) -> Option<Profile> {
+    pub(crate) fn of(
+        &self,
+        record: &Record,
+        mesh: &Mesh,
+        before: Option<&Profile>,
+    ) -> Option<Profile> {
         let other_site = record.site != self.site;
         let advertised: Vec<IpAddr> = record.addresses().iter().map(SocketAddr::ip).collect();
-        let in_session = mesh.session_address(record.name).map(|address| address.ip().to_canonical());
+        let in_session = mesh
+            .session_address(record.name)
+            .map(|address| address.ip().to_canonical());
         let last_offer = before.and_then(|before| before.offer.as_ref());
-        let before =
-            before.filter(|before| before.other_site == other_site).and_then(|before| before.address);
+        let before = before
+            .filter(|before| before.other_site == other_site)
+            .and_then(|before| before.address);
         let address = if !other_site {
-            // Prefer the address of a live session. Otherwise keep the previous address while the record lists it.
+            // Prefer the address of a live session. Otherwise keep the previous address while the
+            // record lists it.
             let is_listed = |ip: &IpAddr| record.contacts().iter().any(|listed| listed.ip() == *ip);
             let previous = || before.or(mesh.last_address(record.name)).filter(is_listed);
-            Some(in_session.or_else(previous).or(advertised.first().copied())?)
+            Some(
+                in_session
+                    .or_else(previous)
+                    .or(advertised.first().copied())?,
+            )
         } else if record.gateway.is_some() && self.gateway {
             in_session.or(before) // The addresses in its record may belong to other hosts in this site.
         } else {
@@ -96,15 +115,26 @@ impl Profiles {
             Read::Unreadable => last_offer.cloned(),
         };
         let other_cluster = mesh.is_of_other_cluster(record.name);
-        // Sleeve datagrams use the same port as QUIC, so that they pass through the same NAT mapping.
-        let offered = offer.as_ref().and_then(|offer| offer.sleeve).filter(|_| !other_cluster);
-        let session = self.sessions.get(&record.name).map(|session| session.connected);
+        // Sleeve datagrams use the same port as QUIC, so that they pass through the same NAT
+        // mapping.
+        let offered = offer
+            .as_ref()
+            .and_then(|offer| offer.sleeve)
+            .filter(|_| !other_cluster);
+        let session = self
+            .sessions
+            .get(&record.name)
+            .map(|session| session.connected);
         let quic = session.filter(|session| session.transport() == TransportKind::Quic);
         let port = offered.map(|offered| quic.map_or(offered, |quic| quic.remote.port()));
         let sleeve = address.zip(port).map(SocketAddr::from);
         let confirmed = address.is_some_and(|address| advertised.contains(&address));
         let our_source = self.route_sources.get(&record.name).copied();
-        let rates = record.entries.get::<LinkRates>(&()).readable().filter(|_| other_site && self.gateway);
+        let rates = record
+            .entries
+            .get::<LinkRates>(&())
+            .readable()
+            .filter(|_| other_site && self.gateway);
         let mut unused = Vec::from_iter(record.contacts().iter().map(SocketAddr::ip));
         unused.retain(|listed| !other_site && in_session.is_some_and(|used| used != *listed));
         Some(Profile {
@@ -115,7 +145,11 @@ impl Profiles {
             downlink: rates.and_then(|rates| rates.downlink),
             other_cluster,
             confirmed,
-            source: record.entries.get(&mesh.name()).readable().map(|VxlanSource(source)| source),
+            source: record
+                .entries
+                .get(&mesh.name())
+                .readable()
+                .map(|VxlanSource(source)| source),
             our_address: self.session_address(record.name).or(our_source),
             our_source,
             offer,
@@ -124,7 +158,14 @@ impl Profiles {
 
     /// Records a new session.
     pub(crate) fn note_session(&mut self, peer: PeerName, connected: Connected, outbound: bool) {
-        self.sessions.insert(peer, Session { connected, outbound, is_new: true });
+        self.sessions.insert(
+            peer,
+            Session {
+                connected,
+                outbound,
+                is_new: true,
+            },
+        );
     }
 
     /// Whether the peer has dialled this router since the last call.
@@ -144,10 +185,14 @@ impl Profiles {
         Some(self.sessions.get(&peer)?.connected.local?.ip())
     }
 
-    /// Returns the source that lets sleeve datagrams pass the same NATs and firewalls as the session with a peer;
-    /// `None` if the kernel chooses it anyway.
+    /// Returns the source that lets sleeve datagrams pass the same NATs and firewalls as the
+    /// session with a peer; `None` if the kernel chooses it anyway.
     pub(crate) fn sleeve_source(&self, peer: PeerName) -> Option<Source> {
-        let Session { connected, outbound, .. } = self.sessions.get(&peer)?;
+        let Session {
+            connected,
+            outbound,
+            ..
+        } = self.sessions.get(&peer)?;
         let local = connected.local?;
         match connected.transport() {
             TransportKind::Quic if *outbound => Some(Source::Port(local.port())),
@@ -190,7 +235,8 @@ pub(super) struct LocalHost {
     pub(super) native: Option<Result<Nic, String>>,
 }
 
-/// The datapaths that both this router and a peer allow and support. An `Err` says why a datapath is ruled out.
+/// The datapaths that both this router and a peer allow and support. An `Err` says why a datapath
+/// is ruled out.
 #[derive(Clone, Debug)]
 pub(super) struct Allowed {
     /// The UDP port of the peer's VXLAN device.
@@ -210,17 +256,43 @@ impl LocalHost {
             (Some(port), Ok(())) => Fastpath::Port(port),
         };
         let plaintext = self.config.plaintext.clone();
-        let native = self.native.as_ref().and_then(|nic| Some(nic.as_ref().ok()?.mac));
-        let DatapathConfig { sleeve, vni, suites, .. } = self.config;
-        Offer { sleeve, fastpath, vni, plaintext, native, suites, sleeve_versions: weft_sleeve::VERSIONS }
+        let native = self
+            .native
+            .as_ref()
+            .and_then(|nic| Some(nic.as_ref().ok()?.mac));
+        let DatapathConfig {
+            sleeve,
+            vni,
+            suites,
+            ..
+        } = self.config;
+        Offer {
+            sleeve,
+            fastpath,
+            vni,
+            plaintext,
+            native,
+            suites,
+            sleeve_versions: weft_sleeve::VERSIONS,
+        }
     }
 
     /// Returns the datapaths that may be used to reach a peer.
     pub(super) fn allows(&self, peer: &Profile) -> Allowed {
-        let same_cluster = if peer.other_cluster { Err(Reason::OtherCluster) } else { Ok(()) };
-        let fastpath = same_cluster.clone().and_then(|()| self.allows_fastpath(peer));
+        let same_cluster = if peer.other_cluster {
+            Err(Reason::OtherCluster)
+        } else {
+            Ok(())
+        };
+        let fastpath = same_cluster
+            .clone()
+            .and_then(|()| self.allows_fastpath(peer));
         let native = fastpath.clone().and_then(|_| self.allows_native(peer));
-        Allowed { fastpath, native, sleeve: same_cluster.and_then(|()| self.allows_sleeve(peer)) }
+        Allowed {
+            fastpath,
+            native,
+            sleeve: same_cluster.and_then(|()| self.allows_sleeve(peer)),
+        }
     }
 
     fn allows_fastpath(&self, peer: &Profile) -> Result<u16, Reason> {
@@ -228,20 +300,33 @@ impl LocalHost {
             return Err(Reason::OtherSite);
         }
         self.config.fastpath.ok_or(Reason::FastpathOffHere)?;
-        let theirs = [peer.address.filter(|_| peer.confirmed), peer.source.or(peer.address)];
+        let theirs = [
+            peer.address.filter(|_| peer.confirmed),
+            peer.source.or(peer.address),
+        ];
         let ours = [peer.our_address, peer.our_source.or(peer.our_address)];
-        if !theirs.into_iter().all(|address| self.config.plaintext.allows(address)) {
+        if !theirs
+            .into_iter()
+            .all(|address| self.config.plaintext.allows(address))
+        {
             return Err(Reason::NotTrustedHere);
         }
-        self.kernel.clone().map_err(Reason::FastpathImpossibleHere)?;
+        self.kernel
+            .clone()
+            .map_err(Reason::FastpathImpossibleHere)?;
         let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
         match &offer.fastpath {
             Fastpath::SwitchedOff => Err(Reason::FastpathOffThere),
             Fastpath::Impossible(why) => Err(Reason::FastpathImpossibleThere(why.clone())),
-            Fastpath::Port(_) if offer.vni != self.config.vni => {
-                Err(Reason::OtherVni { here: self.config.vni, there: offer.vni })
-            }
-            Fastpath::Port(port) if ours.into_iter().all(|address| offer.plaintext.allows(address)) => {
+            Fastpath::Port(_) if offer.vni != self.config.vni => Err(Reason::OtherVni {
+                here: self.config.vni,
+                there: offer.vni,
+            }),
+            Fastpath::Port(port)
+                if ours
+                    .into_iter()
+                    .all(|address| offer.plaintext.allows(address)) =>
+            {
                 Ok(*port)
             }
             Fastpath::Port(_) => Err(Reason::NotTrustedThere),
@@ -253,7 +338,11 @@ impl LocalHost {
         let nic = match &self.native {
             Some(Ok(nic)) => nic,
             Some(Err(why)) => return Err(Reason::NativeImpossible(why.clone())),
-            None => return Err(Reason::NativeImpossible("--native-routing is not set".to_owned())),
+            None => {
+                return Err(Reason::NativeImpossible(
+                    "--native-routing is not set".to_owned(),
+                ));
+            }
         };
         let offered = peer.offer.as_ref().and_then(|offer| offer.native);
         let offered = offered.ok_or(Reason::NativeOffThere)?;
@@ -261,17 +350,25 @@ impl LocalHost {
             Some(IpAddr::V4(address)) => nic.subnets.iter().any(|subnet| subnet.contains(&address)),
             Some(IpAddr::V6(_)) | None => false,
         };
-        if near { Ok(offered) } else { Err(Reason::NativeElsewhere) }
+        if near {
+            Ok(offered)
+        } else {
+            Err(Reason::NativeElsewhere)
+        }
     }
 
     fn allows_sleeve(&self, peer: &Profile) -> Result<Suite, Reason> {
         self.config.sleeve.ok_or(Reason::SleeveOffHere)?;
         let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
         offer.sleeve.ok_or(Reason::SleeveOffThere)?;
-        if !weft_sleeve::VERSIONS.into_iter().any(|version| offer.sleeve_versions.contains(&version)) {
+        if !weft_sleeve::VERSIONS
+            .into_iter()
+            .any(|version| offer.sleeve_versions.contains(&version))
+        {
             return Err(Reason::NoCommonSleeveVersion);
         }
         let (here, there) = (self.config.suites, offer.suites);
-        here.common(there).ok_or(Reason::NoCommonCipher { here, there })
+        here.common(there)
+            .ok_or(Reason::NoCommonCipher { here, there })
     }
 }

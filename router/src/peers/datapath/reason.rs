@@ -32,13 +32,15 @@ pub enum Reason {
     NoOffer,
     /// The two routers bootstrapped their IPAM rings separately, so they must not exchange frames.
     OtherCluster,
-    /// The peer is in another site. Frames between sites are always encrypted, even between trusted subnets.
+    /// The peer is in another site. Frames between sites are always encrypted, even between trusted
+    /// subnets.
     OtherSite,
     /// The peer is in another site, and no gateway can relay frames to it.
     NoGateway,
     /// Fastpath is used, because no cluster secret is set.
     Plaintext,
-    /// Fastpath is used although a cluster secret is set, because both routers trust the network between them.
+    /// Fastpath is used although a cluster secret is set, because both routers trust the network
+    /// between them.
     Trusted,
     /// A cluster secret is set, and this router does not trust the network to the peer.
     NotTrustedHere,
@@ -82,7 +84,8 @@ pub enum Reason {
     SleeveOffHere,
     /// Sleeve is disabled at the peer with `--no-sleeve`.
     SleeveOffThere,
-    /// The two routers accept no common cipher suite, because at least one of them was launched with `--cipher`.
+    /// The two routers accept no common cipher suite, because at least one of them was launched
+    /// with `--cipher`.
     NoCommonCipher {
         /// The suites that this router accepts.
         here: Suites,
@@ -103,7 +106,8 @@ pub enum Reason {
     NativeImpossible(String),
     /// VXLAN is used until the first native routing probe is answered.
     NativeUntried,
-    /// Native routing probes are answered again after a failure, but VXLAN is used until the hold-down expires.
+    /// Native routing probes are answered again after a failure, but VXLAN is used until the
+    /// hold-down expires.
     NativeRecovering,
     /// VXLAN is used, because the underlay drops packets with container source addresses.
     NativeBlocked,
@@ -121,10 +125,14 @@ impl fmt::Display for Reason {
             Self::Plaintext => "no secret: frames are unencrypted",
             Self::Trusted => "link trusted at both ends",
             Self::NotTrustedHere => "encrypted as configured: secret set and link not trusted",
-            Self::NotTrustedThere => "encrypted as configured: secret set and link not trusted at the peer",
+            Self::NotTrustedThere => {
+                "encrypted as configured: secret set and link not trusted at the peer"
+            }
             Self::FastpathOffHere => "fastpath is disabled here (--no-fastpath)",
             Self::FastpathOffThere => "fastpath is disabled at the peer (--no-fastpath)",
-            Self::FastpathImpossibleHere(why) => return write!(f, "fastpath is unavailable here: {why}"),
+            Self::FastpathImpossibleHere(why) => {
+                return write!(f, "fastpath is unavailable here: {why}");
+            }
             Self::FastpathImpossibleThere(why) => {
                 return write!(f, "fastpath is unavailable at the peer: {why}");
             }
@@ -134,31 +142,51 @@ impl fmt::Display for Reason {
             Self::FastpathUntried => "probing fastpath",
             Self::FastpathRecovering => "VXLAN has recovered; waiting for it to stay up",
             Self::FastpathBlocked { port } => {
-                return write!(f, "VXLAN does not get through (UDP {port} blocked here or on the path?)");
+                return write!(
+                    f,
+                    "VXLAN does not get through (UDP {port} blocked here or on the path?)"
+                );
             }
             Self::FastpathBlockedThere { port } => {
-                return write!(f, "VXLAN works from the peer but not to it (UDP {port} blocked there?)");
+                return write!(
+                    f,
+                    "VXLAN works from the peer but not to it (UDP {port} blocked there?)"
+                );
             }
             Self::PathTooSmall { needs } => {
-                return write!(f, "the path MTU is below the {needs} bytes that VXLAN needs");
+                return write!(
+                    f,
+                    "the path MTU is below the {needs} bytes that VXLAN needs"
+                );
             }
             Self::SleeveOffHere => "sleeve is disabled here (--no-sleeve)",
             Self::SleeveOffThere => "sleeve is disabled at the peer (--no-sleeve)",
             Self::NoCommonCipher { here, there } => {
-                return write!(f, "no common cipher: {here} here, {there} at the peer (--cipher)");
+                return write!(
+                    f,
+                    "no common cipher: {here} here, {there} at the peer (--cipher)"
+                );
             }
             Self::NoCommonSleeveVersion => "no common version of the sleeve protocol",
             Self::SleeveUntried => "no UDP heartbeat has been answered yet",
             Self::SleeveSilent => "UDP heartbeats are not answered",
-            Self::NativeOffThere => "native routing is off at the peer (--native-routing is not set there)",
+            Self::NativeOffThere => {
+                "native routing is off at the peer (--native-routing is not set there)"
+            }
             Self::NativeElsewhere => "in another subnet: native routing is not possible",
-            Self::NativeImpossible(why) => return write!(f, "native routing is unavailable: {why}"),
+            Self::NativeImpossible(why) => {
+                return write!(f, "native routing is unavailable: {why}");
+            }
             Self::NativeUntried => "probing native routing",
             Self::NativeRecovering => "native routing has recovered; using VXLAN until it stays up",
             Self::NativeBlocked => "the underlay drops natively routed container packets",
-            // Omit the fastpath reason if it is only that encryption is required, which is not a fault.
+            // Omit the fastpath reason if it is only that encryption is required, which is not a
+            // fault.
             Self::Neither(sleeve, fastpath)
-                if matches!(**fastpath, Self::NotTrustedHere | Self::NotTrustedThere | Self::OtherSite) =>
+                if matches!(
+                    **fastpath,
+                    Self::NotTrustedHere | Self::NotTrustedThere | Self::OtherSite
+                ) =>
             {
                 return write!(f, "{sleeve}");
             }

@@ -1,4 +1,5 @@
-//! Datapath selection for one peer, with simulated replies from the peer's kernel and from the data plane.
+//! Datapath selection for one peer, with simulated replies from the peer's kernel and from the data
+//! plane.
 
 mod sites;
 
@@ -16,7 +17,11 @@ use super::*;
 const PEER: PeerName = PeerName::from_u64(0x22_0000_0000);
 const RELAY: PeerName = PeerName::from_u64(0x33_0000_0000);
 const STEP: Duration = Duration::from_millis(1);
-const UP: PathState = PathState::Up { rtt: Duration::from_micros(300), mtu: 1500, loss: 0 };
+const UP: PathState = PathState::Up {
+    rtt: Duration::from_micros(300),
+    mtu: 1500,
+    loss: 0,
+};
 
 /// One router and its simulated network.
 struct Scene {
@@ -44,8 +49,14 @@ impl Scene {
 
     fn new(plaintext: Plaintext, offer: Offer) -> Self {
         let suites = Suites::accepted(false);
-        let config =
-            DatapathConfig { sleeve: Some(6783), fastpath: Some(6784), vni: 1, mtu: 1450, plaintext, suites };
+        let config = DatapathConfig {
+            sleeve: Some(6783),
+            fastpath: Some(6784),
+            vni: 1,
+            mtu: 1450,
+            plaintext,
+            suites,
+        };
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let now = Instant::now();
         let mut scene = Self {
@@ -81,7 +92,11 @@ impl Scene {
         let end = self.now + time;
         while self.now < end {
             self.now += STEP;
-            if self.datapaths.poll_timeout().is_some_and(|due| due <= self.now) {
+            if self
+                .datapaths
+                .poll_timeout()
+                .is_some_and(|due| due <= self.now)
+            {
                 self.datapaths.handle_timeout(self.now);
             }
             self.drain();
@@ -92,11 +107,21 @@ impl Scene {
     fn drain(&mut self) {
         while let Some(output) = self.datapaths.poll_output() {
             match output {
-                DatapathOutput::Probe { mac, datapath: ProbeDatapath::Vxlan, .. } if self.vxlan => {
-                    self.datapaths.handle_probe(ProbeEvent::Reply(mac), self.now);
+                DatapathOutput::Probe {
+                    mac,
+                    datapath: ProbeDatapath::Vxlan,
+                    ..
+                } if self.vxlan => {
+                    self.datapaths
+                        .handle_probe(ProbeEvent::Reply(mac), self.now);
                 }
-                DatapathOutput::Probe { mac, datapath: ProbeDatapath::Native, .. } if self.native => {
-                    self.datapaths.handle_probe(ProbeEvent::Reflected(mac), self.now);
+                DatapathOutput::Probe {
+                    mac,
+                    datapath: ProbeDatapath::Native,
+                    ..
+                } if self.native => {
+                    self.datapaths
+                        .handle_probe(ProbeEvent::Reflected(mac), self.now);
                 }
                 DatapathOutput::Data(Command::Measure { paths, .. }) => self.measured = paths,
                 DatapathOutput::FindRelays { peer } => {
@@ -116,7 +141,11 @@ impl Scene {
     /// Reports the state of each path as the data plane would.
     fn measure(&mut self) {
         for path in self.measured.clone() {
-            let works = if path.is_direct() { self.direct } else { self.relayed };
+            let works = if path.is_direct() {
+                self.direct
+            } else {
+                self.relayed
+            };
             if self.reported.contains(&(path, works)) {
                 continue;
             }
@@ -152,9 +181,17 @@ const NIC: MacAddr = MacAddr::new([2, 0, 0, 0, 0, 2]);
 
 /// Two hosts in one subnet, both with native routing.
 fn neighbours() -> Scene {
-    let mut scene = Scene::new(Plaintext::Everywhere, Offer { native: Some(NIC), ..offer() });
-    let nic =
-        Nic { mac: MacAddr::new([2, 0, 0, 0, 0, 1]), subnets: ["192.0.2.0/24".parse().unwrap()].into() };
+    let mut scene = Scene::new(
+        Plaintext::Everywhere,
+        Offer {
+            native: Some(NIC),
+            ..offer()
+        },
+    );
+    let nic = Nic {
+        mac: MacAddr::new([2, 0, 0, 0, 0, 1]),
+        subnets: ["192.0.2.0/24".parse().unwrap()].into(),
+    };
     scene.datapaths.handle_native(Ok(nic), scene.now);
     scene
 }
@@ -163,15 +200,33 @@ fn neighbours() -> Scene {
 fn native_routing_is_used_while_it_works_and_always_accepted() {
     let mut scene = neighbours();
     let hop = |used| Some(Hop { mac: NIC, used });
-    assert_eq!((scene.uplink(), scene.hop()), (Some(Uplink::Fastpath), hop(false)));
+    assert_eq!(
+        (scene.uplink(), scene.hop()),
+        (Some(Uplink::Fastpath), hop(false))
+    );
     scene.pass(Duration::from_secs(1));
-    assert_eq!(scene.shown(), (Some(Datapath::Native), "no secret: frames are unencrypted".into()));
-    assert_eq!((scene.uplink(), scene.hop()), (Some(Uplink::Fastpath), hop(true)));
+    assert_eq!(
+        scene.shown(),
+        (
+            Some(Datapath::Native),
+            "no secret: frames are unencrypted".into()
+        )
+    );
+    assert_eq!(
+        (scene.uplink(), scene.hop()),
+        (Some(Uplink::Fastpath), hop(true))
+    );
     scene.native = false;
     scene.pass(Duration::from_millis(950));
     let (datapath, reason) = scene.shown();
-    assert_eq!((datapath, scene.hop()), (Some(Datapath::Fastpath), hop(false)));
-    assert!(reason.contains("drops natively routed container packets"), "{reason}");
+    assert_eq!(
+        (datapath, scene.hop()),
+        (Some(Datapath::Fastpath), hop(false))
+    );
+    assert!(
+        reason.contains("drops natively routed container packets"),
+        "{reason}"
+    );
     assert!(scene.measured.is_empty(), "sleeve is not needed");
     scene.native = true;
     scene.pass(Duration::from_secs(5));
@@ -185,16 +240,31 @@ fn native_routing_requires_working_vxlan() {
     scene.vxlan = false;
     scene.pass(Duration::from_secs(1));
     assert_eq!(scene.shown().0, Some(Datapath::Sleeve(Path::DIRECT)));
-    assert_eq!(scene.hop(), Some(Hop { mac: NIC, used: false }));
+    assert_eq!(
+        scene.hop(),
+        Some(Hop {
+            mac: NIC,
+            used: false
+        })
+    );
 }
 
 #[test]
 fn native_routing_requires_one_subnet_and_both_ends() {
     let mut scene = neighbours();
     let near = scene.datapaths.peer(PEER).unwrap().profile().clone();
-    let far = Profile { address: Some(IpAddr::from([198, 51, 100, 2])), ..near.clone() };
-    let unwilling = Profile { offer: Some(offer()), ..near.clone() };
-    for (profile, words) in [(far, "in another subnet"), (unwilling, "--native-routing is not set there")] {
+    let far = Profile {
+        address: Some(IpAddr::from([198, 51, 100, 2])),
+        ..near.clone()
+    };
+    let unwilling = Profile {
+        offer: Some(offer()),
+        ..near.clone()
+    };
+    for (profile, words) in [
+        (far, "in another subnet"),
+        (unwilling, "--native-routing is not set there"),
+    ] {
         scene.datapaths.set_peer(PEER, profile, scene.now);
         scene.pass(Duration::from_secs(1));
         let (datapath, reason) = scene.shown();
@@ -202,11 +272,16 @@ fn native_routing_requires_one_subnet_and_both_ends() {
         assert!(reason.contains(words), "{reason}");
     }
     scene.datapaths.set_peer(PEER, near, scene.now);
-    scene.datapaths.handle_native(Err("interface eth9: it does not exist".into()), scene.now);
+    scene
+        .datapaths
+        .handle_native(Err("interface eth9: it does not exist".into()), scene.now);
     scene.pass(Duration::from_secs(1));
     assert_eq!(
         scene.shown(),
-        (Some(Datapath::Fastpath), "native routing is unavailable: interface eth9: it does not exist".into())
+        (
+            Some(Datapath::Fastpath),
+            "native routing is unavailable: interface eth9: it does not exist".into()
+        )
     );
 }
 
@@ -235,12 +310,20 @@ proptest! {
 #[test]
 fn with_a_secret_native_routing_requires_trust_at_both_ends() {
     let within = |subnet: &str| Plaintext::Within(vec![subnet.parse().unwrap()]);
-    for (theirs, datapath) in
-        [("192.0.2.0/24", Datapath::Native), ("198.51.100.0/24", Datapath::Sleeve(Path::DIRECT))]
-    {
-        let offer = Offer { native: Some(NIC), plaintext: within(theirs), ..offer() };
+    for (theirs, datapath) in [
+        ("192.0.2.0/24", Datapath::Native),
+        ("198.51.100.0/24", Datapath::Sleeve(Path::DIRECT)),
+    ] {
+        let offer = Offer {
+            native: Some(NIC),
+            plaintext: within(theirs),
+            ..offer()
+        };
         let mut scene = Scene::new(within("192.0.2.0/24"), offer);
-        let nic = Nic { mac: NIC, subnets: ["192.0.2.0/24".parse().unwrap()].into() };
+        let nic = Nic {
+            mac: NIC,
+            subnets: ["192.0.2.0/24".parse().unwrap()].into(),
+        };
         scene.datapaths.handle_native(Ok(nic), scene.now);
         scene.pass(Duration::from_secs(1));
         assert_eq!(scene.shown().0, Some(datapath));
@@ -251,9 +334,19 @@ fn with_a_secret_native_routing_requires_trust_at_both_ends() {
 #[test]
 fn without_a_secret_the_kernel_carries_and_sleeve_is_not_even_measured() {
     let mut scene = Scene::new(Plaintext::Everywhere, offer());
-    assert_eq!(scene.uplink(), Some(Uplink::Fastpath), "VXLAN is tried at once");
+    assert_eq!(
+        scene.uplink(),
+        Some(Uplink::Fastpath),
+        "VXLAN is tried at once"
+    );
     scene.pass(Duration::from_secs(2));
-    assert_eq!(scene.shown(), (Some(Datapath::Fastpath), "no secret: frames are unencrypted".into()));
+    assert_eq!(
+        scene.shown(),
+        (
+            Some(Datapath::Fastpath),
+            "no secret: frames are unencrypted".into()
+        )
+    );
     assert!(scene.measured.is_empty());
 }
 
@@ -282,16 +375,27 @@ fn when_all_udp_is_blocked_the_peer_is_relayed_and_reported() {
     assert_eq!(scene.datapaths.relayed(), [PEER].into());
     (scene.vxlan, scene.direct) = (true, true);
     scene.pass(Duration::from_secs(5));
-    assert_eq!((scene.shown().0, scene.datapaths.relayed()), (Some(Datapath::Fastpath), [].into()));
+    assert_eq!(
+        (scene.shown().0, scene.datapaths.relayed()),
+        (Some(Datapath::Fastpath), [].into())
+    );
 }
 
 #[test]
 fn with_a_secret_both_ends_must_trust_the_network_between_them() {
     let subnet = || Plaintext::Within(vec!["192.0.2.0/24".parse().unwrap()]);
     let nowhere = || Plaintext::Within(Vec::new());
-    let trusting = |plaintext| Offer { plaintext, ..offer() };
+    let trusting = |plaintext| Offer {
+        plaintext,
+        ..offer()
+    };
     for (ours, theirs, datapath, words) in [
-        (subnet(), subnet(), Datapath::Fastpath, "link trusted at both ends"),
+        (
+            subnet(),
+            subnet(),
+            Datapath::Fastpath,
+            "link trusted at both ends",
+        ),
         (
             nowhere(),
             subnet(),
@@ -314,11 +418,24 @@ fn with_a_secret_both_ends_must_trust_the_network_between_them() {
 #[test]
 fn no_plaintext_is_sent_to_an_unconfirmed_address() {
     let within = || Plaintext::Within(vec!["192.0.2.0/24".parse().unwrap()]);
-    let mut scene = Scene::new(within(), Offer { plaintext: within(), ..offer() });
+    let mut scene = Scene::new(
+        within(),
+        Offer {
+            plaintext: within(),
+            ..offer()
+        },
+    );
     scene.pass(Duration::from_secs(1));
     assert_eq!(scene.shown().0, Some(Datapath::Fastpath));
     let profile = scene.datapaths.peer(PEER).unwrap().profile().clone();
-    scene.datapaths.set_peer(PEER, Profile { confirmed: false, ..profile }, scene.now);
+    scene.datapaths.set_peer(
+        PEER,
+        Profile {
+            confirmed: false,
+            ..profile
+        },
+        scene.now,
+    );
     scene.pass(Duration::from_secs(1));
     assert_eq!(
         scene.shown(),
@@ -333,12 +450,28 @@ fn no_plaintext_is_sent_to_an_unconfirmed_address() {
 fn plaintext_needs_trusted_source_addresses_at_both_ends() {
     let within = || Plaintext::Within(vec!["192.0.2.0/24".parse().unwrap()]);
     let (inside, outside) = (Some([192, 0, 2, 9].into()), Some([198, 51, 100, 9].into()));
-    for (source, our_source, is_allowed) in
-        [(inside, inside, true), (outside, None, false), (None, outside, false)]
-    {
-        let mut scene = Scene::new(within(), Offer { plaintext: within(), ..offer() });
+    for (source, our_source, is_allowed) in [
+        (inside, inside, true),
+        (outside, None, false),
+        (None, outside, false),
+    ] {
+        let mut scene = Scene::new(
+            within(),
+            Offer {
+                plaintext: within(),
+                ..offer()
+            },
+        );
         let profile = scene.datapaths.peer(PEER).unwrap().profile().clone();
-        scene.datapaths.set_peer(PEER, Profile { source, our_source, ..profile }, scene.now);
+        scene.datapaths.set_peer(
+            PEER,
+            Profile {
+                source,
+                our_source,
+                ..profile
+            },
+            scene.now,
+        );
         assert_eq!(scene.datapaths.peer(PEER).unwrap().is_probed(), is_allowed);
     }
 }
@@ -350,22 +483,40 @@ fn sleeve_needs_a_common_cipher() {
     let peer = scene.datapaths.peer(PEER).unwrap();
     assert_eq!(peer.suite(), Some(Suite::ChaCha));
 
-    let pinned = Offer { suites: Suites::only(Suite::Aes), ..offer() };
-    let profile = Profile { offer: Some(pinned), ..peer.profile().clone() };
+    let pinned = Offer {
+        suites: Suites::only(Suite::Aes),
+        ..offer()
+    };
+    let profile = Profile {
+        offer: Some(pinned),
+        ..peer.profile().clone()
+    };
     scene.datapaths.set_peer(PEER, profile, scene.now);
     let reason = "no common cipher: chacha20-poly1305 here, aes-256-gcm at the peer (--cipher)";
     assert_eq!(scene.shown(), (None, reason.into()));
-    assert_eq!((scene.uplink(), scene.datapaths.peer(PEER).unwrap().suite()), (None, None));
+    assert_eq!(
+        (scene.uplink(), scene.datapaths.peer(PEER).unwrap().suite()),
+        (None, None)
+    );
 }
 
 #[test]
 fn without_sleeve_fastpath_is_tried_whatever_happens() {
-    let mut scene = Scene::new(Plaintext::Everywhere, Offer { sleeve: None, ..offer() });
+    let mut scene = Scene::new(
+        Plaintext::Everywhere,
+        Offer {
+            sleeve: None,
+            ..offer()
+        },
+    );
     scene.vxlan = false;
     scene.pass(Duration::from_secs(2));
     let (datapath, reason) = scene.shown();
     assert_eq!((datapath, scene.uplink()), (None, Some(Uplink::Fastpath)));
-    assert!(reason.contains("--no-sleeve") && reason.contains("UDP 6784"), "{reason}");
+    assert!(
+        reason.contains("--no-sleeve") && reason.contains("UDP 6784"),
+        "{reason}"
+    );
 }
 
 #[test]
@@ -373,7 +524,14 @@ fn no_frames_are_exchanged_with_another_cluster() {
     let mut scene = Scene::new(Plaintext::Everywhere, offer());
     scene.pass(Duration::from_secs(1));
     let profile = scene.datapaths.peer(PEER).unwrap().profile().clone();
-    scene.datapaths.set_peer(PEER, Profile { other_cluster: true, ..profile.clone() }, scene.now);
+    scene.datapaths.set_peer(
+        PEER,
+        Profile {
+            other_cluster: true,
+            ..profile.clone()
+        },
+        scene.now,
+    );
     let (datapath, reason) = scene.shown();
     assert_eq!((datapath, scene.uplink()), (None, None));
     assert!(reason.contains("belongs to another cluster"), "{reason}");
@@ -413,10 +571,18 @@ fn probes_that_are_due_together_leave_in_bursts() {
     let mut scene = Scene::new(Plaintext::Everywhere, offer());
     let profile = scene.datapaths.peer(PEER).unwrap().profile().clone();
     for number in 1..=1000 {
-        scene.datapaths.set_peer(PeerName::from_u64(number << 32), profile.clone(), scene.now);
+        scene
+            .datapaths
+            .set_peer(PeerName::from_u64(number << 32), profile.clone(), scene.now);
     }
-    let working =
-        |scene: &Scene| scene.datapaths.peers.values().filter(|peer| peer.choice.datapath.is_some()).count();
+    let working = |scene: &Scene| {
+        scene
+            .datapaths
+            .peers
+            .values()
+            .filter(|peer| peer.choice.datapath.is_some())
+            .count()
+    };
     scene.pass(probe::BURST_PAUSE);
     assert_eq!(working(&scene), probe::BURST);
     scene.pass(Duration::from_millis(150));

@@ -1,7 +1,7 @@
 //! The problems with peers, sites and dial targets.
 //!
-//! A fault is reported once: an unreachable site stands for its routers, and an unreachable peer for the targets at
-//! its address.
+//! A fault is reported once: an unreachable site stands for its routers, and an unreachable peer
+//! for the targets at its address.
 
 mod datapath;
 mod unreachable;
@@ -32,9 +32,15 @@ pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
 /// Describes a working path: its datapath, its relays and its MTU.
 fn path_text(network: &Network, peer: PeerName) -> String {
     let reach = Reach::of(peer, &network.forwarding.datapaths);
-    let mut text = reach.datapath.map_or_else(String::new, |datapath| datapath.to_string());
+    let mut text = reach
+        .datapath
+        .map_or_else(String::new, |datapath| datapath.to_string());
     if !reach.path.is_empty() {
-        let relays: Vec<String> = reach.path.iter().map(|relay| network.nickname(*relay)).collect();
+        let relays: Vec<String> = reach
+            .path
+            .iter()
+            .map(|relay| network.nickname(*relay))
+            .collect();
         text.push_str(&format!(" through {}", relays.join(", ")));
     }
     if let Some(mtu) = reach.mtu {
@@ -53,7 +59,8 @@ fn link_problems(network: &Network) -> impl Iterator<Item = Problem> {
         let from = network.nickname(here);
         let text = format!("the link from {from} to {} in site {} {finding}", there.nickname, there.site);
         let remedy =
-            "check the uplinks of both gateways; meanwhile traffic uses a better link, if there is one";
+            "check the uplinks of both gateways; meanwhile traffic uses a better link, if there is \
+             one";
         let subject = format!("{from}, {}", there.nickname);
         Problem::warning(Code::LinkDegraded, subject, text, remedy).about([here, there.name])
     })
@@ -61,7 +68,10 @@ fn link_problems(network: &Network) -> impl Iterator<Item = Problem> {
 
 /// Suggests `uplink-rate` if this gateway has recently filled a queue in the network.
 pub(crate) fn congestion_problem(network: &Network, now: Instant) -> Option<Problem> {
-    let (congestion, _) = network.forwarding.congestion.filter(|(_, at)| now < *at + CONGESTION_SHOWN)?;
+    let (congestion, _) = network
+        .forwarding
+        .congestion
+        .filter(|(_, at)| now < *at + CONGESTION_SHOWN)?;
     let host = &network.settings.host;
     let rate = congestion.rate;
     let text = format!(
@@ -72,13 +82,20 @@ pub(crate) fn congestion_problem(network: &Network, now: Instant) -> Option<Prob
         "if that is the rate of its uplink, set {} to {rate} and restart the router",
         host.setting("uplink-rate")
     );
-    Some(Problem::warning(Code::UplinkCongested, &host.nickname, text, remedy))
+    Some(Problem::warning(
+        Code::UplinkCongested,
+        &host.nickname,
+        text,
+        remedy,
+    ))
 }
 
 /// Formats names as a short list, such as `host1, host2 and 3 others`.
 pub(super) fn list(names: &[String]) -> String {
     match names.split_at_checked(NAMED) {
-        Some((first, rest)) if rest.len() > 1 => format!("{} and {} others", first.join(", "), rest.len()),
+        Some((first, rest)) if rest.len() > 1 => {
+            format!("{} and {} others", first.join(", "), rest.len())
+        }
         Some(_) | None => names.join(", "),
     }
 }
@@ -91,7 +108,13 @@ mod tests {
     fn a_long_list_of_peers_is_truncated() {
         let names: Vec<String> = (1..=9).map(|number| format!("host{number}")).collect();
         assert_eq!(list(&names[..2]), "host1, host2");
-        assert_eq!(list(&names[..6]), "host1, host2, host3, host4, host5, host6");
-        assert_eq!(list(&names), "host1, host2, host3, host4, host5 and 4 others");
+        assert_eq!(
+            list(&names[..6]),
+            "host1, host2, host3, host4, host5, host6"
+        );
+        assert_eq!(
+            list(&names),
+            "host1, host2, host3, host4, host5 and 4 others"
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! The MAC addresses that this router announces in its record: those of its containers, of the host itself, and those
-//! that the bridge has learned on local ports (of a virtual machine, or behind a nested bridge).
+//! The MAC addresses that this router announces in its record: those of its containers, of the host
+//! itself, and those that the bridge has learned on local ports (of a virtual machine, or behind a
+//! nested bridge).
 //!
-//! When a device moves to this host, its MAC address is announced with a higher move counter than at its old host
-//! (RFC 7432, section 15). The counter never decides who has an IP address: that is for the arbiter.
+//! When a device moves to this host, its MAC address is announced with a higher move counter than
+//! at its old host (RFC 7432, section 15). The counter never decides who has an IP address: that is
+//! for the arbiter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +14,8 @@ use weft_gossip::{PeerName, RecordEntries};
 use super::locations::Locations;
 use crate::peers::entries::Endpoint;
 
-/// The most learned addresses that a router announces, which bounds its record and the work of its peers. Frames for
-/// further addresses are flooded.
+/// The most learned addresses that a router announces, which bounds its record and the work of its
+/// peers. Frames for further addresses are flooded.
 const LEARNED_LIMIT: usize = 4096;
 
 /// The local MAC addresses.
@@ -26,10 +28,12 @@ pub(super) struct Endpoints {
 }
 
 impl Endpoints {
-    /// Adds (true) and removes learned addresses; a complete list also removes all others. Returns whether any changed.
+    /// Adds (true) and removes learned addresses; a complete list also removes all others. Returns
+    /// whether any changed.
     pub(super) fn learn(&mut self, macs: &BTreeMap<MacAddr, bool>, is_complete: bool) -> bool {
         let before = self.learned.len();
-        self.learned.retain(|mac| macs.get(mac).copied().unwrap_or(!is_complete));
+        self.learned
+            .retain(|mac| macs.get(mac).copied().unwrap_or(!is_complete));
         let mut has_changed = self.learned.len() < before;
         for (mac, _) in macs.iter().filter(|(_, is_present)| **is_present) {
             has_changed |= self.learned.len() < LEARNED_LIMIT && self.learned.insert(*mac);
@@ -37,7 +41,8 @@ impl Endpoints {
         has_changed
     }
 
-    /// Returns the endpoints to announce now. `before` holds the entries of this router's current record.
+    /// Returns the endpoints to announce now. `before` holds the entries of this router's current
+    /// record.
     pub(super) fn announce(
         &self,
         before: &RecordEntries,
@@ -45,22 +50,27 @@ impl Endpoints {
         locations: &Locations,
     ) -> BTreeMap<MacAddr, Endpoint> {
         let mut all = BTreeMap::new();
-        for mac in
-            self.attached.keys().chain(self.learned.iter().filter(|mac| !self.attached.contains_key(mac)))
-        {
+        for mac in self.attached.keys().chain(
+            self.learned
+                .iter()
+                .filter(|mac| !self.attached.contains_key(mac)),
+        ) {
             let endpoint = self.attached.get(mac).cloned().unwrap_or_default();
-            let known =
-                before.get::<Endpoint>(mac).readable().filter(|known| known.attached == endpoint.attached);
+            let known = before
+                .get::<Endpoint>(mac)
+                .readable()
+                .filter(|known| known.attached == endpoint.attached);
             let moves = known.map_or_else(|| locations.next_move(*mac, me), |known| known.moves);
             all.insert(*mac, Endpoint { moves, ..endpoint });
         }
         all
     }
 
-    /// Forgets the learned MAC addresses for which another peer has a stronger claim. If the device is in fact still
-    /// local, the bridge learns its address again.
+    /// Forgets the learned MAC addresses for which another peer has a stronger claim. If the device
+    /// is in fact still local, the bridge learns its address again.
     pub(super) fn drop_moved_away(&mut self, locations: &Locations, me: PeerName) {
-        self.learned.retain(|mac| locations.owner(*mac).is_none_or(|owner| owner == me));
+        self.learned
+            .retain(|mac| locations.owner(*mac).is_none_or(|owner| owner == me));
     }
 }
 
@@ -76,7 +86,14 @@ mod tests {
     /// A host with one container.
     fn here() -> Endpoints {
         Endpoints {
-            attached: [(MAC, Endpoint { attached: true, ..Endpoint::default() })].into(),
+            attached: [(
+                MAC,
+                Endpoint {
+                    attached: true,
+                    ..Endpoint::default()
+                },
+            )]
+            .into(),
             ..Endpoints::default()
         }
     }
@@ -93,8 +110,17 @@ mod tests {
 
     fn elsewhere(moves: u32) -> Locations {
         let mut locations = Locations::default();
-        locations
-            .replace(OTHER, BTreeSet::from([(MAC, Claim { attached: true, is_reachable: true, moves })]));
+        locations.replace(
+            OTHER,
+            BTreeSet::from([(
+                MAC,
+                Claim {
+                    attached: true,
+                    is_reachable: true,
+                    moves,
+                },
+            )]),
+        );
         locations
     }
 
@@ -102,7 +128,12 @@ mod tests {
     fn a_container_that_has_moved_here_is_announced_with_a_higher_counter_until_it_is_gone() {
         let (mut endpoints, mut record) = (here(), RecordEntries::default());
         for _ in 0..2 {
-            assert_eq!(announce(&endpoints, &mut record, &elsewhere(3)).unwrap().moves, 4);
+            assert_eq!(
+                announce(&endpoints, &mut record, &elsewhere(3))
+                    .unwrap()
+                    .moves,
+                4
+            );
         }
         endpoints.attached.clear();
         assert_eq!(announce(&endpoints, &mut record, &elsewhere(3)), None);
@@ -111,8 +142,9 @@ mod tests {
     #[test]
     fn a_flood_displaces_no_address_and_a_complete_list_removes_the_missing_ones() {
         let (mut endpoints, one) = (Endpoints::default(), BTreeMap::from([(MAC, true)]));
-        let flood =
-            (1..10_000_u16).map(u16::to_be_bytes).map(|[a, b]| (MacAddr::new([0, 0, 0, 0, a, b]), true));
+        let flood = (1..10_000_u16)
+            .map(u16::to_be_bytes)
+            .map(|[a, b]| (MacAddr::new([0, 0, 0, 0, a, b]), true));
         assert!(endpoints.learn(&one, false) && endpoints.learn(&flood.collect(), false));
         assert!(endpoints.learned.len() == LEARNED_LIMIT && endpoints.learned.contains(&MAC));
         assert!(!endpoints.learn(&one, false) && endpoints.learn(&one, true));
@@ -121,9 +153,18 @@ mod tests {
 
     #[test]
     fn a_learned_address_is_announced_until_another_peer_holds_it_more_strongly() {
-        let (mut endpoints, mut record) =
-            (Endpoints { learned: [MAC].into(), ..Endpoints::default() }, RecordEntries::default());
-        assert!(!announce(&endpoints, &mut record, &Locations::default()).unwrap().attached);
+        let (mut endpoints, mut record) = (
+            Endpoints {
+                learned: [MAC].into(),
+                ..Endpoints::default()
+            },
+            RecordEntries::default(),
+        );
+        assert!(
+            !announce(&endpoints, &mut record, &Locations::default())
+                .unwrap()
+                .attached
+        );
         endpoints.drop_moved_away(&elsewhere(1), ME);
         assert_eq!(announce(&endpoints, &mut record, &elsewhere(1)), None);
     }

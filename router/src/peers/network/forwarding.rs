@@ -1,4 +1,5 @@
-//! Decides how frames reach each peer: its address, its datapath, the relays and the keys of its sleeve session.
+//! Decides how frames reach each peer: its address, its datapath, the relays and the keys of its
+//! sleeve session.
 //!
 //! ```text
 //!  record, session ──► Profiles ──► Datapaths ──► Handshakes ──► data plane
@@ -37,7 +38,11 @@ pub(crate) struct Forwarding {
 }
 
 fn plaintext(trusted: &Plaintext, mesh: &Mesh) -> Plaintext {
-    if mesh.psk().is_open() { Plaintext::Everywhere } else { trusted.clone() }
+    if mesh.psk().is_open() {
+        Plaintext::Everywhere
+    } else {
+        trusted.clone()
+    }
 }
 
 impl Forwarding {
@@ -70,7 +75,9 @@ impl Forwarding {
 
     /// Handles a new record of a peer.
     pub(super) fn follow_record(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
-        let Some(record) = mesh.record(peer) else { return };
+        let Some(record) = mesh.record(peer) else {
+            return;
+        };
         let before = self.datapaths.peer(peer).map(Peer::profile);
         if let Some(profile) = self.profiles.of(record, mesh, before) {
             self.datapaths.set_peer(peer, profile, now);
@@ -80,10 +87,13 @@ impl Forwarding {
         }
     }
 
-    /// Handles a peer becoming reachable or unreachable. A peer in another site is probed at once, because heartbeats
-    /// on inter-site paths are infrequent.
+    /// Handles a peer becoming reachable or unreachable. A peer in another site is probed at once,
+    /// because heartbeats on inter-site paths are infrequent.
     pub(super) fn follow_reachability(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
-        if mesh.record(peer).is_some_and(|record| record.gateway.is_some()) {
+        if mesh
+            .record(peer)
+            .is_some_and(|record| record.gateway.is_some())
+        {
             self.refresh_links(mesh, now);
         }
         if is_in_other_site(peer, mesh) && mesh.reaches(peer) {
@@ -103,15 +113,17 @@ impl Forwarding {
         mesh.set::<VxlanSource>(&peer, None, now);
     }
 
-    /// Requests the route to a peer of this site. Between sites, QUIC decides on the source address.
+    /// Requests the route to a peer of this site. Between sites, QUIC decides on the source
+    /// address.
     pub(super) fn find_route(&mut self, peer: PeerName, mesh: &Mesh) {
         let address = self.address(peer).filter(|_| !is_in_other_site(peer, mesh));
-        self.outputs.extend(address.map(|address| Output::FindRoute { peer, address }));
+        self.outputs
+            .extend(address.map(|address| Output::FindRoute { peer, address }));
     }
 
-    /// Handles the source address of the route to a peer, which may know this host by another address. Sleeve then
-    /// sends from that other address. VXLAN cannot, so the peer is told which source to accept. Returns whether the
-    /// source has changed.
+    /// Handles the source address of the route to a peer, which may know this host by another
+    /// address. Sleeve then sends from that other address. VXLAN cannot, so the peer is told which
+    /// source to accept. Returns whether the source has changed.
     pub(super) fn handle_route(
         &mut self,
         peer: PeerName,
@@ -120,8 +132,11 @@ impl Forwarding {
         now: Instant,
     ) -> bool {
         let advertised = || Some(mesh.own_record().addresses().first()?.ip());
-        let differs =
-            self.profiles.session_address(peer).or_else(advertised).is_some_and(|known| known != source);
+        let differs = self
+            .profiles
+            .session_address(peer)
+            .or_else(advertised)
+            .is_some_and(|known| known != source);
         mesh.set(&peer, differs.then_some(&VxlanSource(source)), now);
         if self.profiles.take_dialled(peer) && differs {
             // The dialled address may be a VIP that moves to another host.
@@ -136,10 +151,12 @@ impl Forwarding {
 
     fn pin_sleeve_source(&mut self, peer: PeerName) {
         let source = self.profiles.sleeve_source(peer);
-        self.outputs.push_back(Output::Data(Command::Source { peer, source }));
+        self.outputs
+            .push_back(Output::Data(Command::Source { peer, source }));
     }
 
-    /// Handles a sleeve handshake message, and returns false if it is rejected. Only known peers get a reply.
+    /// Handles a sleeve handshake message, and returns false if it is rejected. Only known peers
+    /// get a reply.
     pub(crate) fn handle_handshake(
         &mut self,
         reply_to: Destination,
@@ -148,9 +165,13 @@ impl Forwarding {
         now: Instant,
     ) -> bool {
         let known = |key: &[u8; 32]| {
-            let record =
-                mesh.records().find(|record| record.noise_key == *key && !mesh.is_refused_as_clone())?;
-            Some(KnownPeer { name: record.name, boot: mesh.reaches(record.name).then_some(record.boot) })
+            let record = mesh
+                .records()
+                .find(|record| record.noise_key == *key && !mesh.is_refused_as_clone())?;
+            Some(KnownPeer {
+                name: record.name,
+                boot: mesh.reaches(record.name).then_some(record.boot),
+            })
         };
         let result = self.handshakes.handle_message(reply_to, bytes, &known, now);
         if let Err(error) = &result {
@@ -162,33 +183,50 @@ impl Forwarding {
     /// Starts a sleeve handshake with a peer whose session has no keys or is due for rekeying.
     pub(crate) fn keys_wanted(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
         if let Some(record) = mesh.record(peer).filter(|_| !mesh.is_refused_as_clone()) {
-            self.handshakes.want(peer, record.noise_key, self.datapaths.paths(peer), now);
+            self.handshakes
+                .want(peer, record.noise_key, self.datapaths.paths(peer), now);
         }
     }
 
     /// Cancels the handshakes with all peers.
     pub(super) fn cancel_handshakes(&mut self, mesh: &Mesh) {
-        mesh.records().for_each(|record| self.handshakes.forget(record.name));
+        mesh.records()
+            .for_each(|record| self.handshakes.forget(record.name));
     }
 
     /// Passes the mesh's new pre-shared keys to sleeve, which may turn encryption on or off.
     pub(super) fn follow_keys(&mut self, mesh: &Mesh, now: Instant) {
         let noise_key = mesh.own_record().noise_key;
-        self.outputs.push_back(Output::Data(Command::Secrets { noise_key, psk: mesh.psk().clone() }));
+        self.outputs.push_back(Output::Data(Command::Secrets {
+            noise_key,
+            psk: mesh.psk().clone(),
+        }));
         self.handshakes.set_psk(mesh.psk().clone(), now);
-        self.datapaths.set_plaintext(plaintext(&self.trusted, mesh), now);
+        self.datapaths
+            .set_plaintext(plaintext(&self.trusted, mesh), now);
     }
 
     /// Publishes the quality of this gateway's link to another site.
-    pub(crate) fn handle_link(&mut self, peer: PeerName, sample: LinkSample, mesh: &mut Mesh, now: Instant) {
+    pub(crate) fn handle_link(
+        &mut self,
+        peer: PeerName,
+        sample: LinkSample,
+        mesh: &mut Mesh,
+        now: Instant,
+    ) {
         if !is_in_other_site(peer, mesh) {
             return;
         }
         if self.site_links.publish(peer, sample, mesh, now) {
             self.refresh_links(mesh, now);
         }
-        // A link that works has no periodic search, and the relays of a shortcut may have become usable.
-        let is_relayed = self.datapaths.paths(peer).first().is_some_and(|best| !best.is_direct());
+        // A link that works has no periodic search, and the relays of a shortcut may have become
+        // usable.
+        let is_relayed = self
+            .datapaths
+            .paths(peer)
+            .first()
+            .is_some_and(|best| !best.is_direct());
         if is_relayed || self.site_links.has_shortcut(mesh, peer) {
             self.find_paths(peer, mesh, now);
         }
@@ -196,21 +234,31 @@ impl Forwarding {
 
     pub(super) fn handle_timeout(&mut self, mesh: &Mesh, now: Instant) {
         self.datapaths.handle_timeout(now);
-        self.handshakes.set_incarnation(mesh.own_record().incarnation);
+        self.handshakes
+            .set_incarnation(mesh.own_record().incarnation);
         self.handshakes.set_min_timeout(mesh.extra_timeout(now));
         self.handshakes.handle_timeout(now);
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        [self.datapaths.poll_timeout(), self.handshakes.poll_timeout()].into_iter().flatten().min()
+        [
+            self.datapaths.poll_timeout(),
+            self.handshakes.poll_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns the next effect for the daemon.
     pub(super) fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front().or_else(|| self.handshakes.poll_output().map(Output::Data))
+        self.outputs
+            .pop_front()
+            .or_else(|| self.handshakes.poll_output().map(Output::Data))
     }
 
-    /// Carries out an output of the datapath selector. Returns the peer whose datapath has changed, if any.
+    /// Carries out an output of the datapath selector. Returns the peer whose datapath has changed,
+    /// if any.
     pub(super) fn follow_datapaths(
         &mut self,
         output: DatapathOutput,
@@ -218,13 +266,20 @@ impl Forwarding {
         now: Instant,
     ) -> Option<PeerName> {
         match output {
-            DatapathOutput::Probe { mac, size, datapath } => {
-                self.outputs.push_back(Output::Probe { mac, size, datapath })
-            }
+            DatapathOutput::Probe {
+                mac,
+                size,
+                datapath,
+            } => self.outputs.push_back(Output::Probe {
+                mac,
+                size,
+                datapath,
+            }),
             DatapathOutput::Data(command) => self.outputs.push_back(Output::Data(command)),
             DatapathOutput::SleeveEnded { peer } => {
                 self.handshakes.forget(peer);
-                self.outputs.push_back(Output::Data(Command::EndSession { peer }));
+                self.outputs
+                    .push_back(Output::Data(Command::EndSession { peer }));
             }
             DatapathOutput::Changed { peer } => {
                 self.datapath_changed(peer, mesh, now);
@@ -237,7 +292,8 @@ impl Forwarding {
         None
     }
 
-    /// Handles a change in the datapath choice for a peer, and updates the list of relayed peers in our record.
+    /// Handles a change in the datapath choice for a peer, and updates the list of relayed peers in
+    /// our record.
     fn datapath_changed(&self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         if self.datapaths.peer(peer).is_some_and(Peer::may_be_gone) {
             mesh.verify(peer, now);
@@ -253,20 +309,26 @@ impl Forwarding {
         mesh.report_frames(peer, !self.datapaths.peer(peer).is_some_and(are_lost), now);
     }
 
-    /// Searches for relays to a peer. Also starts a liveness check, because the gossip session is slow to detect a dead
-    /// host.
+    /// Searches for relays to a peer. Also starts a liveness check, because the gossip session is
+    /// slow to detect a dead host.
     fn look_for_relays(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         mesh.verify(peer, now);
         self.find_route(peer, mesh);
         let extra_timeout = mesh.extra_timeout(now);
-        if !self.datapaths.peer(peer).is_some_and(|known| known.may_be_late(extra_timeout, now)) {
+        if !self
+            .datapaths
+            .peer(peer)
+            .is_some_and(|known| known.may_be_late(extra_timeout, now))
+        {
             self.find_paths(peer, mesh, now);
         }
     }
 
     fn find_paths(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
-        self.datapaths.find_relays(peer, |avoid| self.site_links.paths(mesh, peer, avoid), now);
-        self.handshakes.set_paths(peer, self.datapaths.paths(peer), now);
+        self.datapaths
+            .find_relays(peer, |avoid| self.site_links.paths(mesh, peer, avoid), now);
+        self.handshakes
+            .set_paths(peer, self.datapaths.paths(peer), now);
     }
 
     /// Reads the inter-site links again. If they changed, re-selects the paths to all other sites.
@@ -275,12 +337,20 @@ impl Forwarding {
             return;
         }
         let sites = self.site_links.sites_by_distance(mesh.name());
-        self.outputs.push_back(Output::Sites(sites.into_iter().map(SiteId::of).collect()));
-        let elsewhere = mesh.records().filter(|record| record.site != mesh.own_record().site);
+        self.outputs
+            .push_back(Output::Sites(sites.into_iter().map(SiteId::of).collect()));
+        let elsewhere = mesh
+            .records()
+            .filter(|record| record.site != mesh.own_record().site);
         let is_affected = |peer: &PeerName| {
-            self.datapaths.paths(*peer) != [Path::DIRECT] || self.site_links.has_shortcut(mesh, *peer)
+            self.datapaths.paths(*peer) != [Path::DIRECT]
+                || self.site_links.has_shortcut(mesh, *peer)
         };
-        for peer in elsewhere.map(|record| record.name).filter(is_affected).collect::<Vec<_>>() {
+        for peer in elsewhere
+            .map(|record| record.name)
+            .filter(is_affected)
+            .collect::<Vec<_>>()
+        {
             self.find_paths(peer, mesh, now);
         }
     }
@@ -288,5 +358,6 @@ impl Forwarding {
 
 /// Whether a peer is in another site.
 pub(super) fn is_in_other_site(peer: PeerName, mesh: &Mesh) -> bool {
-    mesh.record(peer).is_some_and(|record| record.site != mesh.own_record().site)
+    mesh.record(peer)
+        .is_some_and(|record| record.site != mesh.own_record().site)
 }

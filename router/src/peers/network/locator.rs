@@ -23,48 +23,75 @@ pub(super) struct Locator {
     pub(super) arbiter: Arbiter,
     pub(super) locations: Locations,
     endpoints: Endpoints,
-    /// The peers whose records come from the previous run, and that have not been heard in this one.
+    /// The peers whose records come from the previous run, and that have not been heard in this
+    /// one.
     cached: BTreeSet<PeerName>,
     /// The duplicate addresses whose winners the local containers have been told of.
     announced_winners: BTreeMap<Ipv4Addr, MacAddr>,
-    /// The routers that have gained or lost a MAC address since [`Self::take_changed`] was last called.
+    /// The routers that have gained or lost a MAC address since [`Self::take_changed`] was last
+    /// called.
     changed: BTreeSet<PeerName>,
 }
 
 impl Locator {
     /// Creates the locator for a mesh that has only the records of the previous run.
     pub(super) fn new(mesh: &Mesh) -> Self {
-        Self { cached: mesh.records().map(|record| record.name).collect(), ..Self::default() }
+        Self {
+            cached: mesh.records().map(|record| record.name).collect(),
+            ..Self::default()
+        }
     }
 
-    /// Ends the doubt about the cached records of the reachable peers, once this router has caught up. Until then, a
-    /// peer may seem reachable only because a cached record says so.
+    /// Ends the doubt about the cached records of the reachable peers, once this router has caught
+    /// up. Until then, a peer may seem reachable only because a cached record says so.
     pub(super) fn confirm_cached(&mut self, mesh: &mut Mesh, now: Instant) {
         if mesh.startup().catch_up != CatchUp::Done {
             return;
         }
-        let heard: Vec<_> = self.cached.extract_if(.., |peer| mesh.reaches(*peer)).collect();
+        let heard: Vec<_> = self
+            .cached
+            .extract_if(.., |peer| mesh.reaches(*peer))
+            .collect();
         for peer in heard {
             self.arbitrate(peer, mesh, now);
         }
     }
 
-    /// Passes the leases in a router's record to the arbiter, and locates the endpoints that its verdicts concern.
+    /// Passes the leases in a router's record to the arbiter, and locates the endpoints that its
+    /// verdicts concern.
     pub(super) fn arbitrate(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
-        let entries = mesh.record_entries(peer).filter(|_| !mesh.is_of_other_cluster(peer));
-        let leases = entries.map(|entries| entries.readable().collect()).unwrap_or_default();
-        let presence =
-            if self.cached.contains(&peer) { Presence::Cached } else { Presence::of(is_heard(peer, mesh)) };
-        for concerned in self.arbiter.set(peer, presence, leases).into_iter().chain([peer]) {
+        let entries = mesh
+            .record_entries(peer)
+            .filter(|_| !mesh.is_of_other_cluster(peer));
+        let leases = entries
+            .map(|entries| entries.readable().collect())
+            .unwrap_or_default();
+        let presence = if self.cached.contains(&peer) {
+            Presence::Cached
+        } else {
+            Presence::of(is_heard(peer, mesh))
+        };
+        for concerned in self
+            .arbiter
+            .set(peer, presence, leases)
+            .into_iter()
+            .chain([peer])
+        {
             self.locate(concerned, mesh, now);
         }
     }
 
-    /// Reads the MAC addresses that `peer` claims. Also forgets learned MAC addresses that have moved to another peer.
+    /// Reads the MAC addresses that `peer` claims. Also forgets learned MAC addresses that have
+    /// moved to another peer.
     fn locate(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
-        let endpoints = mesh.record_entries(peer).into_iter().flat_map(|entries| entries.readable());
-        let affected =
-            self.locations.replace(peer, claims(peer, is_heard(peer, mesh), endpoints, &self.arbiter));
+        let endpoints = mesh
+            .record_entries(peer)
+            .into_iter()
+            .flat_map(|entries| entries.readable());
+        let affected = self.locations.replace(
+            peer,
+            claims(peer, is_heard(peer, mesh), endpoints, &self.arbiter),
+        );
         if affected.contains(&mesh.name()) {
             self.endpoints.drop_moved_away(&self.locations, mesh.name());
             self.publish(mesh, now);
@@ -84,7 +111,8 @@ impl Locator {
         self.publish(mesh, now);
     }
 
-    /// Handles the MAC addresses that the bridge has learned on local ports (true) or has forgotten.
+    /// Handles the MAC addresses that the bridge has learned on local ports (true) or has
+    /// forgotten.
     pub(super) fn learn(
         &mut self,
         macs: &BTreeMap<MacAddr, bool>,
@@ -99,8 +127,13 @@ impl Locator {
 
     fn publish(&mut self, mesh: &mut Mesh, now: Instant) {
         let me = mesh.name();
-        let all = self.endpoints.announce(&mesh.own_record().entries, me, &self.locations);
-        self.changed.extend(self.locations.replace(me, claims(me, true, all.clone(), &self.arbiter)));
+        let all = self
+            .endpoints
+            .announce(&mesh.own_record().entries, me, &self.locations);
+        self.changed.extend(
+            self.locations
+                .replace(me, claims(me, true, all.clone(), &self.arbiter)),
+        );
         mesh.set_all(all, now);
     }
 
@@ -109,17 +142,26 @@ impl Locator {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the duplicate addresses whose loser has yielded since the last call, each with the winner's MAC address.
+    /// Returns the duplicate addresses whose loser has yielded since the last call, each with the
+    /// winner's MAC address.
     pub(super) fn take_new_winners(&mut self, mesh: &Mesh) -> Vec<(Ipv4Addr, MacAddr)> {
         let winner = |address: Ipv4Addr| {
-            self.arbiter.claims(address).find(|claim| claim.lease.has_yielded)?;
-            let mut endpoints = mesh.record_entries(self.arbiter.winner(address)?)?.readable::<Endpoint>();
-            let (mac, _) = endpoints.find(|(_, endpoint)| endpoint.addresses.contains(&address.into()))?;
+            self.arbiter
+                .claims(address)
+                .find(|claim| claim.lease.has_yielded)?;
+            let mut endpoints = mesh
+                .record_entries(self.arbiter.winner(address)?)?
+                .readable::<Endpoint>();
+            let (mac, _) =
+                endpoints.find(|(_, endpoint)| endpoint.addresses.contains(&address.into()))?;
             Some((address, mac))
         };
         let winners: BTreeMap<_, _> = self.arbiter.contested().filter_map(winner).collect();
         let before = std::mem::replace(&mut self.announced_winners, winners.clone());
-        winners.into_iter().filter(|(address, mac)| before.get(address) != Some(mac)).collect()
+        winners
+            .into_iter()
+            .filter(|(address, mac)| before.get(address) != Some(mac))
+            .collect()
     }
 }
 

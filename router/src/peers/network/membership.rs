@@ -11,15 +11,24 @@ use crate::api::Failure;
 
 /// The share of the size limit from which the tokens and hosts count as too many, in percent.
 const NEARLY_FULL: usize = 90;
-/// How long an admin may be silent before that is reported. It covers a restart, and a first dial through relays.
+/// How long an admin may be silent before that is reported. It covers a restart, and a first dial
+/// through relays.
 const ADMIN_GRACE: Duration = Duration::from_secs(5);
-const FREE_ROOM: &str = "on an admin, run `weft peer remove --unreachable`; then replace each reusable token, with `weft token revoke` and `weft token`";
-const LOST_SECRET: &str = "If every admin is gone for good, restore the secret on a member with `weft init --secret-file BACKUP`, or run `weft secret rotate` on one host";
+const FREE_ROOM: &str = "on an admin, run `weft peer remove --unreachable`; then replace each \
+                         reusable token, with `weft token revoke` and `weft token`";
+const LOST_SECRET: &str = "If every admin is gone for good, restore the secret on a member with \
+                           `weft init --secret-file BACKUP`, or run `weft secret rotate` on one \
+                           host";
 
 impl Network {
-    /// Returns the role of a router. A peer with only the previous secret cannot be locked out, so it is an admin too.
+    /// Returns the role of a router. A peer with only the previous secret cannot be locked out, so
+    /// it is an admin too.
     pub(crate) fn role(&self, peer: PeerName) -> Role {
-        let is_admin = if peer == self.settings.me { self.mesh.can_sign() } else { self.mesh.is_admin(peer) };
+        let is_admin = if peer == self.settings.me {
+            self.mesh.can_sign()
+        } else {
+            self.mesh.is_admin(peer)
+        };
         if is_admin { Role::Admin } else { Role::Member }
     }
 
@@ -33,14 +42,21 @@ impl Network {
 
     /// Says where to run a command that needs the secret.
     pub(crate) fn admin_advice(&self, now: Instant) -> String {
-        let (running, away): (Vec<&Record>, Vec<&Record>) =
-            self.admins(now).into_iter().partition(|admin| self.mesh.reaches(admin.name));
+        let (running, away): (Vec<&Record>, Vec<&Record>) = self
+            .admins(now)
+            .into_iter()
+            .partition(|admin| self.mesh.reaches(admin.name));
         match (running.is_empty(), away.is_empty()) {
             (false, _) => format!("run the command on an admin ({})", nicknames(running)),
             (true, false) => {
-                format!("start an admin ({}), and run the command there. {LOST_SECRET}", nicknames(away))
+                format!(
+                    "start an admin ({}), and run the command there. {LOST_SECRET}",
+                    nicknames(away)
+                )
             }
-            (true, true) => format!("no admin is known, so pass the secret with --key-file. {LOST_SECRET}"),
+            (true, true) => {
+                format!("no admin is known, so pass the secret with --key-file. {LOST_SECRET}")
+            }
         }
     }
 
@@ -60,7 +76,10 @@ impl Network {
     pub(crate) fn membership_problems(&self, now: Instant) -> impl Iterator<Item = Problem> {
         let percent = self.mesh.percent_of_member_limit();
         let full = (percent >= NEARLY_FULL).then(|| {
-            let text = format!("tokens and hosts use {} % of their size limit", percent.min(100));
+            let text = format!(
+                "tokens and hosts use {} % of their size limit",
+                percent.min(100)
+            );
             Problem::warning(Code::EntriesFull, "members", text, FREE_ROOM)
         });
         [self.no_admin_problem(now), full].into_iter().flatten()
@@ -74,10 +93,22 @@ impl Network {
             // No admin can have seen a host that has not reached any peer.
             Ok(Admission::Pending(_)) if !self.mesh.hints().is_empty() => None,
             Ok(Admission::Pending(terms)) => {
-                let left = span(terms.expires.saturating_sub(self.mesh.unix_time(now).as_secs()));
-                let text = format!("no admin has authorized this host yet, so its membership ends in {left}");
-                let remedy = "start an admin and check its clock, or run `weft peer authorize --key-file SECRET` on any host";
-                Some(Problem::warning(Code::AuthorizationPending, host, text, remedy))
+                let left = span(
+                    terms
+                        .expires
+                        .saturating_sub(self.mesh.unix_time(now).as_secs()),
+                );
+                let text = format!(
+                    "no admin has authorized this host yet, so its membership ends in {left}"
+                );
+                let remedy = "start an admin and check its clock, or run `weft peer authorize \
+                              --key-file SECRET` on any host";
+                Some(Problem::warning(
+                    Code::AuthorizationPending,
+                    host,
+                    text,
+                    remedy,
+                ))
             }
             // After a lost state, only the peers have this host's authorization.
             Err(Refusal::NotAuthorized(_)) if !self.mesh.startup().stage.has_entries() => None,
@@ -89,7 +120,8 @@ impl Network {
         }
     }
 
-    /// A cluster whose secret is kept off all hosts has no admin on purpose, so only a silent one is a problem.
+    /// A cluster whose secret is kept off all hosts has no admin on purpose, so only a silent one
+    /// is a problem.
     fn no_admin_problem(&self, now: Instant) -> Option<Problem> {
         if self.mesh.can_sign() || self.is_catching_up() {
             return None;
@@ -103,8 +135,14 @@ impl Network {
             return None;
         }
         let names = nicknames(admins);
-        let text = "no admin is reachable: all keeps running, but hosts, policies and VIPs cannot be changed";
-        Some(Problem::warning(Code::NoAdmin, &names, text, format!("start {names}. {LOST_SECRET}")))
+        let text = "no admin is reachable: all keeps running, but hosts, policies and VIPs cannot \
+                    be changed";
+        Some(Problem::warning(
+            Code::NoAdmin,
+            &names,
+            text,
+            format!("start {names}. {LOST_SECRET}"),
+        ))
     }
 
     /// Reports the peers that were members, and get no frames now.
@@ -112,9 +150,16 @@ impl Network {
         self.mesh.suspended().filter_map(move |record| {
             let refusal = self.mesh.admission(record, now).err()?;
             let lacks_key = matches!(refusal, Refusal::NotAuthorized(_));
-            let reason =
-                if lacks_key { "the cluster secrets differ".to_owned() } else { refusal.to_string() };
-            let error = if lacks_key { ConnectionError::Secret } else { ConnectionError::Refused(refusal) };
+            let reason = if lacks_key {
+                "the cluster secrets differ".to_owned()
+            } else {
+                refusal.to_string()
+            };
+            let error = if lacks_key {
+                ConnectionError::Secret
+            } else {
+                ConnectionError::Refused(refusal)
+            };
             let (code, advice) = self.refusal_advice(&error)?;
             let text = format!("{} is shut out: {reason}", record.nickname);
             let remedy = Remedy::new(format!(
@@ -127,7 +172,10 @@ impl Network {
 
 /// Lists the nicknames of some routers, in order.
 pub(super) fn nicknames<'a>(records: impl IntoIterator<Item = &'a Record>) -> String {
-    let mut names: Vec<String> = records.into_iter().map(|record| record.nickname.clone()).collect();
+    let mut names: Vec<String> = records
+        .into_iter()
+        .map(|record| record.nickname.clone())
+        .collect();
     names.sort();
     list(&names)
 }

@@ -1,4 +1,5 @@
-//! Resolves the peer arguments of commands. Any host can choose any nickname, so an ambiguous one is refused.
+//! Resolves the peer arguments of commands. Any host can choose any nickname, so an ambiguous one
+//! is refused.
 
 use std::collections::BTreeSet;
 
@@ -20,32 +21,46 @@ pub(crate) fn resolve_departed(
     others: &[(PeerName, String)],
 ) -> Result<PeerName, ApiError> {
     let mut found = called(mesh, name, others);
-    let rank = |peer: &PeerName| (mesh.record(*peer).is_none(), mesh.reaches(*peer) || *peer == mesh.name());
+    let rank = |peer: &PeerName| {
+        (
+            mesh.record(*peer).is_none(),
+            mesh.reaches(*peer) || *peer == mesh.name(),
+        )
+    };
     let best = found.iter().map(rank).min();
     found.retain(|peer| Some(rank(peer)) == best);
     the_only(mesh, name, &found)
 }
 
 fn called(mesh: &Mesh, name: &str, others: &[(PeerName, String)]) -> BTreeSet<PeerName> {
-    let records = mesh.records().chain([mesh.own_record()]).map(|record| (record.name, &record.nickname));
+    let records = mesh
+        .records()
+        .chain([mesh.own_record()])
+        .map(|record| (record.name, &record.nickname));
     let known = records.chain(others.iter().map(|(peer, nickname)| (*peer, nickname)));
     let by_name = name.parse::<PeerName>().ok();
     // A host could call itself by the peer name of one that is gone.
-    let is_meant =
-        |(peer, nickname): &(PeerName, &String)| by_name.map_or(*nickname == name, |wanted| wanted == *peer);
+    let is_meant = |(peer, nickname): &(PeerName, &String)| {
+        by_name.map_or(*nickname == name, |wanted| wanted == *peer)
+    };
     known.filter(is_meant).map(|(peer, _)| peer).collect()
 }
 
 fn the_only(mesh: &Mesh, name: &str, found: &BTreeSet<PeerName>) -> Result<PeerName, ApiError> {
     if found.len() > 1 {
-        let all: Vec<String> =
-            found.iter().map(|peer| format!("{peer} ({})", whereabouts(mesh, *peer))).collect();
+        let all: Vec<String> = found
+            .iter()
+            .map(|peer| format!("{peer} ({})", whereabouts(mesh, *peer)))
+            .collect();
         return Err(ApiError::failed(format!(
             "ambiguous peer nickname {name}; specify one of {}",
             all.join(", ")
         )));
     }
-    found.first().copied().ok_or_else(|| ApiError::failed(format!("no peer is called {name}")))
+    found
+        .first()
+        .copied()
+        .ok_or_else(|| ApiError::failed(format!("no peer is called {name}")))
 }
 
 fn whereabouts(mesh: &Mesh, peer: PeerName) -> String {

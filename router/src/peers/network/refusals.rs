@@ -7,7 +7,8 @@ use super::Network;
 use super::doctor::list;
 use crate::peers::addresses::CLONE_REASON;
 
-const NEW_TOKEN: &str = "if it is yours, run `weft join` on that host with a new token from an admin";
+const NEW_TOKEN: &str =
+    "if it is yours, run `weft join` on that host with a new token from an admin";
 
 /// Returns the code under which the API shows an error.
 pub(super) fn dial_error(error: &ConnectionError) -> DialError {
@@ -34,7 +35,8 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
 }
 
 impl Network {
-    /// Describes an error for the log and for the list of connections, with advice if a router was refused.
+    /// Describes an error for the log and for the list of connections, with advice if a router was
+    /// refused.
     pub(crate) fn explain(&self, error: &ConnectionError) -> String {
         match (error, self.refusal_advice(error)) {
             (ConnectionError::Refused(Refusal::Clone(_)), _) => {
@@ -45,8 +47,8 @@ impl Network {
         }
     }
 
-    /// Returns the code and the remedy for an error that waiting does not end. Clones and splits have their own
-    /// problems.
+    /// Returns the code and the remedy for an error that waiting does not end. Clones and splits
+    /// have their own problems.
     pub(super) fn refusal_advice(&self, error: &ConnectionError) -> Option<(Code, String)> {
         let host = &self.settings.host;
         Some(match error {
@@ -59,16 +61,18 @@ impl Network {
             }
             ConnectionError::Secret => (Code::SecretMismatch, self.same_secret()),
             ConnectionError::PathTooSmall(_) => {
-                let advice =
-                    "raise the MTU of the path between the gateways to at least 1280 bytes; the port is open";
+                let advice = "raise the MTU of the path between the gateways to at least 1280 \
+                              bytes; the port is open";
                 (Code::PathTooSmall, advice.to_owned())
             }
-            ConnectionError::NotGateway => {
-                (Code::NoGateway, format!("set {}, and restart the router", host.setting("gateway")))
-            }
+            ConnectionError::NotGateway => (
+                Code::NoGateway,
+                format!("set {}, and restart the router", host.setting("gateway")),
+            ),
             ConnectionError::Refused(Refusal::OtherSite(..)) => {
                 let advice = format!(
-                    "set {} on one router of each site, and give one of them the other's address as a quic:// peer; or, if both hosts are in one site, give them the same {}",
+                    "set {} on one router of each site, and give one of them the other's address \
+                     as a quic:// peer; or, if both hosts are in one site, give them the same {}",
                     host.setting("gateway"),
                     host.setting("site")
                 );
@@ -77,12 +81,16 @@ impl Network {
             ConnectionError::Refused(Refusal::NotAuthorized(peer)) if *peer != self.settings.me => {
                 (Code::NotAuthorized, NEW_TOKEN.to_owned())
             }
-            ConnectionError::Refused(Refusal::NotAuthorized(_) | Refusal::Token(TokenRefusal::Revoked)) => {
-                (Code::NotAuthorized, "run `weft join` with a new token from an admin".to_owned())
-            }
+            ConnectionError::Refused(
+                Refusal::NotAuthorized(_) | Refusal::Token(TokenRefusal::Revoked),
+            ) => (
+                Code::NotAuthorized,
+                "run `weft join` with a new token from an admin".to_owned(),
+            ),
             ConnectionError::Refused(Refusal::Token(TokenRefusal::Used { .. })) => (
                 Code::NotAuthorized,
-                "run `weft join` with a new token; if you do not know that host, remove it".to_owned(),
+                "run `weft join` with a new token; if you do not know that host, remove it"
+                    .to_owned(),
             ),
             ConnectionError::Refused(Refusal::Token(
                 TokenRefusal::Expired { .. } | TokenRefusal::NotYetValid { .. },
@@ -90,15 +98,19 @@ impl Network {
                 Code::NotAuthorized,
                 "compare the clocks of the hosts, and run `weft join` with a new token".to_owned(),
             ),
-            ConnectionError::Refused(Refusal::Revoked(peer, _)) if *peer != self.settings.me => {
-                (Code::NotAuthorized, "it is locked out, so stop its router".to_owned())
-            }
+            ConnectionError::Refused(Refusal::Revoked(peer, _)) if *peer != self.settings.me => (
+                Code::NotAuthorized,
+                "it is locked out, so stop its router".to_owned(),
+            ),
             ConnectionError::Refused(Refusal::Revoked(..)) => (
                 Code::NotAuthorized,
-                "to come back as a new host, run `weft reset --force`, and `weft join` with a new token"
+                "to come back as a new host, run `weft reset --force`, and `weft join` with a new \
+                 token"
                     .to_owned(),
             ),
-            ConnectionError::Refused(Refusal::Ourselves | Refusal::Clone(_) | Refusal::OtherCluster(..))
+            ConnectionError::Refused(
+                Refusal::Ourselves | Refusal::Clone(_) | Refusal::OtherCluster(..),
+            )
             | ConnectionError::Hello(HelloError::Magic)
             | ConnectionError::Unresolved(_)
             | ConnectionError::Closed
@@ -107,7 +119,8 @@ impl Network {
         })
     }
 
-    /// The remedy for different secrets. No router can tell which is the current one, or whether the other is a thief's.
+    /// The remedy for different secrets. No router can tell which is the current one, or whether
+    /// the other is a thief's.
     pub(super) fn same_secret(&self) -> String {
         let repair = match self.settings.host.installation {
             Installation::Service => "run `weft join` there with a new token",
@@ -134,9 +147,15 @@ impl Network {
     /// Reports a router of another site that has recently dialled this one in vain.
     pub(super) fn refused_site_problem(&self) -> Option<Problem> {
         let mut refusals = self.mesh.refusals();
-        let (remote, refusal) = refusals.find(|(_, refusal)| matches!(refusal, Refusal::OtherSite(..)))?;
+        let (remote, refusal) =
+            refusals.find(|(_, refusal)| matches!(refusal, Refusal::OtherSite(..)))?;
         let (code, remedy) = self.refusal_advice(&ConnectionError::Refused(refusal.clone()))?;
-        Some(Problem::warning(code, remote, format!("{remote} cannot connect: {refusal}"), remedy))
+        Some(Problem::warning(
+            code,
+            remote,
+            format!("{remote} cannot connect: {refusal}"),
+            remedy,
+        ))
     }
 
     /// Describes the problem of a router that its peers refuse as a clone.
@@ -146,27 +165,40 @@ impl Network {
         if !self.mesh.can_sign() {
             remedy.text += ". A member then needs `weft join` with a new token";
         }
-        Problem::error(Code::ClonedIdentity, &self.settings.nickname, CLONE_REASON, remedy)
+        Problem::error(
+            Code::ClonedIdentity,
+            &self.settings.nickname,
+            CLONE_REASON,
+            remedy,
+        )
     }
 
     /// Returns the remedy that erases this router's state under a condition, and starts it again.
     fn start_afresh(&self, condition: &str) -> Remedy {
         let host = &self.settings.host;
-        let text = format!("{condition}, reset it and start it again; its containers lose their network");
+        let text =
+            format!("{condition}, reset it and start it again; its containers lose their network");
         host.restart(Remedy::new(text).with(host.weft(["reset", "--force"])))
     }
 
-    /// Reports the routers of other clusters that this router reaches, or has recently had a refusal with. Only a
-    /// router that is alone against several is told to give up its state.
+    /// Reports the routers of other clusters that this router reaches, or has recently had a
+    /// refusal with. Only a router that is alone against several is told to give up its state.
     pub(crate) fn split_problem(&self) -> Option<Problem> {
-        let (foreign, members): (Vec<PeerName>, Vec<PeerName>) =
-            self.reachable().partition(|peer| self.is_other_cluster(*peer));
+        let (foreign, members): (Vec<PeerName>, Vec<PeerName>) = self
+            .reachable()
+            .partition(|peer| self.is_other_cluster(*peer));
         let mut names: Vec<String> = foreign.iter().map(|peer| self.nickname(*peer)).collect();
         let mut places = names.clone();
         let mut are_several = foreign.len() > 1;
         for (remote, refusal) in self.mesh.refusals() {
-            let Refusal::OtherCluster(one, two) = refusal else { continue };
-            let other = if one.name == self.settings.me { two } else { one };
+            let Refusal::OtherCluster(one, two) = refusal else {
+                continue;
+            };
+            let other = if one.name == self.settings.me {
+                two
+            } else {
+                one
+            };
             if !foreign.contains(&other.name) {
                 names.push(other.to_string());
                 places.push(format!("{other} at {remote}"));
@@ -178,34 +210,47 @@ impl Network {
             1 => "belongs",
             _ => "belong",
         };
-        let text = format!("{} {verb} to another cluster; the two cannot be joined", list(&places));
+        let text = format!(
+            "{} {verb} to another cluster; the two cannot be joined",
+            list(&places)
+        );
         let host = &self.settings.host;
         let move_host = match host.installation {
             Installation::Service => {
                 "run `weft uninstall`, and then `weft join` with a token of the other cluster"
             }
             Installation::DaemonSet { .. } => {
-                "delete the node's pods, so that its router joins the cluster in the ConfigMap weft-cluster"
+                "delete the node's pods, so that its router joins the cluster in the ConfigMap \
+                 weft-cluster"
             }
             Installation::Manual { .. } => {
                 "run `weft reset`, and launch the router with a peer of the other cluster"
             }
         };
         let condition = "if this host is meant to be in that cluster";
-        let error =
-            |code, remedy: Remedy| Problem::error(code, names.join(", "), text, remedy).about(&foreign);
+        let error = |code, remedy: Remedy| {
+            Problem::error(code, names.join(", "), text, remedy).about(&foreign)
+        };
         let mut problem = match (members.is_empty(), are_several) {
-            // The config of a service or a DaemonSet names its cluster, so a reset is not what moves it.
+            // The config of a service or a DaemonSet names its cluster, so a reset is not what
+            // moves it.
             (true, true) if !matches!(host.installation, Installation::Manual { .. }) => {
                 error(Code::StrayHost, format!("{condition}, {move_host}").into())
             }
             (true, true) => error(Code::StrayHost, self.start_afresh(condition)),
             (false, false) => {
-                let remedy = format!("change nothing on this host; see the status of {}", list(&names));
-                Problem { severity: Severity::Warning, ..error(Code::OtherCluster, remedy.into()) }
+                let remedy = format!(
+                    "change nothing on this host; see the status of {}",
+                    list(&names)
+                );
+                Problem {
+                    severity: Severity::Warning,
+                    ..error(Code::OtherCluster, remedy.into())
+                }
             }
             (true, false) | (false, true) => {
-                let remedy = format!("to join them, give up one cluster: on each of its hosts, {move_host}");
+                let remedy =
+                    format!("to join them, give up one cluster: on each of its hosts, {move_host}");
                 error(Code::OtherCluster, remedy.into())
             }
         };

@@ -1,4 +1,5 @@
-//! Passes new cluster secrets to gossip, sleeve and the datapath selector, and reports who lacks them.
+//! Passes new cluster secrets to gossip, sleeve and the datapath selector, and reports who lacks
+//! them.
 
 use std::time::Instant;
 
@@ -11,11 +12,19 @@ use super::membership::nicknames;
 impl Network {
     /// Handles new keys, which may also change who is an admin.
     pub(super) fn keys_changed(&mut self, now: Instant) {
-        tracing::info!(accepts_previous = self.mesh.psk().is_rotating(), "the cluster's keys have changed");
+        tracing::info!(
+            accepts_previous = self.mesh.psk().is_rotating(),
+            "the cluster's keys have changed"
+        );
         self.forwarding.follow_keys(&self.mesh, now);
         self.cluster_changes.keys = true;
         self.cluster_changes.cluster_entries = true;
-        for peer in self.mesh.records().map(|record| record.name).collect::<Vec<_>>() {
+        for peer in self
+            .mesh
+            .records()
+            .map(|record| record.name)
+            .collect::<Vec<_>>()
+        {
             self.record_changed(peer, now);
         }
     }
@@ -23,9 +32,15 @@ impl Network {
     /// Returns the peers that would be shut out without the previous key.
     pub(crate) fn peers_with_previous_key(&self, now: Instant) -> Vec<&Record> {
         let stays = |record: &Record| {
-            matches!(self.mesh.admission(record, now), Ok(Admission::Admin | Admission::Authorized))
+            matches!(
+                self.mesh.admission(record, now),
+                Ok(Admission::Admin | Admission::Authorized)
+            )
         };
-        self.mesh.records().filter(|record| !stays(record) || self.mesh.lacks_current_key(record)).collect()
+        self.mesh
+            .records()
+            .filter(|record| !stays(record) || self.mesh.lacks_current_key(record))
+            .collect()
     }
 
     /// Reports the next step of a rotation.
@@ -36,24 +51,30 @@ impl Network {
         };
         let (catch_up, finish) = match self.settings.host.installation {
             Installation::DaemonSet { .. } => (
-                "wait up to 90 s for the kubelet to deliver the Secret, and give it to hosts outside this cluster",
+                "wait up to 90 s for the kubelet to deliver the Secret, and give it to hosts \
+                 outside this cluster",
                 "keep only the first line of the Secret weft",
             ),
             Installation::Service | Installation::Manual { .. } => (
-                "on each trusted host that lacks the new secret, run `weft join` with a new token (for an admin, from `weft token --admin`)",
+                "on each trusted host that lacks the new secret, run `weft join` with a new token \
+                 (for an admin, from `weft token --admin`)",
                 "run `weft secret retire` on each admin, or former admin",
             ),
         };
         if self.mesh.has_retired_secret() {
             return Some(warning(
                 host,
-                &format!("the second line of {} is retired, and is ignored", self.secret_place()),
+                &format!(
+                    "the second line of {} is retired, and is ignored",
+                    self.secret_place()
+                ),
                 finish,
             ));
         }
         if !self.mesh.psk().is_rotating() {
             let admin = &self.mesh.admins_with_newer_key().next()?.nickname;
-            let remedy = format!("{catch_up}. If you have not started this rotation, start your own here");
+            let remedy =
+                format!("{catch_up}. If you have not started this rotation, start your own here");
             return Some(warning(
                 host,
                 &format!("{admin} has a new secret, and this host only the old one"),
@@ -62,7 +83,11 @@ impl Network {
         }
         let old = self.peers_with_previous_key(now);
         if old.is_empty() {
-            return Some(warning(host, "the old secret is still accepted, but no peer needs it", finish));
+            return Some(warning(
+                host,
+                "the old secret is still accepted, but no peer needs it",
+                finish,
+            ));
         }
         let names = nicknames(old.iter().copied());
         let text = format!("the old secret is still used by {names}");
@@ -114,8 +139,15 @@ impl Network {
             ),
         };
         let reason = without_secret(psk);
-        let text = format!("{reason}: anyone who reaches the mesh port can join, and frames are unencrypted");
-        Some(Problem::warning(Code::NoSecret, &host.nickname, text, remedy))
+        let text = format!(
+            "{reason}: anyone who reaches the mesh port can join, and frames are unencrypted"
+        );
+        Some(Problem::warning(
+            Code::NoSecret,
+            &host.nickname,
+            text,
+            remedy,
+        ))
     }
 }
 

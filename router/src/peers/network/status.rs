@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_api::{BadLink, Code, Connection, ConnectionState, Datapath, Direction, Peer, Problem, Transport};
+use weft_api::{
+    BadLink, Code, Connection, ConnectionState, Datapath, Direction, Peer, Problem, Transport,
+};
 use weft_gossip::{ConnectionView, PeerName, Record, TransportKind};
 use weft_sleeve::dataplane::Counters;
 
@@ -11,7 +13,8 @@ use super::{Network, refusals};
 use crate::peers::datapath::{self, Datapaths};
 use crate::peers::entries::{Endpoint, HostProblems, LinkQuality, RelayedPeer, Software};
 
-/// The number of reachable peers up to which the sessions between them are listed. That list is quadratic.
+/// The number of reachable peers up to which the sessions between them are listed. That list is
+/// quadratic.
 const LINKED_PEERS: usize = 64;
 
 /// The datapath to a peer, as `weft status` presents it.
@@ -28,11 +31,15 @@ pub(crate) struct Reach {
 impl Reach {
     /// Returns how frames reach a peer.
     pub(crate) fn of(name: PeerName, datapaths: &Datapaths) -> Self {
-        let Some(peer) = datapaths.peer(name) else { return Self::default() };
+        let Some(peer) = datapaths.peer(name) else {
+            return Self::default();
+        };
         let (datapath, path) = match &peer.choice().datapath {
             Some(datapath::Datapath::Native) => (Some(Datapath::Native), Vec::new()),
             Some(datapath::Datapath::Fastpath) => (Some(Datapath::Fastpath), Vec::new()),
-            Some(datapath::Datapath::Sleeve(path)) => (Some(Datapath::Sleeve), path.relays().to_vec()),
+            Some(datapath::Datapath::Sleeve(path)) => {
+                (Some(Datapath::Sleeve), path.relays().to_vec())
+            }
             None => (None, Vec::new()),
         };
         Self {
@@ -48,7 +55,11 @@ impl Reach {
 
 /// Returns every session, and every target that is being dialled.
 pub(crate) fn connections(network: &Network, now: Instant) -> Vec<Connection> {
-    network.mesh.connections().map(|view| connection(network, view, now)).collect()
+    network
+        .mesh
+        .connections()
+        .map(|view| connection(network, view, now))
+        .collect()
 }
 
 fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connection {
@@ -62,7 +73,13 @@ fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connecti
     let reached = peer
         .filter(|_| state == ConnectionState::Established)
         .map(|name| Reach::of(name, &network.forwarding.datapaths));
-    let Reach { datapath, reason, mtu, round_trip, .. } = reached.unwrap_or_default();
+    let Reach {
+        datapath,
+        reason,
+        mtu,
+        round_trip,
+        ..
+    } = reached.unwrap_or_default();
     Connection {
         address: view.address,
         remote: view.remote.map(|remote| remote.to_string()),
@@ -70,11 +87,20 @@ fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connecti
             TransportKind::Tcp => Transport::Tcp,
             TransportKind::Quic => Transport::Quic,
         },
-        direction: if view.outbound { Direction::Outbound } else { Direction::Inbound },
+        direction: if view.outbound {
+            Direction::Outbound
+        } else {
+            Direction::Inbound
+        },
         state,
         peer: peer.map(|name| name.to_string()),
-        nickname: peer
-            .map(|peer| network.mesh.record(peer).map(|record| record.nickname.clone()).unwrap_or_default()),
+        nickname: peer.map(|peer| {
+            network
+                .mesh
+                .record(peer)
+                .map(|record| record.nickname.clone())
+                .unwrap_or_default()
+        }),
         datapath,
         reason,
         encrypted: datapath == Some(Datapath::Sleeve),
@@ -82,32 +108,63 @@ fn connection(network: &Network, view: ConnectionView, now: Instant) -> Connecti
         rtt_us: round_trip.or(view.rtt).map(microseconds),
         error: view.error.as_ref().map(|error| network.explain(error)),
         error_code: view.error.as_ref().map(refusals::dial_error),
-        retry_in_ms: view.retry_at.map(|at| milliseconds(at.saturating_duration_since(now))),
+        retry_in_ms: view
+            .retry_at
+            .map(|at| milliseconds(at.saturating_duration_since(now))),
     }
 }
 
 /// Returns every peer, with its sleeve counters.
 pub(crate) fn peers(network: &Network, counters: &Counters, now: Instant) -> Vec<Peer> {
     let reachable: Vec<PeerName> = network.reachable().collect();
-    let linked = if reachable.len() <= LINKED_PEERS { &reachable[..] } else { &[] };
-    network.mesh.records().map(|record| peer(network, record, linked, counters, now)).collect()
+    let linked = if reachable.len() <= LINKED_PEERS {
+        &reachable[..]
+    } else {
+        &[]
+    };
+    network
+        .mesh
+        .records()
+        .map(|record| peer(network, record, linked, counters, now))
+        .collect()
 }
 
 /// Describes a peer, with its sessions to the peers in `linked`.
-fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Counters, now: Instant) -> Peer {
-    let Reach { datapath, path, reason, mtu, round_trip, loss } =
-        Reach::of(record.name, &network.forwarding.datapaths);
+fn peer(
+    network: &Network,
+    record: &Record,
+    linked: &[PeerName],
+    counters: &Counters,
+    now: Instant,
+) -> Peer {
+    let Reach {
+        datapath,
+        path,
+        reason,
+        mtu,
+        round_trip,
+        loss,
+    } = Reach::of(record.name, &network.forwarding.datapaths);
     let reachable = network.mesh.reaches(record.name);
     let links = linked
         .iter()
         .copied()
         .filter(|other| *other != record.name && network.mesh.connected(record.name, *other));
     let links = links.map(|other| other.to_string());
-    let native = network.mesh.has_session(record.name).then(|| network.settings.me.to_string());
-    // Frames and gossip can take different paths. The gossip path is shown only if there is no datapath.
-    let relays = if path.is_empty() && datapath.is_none() { network.mesh.relays(record.name) } else { path };
+    let native = network
+        .mesh
+        .has_session(record.name)
+        .then(|| network.settings.me.to_string());
+    // Frames and gossip can take different paths. The gossip path is shown only if there is no
+    // datapath.
+    let relays = if path.is_empty() && datapath.is_none() {
+        network.mesh.relays(record.name)
+    } else {
+        path
+    };
     let sleeve = counters.sessions.get(&record.name);
-    // A reachable peer without a direct session has no last-heard time. Other peers monitor it, so report `now`.
+    // A reachable peer without a direct session has no last-heard time. Other peers monitor it, so
+    // report `now`.
     let contact = if reachable {
         network.mesh.last_heard(record.name).or(Some(now))
     } else {
@@ -119,14 +176,29 @@ fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Coun
         site: record.site.clone(),
         role: network.role(record.name),
         version: Software::version_of(record),
-        problems: if reachable { HostProblems::of(record) } else { Vec::new() },
+        problems: if reachable {
+            HostProblems::of(record)
+        } else {
+            Vec::new()
+        },
         reachable,
-        hops: reachable.then(|| u32::try_from(relays.len()).unwrap_or(u32::MAX).saturating_add(1)),
+        hops: reachable.then(|| {
+            u32::try_from(relays.len())
+                .unwrap_or(u32::MAX)
+                .saturating_add(1)
+        }),
         via: relays.first().map(ToString::to_string),
         path: relays.iter().map(ToString::to_string).collect(),
         links: links.filter(|_| reachable).chain(native).collect(),
-        missing_links: record.missing_sessions().map(|peer| peer.to_string()).collect(),
-        relayed: record.entries.readable::<RelayedPeer>().map(|(peer, _)| peer.to_string()).collect(),
+        missing_links: record
+            .missing_sessions()
+            .map(|peer| peer.to_string())
+            .collect(),
+        relayed: record
+            .entries
+            .readable::<RelayedPeer>()
+            .map(|(peer, _)| peer.to_string())
+            .collect(),
         gateway: record.gateway.is_some(),
         datapath,
         reason,
@@ -142,7 +214,10 @@ fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Coun
         sent_bytes: sleeve.map(|session| session.sent_bytes),
         received_bytes: sleeve.map(|session| session.received_bytes),
         bridge_addresses: Vec::from_iter(network.bridge(record.name).unwrap_or_default().addresses),
-        address: network.forwarding.address(record.name).filter(|_| datapath.is_some() && relays.is_empty()),
+        address: network
+            .forwarding
+            .address(record.name)
+            .filter(|_| datapath.is_some() && relays.is_empty()),
         relay_reason: relays.first().and_then(|_| relay_reason(network, record)),
         last_contact_ms: contact.map(|at| milliseconds(now.saturating_duration_since(at))),
     }
@@ -154,15 +229,28 @@ fn relay_reason(network: &Network, record: &Record) -> Option<String> {
         return None;
     }
     let Some(session) = network.mesh.session_address(record.name) else {
-        let failed =
-            Vec::from_iter(network.mesh.failed_addresses(record.name).iter().map(ToString::to_string));
-        let tried = if failed.is_empty() { String::new() } else { format!(" (tried {})", failed.join(", ")) };
-        return Some(format!("neither router has reached the other's mesh port{tried}"));
+        let failed = Vec::from_iter(
+            network
+                .mesh
+                .failed_addresses(record.name)
+                .iter()
+                .map(ToString::to_string),
+        );
+        let tried = if failed.is_empty() {
+            String::new()
+        } else {
+            format!(" (tried {})", failed.join(", "))
+        };
+        return Some(format!(
+            "neither router has reached the other's mesh port{tried}"
+        ));
     };
-    Some(match network.forwarding.datapaths.peer(record.name)?.is_relayed() {
-        true => format!("{} answers, but no frames pass over UDP", session.ip()),
-        false => "the direct link is slower or loses more".to_owned(),
-    })
+    Some(
+        match network.forwarding.datapaths.peer(record.name)?.is_relayed() {
+            true => format!("{} answers, but no frames pass over UDP", session.ip()),
+            false => "the direct link is slower or loses more".to_owned(),
+        },
+    )
 }
 
 /// Returns this site's lossy or slow inter-site links, for `weft status`.
@@ -180,21 +268,29 @@ pub(crate) fn bad_links(network: &Network) -> Vec<BadLink> {
 }
 
 /// Returns this site's lossy or slow inter-site links, each with its local and its remote gateway.
-pub(super) fn bad_links_here(network: &Network) -> impl Iterator<Item = (PeerName, &Record, LinkQuality)> {
+pub(super) fn bad_links_here(
+    network: &Network,
+) -> impl Iterator<Item = (PeerName, &Record, LinkQuality)> {
     let both_ways = network
         .forwarding
         .site_links
         .degraded()
         .flat_map(|([one, two], quality)| [(one, two, quality), (two, one, quality)]);
     let from_here = both_ways.filter(|(here, ..)| !network.is_in_other_site(*here));
-    from_here.filter_map(|(here, there, quality)| Some((here, network.mesh.record(there)?, quality)))
+    from_here
+        .filter_map(|(here, there, quality)| Some((here, network.mesh.record(there)?, quality)))
 }
 
-/// Describes each reachable peer that uses a different IPv6 prefix. Prefixes are not gossiped, so this compares the
-/// addresses of the peer's endpoints.
+/// Describes each reachable peer that uses a different IPv6 prefix. Prefixes are not gossiped, so
+/// this compares the addresses of the peer's endpoints.
 pub(crate) fn other_prefixes(network: &Network) -> Vec<Problem> {
-    let reachable = network.mesh.records().filter(|record| network.mesh.reaches(record.name));
-    reachable.filter_map(|record| other_prefix(network, record)).collect()
+    let reachable = network
+        .mesh
+        .records()
+        .filter(|record| network.mesh.reaches(record.name));
+    reachable
+        .filter_map(|record| other_prefix(network, record))
+        .collect()
 }
 
 fn other_prefix(network: &Network, record: &Record) -> Option<Problem> {
@@ -203,17 +299,32 @@ fn other_prefix(network: &Network, record: &Record) -> Option<Problem> {
         IpAddr::V4(four) => Some(*four).filter(|four| range.contains(four)),
         IpAddr::V6(_) => None,
     };
-    let (four, there) = record.entries.readable::<Endpoint>().find_map(|(_, endpoint)| {
-        let all = &endpoint.addresses;
-        Some((all.iter().find_map(given_out)?, all.iter().copied().find(IpAddr::is_ipv6)))
-    })?;
-    let here = network.settings.ipv6.and_then(|ipv6| ipv6.of(four.into())).map(|net| IpAddr::V6(net.addr()));
+    let (four, there) = record
+        .entries
+        .readable::<Endpoint>()
+        .find_map(|(_, endpoint)| {
+            let all = &endpoint.addresses;
+            Some((
+                all.iter().find_map(given_out)?,
+                all.iter().copied().find(IpAddr::is_ipv6),
+            ))
+        })?;
+    let here = network
+        .settings
+        .ipv6
+        .and_then(|ipv6| ipv6.of(four.into()))
+        .map(|net| IpAddr::V6(net.addr()));
     let word = |six: Option<IpAddr>| six.map_or_else(|| "none".to_owned(), |six| six.to_string());
     (there != here).then(|| {
         let (there, here) = (word(there), word(here));
-        let text =
-            format!("{}: the IPv6 address of {four} is {there} there, but {here} here", record.nickname);
-        let remedy = format!("give all routers the same {}", network.settings.host.setting("ipv6-prefix"));
+        let text = format!(
+            "{}: the IPv6 address of {four} is {there} there, but {here} here",
+            record.nickname
+        );
+        let remedy = format!(
+            "give all routers the same {}",
+            network.settings.host.setting("ipv6-prefix")
+        );
         Problem::warning(Code::SettingMismatch, &record.nickname, text, remedy).about([record.name])
     })
 }

@@ -33,14 +33,23 @@ fn alone() -> DesiredKernel {
 fn an_inherited_neighbour_entry_ends_when_this_host_takes_its_address() {
     let [taken, other] = [1, 2].map(|last| Ipv4Addr::new(10, 32, 0, last));
     let mut desired = alone();
-    desired.inherited.neighbours =
-        [taken, other].map(|address| (address.into(), MacAddr::from_ip(address))).into();
+    desired.inherited.neighbours = [taken, other]
+        .map(|address| (address.into(), MacAddr::from_ip(address)))
+        .into();
     let mut host = desired.local.clone();
     host.rules.local_addresses.insert(taken);
     let mut changed = Changed::default();
     desired.replace_host(host, &mut changed);
     assert!(changed.entries);
-    assert_eq!(desired.links(true).fdb().neighbours.into_keys().collect::<Vec<_>>(), [other]);
+    assert_eq!(
+        desired
+            .links(true)
+            .fdb()
+            .neighbours
+            .into_keys()
+            .collect::<Vec<_>>(),
+        [other]
+    );
 }
 
 /// An update of three peers, which may share an underlay address, and among which containers move.
@@ -64,7 +73,9 @@ fn update() -> impl Strategy<Value = KernelUpdate> {
                     .map(|address| (MacAddr::from_ip(address), vec![address.into()]))
                     .collect(),
             });
-            update.remotes.insert(PeerName::from_u64(number << 32), remote);
+            update
+                .remotes
+                .insert(PeerName::from_u64(number << 32), remote);
         }
         update
     })

@@ -1,7 +1,7 @@
 //! Watches for chains of other firewalls that drop our packets.
 //!
-//! iptables-legacy sends no notifications, so it has to be polled. Large rule sets are slow to read and must not delay
-//! containers, so the polling has its own thread.
+//! iptables-legacy sends no notifications, so it has to be polled. Large rule sets are slow to read
+//! and must not delay containers, so the polling has its own thread.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use crate::reconcile::DesiredKernel;
 
 /// The poll interval.
 const INTERVAL: Duration = Duration::from_millis(400);
-/// How long a new firewall problem must persist before it is confirmed. The delay gives the reconciler time to restore
-/// our FORWARD rules, and another firewall time to finish reloading.
+/// How long a new firewall problem must persist before it is confirmed. The delay gives the
+/// reconciler time to restore our FORWARD rules, and another firewall time to finish reloading.
 const CONFIRMATION: Duration = Duration::from_millis(200);
 /// After this many polls, unchanged rules are evaluated again, because routes may have changed.
 const POLLS_PER_EVALUATION: u32 = 20;
@@ -52,13 +52,21 @@ impl FirewallWatch {
         let networks: Vec<IpNet> = config.ranges().collect();
         let (traffic, needed) = watch::channel(needed_traffic(&networks, config.gateway, desired));
         let (found, reports) = mpsc::channel(1); // A full channel blocks the polling thread.
-        thread::Builder::new().name("firewall-watch".to_owned()).spawn(move || run(&needed, &found))?;
-        Ok(Self { networks, is_gateway: config.gateway, traffic, reports })
+        thread::Builder::new()
+            .name("firewall-watch".to_owned())
+            .spawn(move || run(&needed, &found))?;
+        Ok(Self {
+            networks,
+            is_gateway: config.gateway,
+            traffic,
+            reports,
+        })
     }
 
     /// Waits for the next report about the traffic that `desired` needs. Cancel safe.
     pub async fn next(&mut self, desired: &DesiredKernel) -> Option<FirewallReport> {
-        self.traffic.send_replace(needed_traffic(&self.networks, self.is_gateway, desired));
+        self.traffic
+            .send_replace(needed_traffic(&self.networks, self.is_gateway, desired));
         self.reports.recv().await
     }
 }
@@ -70,26 +78,48 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
     let mut networks = networks.to_vec();
     if networks.is_empty() {
         // With `--range none`, the /24 of one container stands in for the range.
-        let address = local.rules.local_addresses.iter().find(|address| **address != name_server);
+        let address = local
+            .rules
+            .local_addresses
+            .iter()
+            .find(|address| **address != name_server);
         networks.extend(address.map(|address| IpNet::V4(Ipv4Net::new_assert(*address, 24))));
     }
-    let peers = || desired.remotes.peers().values().filter(|peer| !peer.address.is_unspecified());
-    let over_vxlan = peers().find(|peer| peer.allows_fastpath).map(|peer| peer.address.to_canonical());
-    // A gateway ignores peers without fastpath here: they may be in other sites, and need no open mesh port.
-    let any_peer =
-        peers().find(|peer| peer.allows_fastpath || !is_gateway).map(|peer| peer.address.to_canonical());
+    let peers = || {
+        desired
+            .remotes
+            .peers()
+            .values()
+            .filter(|peer| !peer.address.is_unspecified())
+    };
+    let over_vxlan = peers()
+        .find(|peer| peer.allows_fastpath)
+        .map(|peer| peer.address.to_canonical());
+    // A gateway ignores peers without fastpath here: they may be in other sites, and need no open
+    // mesh port.
+    let any_peer = peers()
+        .find(|peer| peer.allows_fastpath || !is_gateway)
+        .map(|peer| peer.address.to_canonical());
     NeededTraffic {
         bridge: local.links.bridge.clone(),
         expose,
         networks,
         addresses: local.links.addresses.clone(),
-        name_server: local.links.addresses.contains(&name_server.into()).then_some(name_server),
+        name_server: local
+            .links
+            .addresses
+            .contains(&name_server.into())
+            .then_some(name_server),
         netfilter: local.links.netfilter,
         published: local.rules.nat.is_public(),
         is_confined: local.rules.subnets.is_confined,
         subnets: local.rules.subnets.own.keys().copied().collect(),
         mesh: any_peer.map(|peer| (ports.mesh, peer)),
-        sleeve: local.links.sleeve.and(any_peer).map(|peer| (ports.mesh, peer)),
+        sleeve: local
+            .links
+            .sleeve
+            .and(any_peer)
+            .map(|peer| (ports.mesh, peer)),
         vxlan: over_vxlan.map(|peer| (ports.vxlan, peer)),
     }
 }
@@ -100,7 +130,8 @@ fn run(needed: &watch::Receiver<NeededTraffic>, reports: &mpsc::Sender<FirewallR
     let mut reported = Vec::new();
     let mut took = Duration::ZERO;
     while !reports.is_closed() {
-        // Huge tables of iptables-legacy are read less often, so that this thread sleeps most of the time.
+        // Huge tables of iptables-legacy are read less often, so that this thread sleeps most of
+        // the time.
         clock::pause((took * 5).clamp(INTERVAL, 5 * INTERVAL));
         let began = clock::now();
         let mut found = evaluator.poll(needed);
@@ -117,7 +148,8 @@ fn run(needed: &watch::Receiver<NeededTraffic>, reports: &mpsc::Sender<FirewallR
     }
 }
 
-/// Evaluates the rules of other firewalls, and caches the result while the rules and the needed traffic are unchanged.
+/// Evaluates the rules of other firewalls, and caches the result while the rules and the needed
+/// traffic are unchanged.
 #[derive(Default)]
 struct Evaluator {
     evaluated: Option<(OtherFirewalls, NeededTraffic)>,
@@ -127,8 +159,8 @@ struct Evaluator {
 }
 
 impl Evaluator {
-    /// Returns the problems that other firewalls cause. If their rules cannot be read, usually because they are being
-    /// changed, returns the previous result.
+    /// Returns the problems that other firewalls cause. If their rules cannot be read, usually
+    /// because they are being changed, returns the previous result.
     fn poll(&mut self, needed: &watch::Receiver<NeededTraffic>) -> Vec<Problem> {
         let traffic = needed.borrow().clone();
         if let Err(error) = self.update(traffic) {
@@ -141,7 +173,11 @@ impl Evaluator {
         let now = (OtherFirewalls::read()?, traffic);
         self.polls = self.polls.saturating_add(1);
         if self.evaluated.as_ref() != Some(&now) || self.polls >= POLLS_PER_EVALUATION {
-            *self = Self { problems: now.0.diagnose(&now.1)?, evaluated: Some(now), polls: 0 };
+            *self = Self {
+                problems: now.0.diagnose(&now.1)?,
+                evaluated: Some(now),
+                polls: 0,
+            };
         }
         Ok(())
     }

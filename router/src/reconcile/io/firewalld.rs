@@ -1,8 +1,8 @@
 //! Adds our bridge to firewalld's `trusted` zone, over D-Bus.
 //!
-//! Only the runtime configuration is changed. firewalld discards that on a reload or restart, so the bridge is added
-//! again each time. A bridge that the administrator has put into another zone stays there. If this module fails,
-//! `weft status` still names the chain that drops our packets.
+//! Only the runtime configuration is changed. firewalld discards that on a reload or restart, so
+//! the bridge is added again each time. A bridge that the administrator has put into another zone
+//! stays there. If this module fails, `weft status` still names the chain that drops our packets.
 
 mod bus;
 
@@ -40,38 +40,54 @@ pub fn keep_trusted(bridge: String) -> io::Result<()> {
             clock::pause(RETRY);
         }
     };
-    thread::Builder::new().name("firewalld".to_owned()).spawn(work).map(drop)
+    thread::Builder::new()
+        .name("firewalld".to_owned())
+        .spawn(work)
+        .map(drop)
 }
 
-/// Removes the bridge from the `trusted` zone, if firewalld is running and has the bridge in that zone.
+/// Removes the bridge from the `trusted` zone, if firewalld is running and has the bridge in that
+/// zone.
 pub fn withdraw(bridge: &str) {
     let socket = socket();
     if let Ok(mut bus) = Bus::connect(&socket)
         && is_of_this_host(&socket)
     {
         let answer = bus.call(&ZONES, "removeInterface", &[ZONE, bridge]);
-        tracing::debug!(?answer, "requested removal of the bridge from firewalld's trusted zone");
+        tracing::debug!(
+            ?answer,
+            "requested removal of the bridge from firewalld's trusted zone"
+        );
     }
 }
 
-/// Adds the bridge to the zone now and after each start or reload of firewalld, until the connection fails.
+/// Adds the bridge to the zone now and after each start or reload of firewalld, until the
+/// connection fails.
 fn maintain_zone(bridge: &str) -> io::Result<()> {
     let socket = socket();
     let mut bus = Bus::connect(&socket)?;
-    let started =
-        format!("type='signal',sender='{}',member='NameOwnerChanged',arg0='{SERVICE}'", BUS.service);
+    let started = format!(
+        "type='signal',sender='{}',member='NameOwnerChanged',arg0='{SERVICE}'",
+        BUS.service
+    );
     let reloaded = format!("type='signal',sender='{SERVICE}',member='Reloaded'");
     for rule in [started, reloaded] {
-        bus.call(&BUS, "AddMatch", &[&rule])?.map_err(io::Error::other)?;
+        bus.call(&BUS, "AddMatch", &[&rule])?
+            .map_err(io::Error::other)?;
     }
     loop {
-        let has_no_zone =
-            bus.call(&ZONES, "getZoneOfInterface", &[bridge])?.is_ok_and(|zone| zone.is_empty());
+        let has_no_zone = bus
+            .call(&ZONES, "getZoneOfInterface", &[bridge])?
+            .is_ok_and(|zone| zone.is_empty());
         if has_no_zone && is_of_this_host(&socket) {
             match bus.call(&ZONES, "addInterface", &[ZONE, bridge])? {
                 Ok(_) => tracing::info!(bridge, "added the bridge to firewalld's trusted zone"),
                 Err(error) => {
-                    tracing::warn!(bridge, error, "failed to add the bridge to firewalld's trusted zone")
+                    tracing::warn!(
+                        bridge,
+                        error,
+                        "failed to add the bridge to firewalld's trusted zone"
+                    )
                 }
             }
         }
@@ -81,12 +97,15 @@ fn maintain_zone(bridge: &str) -> io::Result<()> {
 
 fn socket() -> PathBuf {
     let address = env::var("DBUS_SYSTEM_BUS_ADDRESS").unwrap_or_default();
-    let path = address.strip_prefix("unix:path=").and_then(|rest| rest.split([',', ';']).next());
+    let path = address
+        .strip_prefix("unix:path=")
+        .and_then(|rest| rest.split([',', ';']).next());
     path.unwrap_or("/run/dbus/system_bus_socket").into()
 }
 
-/// Whether the D-Bus daemon or firewalld runs in this network namespace. A router in a separate namespace, as in the
-/// demo, can still reach the machine's system bus, but must not change the machine's firewall.
+/// Whether the D-Bus daemon or firewalld runs in this network namespace. A router in a separate
+/// namespace, as in the demo, can still reach the machine's system bus, but must not change the
+/// machine's firewall.
 fn is_of_this_host(socket: &Path) -> bool {
     const LISTENS: &str = "00010000";
     let sockets = fs::read("/proc/thread-self/net/unix").unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The checks of `weft doctor` that need only this host: ports, MTU and clock. They also work without a router.
+//! The checks of `weft doctor` that need only this host: ports, MTU and clock. They also work
+//! without a router.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
@@ -9,7 +10,8 @@ use weft_api::{Code, Finding, Host, Problem, Severity};
 use super::taken_ports::{TakenPorts, missing_address};
 use crate::config::Ports;
 
-/// The start of 2024, in Unix time. A system clock that shows an earlier time is assumed never to have been set.
+/// The start of 2024, in Unix time. A system clock that shows an earlier time is assumed never to
+/// have been set.
 const PLAUSIBLE: Duration = Duration::from_secs(1_704_067_200);
 
 /// The discard port (RFC 863). It is used only for route lookups; nothing is sent.
@@ -53,7 +55,8 @@ impl Listening {
         lines
     }
 
-    /// Checks that the running router holds its mesh port. `bound` is the result of a test bind, which should fail.
+    /// Checks that the running router holds its mesh port. `bound` is the result of a test bind,
+    /// which should fail.
     fn held(&self, host: &Host, protocol: &str, bound: io::Result<()>) -> Finding {
         let port = format!("{protocol} {}", self.ports.mesh);
         match bound {
@@ -61,7 +64,10 @@ impl Listening {
                 Code::PortUnavailable,
                 &port,
                 format!("the router no longer listens on {port}"),
-                format!("restart the router; {} says why it lost the port", host.log()),
+                format!(
+                    "restart the router; {} says why it lost the port",
+                    host.log()
+                ),
             ),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 Finding::passed("port", format!("{port} is used by this router"))
@@ -89,13 +95,22 @@ impl Listening {
 /// Returns the kernel's random boot id.
 #[must_use]
 pub fn boot_id() -> Option<String> {
-    Some(std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+    Some(
+        std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .ok()?
+            .trim()
+            .to_owned(),
+    )
 }
 
 /// Returns the source address for packets to a peer, without sending any.
 #[must_use]
 pub fn address_towards(peer: IpAddr, listen: IpAddr) -> Option<IpAddr> {
-    let any = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any = if peer.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let from = if listen.is_unspecified() { any } else { listen };
     let socket = UdpSocket::bind((from, 0)).ok()?;
     socket.connect((peer, DISCARD)).ok()?;
@@ -108,8 +123,12 @@ pub fn gateway() -> Option<Ipv4Addr> {
     let routes = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
     routes.lines().find_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let [_interface, "00000000", gateway, ..] = columns[..] else { return None };
-        let gateway = u32::from_str_radix(gateway, 16).ok().filter(|gateway| *gateway != 0)?;
+        let [_interface, "00000000", gateway, ..] = columns[..] else {
+            return None;
+        };
+        let gateway = u32::from_str_radix(gateway, 16)
+            .ok()
+            .filter(|gateway| *gateway != 0)?;
         Some(gateway.to_ne_bytes().into())
     })
 }
@@ -125,15 +144,16 @@ fn free(protocol: &str, number: u16, bound: io::Result<()>) -> Finding {
             &port,
             format!("{port} is in use"),
             format!(
-                "a stopped router keeps its VXLAN port, which is harmless; otherwise stop the process that `ss -antup sport {number}` shows"
+                "a stopped router keeps its VXLAN port, which is harmless; otherwise stop the \
+                 process that `ss -antup sport {number}` shows"
             ),
         ),
         Err(error) => Finding::skipped("port", format!("{port}: {error}")),
     }
 }
 
-/// Checks that the containers' MTU fits the underlay. `most` is the largest MTU that leaves room for the VXLAN
-/// overhead. Sleeve fragments larger frames, so with it they only cost speed.
+/// Checks that the containers' MTU fits the underlay. `most` is the largest MTU that leaves room
+/// for the VXLAN overhead. Sleeve fragments larger frames, so with it they only cost speed.
 #[must_use]
 pub fn mtu_line(host: &Host, containers: u32, most: u32, has_sleeve: bool) -> Finding {
     if containers <= most {
@@ -144,10 +164,12 @@ pub fn mtu_line(host: &Host, containers: u32, most: u32, has_sleeve: bool) -> Fi
         Code::MtuTooLarge,
         "mtu",
         format!(
-            "{containers} bytes in containers, but the path to the peers allows only {most} after encapsulation overhead"
+            "{containers} bytes in containers, but the path to the peers allows only {most} after \
+             encapsulation overhead"
         ),
         format!(
-            "raise the MTU of the network; or set {} to {most} on every host, restart the routers, and then the containers",
+            "raise the MTU of the network; or set {} to {most} on every host, restart the routers, \
+             and then the containers",
             host.setting("mtu")
         ),
     );
@@ -155,18 +177,29 @@ pub fn mtu_line(host: &Host, containers: u32, most: u32, has_sleeve: bool) -> Fi
         return problem.into();
     }
     let message = format!("{}, so large packets are fragmented", problem.message);
-    Problem { severity: Severity::Warning, message, ..problem }.into()
+    Problem {
+        severity: Severity::Warning,
+        message,
+        ..problem
+    }
+    .into()
 }
 
 /// Checks that the clock was set.
 #[must_use]
-#[expect(clippy::disallowed_methods, reason = "the shell in io/ reads the clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the shell in io/ reads the clock"
+)]
 pub fn clock_line() -> Finding {
     check_clock(SystemTime::now())
 }
 
 fn check_clock(now: SystemTime) -> Finding {
-    if now.duration_since(UNIX_EPOCH).is_ok_and(|since| since >= PLAUSIBLE) {
+    if now
+        .duration_since(UNIX_EPOCH)
+        .is_ok_and(|since| since >= PLAUSIBLE)
+    {
         return Finding::passed("clock", "the system clock looks right");
     }
     Finding::warning(
@@ -184,23 +217,40 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns the problem with this code that the JSON of `weft doctor` has for these findings.
-    pub(crate) fn assert_problem(findings: impl IntoIterator<Item = Finding>, code: Code) -> Problem {
+    pub(crate) fn assert_problem(
+        findings: impl IntoIterator<Item = Finding>,
+        code: Code,
+    ) -> Problem {
         let json = serde_json::to_string(&Diagnosis::new(findings, "host1")).unwrap();
         let problems = serde_json::from_str::<Diagnosis>(&json).unwrap().problems;
-        problems.into_iter().find(|problem| problem.code == code).expect(&json)
+        problems
+            .into_iter()
+            .find(|problem| problem.code == code)
+            .expect(&json)
     }
 
     #[test]
     fn a_port_is_reported_as_free_in_use_or_lost() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = socket.local_addr().unwrap().port();
-        let ports = Ports { mesh: port, vxlan: port };
+        let ports = Ports {
+            mesh: port,
+            vxlan: port,
+        };
         let listen = Some(Ipv4Addr::LOCALHOST.into());
-        let listening = Listening { listen, ports, sleeve: true, taken: TakenPorts::default() };
+        let listening = Listening {
+            listen,
+            ports,
+            sleeve: true,
+            taken: TakenPorts::default(),
+        };
         let held = |bound| listening.held(&Host::default(), "UDP", bound);
         assert_eq!(held(listening.udp(port)).problem(), None);
         assert!(assert_problem([held(Ok(()))], Code::PortUnavailable).is_error());
-        assert_problem([held(Err(ErrorKind::AddrNotAvailable.into()))], Code::ListenAddressMissing);
+        assert_problem(
+            [held(Err(ErrorKind::AddrNotAvailable.into()))],
+            Code::ListenAddressMissing,
+        );
         assert!(!assert_problem(listening.free_lines(), Code::PortUnavailable).is_error());
         assert_eq!(free("UDP", port, Ok(())).problem(), None);
     }
@@ -208,11 +258,23 @@ pub(super) mod tests {
     #[test]
     fn an_mtu_that_does_not_fit_with_the_overhead_is_an_error_without_sleeve() {
         assert!(
-            !assert_problem([mtu_line(&Host::default(), 1451, 1450, true)], Code::MtuTooLarge).is_error()
+            !assert_problem(
+                [mtu_line(&Host::default(), 1451, 1450, true)],
+                Code::MtuTooLarge
+            )
+            .is_error()
         );
-        assert!(mtu_line(&Host::default(), 1450, 1450, false).problem().is_none());
         assert!(
-            assert_problem([mtu_line(&Host::default(), 1451, 1450, false)], Code::MtuTooLarge).is_error()
+            mtu_line(&Host::default(), 1450, 1450, false)
+                .problem()
+                .is_none()
+        );
+        assert!(
+            assert_problem(
+                [mtu_line(&Host::default(), 1451, 1450, false)],
+                Code::MtuTooLarge
+            )
+            .is_error()
         );
     }
 

@@ -1,9 +1,10 @@
-//! Handles the case that another process has bound one of the router's ports. The ports are unprivileged, so any user
-//! can bind them while the router restarts.
+//! Handles the case that another process has bound one of the router's ports. The ports are
+//! unprivileged, so any user can bind them while the router restarts.
 //!
-//! If a port is taken, the first launch on a host fails. A router that has run on the host before keeps serving its
-//! containers without the port: it dials its peers and uses a spare UDP port. When a taken port becomes free, the
-//! router restarts. A `--listen` address that is missing from the host is handled like a taken port.
+//! If a port is taken, the first launch on a host fails. A router that has run on the host before
+//! keeps serving its containers without the port: it dials its peers and uses a spare UDP port.
+//! When a taken port becomes free, the router restarts. A `--listen` address that is missing from
+//! the host is handled like a taken port.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -29,10 +30,12 @@ pub struct TakenPorts {
 }
 
 impl TakenPorts {
-    /// Tries to bind every port that a router with this configuration needs, and returns the unavailable ones.
+    /// Tries to bind every port that a router with this configuration needs, and returns the
+    /// unavailable ones.
     #[must_use]
     pub fn find(config: &Config) -> Self {
-        let at = |port| SocketAddr::new(config.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port);
+        let at =
+            |port| SocketAddr::new(config.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port);
         let needed = Self {
             mesh: Some(at(config.ports.mesh)),
             sleeve: config.sleeve.then_some(at(config.ports.mesh)),
@@ -43,9 +46,15 @@ impl TakenPorts {
 
     fn still_taken(self) -> Self {
         Self {
-            mesh: self.mesh.filter(|address| is_unavailable(TcpListener::bind(address))),
-            sleeve: self.sleeve.filter(|address| is_unavailable(Sockets::bind(*address))),
-            metrics: self.metrics.filter(|address| is_unavailable(TcpListener::bind(address))),
+            mesh: self
+                .mesh
+                .filter(|address| is_unavailable(TcpListener::bind(address))),
+            sleeve: self
+                .sleeve
+                .filter(|address| is_unavailable(Sockets::bind(*address))),
+            metrics: self
+                .metrics
+                .filter(|address| is_unavailable(TcpListener::bind(address))),
         }
     }
 
@@ -73,7 +82,12 @@ impl TakenPorts {
     pub fn problems(self, host: &Host) -> Vec<Problem> {
         let all = [
             (self.mesh, "listen", "TCP", "peers cannot dial this router"),
-            (self.sleeve, "listen", "UDP", "encrypted frames use a spare port"),
+            (
+                self.sleeve,
+                "listen",
+                "UDP",
+                "encrypted frames use a spare port",
+            ),
             (self.metrics, "metrics", "TCP", "metrics are not served"),
         ];
         let mut problems = Vec::new();
@@ -88,7 +102,8 @@ impl TakenPorts {
                     format!("{protocol} {port}"),
                     format!("another process has bound {protocol} {port}, so {effect}"),
                     format!(
-                        "stop that process (see `ss -antup sport {port}`); the router then rebinds the port"
+                        "stop that process (see `ss -antup sport {port}`); the router then rebinds \
+                         the port"
                     ),
                 )
             });
@@ -103,15 +118,23 @@ pub(super) fn missing_address(address: IpAddr, setting: &str) -> Problem {
     Problem::error(
         Code::ListenAddressMissing,
         address,
-        format!("the router cannot listen on {address}, which is no longer an address of this host"),
+        format!(
+            "the router cannot listen on {address}, which is no longer an address of this host"
+        ),
         format!("restore the address; or change {setting}, and restart the router"),
     )
 }
 
 fn is_unavailable<T>(bound: io::Result<T>) -> bool {
-    bound.is_err_and(|error| matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable))
+    bound.is_err_and(|error| {
+        matches!(
+            error.kind(),
+            ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable
+        )
+    })
 }
 
 fn is_missing(address: SocketAddr) -> bool {
-    UdpSocket::bind((address.ip(), 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    UdpSocket::bind((address.ip(), 0))
+        .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }

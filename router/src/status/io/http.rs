@@ -1,7 +1,7 @@
 //! The HTTP server for `/metrics`, `/healthz` and `/readyz`, on a TCP address.
 //!
-//! Each request becomes an [`IncomingCall`] to the control loop. The number and the duration of connections are
-//! limited.
+//! Each request becomes an [`IncomingCall`] to the control loop. The number and the duration of
+//! connections are limited.
 
 pub mod devices;
 pub(crate) mod metrics;
@@ -24,8 +24,8 @@ use weft_fastpath::BridgeName;
 use crate::api::io::limit::Bounded;
 use crate::api::io::server::{CallQueue, IncomingCall, ask, http_status};
 
-/// The maximum number of metrics connections. At the limit, a new connection evicts the oldest, so that health checks
-/// are answered even if a local process holds many connections open.
+/// The maximum number of metrics connections. At the limit, a new connection evicts the oldest, so
+/// that health checks are answered even if a local process holds many connections open.
 const METRICS_CONNECTIONS: usize = 32;
 /// The longest time that a connection to `/metrics` may last.
 const METRICS_LIFETIME: Duration = Duration::from_secs(20);
@@ -45,7 +45,10 @@ impl MetricsServer {
     /// Fails if the address cannot be bound.
     pub async fn bind(address: SocketAddr, bridge: BridgeName) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await.map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot listen on {address} for metrics: {error}"))
+            io::Error::new(
+                error.kind(),
+                format!("cannot listen on {address} for metrics: {error}"),
+            )
         })?;
         Ok(Self { listener, bridge })
     }
@@ -62,10 +65,15 @@ impl MetricsServer {
     /// Serves until the receiver of `calls` is dropped, then finishes the responses in progress.
     pub async fn serve(self, calls: mpsc::Sender<IncomingCall>) {
         let end = calls.clone();
-        let only_loopback = self.address().is_ok_and(|address| address.ip().is_loopback());
+        let only_loopback = self
+            .address()
+            .is_ok_and(|address| address.ip().is_loopback());
         let bridge = self.bridge;
         let mut router = Router::new()
-            .route("/metrics", get(move |calls: CallQueue| scrape(calls, bridge.clone())))
+            .route(
+                "/metrics",
+                get(move |calls: CallQueue| scrape(calls, bridge.clone())),
+            )
             .route("/healthz", get(health))
             .route("/readyz", get(readiness))
             .with_state(calls);
@@ -75,14 +83,18 @@ impl MetricsServer {
         }
         let listener = Bounded::ending_oldest(self.listener, METRICS_CONNECTIONS, METRICS_LIFETIME);
         // axum's serve never fails.
-        let _ = axum::serve(listener, router).with_graceful_shutdown(async move { end.closed().await }).await;
+        let _ = axum::serve(listener, router)
+            .with_graceful_shutdown(async move { end.closed().await })
+            .await;
     }
 }
 
-/// Rejects a request whose `Host` is not a loopback name, to prevent DNS rebinding. A request without `Host` is
-/// allowed, because it cannot come from a browser.
+/// Rejects a request whose `Host` is not a loopback name, to prevent DNS rebinding. A request
+/// without `Host` is allowed, because it cannot come from a browser.
 async fn refuse_other_names(request: HttpRequest, next: Next) -> HttpResponse {
-    if request.headers().contains_key(header::HOST) && !rebinding::is_for_loopback(request.headers()) {
+    if request.headers().contains_key(header::HOST)
+        && !rebinding::is_for_loopback(request.headers())
+    {
         let text = "this port is for this host only: use 127.0.0.1 or localhost as the host name\n";
         return (StatusCode::FORBIDDEN, text).into_response();
     }
@@ -111,9 +123,11 @@ async fn health(State(calls): CallQueue) -> HttpResponse {
 /// `GET /readyz` succeeds if the router can attach containers.
 async fn readiness(State(calls): CallQueue) -> HttpResponse {
     match ask(&calls, Request::Health, None).await {
-        Ok(Response::Done(reasons)) if !reasons.is_empty() => {
-            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; "))).into_response()
-        }
+        Ok(Response::Done(reasons)) if !reasons.is_empty() => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("not ready: {}\n", reasons.join("; ")),
+        )
+            .into_response(),
         Ok(_) => (StatusCode::OK, "ready\n").into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
     }
@@ -121,7 +135,9 @@ async fn readiness(State(calls): CallQueue) -> HttpResponse {
 
 async fn snapshot(calls: &mpsc::Sender<IncomingCall>) -> Result<Metrics, ApiError> {
     let Response::Metrics(metrics) = ask(calls, Request::Metrics, None).await? else {
-        return Err(ApiError::failed("unexpected response type from the control loop"));
+        return Err(ApiError::failed(
+            "unexpected response type from the control loop",
+        ));
     };
     Ok(*metrics)
 }

@@ -46,7 +46,10 @@ fn keep(line: &str) {
 /// Returns the latest lines, oldest first.
 #[must_use]
 pub fn recent() -> Vec<String> {
-    LINES.lock().map(|lines| lines.iter().cloned().collect()).unwrap_or_default()
+    LINES
+        .lock()
+        .map(|lines| lines.iter().cloned().collect())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -60,7 +63,10 @@ mod tests {
         }
         let lines = recent();
         assert_eq!(lines.len(), MAX_LINES);
-        assert_eq!(lines.last().map(String::as_str), Some(format!("line {MAX_LINES}").as_str()));
+        assert_eq!(
+            lines.last().map(String::as_str),
+            Some(format!("line {MAX_LINES}").as_str())
+        );
         assert!(!lines.contains(&"line 0".to_owned()));
     }
 }

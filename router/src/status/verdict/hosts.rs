@@ -25,13 +25,27 @@ impl<'a> Host<'a> {
         } else {
             // Without policies no router has the entry, and no verdict needs it.
             let is_truncated = !overview.policies.resolved().policies().policies.is_empty();
-            record.entries.get(&()).readable().unwrap_or(HostPorts { is_truncated, ..HostPorts::default() })
+            record.entries.get(&()).readable().unwrap_or(HostPorts {
+                is_truncated,
+                ..HostPorts::default()
+            })
         };
         if ports.addresses.is_empty() {
-            ports.addresses.extend(record.addresses().iter().map(|address| IpNet::from(address.ip())));
+            ports.addresses.extend(
+                record
+                    .addresses()
+                    .iter()
+                    .map(|address| IpNet::from(address.ip())),
+            );
         }
-        let bridge = overview.network.endpoint(record.name, MacAddr::from_peer(record.name.as_u64()));
-        Self { record, bridge: bridge.map(|bridge| bridge.addresses).unwrap_or_default(), ports }
+        let bridge = overview
+            .network
+            .endpoint(record.name, MacAddr::from_peer(record.name.as_u64()));
+        Self {
+            record,
+            bridge: bridge.map(|bridge| bridge.addresses).unwrap_or_default(),
+            ports,
+        }
     }
 
     pub(super) fn name(&self) -> PeerName {
@@ -78,23 +92,38 @@ impl<'a> Hosts<'a> {
     pub(super) fn new(overview: &'a Overview<'a>) -> Self {
         let mesh = &overview.network.mesh;
         let records = [mesh.own_record()].into_iter().chain(mesh.records());
-        Self { overview, all: records.map(|record| Host::read(record, overview)).collect() }
+        Self {
+            overview,
+            all: records.map(|record| Host::read(record, overview)).collect(),
+        }
     }
 
     pub(super) fn get(&self, name: PeerName) -> Option<&Host<'a>> {
         self.all.iter().find(|host| host.name() == name)
     }
 
-    /// Finds an address. Several hosts can have it, as with Docker's 172.18.0.1. The nearest to `other` is then meant.
+    /// Finds an address. Several hosts can have it, as with Docker's 172.18.0.1. The nearest to
+    /// `other` is then meant.
     pub(super) fn locate(&self, address: IpAddr, other: Place<'_>) -> Place<'_> {
         if let Some(host) = self.lessor(address).and_then(|name| self.get(name)) {
-            return if host.has(address) { Place::Host(host) } else { Place::Container(host) };
+            return if host.has(address) {
+                Place::Host(host)
+            } else {
+                Place::Container(host)
+            };
         }
         let distance = |host: &&Host<'_>| {
-            other.host().map(|other| (other.record.site != host.record.site, other.name() != host.name()))
+            other.host().map(|other| {
+                (
+                    other.record.site != host.record.site,
+                    other.name() != host.name(),
+                )
+            })
         };
         let hosts = self.all.iter().filter(|host| host.has(address));
-        hosts.min_by_key(distance).map_or(Place::External, Place::Host)
+        hosts
+            .min_by_key(distance)
+            .map_or(Place::External, Place::Host)
     }
 
     /// Returns the router that has leased an address of the overlay.
@@ -105,6 +134,10 @@ impl<'a> Hosts<'a> {
         };
         let derived = self.overview.settings.with_ipv6(&[leased.into()]);
         let is_derived = derived.iter().any(|net| net.addr() == address);
-        self.overview.network.arbiter().winner(leased).filter(|_| is_derived)
+        self.overview
+            .network
+            .arbiter()
+            .winner(leased)
+            .filter(|_| is_derived)
     }
 }

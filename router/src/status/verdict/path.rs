@@ -5,7 +5,8 @@
 //!             DNAT, egress rules, SNAT        DNAT or docker-proxy, ingress rules
 //! ```
 //!
-//! Where Weft does not know an address, every possible one is evaluated. If their verdicts differ, there is no answer.
+//! Where Weft does not know an address, every possible one is evaluated. If their verdicts differ,
+//! there is no answer.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -34,21 +35,34 @@ pub(super) struct Tracer<'a> {
 
 impl<'a> Tracer<'a> {
     pub(super) fn new(overview: &'a Overview<'a>) -> Self {
-        Self { overview, hosts: Hosts::new(overview) }
+        Self {
+            overview,
+            hosts: Hosts::new(overview),
+        }
     }
 
-    /// Returns an outcome for each server that the connection may lead to. Fails if one cannot be known.
+    /// Returns an outcome for each server that the connection may lead to. Fails if one cannot be
+    /// known.
     pub(super) fn follow(&self, dialled: Connection) -> Result<Vec<Outcome>, ApiError> {
         let resolved = self.overview.policies.resolved();
-        let dialled = Connection { client: resolved.own_address(dialled.client), ..dialled };
-        let from = self.hosts.locate(dialled.client, self.hosts.locate(dialled.server, Place::External));
+        let dialled = Connection {
+            client: resolved.own_address(dialled.client),
+            ..dialled
+        };
+        let from = self.hosts.locate(
+            dialled.client,
+            self.hosts.locate(dialled.server, Place::External),
+        );
         let to = self.hosts.locate(dialled.server, from);
         self.check_is_known(dialled, to)?;
-        if let Some(port) = host_port(dialled).filter(|_| self.overview.vips.is_vip(dialled.server)) {
+        if let Some(port) = host_port(dialled).filter(|_| self.overview.vips.is_vip(dialled.server))
+        {
             return self.through_vip(dialled, port, from);
         }
         let outcome = match (from, to) {
-            (Place::Container(_), _) if dialled.server.is_loopback() || self.is_dns_query(dialled) => {
+            (Place::Container(_), _)
+                if dialled.server.is_loopback() || self.is_dns_query(dialled) =>
+            {
                 resolved.exempt(dialled)
             }
             (_, Place::Host(host)) => self.reach_host(dialled, from, host)?,
@@ -59,35 +73,61 @@ impl<'a> Tracer<'a> {
         Ok(vec![outcome])
     }
 
-    /// Whether kube-proxy may translate the destination of a connection, although it is outside the service CIDR.
+    /// Whether kube-proxy may translate the destination of a connection, although it is outside the
+    /// service CIDR.
     pub(super) fn may_be_external_service(&self, connection: Connection) -> bool {
         self.overview.policies.has_kubernetes()
             && connection.port.is_some()
-            && matches!(self.hosts.locate(connection.server, Place::External), Place::External)
-            && self.overview.policies.pods().name_of(connection.server).is_none()
+            && matches!(
+                self.hosts.locate(connection.server, Place::External),
+                Place::External
+            )
+            && self
+                .overview
+                .policies
+                .pods()
+                .name_of(connection.server)
+                .is_none()
     }
 
-    /// Refuses link-local addresses, which no record lists, and the destinations that kube-proxy translates.
+    /// Refuses link-local addresses, which no record lists, and the destinations that kube-proxy
+    /// translates.
     fn check_is_known(&self, dialled: Connection, to: Place<'_>) -> Result<(), ApiError> {
-        let is_link_local = |address| matches!(address, IpAddr::V6(six) if six.is_unicast_link_local());
+        let is_link_local =
+            |address| matches!(address, IpAddr::V6(six) if six.is_unicast_link_local());
         if is_link_local(dialled.client) || is_link_local(dialled.server) {
-            return Err(cannot_tell("policies know no link-local address; test the container's name"));
+            return Err(cannot_tell(
+                "policies know no link-local address; test the container's name",
+            ));
         }
-        let Overview { policies, vips, observed, .. } = self.overview;
-        let Some((_, port)) = dialled.port.filter(|_| policies.has_kubernetes()) else { return Ok(()) };
-        let contains = |ranges: &Vec<IpNet>| ranges.iter().any(|range| range.contains(&dialled.server));
+        let Overview {
+            policies,
+            vips,
+            observed,
+            ..
+        } = self.overview;
+        let Some((_, port)) = dialled.port.filter(|_| policies.has_kubernetes()) else {
+            return Ok(());
+        };
+        let contains =
+            |ranges: &Vec<IpNet>| ranges.iter().any(|range| range.contains(&dialled.server));
         let may_be_service = match to {
             Place::Container(_) => false,
             Place::Host(_) => NODE_PORTS.contains(&port),
             Place::External if policies.pods().name_of(dialled.server).is_some() => false,
             Place::External => {
                 observed.service_ranges.as_ref().is_none_or(contains)
-                    || vips.kubernetes().services.iter().any(|service| service.address == dialled.server)
+                    || vips
+                        .kubernetes()
+                        .services
+                        .iter()
+                        .any(|service| service.address == dialled.server)
             }
         };
         if may_be_service {
             return Err(cannot_tell(&format!(
-                "{} may be a Kubernetes service, and policies apply to its pods; test NAMESPACE/POD and the target port",
+                "{} may be a Kubernetes service, and policies apply to its pods; test \
+                 NAMESPACE/POD and the target port",
                 destination(dialled)
             )));
         }
@@ -97,7 +137,10 @@ impl<'a> Tracer<'a> {
     fn is_dns_query(&self, dialled: Connection) -> bool {
         self.overview.settings.kernel.dns
             && dialled.server == DNS_ADDRESS
-            && matches!(dialled.port, Some((Protocol::Tcp | Protocol::Udp, DNS_PORT)))
+            && matches!(
+                dialled.port,
+                Some((Protocol::Tcp | Protocol::Udp, DNS_PORT))
+            )
     }
 
     fn evaluate(&self, connection: Connection) -> Outcome {
@@ -114,51 +157,87 @@ impl<'a> Tracer<'a> {
             let client = same_version(&host.bridge, dialled.server).unwrap_or(dialled.client);
             return self.evaluate(Connection { client, ..dialled });
         }
-        let is_proxy = host.ports.publishers.iter().any(|publisher| publisher.proxy == Some(dialled.client));
-        if is_proxy { self.evaluate(dialled) } else { self.exempt(dialled) }
+        let is_proxy = host
+            .ports
+            .publishers
+            .iter()
+            .any(|publisher| publisher.proxy == Some(dialled.client));
+        if is_proxy {
+            self.evaluate(dialled)
+        } else {
+            self.exempt(dialled)
+        }
     }
 
-    /// Follows a connection to an address outside the overlay. That may be a container's on another bridge of this host.
+    /// Follows a connection to an address outside the overlay. That may be a container's on another
+    /// bridge of this host.
     fn leave_overlay(&self, dialled: Connection, from: Place<'_>) -> Outcome {
-        let server = self.overview.policies.resolved().own_address(dialled.server);
-        let is_remote = from.host().is_some_and(|host| host.name() != self.overview.settings.me);
+        let server = self
+            .overview
+            .policies
+            .resolved()
+            .own_address(dialled.server);
+        let is_remote = from
+            .host()
+            .is_some_and(|host| host.name() != self.overview.settings.me);
         if server == dialled.server || is_remote {
             return self.without_nat(dialled, from);
         }
         let client = match from {
-            Place::Host(host) => host.ports.on_link_with(dialled.server).unwrap_or(dialled.client),
+            Place::Host(host) => host
+                .ports
+                .on_link_with(dialled.server)
+                .unwrap_or(dialled.client),
             Place::Container(_) | Place::External => dialled.client,
         };
-        self.evaluate(Connection { client, server, ..dialled })
+        self.evaluate(Connection {
+            client,
+            server,
+            ..dialled
+        })
     }
 
     /// Evaluates a connection that ends at a host or at an external machine.
     fn without_nat(&self, dialled: Connection, from: Place<'_>) -> Outcome {
         let mut mesh = self.overview.settings.kernel.reserved.mesh.iter();
-        let is_mesh_port = host_port(dialled)
-            .is_some_and(|port| mesh.any(|mesh| mesh.port == port.port && mesh.protocol == port.protocol));
+        let is_mesh_port = host_port(dialled).is_some_and(|port| {
+            mesh.any(|mesh| mesh.port == port.port && mesh.protocol == port.protocol)
+        });
         if is_mesh_port && matches!(from, Place::Container(_)) {
             return dropped(dialled, "no container may reach a mesh port");
         }
         self.evaluate(dialled)
     }
 
-    /// Follows a connection to an address of `host`, and on to the container that publishes the port.
-    fn reach_host(&self, dialled: Connection, from: Place<'_>, host: &Host<'_>) -> Result<Outcome, ApiError> {
-        let Some((publisher, port)) = host_port(dialled).and_then(|port| host.ports.publisher(&port)) else {
+    /// Follows a connection to an address of `host`, and on to the container that publishes the
+    /// port.
+    fn reach_host(
+        &self,
+        dialled: Connection,
+        from: Place<'_>,
+        host: &Host<'_>,
+    ) -> Result<Outcome, ApiError> {
+        let Some((publisher, port)) =
+            host_port(dialled).and_then(|port| host.ports.publisher(&port))
+        else {
             if host.ports.is_truncated && dialled.port.is_some() {
                 if host.name() == self.overview.settings.me {
                     return Err(cannot_tell(
-                        "weft-docker has not reported Docker's published ports; try again, or see `weft status`",
+                        "weft-docker has not reported Docker's published ports; try again, or see \
+                         `weft status`",
                     ));
                 }
                 let host = &host.record.nickname;
-                return Err(cannot_tell(&format!("only {host} knows all its published ports; ask there")));
+                return Err(cannot_tell(&format!(
+                    "only {host} knows all its published ports; ask there"
+                )));
             }
             return Ok(self.without_nat(dialled, from));
         };
-        let Some(address) = same_version(&publisher.addresses, publisher.proxy.unwrap_or(dialled.server))
-        else {
+        let Some(address) = same_version(
+            &publisher.addresses,
+            publisher.proxy.unwrap_or(dialled.server),
+        ) else {
             return Ok(self.evaluate(dialled));
         };
         let translated = translate(dialled, SocketAddr::new(address, port));
@@ -167,26 +246,37 @@ impl<'a> Tracer<'a> {
             if to_proxy.denial.is_some() {
                 to_proxy
             } else {
-                self.evaluate(Connection { client, ..translated })
+                self.evaluate(Connection {
+                    client,
+                    ..translated
+                })
             }
         });
         match (from, proxied) {
-            (_, Some(proxied)) if dialled.server.is_ipv6() || dialled.server.is_loopback() => Ok(proxied),
+            (_, Some(proxied)) if dialled.server.is_ipv6() || dialled.server.is_loopback() => {
+                Ok(proxied)
+            }
             _ if !from.is_on(host.name()) => self.enter_host(dialled, translated, from, host),
             (Place::Host(_), None) => Ok(self.exempt(translated)),
             // A host connects to an address of its own from that address.
-            (Place::Host(_), Some(_)) => {
-                Ok(self.evaluate(Connection { client: dialled.server, ..translated }))
-            }
-            (_, Some(proxied)) if self.is_docker(dialled.client) => {
-                unanimous([proxied, self.evaluate(translated)], "whether Docker uses its proxy")
-            }
+            (Place::Host(_), Some(_)) => Ok(self.evaluate(Connection {
+                client: dialled.server,
+                ..translated
+            })),
+            (_, Some(proxied)) if self.is_docker(dialled.client) => unanimous(
+                [proxied, self.evaluate(translated)],
+                "whether Docker uses its proxy",
+            ),
             _ => Ok(self.evaluate(translated)),
         }
     }
 
     fn is_docker(&self, address: IpAddr) -> bool {
-        let id = self.overview.names.at(address).and_then(|container| container.id.as_ref());
+        let id = self
+            .overview
+            .names
+            .at(address)
+            .and_then(|container| container.id.as_ref());
         id.is_some_and(|id| id.starts_with("docker-"))
     }
 
@@ -197,17 +287,24 @@ impl<'a> Tracer<'a> {
         port: HostPort,
         from: Place<'_>,
     ) -> Result<Vec<Outcome>, ApiError> {
-        let Overview { vips, network, names, .. } = self.overview;
+        let Overview {
+            vips,
+            network,
+            names,
+            ..
+        } = self.overview;
         let owner = vips.owner(dialled.server, network);
         // The owner connects to a VIP from that address.
-        let as_owner =
-            owner.filter(|_| dialled.client == dialled.server).and_then(|owner| self.hosts.get(owner));
+        let as_owner = owner
+            .filter(|_| dialled.client == dialled.server)
+            .and_then(|owner| self.hosts.get(owner));
         let from = as_owner.map_or(from, Place::Host);
         let published = (SocketAddr::new(dialled.server, port.port), port.protocol);
         // Every host that could own the VIP translates the connections of its own clients.
         let could_own = |host: PeerName| {
-            let has_backend =
-                vips.backends_on(host, published, names, network).is_some_and(|all| !all.is_empty());
+            let has_backend = vips
+                .backends_on(host, published, names, network)
+                .is_some_and(|all| !all.is_empty());
             vips.is_candidate(dialled.server, host) && (has_backend || !vips.is_local(published))
         };
         let own = from.host().filter(|host| could_own(host.name()));
@@ -215,7 +312,10 @@ impl<'a> Tracer<'a> {
             return Ok(vec![dropped(dialled, "the VIP has no owner")]);
         };
         let Some(backends) = vips.backends_on(host.name(), published, names, network) else {
-            return Ok(vec![dropped(dialled, "nothing is published at this port of the VIP")]);
+            return Ok(vec![dropped(
+                dialled,
+                "nothing is published at this port of the VIP",
+            )]);
         };
         if backends.is_empty() {
             return Ok(vec![dropped(
@@ -229,12 +329,19 @@ impl<'a> Tracer<'a> {
             let mut outcome = match from {
                 _ if own.is_none() => self.enter_host(dialled, translated, from, host)?,
                 Place::Host(_) if peer == host.name() => self.exempt(translated),
-                Place::Host(_) if owner == Some(host.name()) => {
-                    self.evaluate(Connection { client: dialled.server, ..translated })
-                }
+                Place::Host(_) if owner == Some(host.name()) => self.evaluate(Connection {
+                    client: dialled.server,
+                    ..translated
+                }),
                 Place::Host(_) => {
-                    let client = host.ports.on_link_with(dialled.server).unwrap_or(dialled.client);
-                    self.evaluate(Connection { client, ..translated })
+                    let client = host
+                        .ports
+                        .on_link_with(dialled.server)
+                        .unwrap_or(dialled.client);
+                    self.evaluate(Connection {
+                        client,
+                        ..translated
+                    })
                 }
                 Place::Container(_) | Place::External => self.evaluate(translated),
             };
@@ -256,13 +363,20 @@ impl<'a> Tracer<'a> {
         if leaving.denial.is_some() {
             return Ok(leaving);
         }
-        let sources = self.sources(dialled, from, host).unwrap_or_else(|| self.distinct_sources(translated));
+        let sources = self
+            .sources(dialled, from, host)
+            .unwrap_or_else(|| self.distinct_sources(translated));
         let doubt = "the source address that NAT gives the client";
         if sources.len() > PAIR_LIMIT {
             return unanimous([], doubt);
         }
         let resolved = self.overview.policies.resolved();
-        let arriving = |client| resolved.evaluate_ingress(Connection { client, ..translated });
+        let arriving = |client| {
+            resolved.evaluate_ingress(Connection {
+                client,
+                ..translated
+            })
+        };
         let mut outcome = unanimous(sources.into_iter().map(arriving), doubt)?;
         if outcome.denial.is_none() {
             outcome.deciding.push(dialled.client);
@@ -270,10 +384,20 @@ impl<'a> Tracer<'a> {
         Ok(outcome)
     }
 
-    /// Returns the source addresses with which a connection may arrive at `target`, by any announcer of its subnet or
-    /// without one; `None` if one is unknown.
-    fn sources(&self, dialled: Connection, from: Place<'_>, target: &Host<'_>) -> Option<Vec<IpAddr>> {
-        let Overview { routes, containers, settings, .. } = self.overview;
+    /// Returns the source addresses with which a connection may arrive at `target`, by any
+    /// announcer of its subnet or without one; `None` if one is unknown.
+    fn sources(
+        &self,
+        dialled: Connection,
+        from: Place<'_>,
+        target: &Host<'_>,
+    ) -> Option<Vec<IpAddr>> {
+        let Overview {
+            routes,
+            containers,
+            settings,
+            ..
+        } = self.overview;
         let unrouted = self.source(dialled, from, target);
         let may_take_route = match from {
             Place::Host(host) => host.ports.on_link_with(dialled.server).is_none(),
@@ -298,18 +422,27 @@ impl<'a> Tracer<'a> {
             Place::Host(host) => same_version(&host.bridge, dialled.server),
             Place::Container(_) | Place::External => Some(dialled.client),
         };
-        let routed = announcers.iter().map(|announcer| match *announcer == target.name() {
-            true => client,
-            false => self.hosts.get(*announcer)?.ports.on_link_with(dialled.server),
-        });
+        let routed = announcers
+            .iter()
+            .map(|announcer| match *announcer == target.name() {
+                true => client,
+                false => self
+                    .hosts
+                    .get(*announcer)?
+                    .ports
+                    .on_link_with(dialled.server),
+            });
         routed.chain(unrouted.map(Some)).collect()
     }
 
-    /// Returns the source address of a connection that takes no subnet route; `None` if a router may change it.
+    /// Returns the source address of a connection that takes no subnet route; `None` if a router
+    /// may change it.
     fn source(&self, dialled: Connection, from: Place<'_>, target: &Host<'_>) -> Option<IpAddr> {
         let Overview { vips, network, .. } = self.overview;
         let on_link = |host: &Host<'_>| {
-            host.ports.on_link_with(dialled.server).filter(|_| host.record.site == target.record.site)
+            host.ports
+                .on_link_with(dialled.server)
+                .filter(|_| host.record.site == target.record.site)
         };
         let is_overlay = target.bridge.contains(&dialled.server);
         match from {
@@ -318,32 +451,61 @@ impl<'a> Tracer<'a> {
             Place::Host(host) if is_overlay => same_version(&host.bridge, dialled.server),
             Place::Host(host) => on_link(host),
             Place::Container(host) => {
-                let Some(vip) = vips.egress_vip(dialled.client, host.record) else { return on_link(host) };
+                let Some(vip) = vips.egress_vip(dialled.client, host.record) else {
+                    return on_link(host);
+                };
                 let owner = self.hosts.get(vips.owner(vip, network)?)?;
-                if owner.name() == target.name() { Some(dialled.client) } else { on_link(owner).map(|_| vip) }
+                if owner.name() == target.name() {
+                    Some(dialled.client)
+                } else {
+                    on_link(owner).map(|_| vip)
+                }
             }
         }
     }
 
-    /// Returns the client's address, and one from each range that the server's ingress rules can tell apart.
+    /// Returns the client's address, and one from each range that the server's ingress rules can
+    /// tell apart.
     fn distinct_sources(&self, Connection { client, server, .. }: Connection) -> Vec<IpAddr> {
         let policies = self.overview.policies.resolved().policies();
         let about = policies.about(&policies.at(server), Direction::Ingress);
-        let rules = about.iter().flat_map(|(_, policy)| policy.rules(Direction::Ingress).unwrap_or_default());
-        let blocks = rules.flat_map(|rule| &rule.peers).flat_map(|peers| &peers.blocks);
+        let rules = about
+            .iter()
+            .flat_map(|(_, policy)| policy.rules(Direction::Ingress).unwrap_or_default());
+        let blocks = rules
+            .flat_map(|rule| &rule.peers)
+            .flat_map(|peers| &peers.blocks);
         let nets = blocks.flat_map(|block| block.except.iter().chain([&block.net]));
-        let mut starts: BTreeSet<IpAddr> = nets.flat_map(|net| [net.network(), successor(net)]).collect();
-        starts.extend([IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)]);
-        [client].into_iter().chain(starts).filter(|start| start.is_ipv4() == server.is_ipv4()).collect()
+        let mut starts: BTreeSet<IpAddr> = nets
+            .flat_map(|net| [net.network(), successor(net)])
+            .collect();
+        starts.extend([
+            IpAddr::from(Ipv4Addr::UNSPECIFIED),
+            IpAddr::from(Ipv6Addr::UNSPECIFIED),
+        ]);
+        [client]
+            .into_iter()
+            .chain(starts)
+            .filter(|start| start.is_ipv4() == server.is_ipv4())
+            .collect()
     }
 }
 
-/// Returns the first of the possible outcomes, if all have its verdict. `doubt` is what decides between them.
-fn unanimous(outcomes: impl IntoIterator<Item = Outcome>, doubt: &str) -> Result<Outcome, ApiError> {
+/// Returns the first of the possible outcomes, if all have its verdict. `doubt` is what decides
+/// between them.
+fn unanimous(
+    outcomes: impl IntoIterator<Item = Outcome>,
+    doubt: &str,
+) -> Result<Outcome, ApiError> {
     let mut outcomes = outcomes.into_iter();
     let first = outcomes.next();
-    let agreed = first.filter(|first| outcomes.all(|other| other.denial.is_some() == first.denial.is_some()));
-    agreed.ok_or_else(|| cannot_tell(&format!("it depends on {doubt}; connect, and see `weft policy drops`")))
+    let agreed = first
+        .filter(|first| outcomes.all(|other| other.denial.is_some() == first.denial.is_some()));
+    agreed.ok_or_else(|| {
+        cannot_tell(&format!(
+            "it depends on {doubt}; connect, and see `weft policy drops`"
+        ))
+    })
 }
 
 fn cannot_tell(why: &str) -> ApiError {
@@ -352,22 +514,39 @@ fn cannot_tell(why: &str) -> ApiError {
 
 /// Returns the outcome of a connection that is dropped whatever the policies say.
 fn dropped(connection: Connection, why: &str) -> Outcome {
-    Outcome { connection, denial: Some(format!("denied: {why}")), deciding: Vec::new() }
+    Outcome {
+        connection,
+        denial: Some(format!("denied: {why}")),
+        deciding: Vec::new(),
+    }
 }
 
 /// Returns the connection after DNAT.
 fn translate(dialled: Connection, to: SocketAddr) -> Connection {
-    Connection { server: to.ip(), port: dialled.port.map(|(protocol, _)| (protocol, to.port())), ..dialled }
+    Connection {
+        server: to.ip(),
+        port: dialled.port.map(|(protocol, _)| (protocol, to.port())),
+        ..dialled
+    }
 }
 
 fn host_port(connection: Connection) -> Option<HostPort> {
     let (protocol, port) = connection.port?;
-    let protocol = nat::Protocol::ALL.into_iter().find(|known| *known as u8 == protocol.number())?;
-    Some(HostPort { protocol, address: Some(connection.server), port })
+    let protocol = nat::Protocol::ALL
+        .into_iter()
+        .find(|known| *known as u8 == protocol.number())?;
+    Some(HostPort {
+        protocol,
+        address: Some(connection.server),
+        port,
+    })
 }
 
 fn same_version(addresses: &BTreeSet<IpAddr>, like: IpAddr) -> Option<IpAddr> {
-    addresses.iter().copied().find(|address| address.is_ipv4() == like.is_ipv4())
+    addresses
+        .iter()
+        .copied()
+        .find(|address| address.is_ipv4() == like.is_ipv4())
 }
 
 /// Returns the first address after a network.

@@ -1,6 +1,8 @@
-//! An append-only file of records, each with its length (u32, little endian) and the header of `seal.rs`.
+//! An append-only file of records, each with its length (u32, little endian) and the header of
+//! `seal.rs`.
 //!
-//! Appends are not synced. They survive a crash of the router, and a power cut loses only the last ones.
+//! Appends are not synced. They survive a crash of the router, and a power cut loses only the last
+//! ones.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt as _;
@@ -17,14 +19,16 @@ pub(super) fn records(path: &Path) -> Vec<Vec<u8>> {
     let mut rest = file.as_slice();
     let next = || {
         let (length, following) = rest.split_first_chunk()?;
-        let (sealed, following) = following.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        let (sealed, following) =
+            following.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         rest = following;
         unseal(sealed).ok().map(<[u8]>::to_vec)
     };
     std::iter::from_fn(next).collect()
 }
 
-/// The writes that wait for the writer thread. A snapshot replaces them, which bounds them while the disk hangs.
+/// The writes that wait for the writer thread. A snapshot replaces them, which bounds them while
+/// the disk hangs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue(Arc<Mutex<Vec<JournalWrite>>>);
 
@@ -54,15 +58,24 @@ pub(super) struct Appender {
 }
 
 impl Appender {
-    /// Writes all queued records. After an error, the next call writes them again, so the file never has a gap.
+    /// Writes all queued records. After an error, the next call writes them again, so the file
+    /// never has a gap.
     pub(super) fn flush(&mut self, queue: &Queue, path: &Path) -> Result<(), StoreError> {
         let writes = std::mem::take(&mut *queue.lock());
-        for JournalWrite { is_snapshot, record } in writes {
+        for JournalWrite {
+            is_snapshot,
+            record,
+        } in writes
+        {
             if is_snapshot {
                 *self = Self::default();
             }
             let sealed = seal(&record);
-            self.unwritten.extend(u32::try_from(sealed.len()).unwrap_or(u32::MAX).to_le_bytes());
+            self.unwritten.extend(
+                u32::try_from(sealed.len())
+                    .unwrap_or(u32::MAX)
+                    .to_le_bytes(),
+            );
             self.unwritten.extend(sealed);
         }
         if self.unwritten.is_empty() {
@@ -74,8 +87,12 @@ impl Appender {
             write(&new, &[&self.unwritten]).inspect_err(|_| drop(fs::remove_file(&new)))?;
             fs::rename(&new, path).map_err(system("rename", &new))?;
         } else {
-            let file = OpenOptions::new().write(true).open(path).map_err(system("open", path))?;
-            file.write_all_at(&self.unwritten, self.offset).map_err(system("write", path))?;
+            let file = OpenOptions::new()
+                .write(true)
+                .open(path)
+                .map_err(system("open", path))?;
+            file.write_all_at(&self.unwritten, self.offset)
+                .map_err(system("write", path))?;
         }
         self.offset += std::mem::take(&mut self.unwritten).len() as u64;
         Ok(())

@@ -1,4 +1,5 @@
-//! Remembers that a router has run with a secret, so that a launch which omits the setting does not open it.
+//! Remembers that a router has run with a secret, so that a launch which omits the setting does not
+//! open it.
 //!
 //! The mark is an empty file. Unlike an entry in the state, it outlasts a damaged state file.
 
@@ -8,15 +9,16 @@ use crate::config::{Config, ConfigError};
 /// The name of the mark.
 pub(in crate::store) const SECRET: &str = "needs-secret";
 
-/// Checks that the configuration sets a secret, or turns it off on purpose, if the state was made with one.
+/// Checks that the configuration sets a secret, or turns it off on purpose, if the state was made
+/// with one.
 ///
 /// # Errors
 /// Names the setting that is missing.
 pub fn check(config: &Config) -> Result<(), ConfigError> {
     if config.secret.is_none() && config.state_dir.join(SECRET).exists() {
         return Err(ConfigError(format!(
-            "the state in {} was made with a secret, but none is configured: set --secret-file as before, or \
-             `--secret-file none` to turn encryption off and let any machine join",
+            "the state in {} was made with a secret, but none is configured: set --secret-file as \
+             before, or `--secret-file none` to turn encryption off and let any machine join",
             config.state_dir.display()
         )));
     }

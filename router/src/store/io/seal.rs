@@ -1,11 +1,12 @@
-//! The header of every file in the state directory. It detects corruption, and files of a newer version.
+//! The header of every file in the state directory. It detects corruption, and files of a newer
+//! version.
 //!
 //! ```text
 //! "weftstor" │ format u32 │ version of Weft, 32 bytes, padded with zeros │ length u64 │ BLAKE2s-256
 //! ```
 //!
-//! Numbers are little endian. All later formats keep the first three fields, so that a refusal can name the version to
-//! install.
+//! Numbers are little endian. All later formats keep the first three fields, so that a refusal can
+//! name the version to install.
 
 use blake2::{Blake2s256, Digest};
 
@@ -50,7 +51,12 @@ pub(super) fn header(bytes: &[u8]) -> Vec<u8> {
     let mut file = Vec::with_capacity(HEADER);
     file.extend_from_slice(MAGIC);
     file.extend_from_slice(&FORMAT.to_le_bytes());
-    file.extend(WRITER.bytes().chain(std::iter::repeat(0)).take(WRITER_LENGTH));
+    file.extend(
+        WRITER
+            .bytes()
+            .chain(std::iter::repeat(0))
+            .take(WRITER_LENGTH),
+    );
     file.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
     file.extend_from_slice(&checksum(&file, bytes));
     file
@@ -73,21 +79,37 @@ pub(super) fn unseal(file: &[u8]) -> Result<&[u8], Corruption> {
     if !head.ends_with(&(bytes.len() as u64).to_le_bytes()) {
         return Err(Corruption::Length);
     }
-    if checksum(head, bytes) != sum { Err(Corruption::Checksum) } else { Ok(bytes) }
+    if checksum(head, bytes) != sum {
+        Err(Corruption::Checksum)
+    } else {
+        Ok(bytes)
+    }
 }
 
 fn format(file: &[u8]) -> Option<u32> {
-    file.get(MAGIC.len()..)?.first_chunk().copied().map(u32::from_le_bytes)
+    file.get(MAGIC.len()..)?
+        .first_chunk()
+        .copied()
+        .map(u32::from_le_bytes)
 }
 
 /// Returns the version of Weft that wrote a file, if the header names one.
 pub(super) fn writer(file: &[u8]) -> Option<String> {
     let field = file.get(MAGIC.len() + 4..)?.iter().take(WRITER_LENGTH);
-    let version: String = field.copied().take_while(u8::is_ascii_graphic).map(char::from).collect();
+    let version: String = field
+        .copied()
+        .take_while(u8::is_ascii_graphic)
+        .map(char::from)
+        .collect();
     (format(file)? >= FIRST_RELEASED_FORMAT && !version.is_empty()).then_some(version)
 }
 
-/// Computes the checksum over the other header fields and the payload, so that header corruption is detected too.
+/// Computes the checksum over the other header fields and the payload, so that header corruption is
+/// detected too.
 fn checksum(head: &[u8], bytes: &[u8]) -> [u8; 32] {
-    Blake2s256::new().chain_update(head).chain_update(bytes).finalize().into()
+    Blake2s256::new()
+        .chain_update(head)
+        .chain_update(bytes)
+        .finalize()
+        .into()
 }

@@ -7,7 +7,8 @@ use weft_testbed::Directory;
 use super::seal::seal;
 use super::*;
 
-/// Opens a store. Retries, because a process that another test is spawning may briefly hold a copy of the last lock.
+/// Opens a store. Retries, because a process that another test is spawning may briefly hold a copy
+/// of the last lock.
 fn open(dir: &Directory) -> (Store, Loaded) {
     loop {
         match Store::open(dir.path()) {
@@ -23,14 +24,25 @@ fn open(dir: &Directory) -> (Store, Loaded) {
 fn two_generations() -> Directory {
     let dir = Directory::new();
     let (store, loaded) = open(&dir);
-    assert_eq!(loaded, Loaded { bytes: None, writer: None, note: None });
+    assert_eq!(
+        loaded,
+        Loaded {
+            bytes: None,
+            writer: None,
+            note: None
+        }
+    );
     store.save(b"first").unwrap();
     store.save(b"second").unwrap();
     dir
 }
 
 fn intact(bytes: &[u8]) -> Loaded {
-    Loaded { bytes: Some(bytes.to_vec()), writer: Some(WRITER.to_owned()), note: None }
+    Loaded {
+        bytes: Some(bytes.to_vec()),
+        writer: Some(WRITER.to_owned()),
+        note: None,
+    }
 }
 
 fn load(dir: &Directory) -> Loaded {
@@ -44,9 +56,20 @@ fn what_was_saved_is_loaded() {
     let (store, _) = open(&dir);
     store.save(b"").unwrap();
     drop(store);
-    assert_eq!(load(&dir).bytes, Some(Vec::new()), "an empty snapshot is one");
+    assert_eq!(
+        load(&dir).bytes,
+        Some(Vec::new()),
+        "an empty snapshot is one"
+    );
     for name in [CURRENT, PREVIOUS, LOCK] {
-        assert_eq!(fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(dir.path().join(name))
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777,
+            0o600
+        );
     }
 }
 
@@ -57,7 +80,11 @@ fn a_truncated_state_falls_back_to_the_previous_generation() {
         let dir = two_generations();
         fs::write(dir.path().join(CURRENT), &whole[..length]).unwrap();
         let loaded = load(&dir);
-        assert_eq!(loaded.bytes.as_deref(), Some(&b"first"[..]), "cut at {length}");
+        assert_eq!(
+            loaded.bytes.as_deref(),
+            Some(&b"first"[..]),
+            "cut at {length}"
+        );
         assert!(loaded.note.unwrap().contains("damaged"));
     }
 }
@@ -86,7 +113,11 @@ fn a_file_with_something_after_its_end_is_refused() {
 
 #[test]
 fn a_newer_header_is_refused_and_not_treated_as_damage() {
-    let file = [&b"weftstor\x09\0\0\0"[..], b"7.1.0\0 and a header of another length"].concat();
+    let file = [
+        &b"weftstor\x09\0\0\0"[..],
+        b"7.1.0\0 and a header of another length",
+    ]
+    .concat();
     let is_refused = |dir: &Directory| {
         let text = verify(dir.path()).unwrap_err().to_string();
         text.contains("written by Weft 7.1.0") && text.ends_with("install the newer version")
@@ -103,7 +134,10 @@ fn a_newer_header_is_refused_and_not_treated_as_damage() {
 
     let dir = two_generations();
     fs::write(dir.path().join(DIRECTORY), &file).unwrap();
-    assert!(open(&dir).0.directory().is_empty(), "gossip restores the records of the peers");
+    assert!(
+        open(&dir).0.directory().is_empty(),
+        "gossip restores the records of the peers"
+    );
 }
 
 #[test]
@@ -112,11 +146,18 @@ fn a_damaged_file_is_kept_aside_and_never_replaces_the_sound_one() {
     fs::write(dir.path().join(CURRENT), b"rubbish").unwrap();
     let (store, loaded) = open(&dir);
     assert_eq!(loaded.bytes.as_deref(), Some(&b"first"[..]));
-    assert_eq!(fs::read(dir.path().join(CURRENT)).unwrap(), b"rubbish", "reading changes nothing");
+    assert_eq!(
+        fs::read(dir.path().join(CURRENT)).unwrap(),
+        b"rubbish",
+        "reading changes nothing"
+    );
     store.save(b"third").unwrap();
     assert_eq!(fs::read(dir.path().join(DAMAGED)).unwrap(), b"rubbish");
     drop(store);
-    assert_eq!(unseal(&fs::read(dir.path().join(PREVIOUS)).unwrap()), Ok(&b"first"[..]));
+    assert_eq!(
+        unseal(&fs::read(dir.path().join(PREVIOUS)).unwrap()),
+        Ok(&b"first"[..])
+    );
     assert_eq!(load(&dir), intact(b"third"));
 }
 
@@ -144,7 +185,12 @@ fn with_both_generations_damaged_the_router_starts_empty_with_a_warning() {
     let dir = two_generations();
     fs::remove_file(dir.path().join(PREVIOUS)).unwrap();
     fs::write(dir.path().join(CURRENT), b"weft").unwrap();
-    assert!(load(&dir).note.unwrap().ends_with("state.previous was missing; starting without state"));
+    assert!(
+        load(&dir)
+            .note
+            .unwrap()
+            .ends_with("state.previous was missing; starting without state")
+    );
 }
 
 #[test]
@@ -160,7 +206,10 @@ fn a_second_router_on_the_directory_is_refused_by_pid() {
             std::process::id()
         )
     );
-    assert_eq!(inspect(dir.path()).unwrap(), Condition::InUse(std::process::id().to_string()));
+    assert_eq!(
+        inspect(dir.path()).unwrap(),
+        Condition::InUse(std::process::id().to_string())
+    );
     assert!(matches!(erase(dir.path()), Err(StoreError::InUse { .. })));
 }
 
@@ -184,14 +233,26 @@ fn the_identity_is_private_and_a_damaged_one_is_never_replaced_silently() {
     store.save_identity(&[7; 32]).unwrap();
     assert_eq!(identity(dir.path()).unwrap(), Some([7; 32]));
     let path = dir.path().join(IDENTITY);
-    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(
+        fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+        0o600
+    );
     let whole = fs::read(&path).unwrap();
     for length in 0..whole.len() {
         fs::write(&path, &whole[..length]).unwrap();
-        assert!(matches!(identity(dir.path()), Err(StoreError::Identity { .. })), "cut at {length}");
+        assert!(
+            matches!(identity(dir.path()), Err(StoreError::Identity { .. })),
+            "cut at {length}"
+        );
     }
     fs::write(&path, seal(&[7; 31])).unwrap();
-    assert!(matches!(identity(dir.path()), Err(StoreError::Identity { corruption: Corruption::Length, .. })));
+    assert!(matches!(
+        identity(dir.path()),
+        Err(StoreError::Identity {
+            corruption: Corruption::Length,
+            ..
+        })
+    ));
 }
 
 #[test]
@@ -209,7 +270,10 @@ fn erasing_removes_everything_but_the_files_of_others() {
     assert_eq!(inspect(dir.path()).unwrap(), Condition::Intact);
     fs::write(dir.path().join("foreign"), "").unwrap();
     assert!(erase(dir.path()).unwrap());
-    let left: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let left: Vec<_> = fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
     assert_eq!(left, ["foreign"]);
     fs::remove_file(dir.path().join("foreign")).unwrap();
     assert_eq!(inspect(dir.path()).unwrap(), Condition::Empty);
@@ -224,7 +288,10 @@ fn a_directory_that_cannot_be_created_is_named_in_the_error() {
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
     let error = Store::open(&file.join("state")).unwrap_err().to_string();
-    assert!(error.starts_with(&format!("cannot create {}", file.display())), "{error}");
+    assert!(
+        error.starts_with(&format!("cannot create {}", file.display())),
+        "{error}"
+    );
 }
 
 #[test]
@@ -254,7 +321,11 @@ async fn a_write_is_reported_once_and_is_on_disk_then() {
     for snapshot in [b"one".to_vec(), b"two".to_vec()] {
         writer.write(snapshot.clone(), None);
         writer.written().await.unwrap().unwrap();
-        assert!(fs::read(dir.path().join("state")).unwrap().ends_with(&snapshot));
+        assert!(
+            fs::read(dir.path().join("state"))
+                .unwrap()
+                .ends_with(&snapshot)
+        );
     }
     let nothing = tokio::time::timeout(std::time::Duration::from_millis(1), writer.written()).await;
     assert!(nothing.is_err(), "no write was requested");
@@ -270,7 +341,15 @@ async fn a_write_that_fails_says_why_and_the_next_is_tried() {
     // A directory where the new file should be makes the write fail.
     fs::create_dir(dir.path().join("state.new")).unwrap();
     writer.write(b"lost".to_vec(), None);
-    assert!(writer.written().await.unwrap().unwrap_err().to_string().contains("state.new"));
+    assert!(
+        writer
+            .written()
+            .await
+            .unwrap()
+            .unwrap_err()
+            .to_string()
+            .contains("state.new")
+    );
     fs::remove_dir(dir.path().join("state.new")).unwrap();
     writer.write(b"kept".to_vec(), None);
     writer.written().await.unwrap().unwrap();
@@ -283,7 +362,10 @@ async fn a_write_in_progress_is_finished_when_the_writer_is_dropped() {
     let mut writer = Writer::spawn(store).unwrap();
     writer.write(b"last".to_vec(), None);
     drop(writer);
-    assert_eq!(Store::open(dir.path()).unwrap().1.bytes, Some(b"last".to_vec()));
+    assert_eq!(
+        Store::open(dir.path()).unwrap().1.bytes,
+        Some(b"last".to_vec())
+    );
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -295,14 +377,23 @@ async fn the_end_of_the_writer_thread_is_reported_without_a_write() {
 }
 
 fn journal_write(is_snapshot: bool, record: &[u8]) -> JournalWrite {
-    JournalWrite { is_snapshot, record: record.to_vec() }
+    JournalWrite {
+        is_snapshot,
+        record: record.to_vec(),
+    }
 }
 
 #[test]
 fn a_journal_is_read_from_its_last_snapshot_up_to_any_damage() {
     let dir = Directory::new();
     let writer = Writer::spawn(open(&dir).0).unwrap();
-    for (is_snapshot, record) in [(true, b"a"), (false, b"b"), (true, b"c"), (false, b"d"), (false, b"e")] {
+    for (is_snapshot, record) in [
+        (true, b"a"),
+        (false, b"b"),
+        (true, b"c"),
+        (false, b"d"),
+        (false, b"e"),
+    ] {
         writer.write_pods(journal_write(is_snapshot, record));
     }
     drop(writer);
@@ -329,7 +420,9 @@ fn a_failed_write_leaves_no_gap_in_a_journal() {
     let mut appender = journal::Appender::default();
     for (is_snapshot, record) in [(true, b"a"), (false, b"b"), (false, b"c")] {
         queue.push(journal_write(is_snapshot, record));
-        appender.flush(&queue, &dir.path().join("missing/pods")).unwrap_err();
+        appender
+            .flush(&queue, &dir.path().join("missing/pods"))
+            .unwrap_err();
         appender.flush(&queue, &path).unwrap();
     }
     assert_eq!(journal::records(&path), [b"a", b"b", b"c"]);

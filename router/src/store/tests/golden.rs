@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use weft_gossip::{
-    Admission, BootId, ClusterKey, Entropy, EntryBatch, Identity, Incarnation, Keyring, Mesh, MeshConfig,
-    SavedMembership,
+    Admission, BootId, ClusterKey, Entropy, EntryBatch, Identity, Incarnation, Keyring, Mesh,
+    MeshConfig, SavedMembership,
 };
 use weft_policy::{PodIndex, Policies};
 use weft_testbed::Directory;
@@ -41,16 +41,40 @@ fn config(key: [u8; 32], state: &State, directory: Vec<u8>) -> MeshConfig {
     }
 }
 
-/// `host1` has only a ticket, `host2` is authorized, and `host3` is locked out. Of the tokens without a host, one is
-/// revoked and two have expired.
+/// `host1` has only a ticket, `host2` is authorized, and `host3` is locked out. Of the tokens
+/// without a host, one is revoked and two have expired.
 fn assert_membership(mesh: &Mesh, now: Instant) {
-    assert!(matches!(mesh.admission(mesh.own_record(), now), Ok(Admission::Pending(_))));
-    assert!(mesh.records().map(|record| mesh.admission(record, now)).eq([Ok(Admission::Authorized)]));
+    assert!(matches!(
+        mesh.admission(mesh.own_record(), now),
+        Ok(Admission::Pending(_))
+    ));
+    assert!(
+        mesh.records()
+            .map(|record| mesh.admission(record, now))
+            .eq([Ok(Admission::Authorized)])
+    );
     let mut removed = mesh.own_record().clone();
     removed.signing_key = *Identity::from_secret([3; 32]).signing_key();
-    assert!(matches!(mesh.admission(&removed, now), Err(weft_gossip::Refusal::Revoked(..))));
-    let tokens: Vec<_> = mesh.tokens().iter().map(|token| (token.is_closed, token.hosts.len())).collect();
-    assert_eq!(tokens, [(false, 0), (false, 0), (true, 1), (true, 0), (true, 0), (false, 0)]);
+    assert!(matches!(
+        mesh.admission(&removed, now),
+        Err(weft_gossip::Refusal::Revoked(..))
+    ));
+    let tokens: Vec<_> = mesh
+        .tokens()
+        .iter()
+        .map(|token| (token.is_closed, token.hosts.len()))
+        .collect();
+    assert_eq!(
+        tokens,
+        [
+            (false, 0),
+            (false, 0),
+            (true, 1),
+            (true, 0),
+            (true, 0),
+            (false, 0)
+        ]
+    );
 }
 
 /// Makes a state directory from one file of hexadecimal text for each of its files.
@@ -58,8 +82,15 @@ fn unpack(golden: &Path) -> Directory {
     let dir = Directory::new();
     for file in fs::read_dir(golden).unwrap() {
         let file = file.unwrap().path();
-        let text: String = fs::read_to_string(&file).unwrap().split_whitespace().collect();
-        fs::write(dir.path().join(file.file_stem().unwrap()), hex::decode(text).unwrap()).unwrap();
+        let text: String = fs::read_to_string(&file)
+            .unwrap()
+            .split_whitespace()
+            .collect();
+        fs::write(
+            dir.path().join(file.file_stem().unwrap()),
+            hex::decode(text).unwrap(),
+        )
+        .unwrap();
     }
     dir
 }
@@ -67,13 +98,20 @@ fn unpack(golden: &Path) -> Directory {
 #[test]
 fn every_golden_state_directory_is_loaded_with_its_meaning() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden");
-    let all = fs::read_dir(root).unwrap().map(|version| version.unwrap().path().join("state"));
-    let unpacked: Vec<Directory> =
-        all.filter(|golden| golden.exists()).map(|golden| unpack(&golden)).collect();
+    let all = fs::read_dir(root)
+        .unwrap()
+        .map(|version| version.unwrap().path().join("state"));
+    let unpacked: Vec<Directory> = all
+        .filter(|golden| golden.exists())
+        .map(|golden| unpack(&golden))
+        .collect();
     // A name with a dot is another generation of a file.
     let kinds = io::FILES.into_iter().filter(|name| !name.contains('.'));
     for name in kinds.chain([protection::SECRET]) {
-        assert!(unpacked.iter().any(|dir| dir.path().join(name).exists()), "add a golden file for `{name}`");
+        assert!(
+            unpacked.iter().any(|dir| dir.path().join(name).exists()),
+            "add a golden file for `{name}`"
+        );
     }
     for dir in unpacked {
         let (store, loaded) = Store::open(dir.path()).unwrap();
@@ -87,7 +125,10 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
         let kubernetes = state.policies.clone().unwrap().kubernetes.unwrap();
         let kubernetes: Policies = serde_json::from_slice(&kubernetes).unwrap();
         assert_eq!(
-            kubernetes.policies[0].ingress.as_ref().unwrap()[0].port_sets().unwrap()[0].ranges,
+            kubernetes.policies[0].ingress.as_ref().unwrap()[0]
+                .port_sets()
+                .unwrap()[0]
+                .ranges,
             [(80, 81)]
         );
 
@@ -102,11 +143,18 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
         assert_eq!(key, [1; 32]);
         #[expect(clippy::disallowed_methods, reason = "any instant will do")]
         let now = Instant::now();
-        let mesh = Mesh::new(config(key, &state, store.directory()), Entropy::seeded(1), now);
+        let mesh = Mesh::new(
+            config(key, &state, store.directory()),
+            Entropy::seeded(1),
+            now,
+        );
         assert_membership(&mesh, now);
         assert!(mesh.records().map(|record| &record.nickname).eq(["host2"]));
         let sets: Vec<(String, AppliedPolicy)> = mesh.cluster_entries().readable().collect();
-        assert_eq!(sets, [("default/db".to_owned(), AppliedPolicy(POLICY.into()))]);
+        assert_eq!(
+            sets,
+            [("default/db".to_owned(), AppliedPolicy(POLICY.into()))]
+        );
         let entries = mesh.cluster_entries();
         assert!(entries.in_force().all(|entry| entries.is_trusted(entry)));
     }

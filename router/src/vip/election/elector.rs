@@ -8,35 +8,38 @@ use weft_gossip::PeerName;
 
 use super::{CandidateState, Quorum};
 
-/// The time from the owner's last packet to the next probe. Candidates that are next in line to take over use
-/// `SHORT_QUIET`; the others use `LONG_QUIET`.
+/// The time from the owner's last packet to the next probe. Candidates that are next in line to
+/// take over use `SHORT_QUIET`; the others use `LONG_QUIET`.
 const SHORT_QUIET: Duration = Duration::from_millis(200);
 const LONG_QUIET: Duration = Duration::from_millis(1500);
-/// The number of unanswered probes after which a candidate is `Silent`, and the timeout of each probe. Both values are
-/// doubled until the candidate has seen a first reply.
+/// The number of unanswered probes after which a candidate is `Silent`, and the timeout of each
+/// probe. Both values are doubled until the candidate has seen a first reply.
 const PROBES: u32 = 3;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The probe interval of a candidate in the `Silent` state.
 const SILENT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long an owner may have no local backend before the VIP moves to a host that has one.
 const HANDOVER_DELAY: Duration = Duration::from_secs(1);
-/// How long a new VIP stays unowned. Candidates advertise their backends only after they learn the VIP's configuration,
-/// and until then each would rank itself first.
+/// How long a new VIP stays unowned. Candidates advertise their backends only after they learn the
+/// VIP's configuration, and until then each would rank itself first.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 /// How often an owner sends a claim to detect rivals.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(800);
-/// How long after a change an owner keeps announcing the VIP (gratuitous ARP or unsolicited NA), and at what interval.
+/// How long after a change an owner keeps announcing the VIP (gratuitous ARP or unsolicited NA),
+/// and at what interval.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of consecutive claims that a rival may answer before the owner gives up the VIP. Such a rival is assumed
-/// to have no running router, so it would never yield.
+/// The number of consecutive claims that a rival may answer before the owner gives up the VIP. Such
+/// a rival is assumed to have no running router, so it would never yield.
 const RIVALRY_LIMIT: u32 = 3;
-/// The lowest election terms. `FOUND`: the VIP was already on the NIC at startup. `ALONE`: it was taken while there
-/// were no other candidates. `WITNESSED` and above: it is held with other candidates present.
+/// The lowest election terms. `FOUND`: the VIP was already on the NIC at startup. `ALONE`: it was
+/// taken while there were no other candidates. `WITNESSED` and above: it is held with other
+/// candidates present.
 const FOUND: u32 = 1;
 const ALONE: u32 = 2;
 const WITNESSED: u32 = 3;
-/// The term of an owner that reaches no backend. It travels in claims on the LAN, so it needs no gossip.
+/// The term of an owner that reaches no backend. It travels in claims on the LAN, so it needs no
+/// gossip.
 const STRANDED: u32 = 0;
 
 /// An effect that an [`Elector`] requests.
@@ -69,7 +72,8 @@ enum Role {
 
 #[derive(Debug)]
 struct Standby {
-    /// The MAC address that last answered for the VIP; `None` if nothing has answered since entering standby.
+    /// The MAC address that last answered for the VIP; `None` if nothing has answered since
+    /// entering standby.
     heard: Option<MacAddr>,
     /// Whether the last claim has said that the owner reaches no backend.
     is_owner_stranded: bool,
@@ -77,7 +81,8 @@ struct Standby {
     probes: u32,
     /// The time of the last reply or probe; `None` before the first.
     last: Option<Instant>,
-    /// The time at which this candidate became entitled to take the VIP; `None` while it is not entitled.
+    /// The time at which this candidate became entitled to take the VIP; `None` while it is not
+    /// entitled.
     entitled_since: Option<Instant>,
 }
 
@@ -87,8 +92,8 @@ struct Ownership {
     /// When the last claim was sent; `None` before the first.
     claimed: Option<Instant>,
     announces_until: Instant,
-    /// `has_rival`: another NIC has answered for the VIP since our last claim. `rivalry`: how many claims in a row
-    /// before that were also contested.
+    /// `has_rival`: another NIC has answered for the VIP since our last claim. `rivalry`: how many
+    /// claims in a row before that were also contested.
     has_rival: bool,
     rivalry: u32,
 }
@@ -116,7 +121,8 @@ impl Role {
 }
 
 impl Standby {
-    /// Returns the number of unanswered probes after which this candidate is `Silent`, and the timeout of each probe.
+    /// Returns the number of unanswered probes after which this candidate is `Silent`, and the
+    /// timeout of each probe.
     fn probe_limits(&self) -> (u32, Duration) {
         let factor = if self.heard.is_some() { 1 } else { 2 };
         (factor * PROBES, factor * PROBE_TIMEOUT)
@@ -128,12 +134,23 @@ impl Standby {
 }
 
 impl Elector {
-    /// Starts a candidate on the NIC with the given MAC address. `has_address` is true if a previous run of the router
-    /// left the VIP assigned to the NIC.
+    /// Starts a candidate on the NIC with the given MAC address. `has_address` is true if a
+    /// previous run of the router left the VIP assigned to the NIC.
     #[must_use]
     pub fn new(mac: MacAddr, has_address: bool, now: Instant) -> Self {
-        let role = if has_address { Role::owner(FOUND, now) } else { Role::standby() };
-        Self { mac, quorum: Quorum::default(), may_own: false, can_serve: true, highest_term: ALONE, role }
+        let role = if has_address {
+            Role::owner(FOUND, now)
+        } else {
+            Role::standby()
+        };
+        Self {
+            mac,
+            quorum: Quorum::default(),
+            may_own: false,
+            can_serve: true,
+            highest_term: ALONE,
+            role,
+        }
     }
 
     /// Returns the state to advertise.
@@ -142,7 +159,9 @@ impl Elector {
         match &self.role {
             Role::Owner(ownership) => CandidateState::Owner(ownership.term),
             Role::Standby(standby) if standby.is_silent() => CandidateState::Silent,
-            Role::Standby(standby) => standby.heard.map_or(CandidateState::Probing, CandidateState::InUse),
+            Role::Standby(standby) => standby
+                .heard
+                .map_or(CandidateState::Probing, CandidateState::InUse),
         }
     }
 
@@ -158,7 +177,8 @@ impl Elector {
             if !may_own {
                 self.role = Role::standby();
             } else if quorum != self.quorum {
-                // Another candidate may have owned the VIP briefly, so refresh the neighbours' caches.
+                // Another candidate may have owned the VIP briefly, so refresh the neighbours'
+                // caches.
                 ownership.announces_until = now + ANNOUNCE_TIME;
             }
         }
@@ -169,7 +189,8 @@ impl Elector {
         self.note_entitlement(now);
     }
 
-    /// Sets whether this host reaches a backend. An owner that does not keeps the VIP until a host that does takes it.
+    /// Sets whether this host reaches a backend. An owner that does not keeps the VIP until a host
+    /// that does takes it.
     pub fn set_can_serve(&mut self, can_serve: bool, now: Instant) {
         self.can_serve = can_serve;
         if let Role::Owner(ownership) = &mut self.role
@@ -181,7 +202,8 @@ impl Elector {
         self.note_entitlement(now);
     }
 
-    /// Handles an ARP or NDP packet in which another NIC claims the VIP. `term` is set only if a Weft router sent it.
+    /// Handles an ARP or NDP packet in which another NIC claims the VIP. `term` is set only if a
+    /// Weft router sent it.
     pub fn handle_address_claim(&mut self, mac: MacAddr, term: Option<u32>, now: Instant) {
         if let Some(term) = term {
             self.handle_rival(term, mac);
@@ -204,14 +226,18 @@ impl Elector {
     /// Handles a rival owner. The one with the lower term yields, and the MAC address breaks ties.
     fn handle_rival(&mut self, term: u32, mac: MacAddr) {
         self.highest_term = self.highest_term.max(term);
-        if matches!(&self.role, Role::Owner(ownership) if (ownership.term, self.mac) < (term, mac)) {
+        if matches!(&self.role, Role::Owner(ownership) if (ownership.term, self.mac) < (term, mac))
+        {
             self.role = Role::standby();
         }
     }
 
-    /// Returns how long this candidate waits before taking over the VIP; `None` if it may not take over.
+    /// Returns how long this candidate waits before taking over the VIP; `None` if it may not take
+    /// over.
     fn entitlement(&self) -> Option<Duration> {
-        let (Role::Standby(standby), true) = (&self.role, self.may_own) else { return None };
+        let (Role::Standby(standby), true) = (&self.role, self.may_own) else {
+            return None;
+        };
         let owner = self.quorum.owner.map(|owner| owner.mac);
         if !standby.is_silent() {
             if standby.is_owner_stranded && self.can_serve {
@@ -219,11 +245,15 @@ impl Elector {
             }
             return (self.quorum.is_preferred && standby.heard == owner).then_some(HANDOVER_DELAY);
         }
-        // A host that has never received a reply from the advertised owner may itself be cut off from the LAN, so it
-        // must not take over.
+        // A host that has never received a reply from the advertised owner may itself be cut off
+        // from the LAN, so it must not take over.
         let has_missed = owner.is_none() || standby.heard.is_some();
         let is_new = standby.heard.is_none() && self.quorum.size > 0;
-        let delay = if is_new { FIRST_DELAY + self.quorum.delay } else { self.quorum.delay };
+        let delay = if is_new {
+            FIRST_DELAY + self.quorum.delay
+        } else {
+            self.quorum.delay
+        };
         (has_missed && self.quorum.is_mostly_silent()).then_some(delay)
     }
 
@@ -236,7 +266,9 @@ impl Elector {
 
     /// Returns when this candidate takes the address.
     fn takes_at(&self) -> Option<Instant> {
-        let Role::Standby(standby) = &self.role else { return None };
+        let Role::Standby(standby) = &self.role else {
+            return None;
+        };
         Some(standby.entitled_since? + self.entitlement()?)
     }
 
@@ -246,7 +278,14 @@ impl Elector {
             Role::Owner(ownership) => {
                 let claimed = ownership.claimed?;
                 let is_announcing = claimed < ownership.announces_until;
-                Some(claimed + if is_announcing { ANNOUNCE_INTERVAL } else { CLAIM_INTERVAL })
+                Some(
+                    claimed
+                        + if is_announcing {
+                            ANNOUNCE_INTERVAL
+                        } else {
+                            CLAIM_INTERVAL
+                        },
+                )
             }
             Role::Standby(standby) => {
                 let pause = match standby.probes {
@@ -272,10 +311,18 @@ impl Elector {
         let mut actions = Vec::new();
         while self.due().is_none_or(|due| due <= now) {
             if self.takes_at().is_some_and(|at| at <= now) {
-                let term = if self.quorum.size == 0 { ALONE } else { self.next_term() };
+                let term = if self.quorum.size == 0 {
+                    ALONE
+                } else {
+                    self.next_term()
+                };
                 self.role = Role::owner(if self.can_serve { term } else { STRANDED }, now);
             }
-            actions.extend(if self.is_owner() { self.claim(now) } else { self.probe(now) });
+            actions.extend(if self.is_owner() {
+                self.claim(now)
+            } else {
+                self.probe(now)
+            });
             self.note_entitlement(now);
         }
         actions
@@ -288,18 +335,31 @@ impl Elector {
 
     /// Probes the VIP: first by unicast to the last known owner, then by broadcast.
     fn probe(&mut self, now: Instant) -> Vec<Action> {
-        let Role::Standby(standby) = &mut self.role else { return Vec::new() };
+        let Role::Standby(standby) = &mut self.role else {
+            return Vec::new();
+        };
         (standby.probes, standby.last) = (standby.probes.saturating_add(1), Some(now));
-        let probe = Action::Send(Message::Request(standby.heard.filter(|_| standby.probes == 1)));
+        let probe = Action::Send(Message::Request(
+            standby.heard.filter(|_| standby.probes == 1),
+        ));
         let missed = self.quorum.owner.filter(|_| standby.probes == 2);
-        [probe].into_iter().chain(missed.map(|owner| Action::Verify(owner.peer))).collect()
+        [probe]
+            .into_iter()
+            .chain(missed.map(|owner| Action::Verify(owner.peer)))
+            .collect()
     }
 
-    /// Sends a claim to detect rival owners. The VIP is announced only while there is no rival, so that clients do not
-    /// flap between two hosts.
+    /// Sends a claim to detect rival owners. The VIP is announced only while there is no rival, so
+    /// that clients do not flap between two hosts.
     fn claim(&mut self, now: Instant) -> Vec<Action> {
-        let Role::Owner(ownership) = &mut self.role else { return Vec::new() };
-        ownership.rivalry = if std::mem::take(&mut ownership.has_rival) { ownership.rivalry + 1 } else { 0 };
+        let Role::Owner(ownership) = &mut self.role else {
+            return Vec::new();
+        };
+        ownership.rivalry = if std::mem::take(&mut ownership.has_rival) {
+            ownership.rivalry + 1
+        } else {
+            0
+        };
         ownership.claimed = Some(now);
         if ownership.rivalry >= RIVALRY_LIMIT {
             self.role = Role::standby();
@@ -311,6 +371,10 @@ impl Elector {
             ownership.term = self.highest_term;
         }
         let announcement = (!is_calm && ownership.rivalry == 0).then_some(Message::Announcement);
-        announcement.into_iter().chain([Message::Claim(ownership.term)]).map(Action::Send).collect()
+        announcement
+            .into_iter()
+            .chain([Message::Claim(ownership.term)])
+            .map(Action::Send)
+            .collect()
     }
 }

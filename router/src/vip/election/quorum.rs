@@ -1,4 +1,5 @@
-//! Summarises the other candidates for a VIP: the current owner, the majority, and this candidate's rank.
+//! Summarises the other candidates for a VIP: the current owner, the majority, and this candidate's
+//! rank.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,11 +10,12 @@ use weft_gossip::{PeerName, is_majority};
 
 use super::{Candidate, CandidateState};
 
-/// The takeover delay per higher-ranked candidate. The total delay is capped at `MAX_RANK` times `RANK_DELAY`.
+/// The takeover delay per higher-ranked candidate. The total delay is capped at `MAX_RANK` times
+/// `RANK_DELAY`.
 const RANK_DELAY: Duration = Duration::from_millis(100);
 const MAX_RANK: usize = 10;
-/// The number of top-ranked candidates that probe the owner at the fast rate. The other candidates switch to the fast
-/// rate once a candidate reports that it gets no reply.
+/// The number of top-ranked candidates that probe the owner at the fast rate. The other candidates
+/// switch to the fast rate once a candidate reports that it gets no reply.
 const SUCCESSORS: usize = 2;
 
 /// A summary of the other reachable, eligible candidates in this site.
@@ -26,8 +28,8 @@ pub struct Quorum {
     pub(super) silent: usize,
     /// Whether another candidate reports that this host answers its probes for the VIP.
     pub(super) has_witness: bool,
-    /// Whether this candidate is among the first in line to take over, and how long it delays a takeover in favour of
-    /// higher-ranked candidates.
+    /// Whether this candidate is among the first in line to take over, and how long it delays a
+    /// takeover in favour of higher-ranked candidates.
     pub(super) is_successor: bool,
     pub(super) delay: Duration,
     /// Whether this candidate ranks first and has a local backend, while the owner has none.
@@ -43,8 +45,8 @@ pub(super) struct Owner {
     has_container: bool,
 }
 
-/// A candidate's place in line for one VIP; the highest comes first. A local backend counts most. A hash breaks ties,
-/// which spreads the VIPs over the hosts.
+/// A candidate's place in line for one VIP; the highest comes first. A local backend counts most. A
+/// hash breaks ties, which spreads the VIPs over the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(bool, u64);
 
@@ -71,12 +73,20 @@ impl Quorum {
         let own_rank = Rank::of(address, own);
         let mut quorum = Self::default();
         let mut before = 0;
-        for (peer, other, rank) in others.into_iter().filter(|(_, other, _)| other.is_eligible()) {
+        for (peer, other, rank) in others
+            .into_iter()
+            .filter(|(_, other, _)| other.is_eligible())
+        {
             quorum.size += 1;
             quorum.silent += usize::from(other.state == CandidateState::Silent);
             quorum.has_witness |= other.heard() == Some(own.mac);
             if let Some(term) = other.term() {
-                let owner = Owner { term, mac: other.mac, peer, has_container: other.has_container };
+                let owner = Owner {
+                    term,
+                    mac: other.mac,
+                    peer,
+                    has_container: other.has_container,
+                };
                 quorum.owner = quorum.owner.max(Some(owner));
             } else if rank > own_rank {
                 before += 1;
@@ -92,8 +102,8 @@ impl Quorum {
         }
     }
 
-    /// Whether a majority of all candidates get no reply to their probes. This candidate counts as silent, and a
-    /// reachable owner counts as not silent.
+    /// Whether a majority of all candidates get no reply to their probes. This candidate counts as
+    /// silent, and a reachable owner counts as not silent.
     pub(super) fn is_mostly_silent(&self) -> bool {
         is_majority(1 + self.silent, 1 + self.size)
     }

@@ -1,4 +1,5 @@
-//! Simulates candidates in virtual time, with a LAN and a mesh that can be partitioned independently.
+//! Simulates candidates in virtual time, with a LAN and a mesh that can be partitioned
+//! independently.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -46,7 +47,10 @@ fn seconds(count: u64) -> Duration {
 impl World {
     /// Creates hosts and runs them until they have elected an owner.
     fn new(size: usize) -> Self {
-        #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "any instant will do, time is moved by hand"
+        )]
         let now = Instant::now();
         let host = |_| Host {
             elector: None,
@@ -56,7 +60,11 @@ impl World {
             mesh: 0,
             adverts: vec![None; size],
         };
-        let mut world = Self { hosts: (0..size).map(host).collect(), now, moves: 0 };
+        let mut world = Self {
+            hosts: (0..size).map(host).collect(),
+            now,
+            moves: 0,
+        };
         (0..size).for_each(|host| world.start(host));
         world.run(seconds(10));
         assert_eq!(std::mem::take(&mut world.moves), 1);
@@ -64,7 +72,11 @@ impl World {
     }
 
     fn start(&mut self, host: usize) {
-        self.hosts[host].elector = Some(Elector::new(mac(host), self.hosts[host].has_address, self.now));
+        self.hosts[host].elector = Some(Elector::new(
+            mac(host),
+            self.hosts[host].has_address,
+            self.now,
+        ));
     }
 
     fn cut_off(&mut self, host: usize) {
@@ -72,15 +84,23 @@ impl World {
     }
 
     fn heal(&mut self) {
-        self.hosts.iter_mut().for_each(|host| (host.lan, host.mesh) = (0, 0));
+        self.hosts
+            .iter_mut()
+            .for_each(|host| (host.lan, host.mesh) = (0, 0));
     }
 
     fn owners(&self) -> Vec<usize> {
-        (0..self.hosts.len()).filter(|host| self.hosts[*host].has_address).collect()
+        (0..self.hosts.len())
+            .filter(|host| self.hosts[*host].has_address)
+            .collect()
     }
 
     fn candidate(&self, host: usize) -> Option<Candidate> {
-        let Host { elector, has_container, .. } = &self.hosts[host];
+        let Host {
+            elector,
+            has_container,
+            ..
+        } = &self.hosts[host];
         Some(Candidate {
             mac: mac(host),
             state: elector.as_ref()?.state(),
@@ -99,20 +119,43 @@ impl World {
     }
 
     fn gossip(&mut self, from: usize) {
-        let (Some(advert), mesh) = (self.candidate(from), self.hosts[from].mesh) else { return };
-        for (_, to) in self.hosts.iter_mut().enumerate().filter(|(to, host)| *to != from && host.mesh == mesh)
+        let (Some(advert), mesh) = (self.candidate(from), self.hosts[from].mesh) else {
+            return;
+        };
+        for (_, to) in self
+            .hosts
+            .iter_mut()
+            .enumerate()
+            .filter(|(to, host)| *to != from && host.mesh == mesh)
         {
             to.adverts[from] = Some((advert.clone(), self.now));
         }
     }
 
     fn step(&mut self, at: usize) {
-        let (Some(own), now) = (self.candidate(at), self.now) else { return };
-        let Host { elector: Some(elector), adverts, has_address, .. } = &mut self.hosts[at] else { return };
-        let others = adverts.iter().flatten().filter(|(_, when)| now < *when + DETECTION_TIME);
+        let (Some(own), now) = (self.candidate(at), self.now) else {
+            return;
+        };
+        let Host {
+            elector: Some(elector),
+            adverts,
+            has_address,
+            ..
+        } = &mut self.hosts[at]
+        else {
+            return;
+        };
+        let others = adverts
+            .iter()
+            .flatten()
+            .filter(|(_, when)| now < *when + DETECTION_TIME);
         let others: Vec<_> = others
             .map(|(advert, _)| {
-                (PeerName::of_key(&[advert.mac.octets()[5]; 32]), advert, Rank::of(ADDRESS, advert))
+                (
+                    PeerName::of_key(&[advert.mac.octets()[5]; 32]),
+                    advert,
+                    Rank::of(ADDRESS, advert),
+                )
             })
             .collect();
         elector.set_quorum(Quorum::of(ADDRESS, &own, others), true, now);
@@ -167,7 +210,10 @@ fn the_address_of_a_dead_host_moves_within_a_second_and_stays_when_it_returns() 
 
 #[test]
 fn a_new_vip_is_taken_once_although_backends_are_advertised_late() {
-    #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "any instant will do, time is moved by hand"
+    )]
     let start = Instant::now();
     let candidate = |host, has_container| Candidate {
         mac: mac(host),
@@ -180,7 +226,11 @@ fn a_new_vip_is_taken_once_although_backends_are_advertised_late() {
         Quorum::of(
             ADDRESS,
             &candidate(host, true),
-            [(PeerName::of_key(&[0; 32]), &other, Rank::of(ADDRESS, &other))],
+            [(
+                PeerName::of_key(&[0; 32]),
+                &other,
+                Rank::of(ADDRESS, &other),
+            )],
         )
     };
     let takes_at = |host| {
@@ -209,7 +259,11 @@ fn nothing_moves_when_only_a_router_ends_or_only_the_mesh_is_cut() {
     world.hosts[owner].elector = None;
     world.run(seconds(10));
     world.start(owner);
-    world.hosts.iter_mut().enumerate().for_each(|(part, host)| host.mesh = part);
+    world
+        .hosts
+        .iter_mut()
+        .enumerate()
+        .for_each(|(part, host)| host.mesh = part);
     world.run(seconds(10));
     assert_eq!((world.owners(), world.moves), (vec![owner], 0));
 }
@@ -220,7 +274,11 @@ fn an_owner_without_a_backend_yields_to_a_host_that_reaches_one_and_otherwise_st
         let mut world = World::new(3);
         let owner = world.owners()[0];
         let set_can_serve = |world: &mut World, host: usize, can_serve| {
-            world.hosts[host].elector.as_mut().unwrap().set_can_serve(can_serve, world.now);
+            world.hosts[host]
+                .elector
+                .as_mut()
+                .unwrap()
+                .set_can_serve(can_serve, world.now);
         };
         world.hosts[owner].mesh = usize::from(is_mesh_cut);
         (0..3).for_each(|host| set_can_serve(&mut world, host, false));
@@ -255,9 +313,17 @@ fn the_address_stays_with_most_hosts_when_only_the_lan_is_cut() {
 #[test]
 fn the_vip_does_not_flap_on_a_lan_that_drops_everything() {
     let mut world = World::new(4);
-    world.hosts.iter_mut().enumerate().for_each(|(part, host)| host.lan = part);
+    world
+        .hosts
+        .iter_mut()
+        .enumerate()
+        .for_each(|(part, host)| host.lan = part);
     world.run(seconds(60));
-    assert!(world.moves < 4 && world.owners().len() == 1, "{} moves", world.moves);
+    assert!(
+        world.moves < 4 && world.owners().len() == 1,
+        "{} moves",
+        world.moves
+    );
 }
 
 #[test]
@@ -267,7 +333,11 @@ fn a_partitioned_host_yields_whether_it_owned_the_vip_or_not() {
         let lonely = (world.owners()[0] + offset) % 3;
         world.cut_off(lonely);
         world.run(seconds(10));
-        let majority_owners: Vec<usize> = world.owners().into_iter().filter(|host| *host != lonely).collect();
+        let majority_owners: Vec<usize> = world
+            .owners()
+            .into_iter()
+            .filter(|host| *host != lonely)
+            .collect();
         world.hosts[lonely].lan = 0;
         world.run(seconds(1));
         assert_eq!(world.owners(), majority_owners);
@@ -290,7 +360,11 @@ fn an_owner_yields_to_a_kernel_without_a_router() {
 fn the_address_follows_the_containers_but_not_a_short_restart() {
     let mut world = World::new(3);
     let (owner, other) = (world.owners()[0], (world.owners()[0] + 1) % 3);
-    world.hosts.iter_mut().enumerate().for_each(|(at, host)| host.has_container = at == other);
+    world
+        .hosts
+        .iter_mut()
+        .enumerate()
+        .for_each(|(at, host)| host.has_container = at == other);
     world.run(Duration::from_millis(900));
     assert_eq!(world.owners(), [owner]);
     world.run(seconds(5));

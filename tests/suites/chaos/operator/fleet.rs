@@ -46,10 +46,20 @@ pub(super) struct Fleet {
 
 impl Fleet {
     pub(super) fn start(fabric: &Fabric) -> Result<Self> {
-        let server =
-            |host| Ok(Server { machine: Machine::start(fabric, host)?, role: None, app: None, web: None });
+        let server = |host| {
+            Ok(Server {
+                machine: Machine::start(fabric, host)?,
+                role: None,
+                app: None,
+                web: None,
+            })
+        };
         let mut fleet = Self {
-            servers: fabric.hosts(MACHINES)?.into_iter().map(server).collect::<Result<_>>()?,
+            servers: fabric
+                .hosts(MACHINES)?
+                .into_iter()
+                .map(server)
+                .collect::<Result<_>>()?,
             visitor: fabric.host("visitor")?,
             token: String::new(),
             token_id: String::new(),
@@ -81,7 +91,9 @@ impl Fleet {
     }
 
     pub(super) fn admin_besides(&self, other: Option<usize>) -> Result<usize> {
-        self.members().find(|at| self.is_admin(*at) && Some(*at) != other).context("there is no other admin")
+        self.members()
+            .find(|at| self.is_admin(*at) && Some(*at) != other)
+            .context("there is no other admin")
     }
 
     /// Types a line on a machine, and notes it in the history.
@@ -89,13 +101,16 @@ impl Fleet {
         let machine = &self.servers[at].machine;
         let outcome = machine.run(line, input)?;
         let printed = format!("{:.300}{}", outcome.stdout, outcome.stderr);
-        self.history.borrow_mut().push(format!("{} # {line}\n{printed}", machine.host().name()));
+        self.history
+            .borrow_mut()
+            .push(format!("{} # {line}\n{printed}", machine.host().name()));
         Ok(outcome)
     }
 
     /// Runs a command of `weft` that must succeed.
     pub(super) fn weft(&self, at: usize, arguments: &str) -> Result<String> {
-        self.run(at, &format!("./weft {arguments}"), "")?.success(arguments)
+        self.run(at, &format!("./weft {arguments}"), "")?
+            .success(arguments)
     }
 
     /// The last commands, with their output.
@@ -105,12 +120,17 @@ impl Fleet {
     }
 
     pub(super) fn status(&self, at: usize) -> Result<Status> {
-        Ok(serde_json::from_value(self.servers[at].machine.host().status()?)?)
+        Ok(serde_json::from_value(
+            self.servers[at].machine.host().status()?,
+        )?)
     }
 
     pub(super) fn tokens(&self, at: usize) -> Result<Vec<ListedToken>> {
-        let answer = Client::new(self.servers[at].machine.host().socket()).call(&Request::TokenList)?;
-        let Response::Tokens(tokens) = answer else { anyhow::bail!("not a list of tokens: {answer:?}") };
+        let answer =
+            Client::new(self.servers[at].machine.host().socket()).call(&Request::TokenList)?;
+        let Response::Tokens(tokens) = answer else {
+            anyhow::bail!("not a list of tokens: {answer:?}")
+        };
         Ok(tokens)
     }
 
@@ -118,14 +138,20 @@ impl Fleet {
         let known = self.tokens(admin)?;
         self.token = self.weft(admin, "token --reusable --ttl 7d")?;
         let is_new = |token: &ListedToken| known.iter().all(|old| old.id != token.id);
-        self.token_id = self.tokens(admin)?.into_iter().find(is_new).context("the token is not listed")?.id;
+        self.token_id = self
+            .tokens(admin)?
+            .into_iter()
+            .find(is_new)
+            .context("the token is not listed")?
+            .id;
         self.backup = self.servers[admin].machine.shell("cat /etc/weft/secret")?;
         Ok(())
     }
 
     /// Joins a new member with the fleet's token.
     pub(super) fn add(&mut self, at: usize) -> Result<()> {
-        self.run(at, "./weft join -", &self.token)?.success("joining with the fleet's token")?;
+        self.run(at, "./weft join -", &self.token)?
+            .success("joining with the fleet's token")?;
         self.servers[at].role = Some(Role::Member);
         Ok(())
     }
@@ -136,14 +162,25 @@ impl Fleet {
     }
 
     pub(super) fn rejoin_through(&self, admin: usize, at: usize, role: Role) -> Result<Outcome> {
-        let token = self.weft(admin, if role == Role::Admin { "token --admin" } else { "token" })?;
+        let token = self.weft(
+            admin,
+            if role == Role::Admin {
+                "token --admin"
+            } else {
+                "token"
+            },
+        )?;
         self.run(at, "./weft join -", &token)
     }
 
     /// Runs `weft init` with the backup, and these peers.
     pub(super) fn restore(&self, at: usize, peers: &str) -> Result<Outcome> {
         self.run(at, "install -m 600 /dev/stdin /root/backup", &self.backup)?;
-        self.run(at, &format!("./weft init --secret-file /root/backup {peers}"), "")
+        self.run(
+            at,
+            &format!("./weft init --secret-file /root/backup {peers}"),
+            "",
+        )
     }
 
     /// Starts the router as a service manager does, and waits until it answers or has ended.
@@ -154,7 +191,12 @@ impl Fleet {
     }
 
     pub(super) fn stop(&self, at: usize) -> Result<()> {
-        self.run(at, "kill $(cat /var/lib/weft/lock); flock /var/lib/weft/lock true", "").map(drop)
+        self.run(
+            at,
+            "kill $(cat /var/lib/weft/lock); flock /var/lib/weft/lock true",
+            "",
+        )
+        .map(drop)
     }
 
     /// The machine dies with its disk and its containers.
@@ -176,9 +218,16 @@ impl Fleet {
     fn attach(&mut self, at: usize, flags: &str) -> Result<Attached> {
         self.containers += 1;
         let name = format!("c{}", self.containers);
-        self.servers[at].machine.shell(&format!("ip netns add {name}"))?;
-        let address = first_address(&self.weft(at, &format!("attach --timeout 40s {flags} {name}"))?)?;
-        Ok(Attached { netns: self.servers[at].machine.netns(&name)?, name, address })
+        self.servers[at]
+            .machine
+            .shell(&format!("ip netns add {name}"))?;
+        let address =
+            first_address(&self.weft(at, &format!("attach --timeout 40s {flags} {name}"))?)?;
+        Ok(Attached {
+            netns: self.servers[at].machine.netns(&name)?,
+            name,
+            address,
+        })
     }
 
     /// Gives each member without a container one.

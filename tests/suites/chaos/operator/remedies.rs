@@ -41,7 +41,9 @@ pub(super) fn heal_within(
 ) -> Result<usize> {
     let mut steps = Vec::new();
     loop {
-        let advised = refusal.zip(named).and_then(|(text, at)| read(fleet, at, &text, &steps));
+        let advised = refusal
+            .zip(named)
+            .and_then(|(text, at)| read(fleet, at, &text, &steps));
         let step = match advised {
             Some(step) => step,
             None => match await_remedy(fleet, named, &steps, limit)? {
@@ -67,11 +69,22 @@ fn await_remedy(
     let mut last = None;
     let mut since = start;
     loop {
-        let statuses = Vec::from_iter(fleet.members().filter_map(|at| Some((at, fleet.status(at).ok()?))));
-        let is_complete = |status: &Status| status.peers.len() + 1 == statuses.len() && status.ready;
+        let statuses = Vec::from_iter(
+            fleet
+                .members()
+                .filter_map(|at| Some((at, fleet.status(at).ok()?))),
+        );
+        let is_complete =
+            |status: &Status| status.peers.len() + 1 == statuses.len() && status.ready;
         let is_healthy = statuses.len() == fleet.members().count()
-            && statuses.iter().all(|(_, status)| status.problems.is_empty() && is_complete(status));
-        let seen = if is_healthy { Some(None) } else { find(fleet, named, &statuses, taken)?.map(Some) };
+            && statuses
+                .iter()
+                .all(|(_, status)| status.problems.is_empty() && is_complete(status));
+        let seen = if is_healthy {
+            Some(None)
+        } else {
+            find(fleet, named, &statuses, taken)?.map(Some)
+        };
         if seen != last {
             last = seen;
             since = deadline::now();
@@ -80,7 +93,12 @@ fn await_remedy(
             return Ok(step);
         }
         if start.elapsed() > limit {
-            let show = |at: usize| Ok(format!("{:?}\n", fleet.servers[at].machine.run("./weft status", "")?));
+            let show = |at: usize| {
+                Ok(format!(
+                    "{:?}\n",
+                    fleet.servers[at].machine.run("./weft status", "")?
+                ))
+            };
             bail!(
                 "no remedy is left after {taken:?}:\n{}",
                 fleet.members().map(show).collect::<Result<String>>()?
@@ -99,8 +117,18 @@ fn find(
 ) -> Result<Option<Step>> {
     let commands = |at: usize, problem: &Problem| {
         let is_alive = |name: &String| statuses.iter().any(|(_, status)| status.peer.name == *name);
-        let mut argv = problem.remedy.commands.iter().flat_map(|command| &command.argv);
-        let lines = Vec::from_iter(problem.remedy.commands.iter().map(|command| format!("./{command}")));
+        let mut argv = problem
+            .remedy
+            .commands
+            .iter()
+            .flat_map(|command| &command.argv);
+        let lines = Vec::from_iter(
+            problem
+                .remedy
+                .commands
+                .iter()
+                .map(|command| format!("./{command}")),
+        );
         let step = Step::Paste(at, lines.join(" && "));
         (!lines.is_empty() && !argv.any(is_alive) && is_harmless(fleet, &step)).then_some(step)
     };
@@ -122,15 +150,23 @@ fn find(
         }
     }
     let mut of_admins = statuses.iter().filter(|(at, _)| fleet.is_admin(*at));
-    Ok(of_admins.find_map(|(at, status)| status.problems.iter().find_map(|problem| commands(*at, problem))))
+    Ok(of_admins.find_map(|(at, status)| {
+        status
+            .problems
+            .iter()
+            .find_map(|problem| commands(*at, problem))
+    }))
 }
 
 fn is_harmless(fleet: &Fleet, step: &Step) -> bool {
-    let Step::Paste(at, line) = step else { return true };
+    let Step::Paste(at, line) = step else {
+        return true;
+    };
     fleet.servers[*at].app.is_none() || !(line.contains("reset") || line.contains("uninstall"))
 }
 
-/// Returns the first command in a message that the operator can run on this machine, and has not run yet.
+/// Returns the first command in a message that the operator can run on this machine, and has not
+/// run yet.
 fn read(fleet: &Fleet, at: usize, text: &str, taken: &[Step]) -> Option<Step> {
     if text.contains("add the address of") {
         return Some(Step::Restore(at, true));
@@ -153,8 +189,14 @@ fn take(fleet: &Fleet, step: &Step) -> Result<Outcome> {
         Step::Join(at) => fleet.rejoin(at, fleet.servers[at].role.unwrap_or(Role::Member)),
         Step::Restore(at, false) => fleet.restore(at, ""),
         Step::Restore(at, true) => {
-            let member = fleet.members().find(|other| *other != at).context("there is no other host")?;
-            fleet.restore(at, &fleet.servers[member].machine.host().address().to_string())
+            let member = fleet
+                .members()
+                .find(|other| *other != at)
+                .context("there is no other host")?;
+            fleet.restore(
+                at,
+                &fleet.servers[member].machine.host().address().to_string(),
+            )
         }
     }
 }

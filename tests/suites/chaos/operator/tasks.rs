@@ -11,8 +11,12 @@ use weft_tests::deadline;
 
 use super::fleet::{FEWEST_MEMBERS, Fleet};
 
-const FILES: [&str; 4] =
-    ["/etc/weft/weft.toml", "/etc/weft/secret", "/var/lib/weft/state*", "/var/lib/weft/identity"];
+const FILES: [&str; 4] = [
+    "/etc/weft/weft.toml",
+    "/etc/weft/secret",
+    "/var/lib/weft/state*",
+    "/var/lib/weft/identity",
+];
 /// How long a command is repeated while it says "not now".
 const RETRY: Duration = Duration::from_secs(30);
 
@@ -46,23 +50,41 @@ pub(super) enum Task {
 impl Task {
     /// Draws a task that the fleet allows.
     pub(super) fn draw(fleet: &Fleet, random: &mut StdRng) -> Result<Self> {
-        let mut at = fleet.members().choose(random).context("there are no members")?;
+        let mut at = fleet
+            .members()
+            .choose(random)
+            .context("there are no members")?;
         // What happens to the owner of the VIP matters most.
         if random.random_ratio(1, 3) {
             let owner = fleet.status(at)?.published.pop().and_then(|port| port.host);
-            let is_owner = |at: &usize| owner.as_deref() == Some(fleet.servers[*at].machine.host().name());
+            let is_owner =
+                |at: &usize| owner.as_deref() == Some(fleet.servers[*at].machine.host().name());
             at = fleet.members().find(is_owner).unwrap_or(at);
         }
         let is_admin = fleet.is_admin(at);
         let is_dispensable = fleet.admin_besides(Some(at)).is_ok();
-        let mut tasks = vec![Self::Drain(at), Self::LoseFile(at, FILES[random.random_range(0..FILES.len())])];
+        let mut tasks = vec![
+            Self::Drain(at),
+            Self::LoseFile(at, FILES[random.random_range(0..FILES.len())]),
+        ];
         tasks.extend(match is_admin {
             true => [Self::Restore(at), Self::Rotate(at)],
             false => [Self::Promote(at), Self::TidyUpDuringRestart(at)],
         });
         tasks.extend(is_dispensable.then_some(Self::Reinstall(at)));
-        if let Some(spare) = fleet.servers.iter().position(|server| server.role.is_none()) {
-            tasks.extend([Self::Add(spare), Self::Add(spare), Self::Clone { original: at, copy: spare }]);
+        if let Some(spare) = fleet
+            .servers
+            .iter()
+            .position(|server| server.role.is_none())
+        {
+            tasks.extend([
+                Self::Add(spare),
+                Self::Add(spare),
+                Self::Clone {
+                    original: at,
+                    copy: spare,
+                },
+            ]);
         }
         if is_dispensable && fleet.members().count() > FEWEST_MEMBERS {
             tasks.extend([Self::Retire(at), Self::Lose(at)]);
@@ -89,7 +111,8 @@ impl Task {
         }
     }
 
-    /// Types the task's commands. Returns the message of the last one if that was refused with advice.
+    /// Types the task's commands. Returns the message of the last one if that was refused with
+    /// advice.
     pub(super) fn perform(self, fleet: &mut Fleet) -> Result<Option<String>> {
         match self {
             Self::Add(at) => fleet.add(at)?,
@@ -142,7 +165,9 @@ fn remove(fleet: &Fleet, at: usize, arguments: &str) -> Result<()> {
     let admin = fleet.admin_besides(Some(at))?;
     let attempt = || {
         deadline::pause(Duration::from_millis(500));
-        fleet.weft(admin, &format!("peer remove {arguments}")).map(Some)
+        fleet
+            .weft(admin, &format!("peer remove {arguments}"))
+            .map(Some)
     };
     deadline::until("the removal", RETRY, attempt).map(drop)
 }
@@ -160,8 +185,14 @@ fn retire(fleet: &mut Fleet, at: usize) -> Result<()> {
 fn clone(fleet: &mut Fleet, original: usize, copy: usize) -> Result<()> {
     const DISK: &str = "/run/fabric/disk.tar";
     // A file that the router writes meanwhile is torn, as in the snapshot of a running machine.
-    fleet.run(original, &format!("tar -C / -cf {DISK} etc/weft var/lib/weft"), "")?;
-    fleet.run(copy, &format!("tar -C / -xf {DISK}"), "")?.success("tar")?;
+    fleet.run(
+        original,
+        &format!("tar -C / -cf {DISK} etc/weft var/lib/weft"),
+        "",
+    )?;
+    fleet
+        .run(copy, &format!("tar -C / -xf {DISK}"), "")?
+        .success("tar")?;
     fleet.servers[copy].role = fleet.servers[original].role;
     fleet.launch(copy)
 }
@@ -171,10 +202,18 @@ fn rotate(fleet: &mut Fleet, admin: usize) -> Result<()> {
     let others = Vec::from_iter(fleet.members().filter(|at| *at != admin));
     for at in &others {
         let role = fleet.servers[*at].role.context("it is a member")?;
-        fleet.rejoin_through(admin, *at, role)?.success("weft join")?;
+        fleet
+            .rejoin_through(admin, *at, role)?
+            .success("weft join")?;
     }
-    for at in [admin].into_iter().chain(others).filter(|at| fleet.is_admin(*at)) {
-        deadline::until("the retirement", RETRY, || fleet.weft(at, "secret retire").map(Some))?;
+    for at in [admin]
+        .into_iter()
+        .chain(others)
+        .filter(|at| fleet.is_admin(*at))
+    {
+        deadline::until("the retirement", RETRY, || {
+            fleet.weft(at, "secret retire").map(Some)
+        })?;
     }
     fleet.renew_token_and_backup(admin)
 }

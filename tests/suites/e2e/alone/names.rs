@@ -20,22 +20,32 @@ const SOON: Duration = Duration::from_secs(30);
 /// Runs a command as a user would: `ip netns exec` also mounts the namespace's own `resolv.conf`.
 fn execute(container: &Container, words: &str) -> Result<String> {
     let mut ip = Command::new("ip");
-    ip.args(["netns", "exec", container.netns().name()]).args(words.split_whitespace());
+    ip.args(["netns", "exec", container.netns().name()])
+        .args(words.split_whitespace());
     Ok(container.netns().execute(&mut ip, "", 10 * SECOND)?.stdout)
 }
 
 /// The IPv4 addresses that a container finds for a name.
 fn addresses(container: &Container, name: &str) -> Result<BTreeSet<Ipv4Addr>> {
     let found = execute(container, &format!("getent ahostsv4 {name}"))?;
-    Ok(found.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect())
+    Ok(found
+        .lines()
+        .filter_map(|line| line.split_whitespace().next()?.parse().ok())
+        .collect())
 }
 
 /// Waits until a container finds exactly these addresses.
 fn wait_finds(from: &Container, name: &str, wanted: &[Ipv4Addr], limit: Duration) -> Result<()> {
     let wanted: BTreeSet<Ipv4Addr> = wanted.iter().copied().collect();
     let found = || Ok(addresses(from, name)? == wanted);
-    let found = deadline::until_true(&format!("{} finds {name} at {wanted:?}", from.name()), limit, found);
-    found.map(drop).with_context(|| format!("it finds {:?}", addresses(from, name)))
+    let found = deadline::until_true(
+        &format!("{} finds {name} at {wanted:?}", from.name()),
+        limit,
+        found,
+    );
+    found
+        .map(drop)
+        .with_context(|| format!("it finds {:?}", addresses(from, name)))
 }
 
 #[test]
@@ -43,8 +53,10 @@ fn containers_find_each_other_by_name_from_every_host_until_they_are_detached() 
     scenario_alone(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         host::mesh(&mut hosts, &["--ipv6-prefix", "fd00:32::/96"])?;
-        let mut containers =
-            ["c1", "c2", "c3"].map(|name| fabric.container(name)).into_iter().collect::<Result<Vec<_>>>()?;
+        let mut containers = ["c1", "c2", "c3"]
+            .map(|name| fabric.container(name))
+            .into_iter()
+            .collect::<Result<Vec<_>>>()?;
         hosts[0].attach_with(&mut containers[0], &["--name", "Web"])?;
         hosts[1].attach_with(&mut containers[1], &["--name", "web", "--name", "db"])?;
         hosts[2].attach(&mut containers[2])?;
@@ -60,7 +72,10 @@ fn containers_find_each_other_by_name_from_every_host_until_they_are_detached() 
             ensure!(six.contains("fd00:32::"), "{six:?}");
         }
         let said = hosts[2].expect(&["ping", "db"])?;
-        ensure!(said.contains(&format!("{db} on host2: 3 replies")), "{said}");
+        ensure!(
+            said.contains(&format!("{db} on host2: 3 replies")),
+            "{said}"
+        );
         let shown = hosts[1].expect(&["status", "attachments"])?;
         ensure!(shown.contains("db web"), "{shown}");
 
@@ -116,7 +131,10 @@ fn a_name_belongs_to_its_namespace_in_answers_and_in_policies() -> Result<()> {
         wait_finds(&db, "web.blog.", &[other_web.address()], SOON)?;
 
         let said = apply(fabric, &hosts[0], "db", "ingress: []")?;
-        ensure!(said.contains("does not apply in the namespaces blog, shop"), "{said}");
+        ensure!(
+            said.contains("does not apply in the namespaces blog, shop"),
+            "{said}"
+        );
         let file = fabric.home().join("shop.yaml");
         std::fs::write(
             &file,
@@ -124,21 +142,39 @@ fn a_name_belongs_to_its_namespace_in_answers_and_in_policies() -> Result<()> {
                 .replace("name: front", "name: web")
                 .replace("[{port: 80}]", "[]"),
         )?;
-        hosts[0].expect(&["policy", "apply", "--namespace", "shop", &file.display().to_string()])?;
+        hosts[0].expect(&[
+            "policy",
+            "apply",
+            "--namespace",
+            "shop",
+            &file.display().to_string(),
+        ])?;
         wait_reaches(web.netns(), db.address(), SOON)?;
         wait_reaches(other_web.netns(), other_db.address(), SOON)?;
-        ensure!(!reaches(other_web.netns(), db.address())?, "the web of blog passes as that of shop");
+        ensure!(
+            !reaches(other_web.netns(), db.address())?,
+            "the web of blog passes as that of shop"
+        );
 
         // Two containers are called db.shop.
         let test = |from: &str| {
-            Ok::<_, anyhow::Error>(hosts[0].weft(&["policy", "test", from, "db.shop", "80"])?.code)
+            Ok::<_, anyhow::Error>(
+                hosts[0]
+                    .weft(&["policy", "test", from, "db.shop", "80"])?
+                    .code,
+            )
         };
         ensure!([test("web.shop")?, test("web.blog")?, test("db.shop")?] == [0, 1, 1]);
         let denied = hosts[0].weft(&["ping", "-c", "1", "db.shop"])?;
-        ensure!(denied.code == 1 && denied.stderr.contains("denied by shop/"), "{denied:?}");
+        ensure!(
+            denied.code == 1 && denied.stderr.contains("denied by shop/"),
+            "{denied:?}"
+        );
         let without_namespace = hosts[0].weft(&["ping", "web"])?;
         ensure!(
-            without_namespace.stderr.contains("did you mean web.blog or web.shop?"),
+            without_namespace
+                .stderr
+                .contains("did you mean web.blog or web.shop?"),
             "{without_namespace:?}"
         );
         Ok(())
@@ -206,13 +242,25 @@ fn without_dns_a_host_has_nothing_of_it_and_its_containers_are_still_found() -> 
         hosts[0].attach_with(&mut one, &["--name", "one"])?;
         hosts[1].attach(&mut two)?;
         wait_finds(&two, "one", &[one.address()], SECOND)?;
-        ensure!(!hosts[0].netns().ip("addr")?.contains("169.254.32.53"), "the address is on the bridge");
-        ensure!(!one.netns().ip("route")?.contains("169.254.32.53"), "the container has a route to it");
-        ensure!(hosts[0].status()?["dns"].is_null() && hosts[1].status()?["dns"] == "169.254.32.53");
-        let setting = |container: &Container| format!("/etc/netns/{}/resolv.conf", container.netns().name());
+        ensure!(
+            !hosts[0].netns().ip("addr")?.contains("169.254.32.53"),
+            "the address is on the bridge"
+        );
+        ensure!(
+            !one.netns().ip("route")?.contains("169.254.32.53"),
+            "the container has a route to it"
+        );
+        ensure!(
+            hosts[0].status()?["dns"].is_null() && hosts[1].status()?["dns"] == "169.254.32.53"
+        );
+        let setting =
+            |container: &Container| format!("/etc/netns/{}/resolv.conf", container.netns().name());
         ensure!(!std::fs::exists(setting(&one))? && std::fs::exists(setting(&two))?);
         hosts[1].expect(&["detach", two.netns().name()])?;
-        ensure!(!std::fs::exists(setting(&two))?, "the setting is left behind");
+        ensure!(
+            !std::fs::exists(setting(&two))?,
+            "the setting is left behind"
+        );
         Ok(())
     })
 }
@@ -221,7 +269,9 @@ fn without_dns_a_host_has_nothing_of_it_and_its_containers_are_still_found() -> 
 fn a_port_in_use_is_reported_and_taken_when_it_is_free() -> Result<()> {
     scenario_alone(|fabric| {
         let mut host = fabric.host("host1")?;
-        let other = host.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53))?))?;
+        let other = host
+            .netns()
+            .run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53))?))?;
         host.launch(&[])?;
         host.wait_ready()?;
         wait_problem(&host, Code::DnsServerFailed)?;

@@ -1,10 +1,12 @@
-//! Runs random containers on Docker's bridge driver and on Weft, and compares what their names and restarts lead to.
+//! Runs random containers on Docker's bridge driver and on Weft, and compares what their names and
+//! restarts lead to.
 //!
 //! ```text
 //!   reference: all containers, on bridges          host1 ── Weft ── host2: each has some of them
 //! ```
 //!
-//! All seeds share the daemons and the networks. `WEFT_SEED` is the first, and `WEFT_SEEDS` says how many.
+//! All seeds share the daemons and the networks. `WEFT_SEED` is the first, and `WEFT_SEEDS` says
+//! how many.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -56,16 +58,34 @@ impl Drawn {
             name,
             alias,
             is_service: project.is_some() && !alias.contains('.') && random.random_bool(0.5),
-            hostname: ALIASES.get(random.random_range(0..2 * ALIASES.len())).copied(),
+            hostname: ALIASES
+                .get(random.random_range(0..2 * ALIASES.len()))
+                .copied(),
         }
     }
 
     fn options(&self) -> String {
-        let Self { name, network, alias, .. } = self;
-        let mut options = vec![format!("--name {name} --network {network} --network-alias {alias}")];
-        options.extend(self.project.map(|project| format!("--label com.docker.compose.project={project}")));
-        options.extend(self.is_service.then(|| format!("--label com.docker.compose.service={alias}")));
-        options.extend(self.hostname.map(|hostname| format!("--hostname {hostname}")));
+        let Self {
+            name,
+            network,
+            alias,
+            ..
+        } = self;
+        let mut options = vec![format!(
+            "--name {name} --network {network} --network-alias {alias}"
+        )];
+        options.extend(
+            self.project
+                .map(|project| format!("--label com.docker.compose.project={project}")),
+        );
+        options.extend(
+            self.is_service
+                .then(|| format!("--label com.docker.compose.service={alias}")),
+        );
+        options.extend(
+            self.hostname
+                .map(|hostname| format!("--hostname {hostname}")),
+        );
         options.join(" ")
     }
 
@@ -80,13 +100,20 @@ impl Drawn {
 
 /// Applies the table of `docs/dns.md` to the answer that the client gets on a bridge.
 fn by_the_guide(all: &[Drawn], client: &Drawn, query: &str, on_bridge: &Set) -> Set {
-    let such = |test: &dyn Fn(usize) -> bool| (0..all.len()).filter(|at| test(*at)).collect::<Set>();
+    let such =
+        |test: &dyn Fn(usize) -> bool| (0..all.len()).filter(|at| test(*at)).collect::<Set>();
     let name = query.trim_end_matches(".weft.internal");
-    let is_project = |suffix| name != query || all.iter().any(|other| other.project == Some(suffix));
-    let rows = match name.rsplit_once('.').filter(|(_, suffix)| is_project(*suffix)) {
+    let is_project =
+        |suffix| name != query || all.iter().any(|other| other.project == Some(suffix));
+    let rows = match name
+        .rsplit_once('.')
+        .filter(|(_, suffix)| is_project(*suffix))
+    {
         Some((short, project)) => vec![
             such(&|at| all[at].project == Some(project) && all[at].has_name_or_alias(short)),
-            such(&|at| all[at].project == Some(project) && name == query && on_bridge.contains(&at)),
+            such(&|at| {
+                all[at].project == Some(project) && name == query && on_bridge.contains(&at)
+            }),
         ],
         None => vec![
             such(&|at| {
@@ -97,7 +124,10 @@ fn by_the_guide(all: &[Drawn], client: &Drawn, query: &str, on_bridge: &Set) -> 
             such(&|at| all[at].project.is_none() && all[at].has_name(name)),
         ],
     };
-    let found = rows.into_iter().find(|row| !row.is_empty()).unwrap_or_default();
+    let found = rows
+        .into_iter()
+        .find(|row| !row.is_empty())
+        .unwrap_or_default();
     let is_kept = |container: &Drawn, other: &Drawn| {
         (container.project == other.project || container.project.is_none())
             && (container.network == other.network || container.network == client.network)
@@ -115,31 +145,50 @@ struct Side {
 impl Side {
     /// Starts the containers, stops some of them, and starts those again in the same order.
     fn play(all: &[Drawn], restarted: &[usize], dockers: [&Docker; 2], dns: &str) -> Result<Self> {
-        let mut side = Self { running: Vec::new(), moved: Set::new() };
+        let mut side = Self {
+            running: Vec::new(),
+            moved: Set::new(),
+        };
         for container in all {
             let docker = dockers[container.host];
-            words(docker, &format!("run -d {dns} {} {IMAGE} /bin/sleep 1000", container.options()))?;
+            words(
+                docker,
+                &format!(
+                    "run -d {dns} {} {IMAGE} /bin/sleep 1000",
+                    container.options()
+                ),
+            )?;
             let (netns, address) = enter(docker, container.name)?;
-            let has_started = || Ok(dns.is_empty() || ask_docker(&netns, &own_name(address))? == [address]);
+            let has_started =
+                || Ok(dns.is_empty() || ask_docker(&netns, &own_name(address))? == [address]);
             deadline::until_true("the router knows the container", SOON, has_started)?;
             side.running.push((netns, address));
         }
         for &at in restarted {
-            words(dockers[all[at].host], &format!("stop -t 0 {}", all[at].name))?;
+            words(
+                dockers[all[at].host],
+                &format!("stop -t 0 {}", all[at].name),
+            )?;
         }
         for &at in restarted {
             words(dockers[all[at].host], &format!("start {}", all[at].name))?;
             let again = enter(dockers[all[at].host], all[at].name)?;
-            side.moved.extend((again.1 != side.running[at].1).then_some(at));
+            side.moved
+                .extend((again.1 != side.running[at].1).then_some(at));
             side.running[at] = again;
         }
         Ok(side)
     }
 
     fn resolve(&self, client: usize, name: &str) -> Result<Set> {
-        let addresses =
-            ask_docker(&self.running[client].0, name)?.into_iter().filter(|found| *found != EXTERNAL);
-        let position = |found| self.running.iter().position(|(_, address)| *address == found);
+        let addresses = ask_docker(&self.running[client].0, name)?
+            .into_iter()
+            .filter(|found| *found != EXTERNAL);
+        let position = |found| {
+            self.running
+                .iter()
+                .position(|(_, address)| *address == found)
+        };
         addresses
             .map(|found| position(found).with_context(|| format!("{name} is {found}, a stranger")))
             .collect()
@@ -150,12 +199,15 @@ fn own_name(address: Ipv4Addr) -> String {
     format!("ip-{address}").replace('.', "-")
 }
 
-/// Returns what the router tells `weft doctor` about names. The command's own checks would take seconds.
+/// Returns what the router tells `weft doctor` about names. The command's own checks would take
+/// seconds.
 fn doctor(host: &Host) -> Result<Vec<Problem>> {
     let Response::Doctor(mut diagnosis) = Client::new(host.socket()).call(&Request::Doctor)? else {
         bail!("the response is no diagnosis");
     };
-    diagnosis.problems.retain(|problem| [Code::NameShadowed, Code::NamePartial].contains(&problem.code));
+    diagnosis
+        .problems
+        .retain(|problem| [Code::NameShadowed, Code::NamePartial].contains(&problem.code));
     Ok(diagnosis.problems)
 }
 
@@ -164,29 +216,39 @@ fn compare(all: &[Drawn], bridge: &Side, weft: &Side, hosts: &[Host]) -> Result<
     let names = BTreeSet::from_iter(ALIASES.into_iter().chain(["one"]));
     for (at, client) in all.iter().enumerate() {
         for name in &names {
-            let has_name = |problem: &Problem| problem.message.split([' ', ',']).any(|word| word == *name);
+            let has_name =
+                |problem: &Problem| problem.message.split([' ', ',']).any(|word| word == *name);
             // An alias that takes a qualified name is reported on its own host.
-            let is_taken = |problem: &Problem| problem.message.contains(&format!("has the alias {name},"));
-            let is_reported =
-                problems[client.host].iter().any(has_name) || problems.iter().flatten().any(is_taken);
-            let qualified = if name.contains('.') { ".shop.weft.internal" } else { ".shop" };
+            let is_taken =
+                |problem: &Problem| problem.message.contains(&format!("has the alias {name},"));
+            let is_reported = problems[client.host].iter().any(has_name)
+                || problems.iter().flatten().any(is_taken);
+            let qualified = if name.contains('.') {
+                ".shop.weft.internal"
+            } else {
+                ".shop"
+            };
             for suffix in ["", ".prod", ".weft.internal", qualified] {
                 let query = format!("{name}{suffix}");
                 let on_bridge = bridge.resolve(at, query.trim_end_matches(".weft.internal"))?;
                 let expected = by_the_guide(all, client, &query, &on_bridge);
                 let found = weft.resolve(at, &query)?;
-                let local: Set =
-                    on_bridge.iter().copied().filter(|other| all[*other].host == client.host).collect();
+                let local: Set = on_bridge
+                    .iter()
+                    .copied()
+                    .filter(|other| all[*other].host == client.host)
+                    .collect();
                 // The guide says that Docker answers with the local replicas, if there are any.
                 let is_right = if local.is_empty() || query.ends_with(".weft.internal") {
                     found == expected
                 } else {
-                    found == local && (found == on_bridge || found.is_subset(&expected) || is_reported)
+                    found == local
+                        && (found == on_bridge || found.is_subset(&expected) || is_reported)
                 };
                 ensure!(
                     is_right,
-                    "for container {at}, {query} is {found:?}; on a bridge {on_bridge:?}; by the guide {expected:?}; \
-                     doctor says {problems:?}"
+                    "for container {at}, {query} is {found:?}; on a bridge {on_bridge:?}; by the \
+                     guide {expected:?}; doctor says {problems:?}"
                 );
             }
         }
@@ -198,25 +260,52 @@ fn play(seed: u64, hosts: &[Host], dockers: &[Docker]) -> Result<()> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut names = NAMES;
     names.shuffle(&mut random);
-    let all = Vec::from_iter(names[..CONTAINERS].iter().map(|name| Drawn::new(name, &mut random)));
+    let all = Vec::from_iter(
+        names[..CONTAINERS]
+            .iter()
+            .map(|name| Drawn::new(name, &mut random)),
+    );
     let mut restarted = Vec::from_iter(0..CONTAINERS);
     restarted.shuffle(&mut random);
     restarted.truncate(random.random_range(0..=2));
 
     let bridge = Side::play(&all, &restarted, [&dockers[2]; 2], "")?;
-    let weft = Side::play(&all, &restarted, [&dockers[0], &dockers[1]], "--dns 169.254.32.53")?;
-    ensure!(weft.moved.is_empty(), "{:?} have new addresses, and on a bridge {:?}", weft.moved, bridge.moved);
-    deadline::until("the names agree", SOON, || compare(&all, &bridge, &weft, hosts).map(Some))
-        .with_context(|| format!("{all:?}"))?;
+    let weft = Side::play(
+        &all,
+        &restarted,
+        [&dockers[0], &dockers[1]],
+        "--dns 169.254.32.53",
+    )?;
+    ensure!(
+        weft.moved.is_empty(),
+        "{:?} have new addresses, and on a bridge {:?}",
+        weft.moved,
+        bridge.moved
+    );
+    deadline::until("the names agree", SOON, || {
+        compare(&all, &bridge, &weft, hosts).map(Some)
+    })
+    .with_context(|| format!("{all:?}"))?;
     for container in &all {
-        words(&dockers[container.host], &format!("rm --force {}", container.name))?;
+        words(
+            &dockers[container.host],
+            &format!("rm --force {}", container.name),
+        )?;
     }
-    words(&dockers[2], &format!("rm --force {}", names[..CONTAINERS].join(" "))).map(drop)
+    words(
+        &dockers[2],
+        &format!("rm --force {}", names[..CONTAINERS].join(" ")),
+    )
+    .map(drop)
 }
 
 #[test]
 fn names_lead_where_they_do_on_a_bridge_or_where_the_guide_or_doctor_says() -> Result<()> {
-    let number = |name| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
+    let number = |name| {
+        std::env::var(name)
+            .ok()
+            .and_then(|value| value.parse::<u64>().ok())
+    };
     let first = number("WEFT_SEED").unwrap_or(1);
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
@@ -227,15 +316,18 @@ fn names_lead_where_they_do_on_a_bridge_or_where_the_guide_or_doctor_says() -> R
             dockers.push(Docker::start_with_resolver(fabric, host, &resolver)?);
         }
         mesh(&mut hosts[..2], &[])?;
-        for (docker, driver) in
-            dockers.iter().zip(["weft --ipam-driver weft", "weft --ipam-driver weft", "bridge"])
-        {
+        for (docker, driver) in dockers.iter().zip([
+            "weft --ipam-driver weft",
+            "weft --ipam-driver weft",
+            "bridge",
+        ]) {
             docker.wait()?;
             for network in NETWORKS {
                 words(docker, &format!("network create -d {driver} {network}"))?;
             }
         }
-        (first..first + number("WEFT_SEEDS").unwrap_or(2))
-            .try_for_each(|seed| play(seed, &hosts, &dockers).with_context(|| format!("WEFT_SEED={seed}")))
+        (first..first + number("WEFT_SEEDS").unwrap_or(2)).try_for_each(|seed| {
+            play(seed, &hosts, &dockers).with_context(|| format!("WEFT_SEED={seed}"))
+        })
     })
 }

@@ -49,54 +49,151 @@ const SETUP: [&str; 2] = [
        --dns 192.0.2.9 --dns 169.254.32.53 -p 8082:80",
 ];
 
-/// The options that work or draw a warning: the row, a script for host2, and what it prints sooner or later.
+/// The options that work or draw a warning: the row, a script for host2, and what it prints sooner
+/// or later.
 const ACCEPTED: &[(&str, &str, &str)] = &[
     ("--driver", "page client server", "front"),
     ("--subnet", "inside in-part ip address", "inet 10.32.5."),
     ("--ip-range", "inside in-range ip address", "inet 10.32.6."),
     ("--config-from", "page in-range 10.32.0.7", "front"),
-    ("--internal", "page odd 10.32.0.7 && ! inside odd ip route | grep default && echo closed", "closed"),
-    ("--attachable", "docker network inspect -f '{{.Attachable}}' part", "true"),
-    ("--label", "docker network ls --filter label=owner=ops", "part"),
-    ("--scope", "docker network inspect -f '{{.Scope}}' part", "local"),
+    (
+        "--internal",
+        "page odd 10.32.0.7 && ! inside odd ip route | grep default && echo closed",
+        "closed",
+    ),
+    (
+        "--attachable",
+        "docker network inspect -f '{{.Attachable}}' part",
+        "true",
+    ),
+    (
+        "--label",
+        "docker network ls --filter label=owner=ops",
+        "part",
+    ),
+    (
+        "--scope",
+        "docker network inspect -f '{{.Scope}}' part",
+        "local",
+    ),
     ("--network", "page client api", "back"),
-    ("--network", "problems", "--network bridge of left-out does not work"),
-    ("--network container:", "docker run --rm --network container:client box:1 wget -q -O - server", "front"),
+    (
+        "--network",
+        "problems",
+        "--network bridge of left-out does not work",
+    ),
+    (
+        "--network container:",
+        "docker run --rm --network container:client box:1 wget -q -O - server",
+        "front",
+    ),
     ("--name", "page client first.api", "back"),
     ("--network-alias", "page client www.example", "front"),
     ("--network-alias", "page client api.example", "back"),
-    ("--hostname", "page client front && page client back", "front\nback"),
+    (
+        "--hostname",
+        "page client front && page client back",
+        "front\nback",
+    ),
     ("--domainname", "page client front.lab.example", "front"),
-    ("--ip", "page client 10.32.0.7 && page client 10.32.0.8", "front\nback"),
-    ("--mac-address", "page client 10.32.0.8 && inside client ip neigh", "02:00:00:00:00:08"),
-    ("--publish", "local_page $HOST1:8080 && local_page $HOST1:8081", "front\nback"),
+    (
+        "--ip",
+        "page client 10.32.0.7 && page client 10.32.0.8",
+        "front\nback",
+    ),
+    (
+        "--mac-address",
+        "page client 10.32.0.8 && inside client ip neigh",
+        "02:00:00:00:00:08",
+    ),
+    (
+        "--publish",
+        "local_page $HOST1:8080 && local_page $HOST1:8081",
+        "front\nback",
+    ),
     ("--publish", "problems", "--publish of odd does not work"),
-    ("--publish-all", "local_page 127.0.0.1:$(docker port client 80 | sed 's/.*://;q') && echo open", "open"),
+    (
+        "--publish-all",
+        "local_page 127.0.0.1:$(docker port client 80 | sed 's/.*://;q') && echo open",
+        "open",
+    ),
     ("--dns", "problems", "192.0.2.9 is asked first"),
     ("--dns-search", "page client www", "front"),
-    ("--dns-option", "inside client cat /etc/resolv.conf", "attempts:3"),
-    ("--add-host", "inside client cat /etc/hosts", "192.0.2.9\tprinter"),
-    ("--sysctl", "inside client cat /proc/sys/net/ipv4/ip_default_ttl", "33"),
+    (
+        "--dns-option",
+        "inside client cat /etc/resolv.conf",
+        "attempts:3",
+    ),
+    (
+        "--add-host",
+        "inside client cat /etc/hosts",
+        "192.0.2.9\tprinter",
+    ),
+    (
+        "--sysctl",
+        "inside client cat /proc/sys/net/ipv4/ip_default_ttl",
+        "33",
+    ),
     ("--link", "problems", "--network-alias sql"),
-    ("--link-local-ip", "problems", "--link-local-ip 169.254.7.7 of odd"),
+    (
+        "--link-local-ip",
+        "problems",
+        "--link-local-ip 169.254.7.7 of odd",
+    ),
     ("driver-opt", "problems", "driver-opt speed of odd"),
 ];
 
 /// The options that are refused: the row, a script for host2, and part of its error.
 const REFUSED: &[(&str, &str, &str)] = &[
-    ("--ipam-driver", "docker network create -d weft other", "add --ipam-driver weft"),
-    ("--subnet", "create --subnet 172.20.0.0/24 other", "use --subnet 10.32.0.0/12"),
-    ("--subnet", "create --subnet 10.32.8.0/24 --subnet 10.32.9.0/24 other", "remove the second --subnet"),
-    ("--gateway", "create --subnet 10.32.8.0/24 --gateway 10.32.8.1 other", "remove --gateway"),
-    ("--aux-address", "create --subnet 10.32.8.0/24 --aux-address a=10.32.8.9 other", "remove --aux-address"),
+    (
+        "--ipam-driver",
+        "docker network create -d weft other",
+        "add --ipam-driver weft",
+    ),
+    (
+        "--subnet",
+        "create --subnet 172.20.0.0/24 other",
+        "use --subnet 10.32.0.0/12",
+    ),
+    (
+        "--subnet",
+        "create --subnet 10.32.8.0/24 --subnet 10.32.9.0/24 other",
+        "remove the second --subnet",
+    ),
+    (
+        "--gateway",
+        "create --subnet 10.32.8.0/24 --gateway 10.32.8.1 other",
+        "remove --gateway",
+    ),
+    (
+        "--aux-address",
+        "create --subnet 10.32.8.0/24 --aux-address a=10.32.8.9 other",
+        "remove --aux-address",
+    ),
     ("--ipv6", "create --ipv6 other", "remove --ipv6"),
-    ("--opt", "create --opt com.docker.network.driver.mtu=1200 other", "remove --opt"),
-    ("--ipam-opt", "create --ipam-opt a=b other", "remove --ipam-opt"),
+    (
+        "--opt",
+        "create --opt com.docker.network.driver.mtu=1200 other",
+        "remove --opt",
+    ),
+    (
+        "--ipam-opt",
+        "create --ipam-opt a=b other",
+        "remove --ipam-opt",
+    ),
     ("--scope", "create --scope swarm other", "swarm"),
     ("--ingress", "create --ingress other", "ngress network"),
-    ("--network", "docker network connect part client", "only one Weft network"),
+    (
+        "--network",
+        "docker network connect part client",
+        "only one Weft network",
+    ),
     ("--ip", "start --network weft --ip 10.32.0.7", "10.32.0.7"),
-    ("--publish", "start --network weft -p 53:53/udp", "publish port 53 on one address"),
+    (
+        "--publish",
+        "start --network weft -p 53:53/udp",
+        "publish port 53 on one address",
+    ),
     ("--ip6", "start --network weft --ip6 fd00::7", "subnet"),
     (
         "--opt",
@@ -106,7 +203,8 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Gives a host a `docker` and a `docker-compose` that use its own daemon, and `problems`, which prints its status.
+/// Gives a host a `docker` and a `docker-compose` that use its own daemon, and `problems`, which
+/// prints its status.
 pub(super) fn install_commands(host: &Host, docker: &Docker) -> Result<()> {
     let directory = host.socket().with_file_name("bin");
     fs::create_dir_all(&directory)?;
@@ -115,7 +213,14 @@ pub(super) fn install_commands(host: &Host, docker: &Docker) -> Result<()> {
     for (name, line) in [
         ("docker", format!("{engine} docker")),
         ("docker-compose", format!("{engine} docker-compose")),
-        ("problems", format!("'{}' --socket '{}' status -o json", weft.display(), host.socket().display())),
+        (
+            "problems",
+            format!(
+                "'{}' --socket '{}' status -o json",
+                weft.display(),
+                host.socket().display()
+            ),
+        ),
     ] {
         fs::write(directory.join(name), format!("#!/bin/sh\n{line} \"$@\"\n"))?;
         fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755))?;
@@ -125,16 +230,35 @@ pub(super) fn install_commands(host: &Host, docker: &Docker) -> Result<()> {
 
 /// Runs a script that must succeed, and returns its output and its errors.
 fn shell(host: &Host, script: &str) -> Result<String> {
-    problems::run(host, &["sh".to_owned(), "-c".to_owned(), format!("{PRELUDE}{script}")])
+    problems::run(
+        host,
+        &[
+            "sh".to_owned(),
+            "-c".to_owned(),
+            format!("{PRELUDE}{script}"),
+        ],
+    )
 }
 
 #[test]
 fn every_row_of_the_guide_is_tested() -> Result<()> {
-    let (_, section) = GUIDE.split_once("### Options").context("the guide has no such section")?;
+    let (_, section) = GUIDE
+        .split_once("### Options")
+        .context("the guide has no such section")?;
     let rows = section.lines().take_while(|line| !line.starts_with('#'));
-    let rows: BTreeSet<&str> = rows.filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
-    let tested: BTreeSet<&str> = ACCEPTED.iter().chain(REFUSED).map(|(row, ..)| *row).collect();
-    ensure!(rows == tested, "only in one: {:?}", Vec::from_iter(rows.symmetric_difference(&tested)));
+    let rows: BTreeSet<&str> = rows
+        .filter_map(|line| line.strip_prefix("| `")?.split('`').next())
+        .collect();
+    let tested: BTreeSet<&str> = ACCEPTED
+        .iter()
+        .chain(REFUSED)
+        .map(|(row, ..)| *row)
+        .collect();
+    ensure!(
+        rows == tested,
+        "only in one: {:?}",
+        Vec::from_iter(rows.symmetric_difference(&tested))
+    );
     Ok(())
 }
 
@@ -142,7 +266,10 @@ fn every_row_of_the_guide_is_tested() -> Result<()> {
 fn every_option_works_or_says_what_to_change() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        let dockers = hosts.iter().map(|host| Docker::start(fabric, host)).collect::<Result<Vec<_>>>()?;
+        let dockers = hosts
+            .iter()
+            .map(|host| Docker::start(fabric, host))
+            .collect::<Result<Vec<_>>>()?;
         mesh(&mut hosts, &[])?;
         for ((host, docker), setup) in hosts.iter().zip(&dockers).zip(SETUP) {
             docker.wait()?;
@@ -162,7 +289,10 @@ fn every_option_works_or_says_what_to_change() -> Result<()> {
             ensure!(printed.contains(expected), "{row}: {printed}");
         }
         let warning = problems::find(&hosts[0], Code::DockerOptionIgnored)?;
-        ensure!(warning.is_none(), "an option that works is reported: {warning:?}");
+        ensure!(
+            warning.is_none(),
+            "an option that works is reported: {warning:?}"
+        );
         Ok(())
     })
 }

@@ -20,7 +20,8 @@ const SERVER: &str = "/bin/httpd -f -h /etc";
 /// Shorter than it takes Linux to give up a cached MAC address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Only `one` may reach `vault`. With any policy, a starting container cannot announce its MAC address itself.
+/// Only `one` may reach `vault`. With any policy, a starting container cannot announce its MAC
+/// address itself.
 const POLICY: &str = "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: vault}
@@ -46,7 +47,8 @@ fn page(from: &Netns, address: impl Into<IpAddr>) -> Result<String> {
     Ok(response.lines().last().unwrap_or_default().to_owned())
 }
 
-/// Waits until a web server listens, and `client` resolves its name. Sends nothing that would refresh an ARP cache.
+/// Waits until a web server listens, and `client` resolves its name. Sends nothing that would
+/// refresh an ARP cache.
 fn wait_serves(docker: &Docker, name: &str, client: &Netns) -> Result<Ipv4Addr> {
     let (netns, address) = enter(docker, name)?;
     deadline::until_true(&format!("{name} serves"), SERVICES, || {
@@ -60,13 +62,19 @@ fn wait_serves(docker: &Docker, name: &str, client: &Netns) -> Result<Ipv4Addr> 
 fn a_restarted_container_keeps_its_address_and_a_stranger_gets_nothing_of_it() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        let mut dockers = hosts.iter().map(|host| Docker::start(fabric, host)).collect::<Result<Vec<_>>>()?;
+        let mut dockers = hosts
+            .iter()
+            .map(|host| Docker::start(fabric, host))
+            .collect::<Result<Vec<_>>>()?;
         mesh(&mut hosts, &LAUNCH)?;
         for docker in &dockers {
             docker.wait()?;
             docker.expect(&[&CREATE[..], &["--subnet", "10.32.0.0/12"]].concat())?;
         }
-        words(&dockers[1], &format!("{RUN} --name vault --network-alias store {IMAGE} {SERVER}"))?;
+        words(
+            &dockers[1],
+            &format!("{RUN} --name vault --network-alias store {IMAGE} {SERVER}"),
+        )?;
         apply(fabric, &hosts[0], POLICY)?;
         for name in ["one", "two"] {
             words(
@@ -88,7 +96,10 @@ fn a_restarted_container_keeps_its_address_and_a_stranger_gets_nothing_of_it() -
         dockers[0].restart_plugin()?;
         an_image_chooses_no_namespace(&hosts[0], &dockers[0], &vault)?;
         words(&dockers[0], "start two")?;
-        ensure!(enter(&dockers[0], "two")?.1 == before, "two has lost {before}");
+        ensure!(
+            enter(&dockers[0], "two")?.1 == before,
+            "two has lost {before}"
+        );
 
         a_stranger_continues_no_flow(&dockers)
     })
@@ -106,13 +117,24 @@ fn nginx_serves_after_its_upstreams_have_restarted(
     let shared = ["/usr", "/lib", "/lib64", "/etc/passwd", "/etc/group"].into_iter();
     let shared = shared.filter(|path| std::path::Path::new(path).exists());
     let mounts = Vec::from_iter(shared.map(|path| format!("-v {path}:{path}:ro"))).join(" ");
-    let options = format!("--name nginx {mounts} -v {}:/nginx.conf --tmpfs /var/lib/nginx", config.display());
-    words(&dockers[1], &format!("{RUN} {options} {IMAGE} nginx -e stderr -c /nginx.conf"))?;
+    let options = format!(
+        "--name nginx {mounts} -v {}:/nginx.conf --tmpfs /var/lib/nginx",
+        config.display()
+    );
+    words(
+        &dockers[1],
+        &format!("{RUN} {options} {IMAGE} nginx -e stderr -c /nginx.conf"),
+    )?;
     let nginx = wait_serves(&dockers[1], "nginx", client)?;
     let one_by_ipv6 = Ipv6Addr::from_bits(0xfd00_0032 << 96 | u128::from(one.to_bits()));
     let serves_all = || {
-        let pages = (0..12).map(|_| page(client, nginx)).collect::<Result<Vec<_>>>()?;
-        ensure!(pages.contains(&"one".to_owned()) && pages.contains(&"two".to_owned()), "{pages:?}");
+        let pages = (0..12)
+            .map(|_| page(client, nginx))
+            .collect::<Result<Vec<_>>>()?;
+        ensure!(
+            pages.contains(&"one".to_owned()) && pages.contains(&"two".to_owned()),
+            "{pages:?}"
+        );
         page(client, one_by_ipv6).map(drop)
     };
     serves_all()?;
@@ -127,7 +149,10 @@ fn an_image_chooses_no_namespace(host: &Host, docker: &Docker, client: &Netns) -
     docker.expect(&["commit", "--change", labels, "two", "built"])?;
     words(docker, &format!("{RUN} --name job built"))?;
     let address = wait_serves(docker, "job", client)?;
-    ensure!(ask_docker(client, "job.shop.weft.internal")?.is_empty(), "{address} is in shop");
+    ensure!(
+        ask_docker(client, "job.shop.weft.internal")?.is_empty(),
+        "{address} is in shop"
+    );
     let remedy = wait_problem(host, Code::DockerOptionIgnored)?.remedy.text;
     let option = remedy.split('`').nth(1).unwrap_or_default();
     words(docker, "rm --force job")?;
@@ -138,7 +163,8 @@ fn an_image_chooses_no_namespace(host: &Host, docker: &Docker, client: &Netns) -
     wait_ended(host, Code::DockerOptionIgnored)
 }
 
-/// A stranger asks for the address of `one`, and sends from the port of a flow that the other host has allowed.
+/// A stranger asks for the address of `one`, and sends from the port of a flow that the other host
+/// has allowed.
 fn a_stranger_continues_no_flow(dockers: &[Docker]) -> Result<()> {
     let bind = |netns: &Netns| netns.run(|| Ok(UdpSocket::bind("0.0.0.0:7")?));
     let (vault, vault_address) = enter(&dockers[1], "vault")?;
@@ -147,7 +173,9 @@ fn a_stranger_continues_no_flow(dockers: &[Docker]) -> Result<()> {
     let arrives = |client: &UdpSocket, mark: u8| -> Result<bool> {
         client.send_to(&[mark], (vault_address, 7))?;
         let mut received = [0];
-        let Ok((_, sender)) = server.recv_from(&mut received) else { return Ok(false) };
+        let Ok((_, sender)) = server.recv_from(&mut received) else {
+            return Ok(false);
+        };
         server.send_to(&received, sender)?;
         Ok(received == [mark])
     };
@@ -155,9 +183,16 @@ fn a_stranger_continues_no_flow(dockers: &[Docker]) -> Result<()> {
     let client = bind(&one)?;
     deadline::until_true("one reaches the vault", SOON, || arrives(&client, 1))?;
     words(&dockers[0], "stop one")?;
-    words(&dockers[0], &format!("{RUN} --name stranger --ip {address} {IMAGE} {SERVER}"))?;
+    words(
+        &dockers[0],
+        &format!("{RUN} --name stranger --ip {address} {IMAGE} {SERVER}"),
+    )?;
     wait_serves(&dockers[0], "stranger", &vault)?;
-    deadline::until("the stranger is connected", SOON, || page(&vault, address).map(Some))?;
+    deadline::until("the stranger is connected", SOON, || {
+        page(&vault, address).map(Some)
+    })?;
     let client = bind(&enter(&dockers[0], "stranger")?.0)?;
-    deadline::throughout("the stranger is denied", Duration::from_secs(1), || Ok(!arrives(&client, 2)?))
+    deadline::throughout("the stranger is denied", Duration::from_secs(1), || {
+        Ok(!arrives(&client, 2)?)
+    })
 }

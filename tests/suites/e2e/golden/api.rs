@@ -1,26 +1,42 @@
-//! The local API between a router and the clients of another version. The documentation of `weft-api` has the rules.
+//! The local API between a router and the clients of another version. The documentation of
+//! `weft-api` has the rules.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, from_value, json, to_value};
 use weft_api::{
-    Answer, ApiError, AttachmentState, Code, ConnectionState, Datapath, DialError, Direction, DropReason,
-    ErrorCode, IpamState, Request, Response, SentPolicies, Settlement, Severity, Transport,
+    Answer, ApiError, AttachmentState, Code, ConnectionState, Datapath, DialError, Direction,
+    DropReason, ErrorCode, IpamState, Request, Response, SentPolicies, Settlement, Severity,
+    Transport,
 };
 
 fn documents(name: &str) -> Result<Vec<Value>> {
     let lines = super::lines("api", name)?;
-    lines.iter().map(|line| serde_json::from_str(line).context(line.clone())).collect()
+    lines
+        .iter()
+        .map(|line| serde_json::from_str(line).context(line.clone()))
+        .collect()
 }
 
 /// Returns the JSON pointer and the value of the document and of everything in it.
 fn nodes(document: &Value) -> Vec<(String, &Value)> {
-    let fields =
-        document.as_object().into_iter().flatten().map(|(key, value)| (key.replace('/', "~1"), value));
-    let items =
-        document.as_array().into_iter().flatten().enumerate().map(|(at, value)| (at.to_string(), value));
+    let fields = document
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| (key.replace('/', "~1"), value));
+    let items = document
+        .as_array()
+        .into_iter()
+        .flatten()
+        .enumerate()
+        .map(|(at, value)| (at.to_string(), value));
     let mut all = vec![(String::new(), document)];
     for (step, child) in fields.chain(items) {
-        all.extend(nodes(child).into_iter().map(|(rest, value)| (format!("/{step}{rest}"), value)));
+        all.extend(
+            nodes(child)
+                .into_iter()
+                .map(|(rest, value)| (format!("/{step}{rest}"), value)),
+        );
     }
     all
 }
@@ -30,7 +46,10 @@ fn golden_requests_are_read_and_a_client_adds_no_field_that_it_does_not_use() ->
     for golden in documents("requests.jsonl")? {
         let request: Request = from_value(golden.clone()).with_context(|| golden.to_string())?;
         let written = to_value(request)?;
-        ensure!(written == golden, "an older router would refuse or misread {written}, which was {golden}");
+        ensure!(
+            written == golden,
+            "an older router would refuse or misread {written}, which was {golden}"
+        );
     }
     Ok(())
 }
@@ -39,13 +58,20 @@ fn golden_requests_are_read_and_a_client_adds_no_field_that_it_does_not_use() ->
 fn every_verb_has_a_golden_request() -> Result<()> {
     let golden = documents("requests.jsonl")?;
     // serde lists the variants only in this error.
-    let error =
-        from_value::<Request>(json!({"verb": "?"})).err().context("an unknown verb is read")?.to_string();
+    let error = from_value::<Request>(json!({"verb": "?"}))
+        .err()
+        .context("an unknown verb is read")?
+        .to_string();
     let verbs: Vec<_> = error.split('`').skip(3).step_by(2).collect();
     ensure!(verbs.contains(&"status"), "{error}");
-    let missing: Vec<_> =
-        verbs.iter().filter(|verb| golden.iter().all(|one| one["verb"] != **verb)).collect();
-    ensure!(missing.is_empty(), "add these to api/requests.jsonl: {missing:?}");
+    let missing: Vec<_> = verbs
+        .iter()
+        .filter(|verb| golden.iter().all(|one| one["verb"] != **verb))
+        .collect();
+    ensure!(
+        missing.is_empty(),
+        "add these to api/requests.jsonl: {missing:?}"
+    );
     Ok(())
 }
 
@@ -55,23 +81,33 @@ fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed
         if let Request::SetPolicies { policies, .. } = from_value(golden.clone())? {
             ensure!(matches!(policies, SentPolicies::Readable(_)), "{golden}");
         }
-        for (pointer, _) in nodes(&golden).into_iter().filter(|(_, value)| value.is_object()) {
+        for (pointer, _) in nodes(&golden)
+            .into_iter()
+            .filter(|(_, value)| value.is_object())
+        {
             let is_map = ["/labels", "/fixed", "/ports", "/namespaces"].contains(&pointer.as_str());
             if is_map {
                 continue;
             }
-            let is_displayed =
-                golden["verb"] == "docker_heartbeat" || pointer == "/pod" || pointer.starts_with("/problems");
+            let is_displayed = golden["verb"] == "docker_heartbeat"
+                || pointer == "/pod"
+                || pointer.starts_with("/problems");
             let mut later = golden.clone();
             later.pointer_mut(&pointer).context("it was listed")?["later"] = json!(true);
             match from_value::<Request>(later.clone()) {
                 // The router refuses these itself, so that it can report them.
-                Ok(Request::SetPolicies { policies: SentPolicies::Unreadable(_), .. }) => {}
+                Ok(Request::SetPolicies {
+                    policies: SentPolicies::Unreadable(_),
+                    ..
+                }) => {}
                 Ok(Request::UpdatePolicies(update))
                     if matches!(update.policies, Some(SentPolicies::Unreadable(_))) => {}
                 Ok(_) => ensure!(is_displayed, "the field is ignored: {later}"),
                 Err(error) => {
-                    ensure!(!is_displayed && error.to_string().contains("`later`"), "{later}: {error}")
+                    ensure!(
+                        !is_displayed && error.to_string().contains("`later`"),
+                        "{later}: {error}"
+                    )
                 }
             }
         }
@@ -84,10 +120,14 @@ fn golden_responses_are_read_and_written_without_loss() -> Result<()> {
     for golden in documents("responses.jsonl")? {
         let answer: Answer = from_value(golden.clone()).with_context(|| golden.to_string())?;
         let written = to_value(answer)?;
-        for (pointer, value) in
-            nodes(&golden).into_iter().filter(|(_, one)| !one.is_object() && !one.is_array())
+        for (pointer, value) in nodes(&golden)
+            .into_iter()
+            .filter(|(_, one)| !one.is_object() && !one.is_array())
         {
-            ensure!(written.pointer(&pointer) == Some(value), "{pointer} is lost: {written}");
+            ensure!(
+                written.pointer(&pointer) == Some(value),
+                "{pointer} is lost: {written}"
+            );
         }
     }
     Ok(())
@@ -120,7 +160,10 @@ fn golden_enum_values_keep_their_names() -> Result<()> {
 #[test]
 fn a_status_of_a_later_version_is_read_whichever_value_or_field_is_new() -> Result<()> {
     let responses = documents("responses.jsonl")?;
-    let golden = responses.iter().find(|one| one["done"]["kind"] == "status").context("no status")?;
+    let golden = responses
+        .iter()
+        .find(|one| one["done"]["kind"] == "status")
+        .context("no status")?;
     let mut later = golden.clone();
     let status = &mut later["done"]["body"];
     for (pointer, value) in nodes(&golden["done"]["body"]) {
@@ -132,7 +175,9 @@ fn a_status_of_a_later_version_is_read_whichever_value_or_field_is_new() -> Resu
             node["later"] = json!("later");
         }
     }
-    let Answer::Done(Response::Status(status)) = from_value(later)? else { anyhow::bail!("not a status") };
+    let Answer::Done(Response::Status(status)) = from_value(later)? else {
+        anyhow::bail!("not a status")
+    };
     ensure!(status.problems[0].code == Code::Unknown && status.problems[0].is_error());
     ensure!(status.peers[0].datapath == Some(Datapath::Unknown) && !Datapath::Unknown.is_kernel());
 

@@ -1,5 +1,5 @@
-//! The names and marks by which a router recognises the kernel objects of another version, and what it does with
-//! nftables objects that only a later version knows.
+//! The names and marks by which a router recognises the kernel objects of another version, and what
+//! it does with nftables objects that only a later version knows.
 
 use std::process::Command;
 use std::time::Duration;
@@ -15,16 +15,25 @@ const POLICY: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkP
   "spec": {"podSelector": {}}}"#;
 const FAMILIES: [&str; 6] = ["inet", "ip", "ip6", "bridge", "netdev", "arp"];
 /// Tables of other programs, and of the routers of other bridges.
-const FOREIGN: [&str; 5] = ["weft", "myweft-weft", "weftlater-weft2", "weftlater-my-weft", "weft-later-weft"];
+const FOREIGN: [&str; 5] = [
+    "weft",
+    "myweft-weft",
+    "weftlater-weft2",
+    "weftlater-my-weft",
+    "weft-later-weft",
+];
 
 fn shell(host: &Host, line: &str) -> Result<String> {
-    host.netns().execute(Command::new("sh").args(["-c", line]), "", SOON)?.success(line)
+    host.netns()
+        .execute(Command::new("sh").args(["-c", line]), "", SOON)?
+        .success(line)
 }
 
 fn apply_policy(fabric: &Fabric, host: &Host) -> Result<()> {
     let file = fabric.home().join("policy.json");
     std::fs::write(&file, POLICY)?;
-    host.expect(&["policy", "apply", &file.to_string_lossy()]).map(drop)
+    host.expect(&["policy", "apply", &file.to_string_lossy()])
+        .map(drop)
 }
 
 #[test]
@@ -33,7 +42,10 @@ fn tables_keep_their_golden_names() -> Result<()> {
     let rules = HostRules::default();
     let enforcement = Enforcement::default();
     let tables = weft_fastpath::tables(&bridge, None, &rules, &enforcement, None);
-    let names: Vec<_> = tables.iter().map(|table| format!("{} {}", table.id.family, table.id.name)).collect();
+    let names: Vec<_> = tables
+        .iter()
+        .map(|table| format!("{} {}", table.id.family, table.id.name))
+        .collect();
     for golden in super::lines("kernel", "tables.txt")? {
         ensure!(names.contains(&golden), "{golden} is not among {names:#?}");
     }
@@ -47,7 +59,8 @@ fn tables_keep_their_golden_names() -> Result<()> {
     Ok(())
 }
 
-/// In `host.txt`, a line that starts with `$` is a command. Its output must contain each of the lines that follow.
+/// In `host.txt`, a line that starts with `$` is a command. Its output must contain each of the
+/// lines that follow.
 #[test]
 fn a_host_has_the_golden_names_and_marks() -> Result<()> {
     scenario(|fabric| {
@@ -55,11 +68,15 @@ fn a_host_has_the_golden_names_and_marks() -> Result<()> {
         let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
         nft(
             hosts[0].netns(),
-            "table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }",
+            "table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; \
+             }; }",
         )?;
         mesh(&mut hosts, &["--native-routing", "eth0"])?;
         let mut web = fabric.container("web")?;
-        hosts[0].attach_with(&mut web, &["--id", "c1", "--name", "web", "--address", "10.32.0.9/12"])?;
+        hosts[0].attach_with(
+            &mut web,
+            &["--id", "c1", "--name", "web", "--address", "10.32.0.9/12"],
+        )?;
         let mut db = fabric.container("db")?;
         hosts[1].attach_with(&mut db, &["--address", "10.32.0.10/12"])?;
         hosts[0].expect(&["expose"])?;
@@ -72,19 +89,27 @@ fn a_host_has_the_golden_names_and_marks() -> Result<()> {
                 next.clone_into(&mut command);
                 continue;
             }
-            let has_line = || Ok(shell(&hosts[0], &command).is_ok_and(|output| output.contains(&line)));
+            let has_line =
+                || Ok(shell(&hosts[0], &command).is_ok_and(|output| output.contains(&line)));
             let found = deadline::until_true(&line, SOON, has_line);
-            ensure!(found.is_ok(), "`{command}` lacks {line:?}:\n{}", shell(&hosts[0], &command)?);
+            ensure!(
+                found.is_ok(),
+                "`{command}` lacks {line:?}:\n{}",
+                shell(&hosts[0], &command)?
+            );
         }
         Ok(())
     })
 }
 
-/// Adds what a later version might leave: a table in each family, and more chains and sets in each known table
-/// that no router owns.
+/// Adds what a later version might leave: a table in each family, and more chains and sets in each
+/// known table that no router owns.
 fn add_later_objects(host: &Host) -> Result<()> {
     let mut rules = String::new();
-    for table in shell(host, "nft list tables")?.lines().filter(|table| is_ours(table)) {
+    for table in shell(host, "nft list tables")?
+        .lines()
+        .filter(|table| is_ours(table))
+    {
         if shell(host, &format!("nft list {table}"))?.contains("flags owner") {
             continue;
         }
@@ -101,10 +126,15 @@ fn add_later_objects(host: &Host) -> Result<()> {
         );
     }
     for family in FAMILIES {
-        rules += &format!("table {family} weftlater-weft {{ chain later-chain {{ counter; }}; }}\n");
+        rules +=
+            &format!("table {family} weftlater-weft {{ chain later-chain {{ counter; }}; }}\n");
     }
     // A known name in another family.
-    nft(host.netns(), &(rules + "table arp weft-weft { chain later-chain { counter; }; }\n")).map(drop)
+    nft(
+        host.netns(),
+        &(rules + "table arp weft-weft { chain later-chain { counter; }; }\n"),
+    )
+    .map(drop)
 }
 
 fn is_ours(table: &str) -> bool {
@@ -112,18 +142,28 @@ fn is_ours(table: &str) -> bool {
 }
 
 fn wait_later_objects_are_gone(host: &Host, tables: &[String]) -> Result<()> {
-    let is_clean =
-        || Ok(!shell(host, "nft list ruleset")?.contains(" later-") && sorted_tables(host)? == tables);
+    let is_clean = || {
+        Ok(!shell(host, "nft list ruleset")?.contains(" later-") && sorted_tables(host)? == tables)
+    };
     let clean = deadline::until_true("only known objects are left", SOON, is_clean);
-    ensure!(clean.is_ok(), "expected {tables:#?}:\n{}", shell(host, "nft list ruleset")?);
+    ensure!(
+        clean.is_ok(),
+        "expected {tables:#?}:\n{}",
+        shell(host, "nft list ruleset")?
+    );
     host.wait_status("it has no error", SOON, |status| {
-        !status["problems"].to_string().contains(r#""severity":"error""#)
+        !status["problems"]
+            .to_string()
+            .contains(r#""severity":"error""#)
     })
     .map(drop)
 }
 
 fn sorted_tables(host: &Host) -> Result<Vec<String>> {
-    Ok(shell(host, "nft list tables | sort")?.lines().map(str::to_owned).collect())
+    Ok(shell(host, "nft list tables | sort")?
+        .lines()
+        .map(str::to_owned)
+        .collect())
 }
 
 #[test]
@@ -139,7 +179,10 @@ fn the_nftables_objects_of_a_later_version_are_removed_and_foreign_ones_stay() -
         let host = &mut hosts[0];
         apply_policy(fabric, host)?;
         let tables = sorted_tables(host)?;
-        ensure!(tables.contains(&"table inet weftpolicy-weft".to_owned()), "{tables:#?}");
+        ensure!(
+            tables.contains(&"table inet weftpolicy-weft".to_owned()),
+            "{tables:#?}"
+        );
 
         // A rollback.
         host.terminate()?;
@@ -154,8 +197,17 @@ fn the_nftables_objects_of_a_later_version_are_removed_and_foreign_ones_stay() -
 
         host.terminate()?;
         add_later_objects(host)?;
-        host.expect(&["reset", "--force", "--state-dir", &host.state_dir().to_string_lossy()])?;
-        ensure!(sorted_tables(host)? == foreign, "{:#?}", sorted_tables(host)?);
+        host.expect(&[
+            "reset",
+            "--force",
+            "--state-dir",
+            &host.state_dir().to_string_lossy(),
+        ])?;
+        ensure!(
+            sorted_tables(host)? == foreign,
+            "{:#?}",
+            sorted_tables(host)?
+        );
         Ok(())
     })
 }

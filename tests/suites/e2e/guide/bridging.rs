@@ -30,23 +30,42 @@ fn two_hosts_join_a_lan_without_a_loop_and_carry_mdns_and_dds() -> Result<()> {
         for (name, segments) in [("host1", &[0, 1][..]), ("host2", &[0, 1]), ("robot", &[1])] {
             let machine = Machine::start(fabric, fabric.host_on(name, segments)?)?;
             machine
-                .run(&format!("environment='{}'; {INSTALL}", unpacked::environment()?), "")?
+                .run(
+                    &format!("environment='{}'; {INSTALL}", unpacked::environment()?),
+                    "",
+                )?
                 .success("installing")?;
             shell(&machine, "ip -4 address flush dev eth1")?;
             machines.push(machine);
         }
-        shell(&machines[2], "ip link set eth1 down && ip link set eth1 name eth0 up")?;
+        shell(
+            &machines[2],
+            "ip link set eth1 down && ip link set eth1 name eth0 up",
+        )?;
         let hosts = &machines[..2];
         for (host, peer) in hosts.iter().zip(hosts.iter().rev()) {
-            shell(host, &format!("weft launch --no-fastpath {} &> weft.log &", peer.host().address()))?;
+            shell(
+                host,
+                &format!(
+                    "weft launch --no-fastpath {} &> weft.log &",
+                    peer.host().address()
+                ),
+            )?;
         }
         for step in &steps {
-            step.follow(if step.host.is_some() { &machines } else { hosts })?;
+            step.follow(if step.host.is_some() {
+                &machines
+            } else {
+                hosts
+            })?;
         }
         deadline::until_true("STP blocks one port", Duration::from_secs(10), || {
-            let ports =
-                hosts.iter().map(|host| shell(host, "bridge -n lan link")).collect::<Result<String>>()?;
-            Ok(ports.matches("state blocking").count() == 1 && ports.matches("state forwarding").count() == 3)
+            let ports = hosts
+                .iter()
+                .map(|host| shell(host, "bridge -n lan link"))
+                .collect::<Result<String>>()?;
+            Ok(ports.matches("state blocking").count() == 1
+                && ports.matches("state forwarding").count() == 3)
         })?;
         for host in hosts {
             let status = shell(host, "weft status")?;

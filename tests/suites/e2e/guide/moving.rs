@@ -1,7 +1,8 @@
-//! The guide for migrating from Weave, on two hosts with the fakes in `tests/stand-ins`. `tests/kubernetes` covers
-//! pods.
+//! The guide for migrating from Weave, on two hosts with the fakes in `tests/stand-ins`.
+//! `tests/kubernetes` covers pods.
 //!
-//! Every command is typed twice. After each, the containers must reach each other: so a reader can stop anywhere.
+//! Every command is typed twice. After each, the containers must reach each other: so a reader can
+//! stop anywhere.
 
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
@@ -13,15 +14,23 @@ use super::page::{self, ROOT, shell};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Installs our binaries and the fakes on a machine. The repository itself may be hidden by its mounts.
+/// Installs our binaries and the fakes on a machine. The repository itself may be hidden by its
+/// mounts.
 fn install(machine: &Machine) -> Result<()> {
-    machine.run("install weft /usr/local/bin", "")?.success("installing")?;
+    machine
+        .run("install weft /usr/local/bin", "")?
+        .success("installing")?;
     let copy = |from: &str, to: &str| {
         let content = std::fs::read_to_string(format!("{ROOT}/{from}"))?;
-        machine.run(&format!("install -D <(cat) {to}"), &content)?.success(from)
+        machine
+            .run(&format!("install -D <(cat) {to}"), &content)?
+            .success(from)
     };
     for name in ["docker", "systemctl", "weave"] {
-        copy(&format!("tests/stand-ins/{name}"), &format!("/usr/local/bin/{name}"))?;
+        copy(
+            &format!("tests/stand-ins/{name}"),
+            &format!("/usr/local/bin/{name}"),
+        )?;
     }
     Ok(())
 }

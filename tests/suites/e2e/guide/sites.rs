@@ -1,4 +1,5 @@
-//! The networks of `docs/multi-site.md`, each behind the NATs and firewalls that the page describes.
+//! The networks of `docs/multi-site.md`, each behind the NATs and firewalls that the page
+//! describes.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -27,17 +28,26 @@ fn follow(headings: &[&str], sites: &[(&str, usize, Edge)]) -> Result<()> {
         }
         let wan = Wan::new(fabric, &hosts)?;
         wan.allow_only(&[6783])?;
-        (0..).zip(sites).try_for_each(|(site, (_, _, edge))| wan.set_edge(site, *edge))?;
+        (0..)
+            .zip(sites)
+            .try_for_each(|(site, (_, _, edge))| wan.set_edge(site, *edge))?;
         let mut names = String::new();
         for host in &hosts {
             let name = host.name();
-            names +=
-                &format!("\n{} {name}\n{} {name}.example.org\n", host.address(), wan.public_address(host));
+            names += &format!(
+                "\n{} {name}\n{} {name}.example.org\n",
+                host.address(),
+                wan.public_address(host)
+            );
         }
-        let machines =
-            hosts.into_iter().map(|host| Machine::start(fabric, host)).collect::<Result<Vec<_>>>()?;
+        let machines = hosts
+            .into_iter()
+            .map(|host| Machine::start(fabric, host))
+            .collect::<Result<Vec<_>>>()?;
         for machine in &machines {
-            machine.run(PREPARE, &names)?.success("installing the program")?;
+            machine
+                .run(PREPARE, &names)?
+                .success("installing the program")?;
         }
         steps.iter().try_for_each(|step| step.follow(&machines))
     })
@@ -47,15 +57,22 @@ fn follow(headings: &[&str], sites: &[(&str, usize, Edge)]) -> Result<()> {
 fn a_second_site_joins_with_the_lines_of_the_readme() -> Result<()> {
     let steps = page::section("README.md", "### Between data centres")?;
     scenario(|fabric| {
-        let hosts = [fabric.host_on("paris1", &[0])?, fabric.host_on("office1", &[1])?];
+        let hosts = [
+            fabric.host_on("paris1", &[0])?,
+            fabric.host_on("office1", &[1])?,
+        ];
         let wan = Wan::new(fabric, &hosts)?;
         wan.allow_only(&[6783])?;
         wan.set_edge(0, Edge::OneToOne)?;
         let public = wan.public_address(&hosts[0]);
         wan.set_edge(1, Edge::Nat)?;
-        let machines =
-            hosts.into_iter().map(|host| Machine::start(fabric, host)).collect::<Result<Vec<_>>>()?;
-        machines.iter().try_for_each(|machine| copy_archive(machine, "weft"))?;
+        let machines = hosts
+            .into_iter()
+            .map(|host| Machine::start(fabric, host))
+            .collect::<Result<Vec<_>>>()?;
+        machines
+            .iter()
+            .try_for_each(|machine| copy_archive(machine, "weft"))?;
         machines[1].shell(&format!("echo {public} paris1.example.org >> /etc/hosts"))?;
         steps.iter().try_for_each(|step| step.follow(&machines))?;
         log_in(&machines[0], &machines[1])
@@ -72,8 +89,9 @@ fn log_in(client: &Machine, server: &Machine) -> Result<()> {
          $(command -v sshd) -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no"
     ))?;
     let (address, _) = deadline::until("the address is listed", Duration::from_secs(20), || {
-        let column =
-            client.shell(&format!("weft peer list | awk '$1 == \"{name}\" {{ print $3; exit }}'"))?;
+        let column = client.shell(&format!(
+            "weft peer list | awk '$1 == \"{name}\" {{ print $3; exit }}'"
+        ))?;
         Ok(column.trim().parse::<Ipv4Addr>().ok())
     })?;
     let ssh = |seconds| {
@@ -90,7 +108,10 @@ fn log_in(client: &Machine, server: &Machine) -> Result<()> {
 
 #[test]
 fn two_clouds() -> Result<()> {
-    follow(&["## Two clouds"], &[("paris", 3, Edge::OneToOne), ("tokyo", 3, Edge::OneToOne)])
+    follow(
+        &["## Two clouds"],
+        &[("paris", 3, Edge::OneToOne), ("tokyo", 3, Edge::OneToOne)],
+    )
 }
 
 #[test]
@@ -103,18 +124,28 @@ fn an_office_behind_nat() -> Result<()> {
 
 #[test]
 fn two_sites_behind_nat() -> Result<()> {
-    follow(&["## Two sites behind NAT"], &[("lyon", 1, Edge::Nat), ("nice", 1, Edge::Nat)])
+    follow(
+        &["## Two sites behind NAT"],
+        &[("lyon", 1, Edge::Nat), ("nice", 1, Edge::Nat)],
+    )
 }
 
 #[test]
 fn a_hub_with_spokes() -> Result<()> {
     follow(
         &["## Hub and spoke"],
-        &[("hub", 2, Edge::Public), ("shop", 1, Edge::Nat), ("depot", 1, Edge::Nat)],
+        &[
+            ("hub", 2, Edge::Public),
+            ("shop", 1, Edge::Nat),
+            ("depot", 1, Edge::Nat),
+        ],
     )
 }
 
 #[test]
 fn a_running_cluster_gets_its_second_site() -> Result<()> {
-    follow(&["## Adding a site"], &[("paris", 2, Edge::Public), ("tokyo", 1, Edge::Nat)])
+    follow(
+        &["## Adding a site"],
+        &[("paris", 2, Edge::Public), ("tokyo", 1, Edge::Nat)],
+    )
 }

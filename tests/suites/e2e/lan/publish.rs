@@ -26,7 +26,8 @@ fn published(fabric: &Fabric, size: usize, secret: Option<&str>) -> Result<(Site
 }
 
 #[test]
-fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_versions() -> Result<()> {
+fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_versions()
+-> Result<()> {
     scenario(|fabric| {
         let mut site = Site::new(fabric, 3, Some("words"), &WITH_IPV6)?;
         let before = site
@@ -39,8 +40,12 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
         let ports = [INGRESS, SocketAddr::new(VIP6.parse()?, 443)];
         for at in ports {
             for protocol in ["tcp", "udp"] {
-                let said = site.hosts[1].expect(&["publish", &format!("{at}/{protocol}"), "web:8443"])?;
-                ensure!(said.contains("forwards to web:8443, VIP owned by host"), "{said}");
+                let said =
+                    site.hosts[1].expect(&["publish", &format!("{at}/{protocol}"), "web:8443"])?;
+                ensure!(
+                    said.contains("forwards to web:8443, VIP owned by host"),
+                    "{said}"
+                );
             }
             wait_greeting(site.outside.netns(), at, |_| true)?;
             let by_tcp = (0..6)
@@ -49,7 +54,10 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
             let by_udp = (0..6)
                 .map(|_| Ok(ask(site.outside.netns(), 0, at)??.server))
                 .collect::<Result<BTreeSet<_>>>()?;
-            ensure!(by_tcp.len() == 3 && by_udp.len() == 3, "{at}: {by_tcp:?} and {by_udp:?}");
+            ensure!(
+                by_tcp.len() == 3 && by_udp.len() == 3,
+                "{at}: {by_tcp:?} and {by_udp:?}"
+            );
             for inside in site
                 .hosts
                 .iter()
@@ -61,8 +69,11 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
         }
         let owner = &site.hosts[site.owner(SOON)?];
         let is_near = |said: &Greeting| said.server.ends_with(owner.name());
-        ensure!(wait_greeting(site.outside.netns(), INGRESS, is_near)?.client == site.outside.address());
-        let listed: Value = serde_json::from_str(&site.hosts[2].expect(&["publish", "-o", "json"])?)?;
+        ensure!(
+            wait_greeting(site.outside.netns(), INGRESS, is_near)?.client == site.outside.address()
+        );
+        let listed: Value =
+            serde_json::from_str(&site.hosts[2].expect(&["publish", "-o", "json"])?)?;
         let first = json!({
             "address": VIP, "port": 443, "protocol": "tcp", "to": "web:8443", "host": owner.name(),
             "peer": owner.status()?["peer"]["name"], "serving": 3, "out_of_rotation": [],
@@ -75,21 +86,33 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
             "{status}"
         );
 
-        let _own = owner.netns().run(|| Ok(TcpListener::bind(("0.0.0.0", 22))?))?;
-        let stray = site
-            .outside
+        let _own = owner
             .netns()
-            .run(|| Ok(std::net::TcpStream::connect_timeout(&(VIP, 22).into(), SECOND)))?;
-        ensure!(stray.is_err(), "a program of the host is reached at the published address");
+            .run(|| Ok(TcpListener::bind(("0.0.0.0", 22))?))?;
+        let stray = site.outside.netns().run(|| {
+            Ok(std::net::TcpStream::connect_timeout(
+                &(VIP, 22).into(),
+                SECOND,
+            ))
+        })?;
+        ensure!(
+            stray.is_err(),
+            "a program of the host is reached at the published address"
+        );
 
-        for at in ports.iter().flat_map(|at| [at.to_string(), format!("{at}/udp")]) {
+        for at in ports
+            .iter()
+            .flat_map(|at| [at.to_string(), format!("{at}/udp")])
+        {
             site.hosts[2].expect(&["publish", "--remove", &at])?;
         }
         for (host, before) in site.hosts.iter().zip(before) {
             let count = |text: &str| text.matches("global").count();
             let is_clean = || {
-                Ok(count(&host.netns().ip("-o addr show dev eth1")?) == count(&before)
-                    && !host.netns().filters()?.contains("published"))
+                Ok(
+                    count(&host.netns().ip("-o addr show dev eth1")?) == count(&before)
+                        && !host.netns().filters()?.contains("published"),
+                )
             };
             deadline::until_true("nothing is left", SOON, is_clean)?;
         }
@@ -127,7 +150,10 @@ fn no_connection_is_refused_or_lost_while_the_router_of_the_owner_is_stopped() -
                 visit(site.outside.netns(), INGRESS)??;
             }
             let other = site.hosts[(owner + 1) % 3].status()?;
-            ensure!(other["published"][0]["host"] == site.hosts[owner].name(), "{other:#}");
+            ensure!(
+                other["published"][0]["host"] == site.hosts[owner].name(),
+                "{other:#}"
+            );
             site.launch_again(owner)?;
             site.stays_on(owner, SECOND)?;
             let refused = visitor.finish()?.refused();
@@ -159,16 +185,22 @@ pub(crate) fn cuts(fabric: &Fabric) -> Result<()> {
     let (site, owner) = published(fabric, 3, None)?;
     let (one, other) = (&site.hosts[owner], &site.hosts[(owner + 1) % 3]);
     // First two hosts cannot reach each other in the LAN. Then the owner loses the mesh.
-    [one, other].iter().try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated on"))?;
+    [one, other]
+        .iter()
+        .try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated on"))?;
     site.stays_on(owner, 2 * SECOND)?;
-    [one, other].iter().try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated off"))?;
+    [one, other]
+        .iter()
+        .try_for_each(|host| fabric.set_port(host, 1, "type bridge_slave isolated off"))?;
     fabric.set_port(one, 0, "nomaster")?;
     site.stays_on(owner, 3 * SECOND)?;
     wait_greeting(site.outside.netns(), INGRESS, |_| true)?;
 
     // Now it has lost both, so there are two owners until its LAN link works again.
     fabric.set_port(one, 1, "nomaster")?;
-    deadline::until_true("the others take the address", SOON, || Ok(site.owners()?.len() == 2))?;
+    deadline::until_true("the others take the address", SOON, || {
+        Ok(site.owners()?.len() == 2)
+    })?;
     fabric.set_port(one, 1, "master seg1")?;
     let next = site.owner(2 * SECOND)?;
     ensure!(next != owner, "the address has moved back");
@@ -177,9 +209,13 @@ pub(crate) fn cuts(fabric: &Fabric) -> Result<()> {
 
     // The new owner has the mesh, but its LAN link is a black hole.
     fabric.set_port(&site.hosts[next], 1, "nomaster")?;
-    deadline::until_true("the address moves", 3 * SECOND, || Ok(!site.owners()?.contains(&next)))?;
+    deadline::until_true("the address moves", 3 * SECOND, || {
+        Ok(!site.owners()?.contains(&next))
+    })?;
     let last = site.owner(2 * SECOND)?;
-    wait_greeting(site.outside.netns(), INGRESS, |said| said.client == site.outside.address())?;
+    wait_greeting(site.outside.netns(), INGRESS, |said| {
+        said.client == site.outside.address()
+    })?;
     fabric.set_port(&site.hosts[next], 1, "master seg1")?;
     site.stays_on(last, 2 * SECOND)
 }
@@ -188,7 +224,8 @@ pub(crate) fn cuts(fabric: &Fabric) -> Result<()> {
 fn a_local_address_goes_to_a_host_with_a_container_and_udp_follows_it() -> Result<()> {
     scenario(|fabric| {
         let mut site = Site::new(fabric, 3, None, &[])?;
-        let said = site.hosts[0].expect(&["publish", "--local", "10.99.1.50:443/udp", "web:8443"])?;
+        let said =
+            site.hosts[0].expect(&["publish", "--local", "10.99.1.50:443/udp", "web:8443"])?;
         ensure!(said.contains("no container is called web yet"), "{said}");
         let first = site.first_owner()?;
         ensure!(ask(site.outside.netns(), 5000, INGRESS)?.is_err());
@@ -214,7 +251,8 @@ fn with_local_every_client_is_seen_and_without_it_the_owner_outlasts_its_backend
         let (site, owner) = published(fabric, 2, None)?;
         let outside = site.outside.netns();
         let client = IpAddr::from(site.outside.address());
-        let sees_client = || anyhow::Ok(visit(outside, INGRESS)?.is_ok_and(|said| said.client == client));
+        let sees_client =
+            || anyhow::Ok(visit(outside, INGRESS)?.is_ok_and(|said| said.client == client));
         wait_greeting(outside, INGRESS, |said| said.client != client)?;
         site.hosts[owner].expect(&[&PUBLISH[..], &["--local"]].concat())?;
         let all_see_it = || (0..10).try_fold(true, |all, _| anyhow::Ok(all && sees_client()?));
@@ -244,52 +282,105 @@ fn an_unusable_vip_is_refused_with_the_reason() -> Result<()> {
         };
         for (address, reason) in [
             (site.outside.address().to_string(), mac(&site.outside)?),
-            (site.hosts[1].addresses()[1].to_string(), mac(&site.hosts[1])?),
-            ("10.99.1.255".to_owned(), "network or broadcast address".to_owned()),
+            (
+                site.hosts[1].addresses()[1].to_string(),
+                mac(&site.hosts[1])?,
+            ),
+            (
+                "10.99.1.255".to_owned(),
+                "network or broadcast address".to_owned(),
+            ),
             ("10.32.0.9".to_owned(), "range of containers".to_owned()),
-            ("198.51.100.7".to_owned(), "has an interface in its subnet".to_owned()),
+            (
+                "198.51.100.7".to_owned(),
+                "has an interface in its subnet".to_owned(),
+            ),
             (format!("[{VIP6}]"), "--ipv6-prefix".to_owned()),
         ] {
-            let refused = site.hosts[0].weft(&["publish", &format!("{address}:443"), "web:8443"])?;
-            ensure!(refused.code == 1 && refused.stderr.contains(&reason), "{address}: {refused:?}");
+            let refused =
+                site.hosts[0].weft(&["publish", &format!("{address}:443"), "web:8443"])?;
+            ensure!(
+                refused.code == 1 && refused.stderr.contains(&reason),
+                "{address}: {refused:?}"
+            );
         }
         let status = site.hosts[1].status()?;
-        ensure!(status["published"] == json!([]) && status["exposed"] == json!([]), "{status:#}");
+        ensure!(
+            status["published"] == json!([]) && status["exposed"] == json!([]),
+            "{status:#}"
+        );
 
         // A device that takes the address later keeps it, and the conflict is reported.
         site.hosts[0].expect(&PUBLISH)?;
-        site.outside.netns().ip(&format!("addr add {VIP}/24 dev eth1"))?;
+        site.outside
+            .netns()
+            .ip(&format!("addr add {VIP}/24 dev eth1"))?;
         let intruder = mac(&site.outside)?;
-        ensure!(wait_problem(&site.hosts[0], Code::VipInUse)?.message.contains(&intruder));
-        deadline::until_true("no host has the address", SOON, || Ok(site.owners()?.is_empty())).map(drop)
+        ensure!(
+            wait_problem(&site.hosts[0], Code::VipInUse)?
+                .message
+                .contains(&intruder)
+        );
+        deadline::until_true("no host has the address", SOON, || {
+            Ok(site.owners()?.is_empty())
+        })
+        .map(drop)
     })
 }
 
 #[test]
-fn a_published_port_does_not_open_an_isolated_container_to_processes_on_other_hosts() -> Result<()> {
+fn a_published_port_does_not_open_an_isolated_container_to_processes_on_other_hosts() -> Result<()>
+{
     scenario(|fabric| {
         let (site, owner) = published(fabric, 2, None)?;
-        let (other, web) = (&site.hosts[1 - owner], (site.container(owner).address(), 8443));
+        let (other, web) = (
+            &site.hosts[1 - owner],
+            (site.container(owner).address(), 8443),
+        );
         wait_greeting(other.netns(), web, |_| true)?;
-        apply(fabric, &site.hosts[0], &WEB.replace("port: 80", "port: 8443"))?;
+        apply(
+            fabric,
+            &site.hosts[0],
+            &WEB.replace("port: 80", "port: 8443"),
+        )?;
         let is_refused = || Ok(visit(other.netns(), web)?.is_err());
-        deadline::until_true("a host that could hold the address is refused", SOON, is_refused)?;
+        deadline::until_true(
+            "a host that could hold the address is refused",
+            SOON,
+            is_refused,
+        )?;
         wait_greeting(site.hosts[owner].netns(), web, |_| true)?;
 
         let (mut two, flags) = (
             fabric.container("two")?,
-            ["--name", "web", "--address", "10.32.9.1/12", "--address", "10.32.9.2/12"],
+            [
+                "--name",
+                "web",
+                "--address",
+                "10.32.9.1/12",
+                "--address",
+                "10.32.9.2/12",
+            ],
         );
         let _greeter = Greeter::start(two.netns(), "two")?;
         site.hosts[owner].attach_with(&mut two, &flags)?;
         let second: SocketAddr = "10.32.9.2:8443".parse()?;
         wait_greeting(site.hosts[owner].netns(), second, |_| true)?;
-        ensure!(visit(other.netns(), second)?.is_err(), "the second address of a container is open");
+        ensure!(
+            visit(other.netns(), second)?.is_err(),
+            "the second address of a container is open"
+        );
 
-        // Without a link to the LAN, the other host no longer evaluates policies for external clients.
+        // Without a link to the LAN, the other host no longer evaluates policies for external
+        // clients.
         fabric.set_port(other, 1, "down")?;
         deadline::pause(2 * SECOND);
-        deadline::until_true("a host that cannot hold the address is refused", SOON, is_refused).map(drop)
+        deadline::until_true(
+            "a host that cannot hold the address is refused",
+            SOON,
+            is_refused,
+        )
+        .map(drop)
     })
 }
 
@@ -300,7 +391,11 @@ fn a_vip_whose_only_backend_is_on_a_dead_host_is_a_problem() -> Result<()> {
         site.attach(fabric, 1, "web")?;
         site.hosts[0].expect(&PUBLISH)?;
         site.hosts[1].kill()?;
-        ensure!(wait_problem(&site.hosts[0], Code::VipWithoutBackend)?.message.contains("host2"));
+        ensure!(
+            wait_problem(&site.hosts[0], Code::VipWithoutBackend)?
+                .message
+                .contains("host2")
+        );
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! A server that replies with its name and the client's address, and a client that connects to it repeatedly.
+//! A server that replies with its name and the client's address, and a client that connects to it
+//! repeatedly.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -16,7 +17,9 @@ const TIMEOUT: Duration = Duration::from_millis(900);
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Answers until it is dropped.
-pub(crate) struct Greeter(#[expect(dead_code, reason = "the threads end with it")] [Background<()>; 2]);
+pub(crate) struct Greeter(
+    #[expect(dead_code, reason = "the threads end with it")] [Background<()>; 2],
+);
 
 /// The server's reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +35,9 @@ impl Greeter {
             netns.run(|| Ok((TcpListener::bind(everywhere)?, UdpSocket::bind(everywhere)?)))?;
         listener.set_nonblocking(true)?;
         socket.set_read_timeout(Some(POLL_TIMEOUT))?;
-        let words = |name: String| move |client: SocketAddr| format!("{name} {}", client.ip().to_canonical());
+        let words = |name: String| {
+            move |client: SocketAddr| format!("{name} {}", client.ip().to_canonical())
+        };
         let (by_tcp, by_udp) = (words(name.to_owned()), words(name.to_owned()));
         let tcp = repeat(netns, move || match listener.accept() {
             Ok((mut stream, client)) => drop(stream.write_all(by_tcp(client).as_bytes())),
@@ -62,7 +67,10 @@ fn repeat(netns: &Netns, work: impl Fn() + Send + 'static) -> Background<()> {
 
 fn read(text: &str) -> io::Result<Greeting> {
     let greeting = text.split_once(' ').and_then(|(server, client)| {
-        Some(Greeting { server: server.to_owned(), client: client.parse().ok()? })
+        Some(Greeting {
+            server: server.to_owned(),
+            client: client.parse().ok()?,
+        })
     });
     greeting.ok_or_else(|| ErrorKind::InvalidData.into())
 }
@@ -88,15 +96,30 @@ pub(super) fn wait_greeting(
 ) -> Result<Greeting> {
     let (to, mut last) = (to.into(), None);
     let found = deadline::until(&format!("{to} answers"), super::SOON, || {
-        Ok(last.insert(visit(from, to)?).as_ref().ok().filter(|said| is_expected(said)).cloned())
+        Ok(last
+            .insert(visit(from, to)?)
+            .as_ref()
+            .ok()
+            .filter(|said| is_expected(said))
+            .cloned())
     });
-    Ok(found.with_context(|| format!("the last answer was {last:?}"))?.0)
+    Ok(found
+        .with_context(|| format!("the last answer was {last:?}"))?
+        .0)
 }
 
 /// Asks once by UDP, from this port or from any.
-pub(super) fn ask(from: &Netns, port: u16, to: impl Into<SocketAddr>) -> Result<io::Result<Greeting>> {
+pub(super) fn ask(
+    from: &Netns,
+    port: u16,
+    to: impl Into<SocketAddr>,
+) -> Result<io::Result<Greeting>> {
     let to = to.into();
-    let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any = if to.is_ipv4() {
+        IpAddr::from(Ipv4Addr::UNSPECIFIED)
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let (socket, mut buffer) = (from.run(|| Ok(UdpSocket::bind((any, port))?))?, [0; 100]);
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.connect(to)?;
@@ -138,20 +161,28 @@ impl Visitor {
 
 impl Visits {
     pub(super) fn answers(&self) -> impl Iterator<Item = (Instant, &Greeting)> {
-        self.0.iter().filter_map(|(at, result)| Some((*at, result.as_ref().ok()?)))
+        self.0
+            .iter()
+            .filter_map(|(at, result)| Some((*at, result.as_ref().ok()?)))
     }
 
     /// The longest time without an answer, up to `end`.
     pub(super) fn longest_silence(&self, end: Instant) -> Duration {
         let times: Vec<Instant> = self.answers().map(|(at, _)| at).chain([end]).collect();
-        times.windows(2).map(|pair| pair[1].saturating_duration_since(pair[0])).max().unwrap_or(Duration::MAX)
+        times
+            .windows(2)
+            .map(|pair| pair[1].saturating_duration_since(pair[0]))
+            .max()
+            .unwrap_or(Duration::MAX)
     }
 
     pub(super) fn refused(&self) -> usize {
         self.0
             .iter()
             .filter(|(_, result)| {
-                result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+                result
+                    .as_ref()
+                    .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
             })
             .count()
     }

@@ -56,7 +56,11 @@ fn with_every_admin_down_hosts_reboot_attach_and_join() -> Result<()> {
         ensure!(!arrives(&rebooted, &workload.web)?, "the policy has lapsed");
         workload.check()?;
 
-        new.says(&format!("join {token}"), 0, "no admin has authorized this host yet")?;
+        new.says(
+            &format!("join {token}"),
+            0,
+            "no admin has authorized this host yet",
+        )?;
         wait_problem(new.host(), Code::AuthorizationPending)?;
         wait_arrives(&new.attach("pending")?, &rebooted)?;
         admin.launch("")?;
@@ -64,8 +68,12 @@ fn with_every_admin_down_hosts_reboot_attach_and_join() -> Result<()> {
     })
 }
 
-/// Destroys the only admin. `repair` follows the remedy on `host2` and `host3`, of which the first has a backup.
-fn lose_the_admin(command: &str, repair: impl FnOnce(&Server<'_>, &Server<'_>) -> Result<()>) -> Result<()> {
+/// Destroys the only admin. `repair` follows the remedy on `host2` and `host3`, of which the first
+/// has a backup.
+fn lose_the_admin(
+    command: &str,
+    repair: impl FnOnce(&Server<'_>, &Server<'_>) -> Result<()>,
+) -> Result<()> {
     scenario(|fabric| {
         let [admin, heir, member] = &cluster(fabric, "")?;
         let workload = Workload::new(admin, [heir, member])?;
@@ -110,9 +118,13 @@ fn members_reclaim_the_addresses_of_a_dead_host_by_majority_but_cannot_lock_it_o
         member.wait_peers(&["host1"])?;
         member.says("peer remove --force host3", 4, "for 30 s")?;
         deadline::until("the vote", 4 * SOON, || {
-            member.says("peer remove host3", 0, "an admin (host1)").map(Some)
+            member
+                .says("peer remove host3", 0, "an admin (host1)")
+                .map(Some)
         })?;
-        admin.host().wait_status("host3 is gone", SOON, |status| peer(status, "host3").is_none())?;
+        admin.host().wait_status("host3 is gone", SOON, |status| {
+            peer(status, "host3").is_none()
+        })?;
         admin.weft(&format!("ipam claim --id heir {address}"))?;
         dead.launch("")?;
         admin.wait_peers(&["host2", "host3"])
@@ -137,7 +149,8 @@ fn the_first_admin_is_told_what_to_back_up_and_the_last_is_warned() -> Result<()
 }
 
 #[test]
-fn a_rebuilt_admin_returns_with_its_backup_and_a_member_with_a_token_for_its_lost_config() -> Result<()> {
+fn a_rebuilt_admin_returns_with_its_backup_and_a_member_with_a_token_for_its_lost_config()
+-> Result<()> {
     scenario(|fabric| {
         let [admin, member] = &servers(fabric)?;
         admin.weft("init --range 10.48.0.0/16")?;
@@ -154,7 +167,11 @@ fn a_rebuilt_admin_returns_with_its_backup_and_a_member_with_a_token_for_its_los
         admin.write("/root/BACKUP", &backup)?;
         let restore = "init --range 10.48.0.0/16 --secret-file /root/BACKUP";
         admin.says(restore, 1, "add the address of any of its hosts")?;
-        admin.says(&format!("{restore} {}", member.host().address()), 0, "joined")?;
+        admin.says(
+            &format!("{restore} {}", member.host().address()),
+            0,
+            "joined",
+        )?;
         wait_arrives(&admin.attach("new")?, &kept)
     })
 }

@@ -16,10 +16,17 @@ fn the_same_init_starts_all_hosts_and_brings_a_rebuilt_first_host_back() -> Resu
     scenario(|fabric| {
         let all @ [first, second, third] = &servers(fabric)?;
         let secret = first.weft("secret generate")?;
-        let peers = all.each_ref().map(|server| server.host().address().to_string()).join(" ");
+        let peers = all
+            .each_ref()
+            .map(|server| server.host().address().to_string())
+            .join(" ");
         let init = |server: &Server<'_>| {
             server.write("/root/secret", &secret)?;
-            changes(&server.machine, &format!("./weft init --secret-file /root/secret {peers}"), "")
+            changes(
+                &server.machine,
+                &format!("./weft init --secret-file /root/secret {peers}"),
+                "",
+            )
         };
         std::thread::scope(|scope| {
             let threads = all.each_ref().map(|server| scope.spawn(|| init(server)));
@@ -46,8 +53,9 @@ fn init_and_join_converge_on_hosts_that_were_set_up_from_files_or_flags() -> Res
             from_flags.launch("--secret-file /root/secret --range 10.48.0.0/16")?;
             let one = from_flags.attach("one")?;
             let peer = from_flags.host().address();
-            let config =
-                format!("secret-file = '/etc/weft/secret'\nrange = '10.48.0.0/16'\npeers = ['{peer}']\n");
+            let config = format!(
+                "secret-file = '/etc/weft/secret'\nrange = '10.48.0.0/16'\npeers = ['{peer}']\n"
+            );
             from_files.write("/etc/weft/secret", &secret)?;
             from_files.write("/etc/weft/weft.toml", &config)?;
             from_files.launch("")?;
@@ -56,7 +64,8 @@ fn init_and_join_converge_on_hosts_that_were_set_up_from_files_or_flags() -> Res
             let token = from_flags.weft("token")?;
             for server in [from_files, from_flags] {
                 ensure!(
-                    changes(&server.machine, command, &token)? && !changes(&server.machine, command, &token)?
+                    changes(&server.machine, command, &token)?
+                        && !changes(&server.machine, command, &token)?
                 );
                 server.stop()?;
                 server.launch("")?;
@@ -69,7 +78,8 @@ fn init_and_join_converge_on_hosts_that_were_set_up_from_files_or_flags() -> Res
     Ok(())
 }
 
-/// Makes the files for the playbook: the secret, an archive, and an `ssh` whose first argument is a machine's pid.
+/// Makes the files for the playbook: the secret, an archive, and an `ssh` whose first argument is a
+/// machine's pid.
 const PREPARE: &str = r#"set -e; weft=$PWD/weft; cd "$home"; $weft secret generate > secret
 mkdir weft-0; printf '#!/bin/sh\nexec %s "$@"' $weft | install /dev/stdin weft-0/weft; tar -czf weft.tar.gz weft-0
 cat > ssh <<'END'
@@ -112,9 +122,18 @@ fn the_playbook_sets_up_a_cluster_is_idempotent_and_brings_a_rebuilt_admin_back(
                 &variables.to_string(),
                 &format!("{ROOT}/examples/ansible/weft.yaml"),
             ]);
-            ansible.current_dir(home).env("ANSIBLE_HOME", home).env("LC_ALL", "C.UTF-8");
-            let printed = fabric.netns().execute(&mut ansible, "", 6 * SOON)?.success("the playbook")?;
-            ensure!(!printed.contains("weft-secret-") && !printed.contains("weft-join-"), "{printed}");
+            ansible
+                .current_dir(home)
+                .env("ANSIBLE_HOME", home)
+                .env("LC_ALL", "C.UTF-8");
+            let printed = fabric
+                .netns()
+                .execute(&mut ansible, "", 6 * SOON)?
+                .success("the playbook")?;
+            ensure!(
+                !printed.contains("weft-secret-") && !printed.contains("weft-join-"),
+                "{printed}"
+            );
             Ok(printed.matches("changed=0").count())
         };
 

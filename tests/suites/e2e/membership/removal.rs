@@ -13,13 +13,22 @@ const COPY_DISK: &str = "tar -C / -cf /root/disk.tar etc/weft var/lib/weft";
 const RESTORE_DISK: &str = "rm -rf /var/lib/weft; tar -C / -xf /root/disk.tar";
 
 /// Removes a running host. 2 s later, no packet may pass between its container and ours.
-fn check_lockout(admin: &Server<'_>, nickname: &str, stolen: &Container, ours: &Container) -> Result<()> {
+fn check_lockout(
+    admin: &Server<'_>,
+    nickname: &str,
+    stolen: &Container,
+    ours: &Container,
+) -> Result<()> {
     wait_arrives(stolen, ours)?;
     wait_arrives(ours, stolen)?;
-    let printed: serde_json::Value =
-        admin.weft(&format!("peer remove --force {nickname} -o json"))?.parse()?;
+    let printed: serde_json::Value = admin
+        .weft(&format!("peer remove --force {nickname} -o json"))?
+        .parse()?;
     let removed = &printed["removed"][0];
-    ensure!(removed["nickname"] == nickname && removed["locked_out"] == true, "{printed}");
+    ensure!(
+        removed["nickname"] == nickname && removed["locked_out"] == true,
+        "{printed}"
+    );
     deadline::pause(2 * SECOND);
     ensure!(!arrives(stolen, ours)?, "{nickname} still gets packets in");
     ensure!(!arrives(ours, stolen)?, "{nickname} still receives packets");
@@ -29,8 +38,11 @@ fn check_lockout(admin: &Server<'_>, nickname: &str, stolen: &Container, ours: &
 fn lock_out_on(datapath: &str, flags: &str) -> Result<()> {
     scenario(|fabric| {
         let [admin, member, thief] = &cluster(fabric, flags)?;
-        let [first, ours, stolen] =
-            &[admin.attach("first")?, member.attach("ours")?, thief.attach("stolen")?];
+        let [first, ours, stolen] = &[
+            admin.attach("first")?,
+            member.attach("ours")?,
+            thief.attach("stolen")?,
+        ];
         thief.host().wait_datapath(member.host(), datapath, SOON)?;
         member.host().wait_datapath(thief.host(), datapath, SOON)?;
         wait_arrives(stolen, ours)?;
@@ -68,8 +80,15 @@ fn a_removed_member_gets_no_packet_through_a_relay() -> Result<()> {
         admin.weft("init")?;
         relay.join(admin, "")?;
         thief.join(admin, "")?;
-        deadline::until_true("host2 relays", SOON, || Ok(relays(thief.host(), admin.host())? == ["host2"]))?;
-        check_lockout(admin, "host3", &thief.attach("stolen")?, &admin.attach("ours")?)
+        deadline::until_true("host2 relays", SOON, || {
+            Ok(relays(thief.host(), admin.host())? == ["host2"])
+        })?;
+        check_lockout(
+            admin,
+            "host3",
+            &thief.attach("stolen")?,
+            &admin.attach("ours")?,
+        )
     })
 }
 
@@ -100,7 +119,8 @@ fn a_host_behind_a_gateway_joins_with_one_command_and_is_locked_out_with_one() -
 }
 
 #[test]
-fn a_removed_member_stays_out_after_a_restart_with_a_copy_of_its_disk_and_with_its_token() -> Result<()> {
+fn a_removed_member_stays_out_after_a_restart_with_a_copy_of_its_disk_and_with_its_token()
+-> Result<()> {
     scenario(|fabric| {
         let [admin, thief] = &servers(fabric)?;
         admin.weft("init")?;
@@ -122,7 +142,11 @@ fn a_removed_member_stays_out_after_a_restart_with_a_copy_of_its_disk_and_with_i
         admin.shell("kill -KILL $(cat /var/lib/weft/lock); flock /var/lib/weft/lock true")?;
         admin.launch("")?;
 
-        for attempt in ["true", "rm -f /var/lib/weft/{state,directory}*", RESTORE_DISK] {
+        for attempt in [
+            "true",
+            "rm -f /var/lib/weft/{state,directory}*",
+            RESTORE_DISK,
+        ] {
             thief.shell(attempt)?;
             thief.launch(&admin.host().address().to_string())?;
             wait_problem(thief.host(), Code::NotAuthorized)?;
@@ -132,7 +156,11 @@ fn a_removed_member_stays_out_after_a_restart_with_a_copy_of_its_disk_and_with_i
             );
             thief.stop()?;
         }
-        thief.says(&format!("join {}", admin.weft("token")?), 1, "`weft reset --force`")?;
+        thief.says(
+            &format!("join {}", admin.weft("token")?),
+            1,
+            "`weft reset --force`",
+        )?;
         thief.weft("reset --force")?;
         thief.says(&join, 1, "the token was revoked")?;
         thief.join(admin, "")?;
@@ -144,23 +172,40 @@ fn a_removed_member_stays_out_after_a_restart_with_a_copy_of_its_disk_and_with_i
 fn a_host_that_was_off_drops_a_removed_member_once_it_meets_an_informed_one() -> Result<()> {
     scenario(|fabric| {
         let [admin, informed, late, thief] = &cluster(fabric, "")?;
-        let [ours, behind, stolen] =
-            &[informed.attach("ours")?, late.attach("behind")?, thief.attach("stolen")?];
+        let [ours, behind, stolen] = &[
+            informed.attach("ours")?,
+            late.attach("behind")?,
+            thief.attach("stolen")?,
+        ];
         wait_arrives(stolen, behind)?;
         late.stop()?;
-        fabric.partition(&[admin.host(), informed.host()], &[late.host(), thief.host()])?;
+        fabric.partition(
+            &[admin.host(), informed.host()],
+            &[late.host(), thief.host()],
+        )?;
         admin.weft("peer remove --force host4")?;
-        informed.host().wait_status("host4 is gone", SOON, |status| peer(status, "host4").is_none())?;
+        informed
+            .host()
+            .wait_status("host4 is gone", SOON, |status| {
+                peer(status, "host4").is_none()
+            })?;
         admin.stop()?;
         late.launch("")?;
         wait_arrives(stolen, behind)?;
 
         fabric.heal()?;
         fabric.cut(informed.host(), thief.host())?;
-        late.host().wait_status("host4 is gone", SOON, |status| peer(status, "host4").is_none())?;
-        deadline::until_true("the data plane follows", SOON, || Ok(!arrives(stolen, behind)?))?;
+        late.host().wait_status("host4 is gone", SOON, |status| {
+            peer(status, "host4").is_none()
+        })?;
+        deadline::until_true("the data plane follows", SOON, || {
+            Ok(!arrives(stolen, behind)?)
+        })?;
         wait_arrives(behind, ours)?;
-        ensure!(!arrives(stolen, behind)? && !arrives(stolen, ours)?, "the removed host is back");
+        ensure!(
+            !arrives(stolen, behind)? && !arrives(stolen, ours)?,
+            "the removed host is back"
+        );
         Ok(())
     })
 }
@@ -174,7 +219,9 @@ fn a_host_that_has_left_can_be_locked_out() -> Result<()> {
         thief.launch("")?;
         thief.wait_peers(&["host1"])?;
         thief.weft("uninstall --yes")?;
-        admin.host().wait_status("host2 has left", SOON, |status| status["peers"][0].is_null())?;
+        admin.host().wait_status("host2 has left", SOON, |status| {
+            status["peers"][0].is_null()
+        })?;
         admin.says("peer remove host2", 0, "locked it out")?;
         thief.shell(RESTORE_DISK)?;
         thief.launch("")?;
@@ -189,7 +236,9 @@ fn a_removed_host_gives_up_its_vip_and_allocates_nothing() -> Result<()> {
         let wait_owner = |name: &str| {
             admin
                 .host()
-                .wait_status("the VIP has its owner", SOON, |status| status["published"][0]["host"] == name)
+                .wait_status("the VIP has its owner", SOON, |status| {
+                    status["published"][0]["host"] == name
+                })
         };
         let _backend = member.attach("web")?;
         admin.weft("publish 10.99.0.50:80 web:80")?;
@@ -213,8 +262,10 @@ fn a_host_that_is_shut_out_without_proof_yields_the_vip_that_it_cannot_serve() -
         admin.weft("secret rotate")?;
         admin.weft("secret retire --force")?;
         fabric.block_all_udp(admin.host(), member.host())?;
-        deadline::until_true("host1 takes the VIP", SOON, || Ok(has_vip(admin)? && !has_vip(member)?))
-            .map(drop)
+        deadline::until_true("host1 takes the VIP", SOON, || {
+            Ok(has_vip(admin)? && !has_vip(member)?)
+        })
+        .map(drop)
     })
 }
 
@@ -251,7 +302,9 @@ fn tidying_up_leaves_the_token_of_a_fleet_open_and_locks_out_only_what_is_named(
         restarting.stop()?;
         admin.wait_peers(&["host2"])?;
         deadline::until("the vote", SOON, || {
-            admin.says("peer remove --unreachable", 0, "can come back").map(Some)
+            admin
+                .says("peer remove --unreachable", 0, "can come back")
+                .map(Some)
         })?;
         restarting.launch("")?;
         wait_arrives(theirs, ours)

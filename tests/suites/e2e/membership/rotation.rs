@@ -61,7 +61,10 @@ fn a_rotation_carries_over_neither_a_namesake_nor_an_open_token() -> Result<()> 
 
         // The public key of the new secret is not enough either.
         stranger.stop()?;
-        stranger.write("/etc/weft/secret", &member.shell("head -n 1 /etc/weft/secret")?)?;
+        stranger.write(
+            "/etc/weft/secret",
+            &member.shell("head -n 1 /etc/weft/secret")?,
+        )?;
         stranger.launch("")?;
         stranger.wait_refused("not-authorized")?;
         wait_arrives(&member.attach("theirs")?, &admin.attach("ours")?)
@@ -103,7 +106,12 @@ fn managed_routers_follow_a_secret_that_is_replaced_in_one_step_without_loss() -
         let new = hosts[0].expect(&["secret", "generate"])?;
         let first = hosts[0].address().to_string();
         let launch = |host: &mut Host, secret| {
-            host.launch(&["--managed", "--secret-file", &deliver(host, secret)?, &first])
+            host.launch(&[
+                "--managed",
+                "--secret-file",
+                &deliver(host, secret)?,
+                &first,
+            ])
         };
         hosts.iter_mut().try_for_each(|host| launch(host, &old))?;
         hosts[0].found()?;
@@ -125,7 +133,9 @@ fn managed_routers_follow_a_secret_that_is_replaced_in_one_step_without_loss() -
             ensure!(wait_problem(&hosts[0], Code::RotationUnfinished)?.subject == "host2");
             wait_ended(&hosts[0], Code::ConfigNotApplied)?;
             deliver(&hosts[1], &new)?;
-            hosts.iter().try_for_each(|host| wait_ended(host, Code::RotationUnfinished))
+            hosts
+                .iter()
+                .try_for_each(|host| wait_ended(host, Code::RotationUnfinished))
         })?;
         hosts[1].terminate()?;
         launch(&mut hosts[1], &new)?;

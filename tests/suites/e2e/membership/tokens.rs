@@ -17,7 +17,9 @@ fn an_expired_used_or_revoked_token_and_a_wrong_clock_are_named_and_change_nothi
         member.weft(&format!("join {used}"))?;
         let revoked: Value = serde_json::from_str(&admin.weft("token -o json")?)?;
         admin.weft(&format!("token revoke {}", revoked["id"]))?;
-        deadline::until_true("no token is open", SOON, || Ok(!member.weft("token list")?.contains("open")))?;
+        deadline::until_true("no token is open", SOON, || {
+            Ok(!member.weft("token list")?.contains("open"))
+        })?;
         let fresh = admin.weft("token")?;
         ensure!(!changes(&member.machine, "./weft join -", &fresh)?);
 
@@ -26,13 +28,22 @@ fn an_expired_used_or_revoked_token_and_a_wrong_clock_are_named_and_change_nothi
             // The peers go by their own clocks.
             (&expired, "-2m", "the token expired"),
             (&used, "+0", "already used by host2"),
-            (revoked["token"].as_str().context("no token")?, "+0", "the token was revoked"),
+            (
+                revoked["token"].as_str().context("no token")?,
+                "+0",
+                "the token was revoked",
+            ),
             (&fresh, "-1d", "a clock is wrong"),
             (&fresh, "+1d", "correct the clock"),
         ] {
-            let outcome =
-                new.machine.run(&format!("faketime --exclude-monotonic -f {clock} ./weft join -"), token)?;
-            ensure!(outcome.code == 1 && outcome.stderr.contains(reason), "expected {reason:?}: {outcome:?}");
+            let outcome = new.machine.run(
+                &format!("faketime --exclude-monotonic -f {clock} ./weft join -"),
+                token,
+            )?;
+            ensure!(
+                outcome.code == 1 && outcome.stderr.contains(reason),
+                "expected {reason:?}: {outcome:?}"
+            );
             check_is_clean(&new.machine)?;
         }
         new.weft(&format!("join {fresh}"))?;
@@ -61,8 +72,14 @@ fn only_an_admin_token_hands_over_the_secret() -> Result<()> {
         ensure!(member.stores(&secret)?);
         admin
             .host()
-            .wait_status("host2 is an admin", SOON, |status| status["peers"][0]["role"] == "admin")?;
-        member.says("peer remove --force host1", 1, "`weft secret rotate` locks it out")
+            .wait_status("host2 is an admin", SOON, |status| {
+                status["peers"][0]["role"] == "admin"
+            })?;
+        member.says(
+            "peer remove --force host1",
+            1,
+            "`weft secret rotate` locks it out",
+        )
     })
 }
 

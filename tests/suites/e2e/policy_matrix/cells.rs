@@ -8,7 +8,8 @@ use weft_tests::Netns;
 
 use super::probe::{CLOSED_PORT, GROUP, GROUP_PORT, OPEN_PORT};
 use super::site::{
-    FAR_VIP, FRIENDS, HOLDER, NEAR_VIPS, OTHER_PORT, OTHER_VIP, SECOND_ADDRESS, STRANGERS, Site, WEB_PORT,
+    FAR_VIP, FRIENDS, HOLDER, NEAR_VIPS, OTHER_PORT, OTHER_VIP, SECOND_ADDRESS, STRANGERS, Site,
+    WEB_PORT,
 };
 use crate::inbound::both;
 
@@ -56,13 +57,20 @@ impl fmt::Display for Cell {
             Kind::Fragments => "fragments".to_owned(),
             Kind::IcmpError { code, .. } => format!("ICMP error {code}"),
         };
-        write!(f, "{kind} from {} to {} at {}", self.client, self.server, self.to)
+        write!(
+            f,
+            "{kind} from {} to {} at {}",
+            self.client, self.server, self.to
+        )
     }
 }
 
 /// Returns all cells.
 pub(super) fn all(site: &Site<'_>) -> Result<Vec<Cell>> {
-    let mut matrix = Matrix { site, cells: Vec::new() };
+    let mut matrix = Matrix {
+        site,
+        cells: Vec::new(),
+    };
     matrix.ingress_from_containers()?;
     matrix.ingress_from_outside()?;
     matrix.ingress_through_the_holder()?;
@@ -81,14 +89,22 @@ impl Matrix<'_> {
         self.site.containers[container].address()
     }
 
-    /// Returns a forbidden UDP cell. `client` is a container, a host, or an address of a machine outside the cluster.
+    /// Returns a forbidden UDP cell. `client` is a container, a host, or an address of a machine
+    /// outside the cluster.
     fn cell(&self, client: &str, to: impl Into<IpAddr>, port: u16, server: &str) -> Result<Cell> {
-        let Site { containers, hosts, machines, .. } = self.site;
+        let Site {
+            containers,
+            hosts,
+            machines,
+            ..
+        } = self.site;
         let netns = match containers.get(client) {
             Some(container) => container.netns(),
             None => {
                 let mut all = hosts.iter().chain(machines);
-                all.find(|one| one.name() == machine(client)).context("no such client")?.netns()
+                all.find(|one| one.name() == machine(client))
+                    .context("no such client")?
+                    .netns()
             }
         };
         Ok(Cell {
@@ -105,19 +121,35 @@ impl Matrix<'_> {
 
     /// Adds one way with the three kinds of connection.
     fn add(&mut self, way: &Cell) {
-        self.cells.extend([Kind::Tcp, Kind::Udp, Kind::Fragments].map(|kind| Cell { kind, ..way.clone() }));
+        self.cells
+            .extend([Kind::Tcp, Kind::Udp, Kind::Fragments].map(|kind| Cell {
+                kind,
+                ..way.clone()
+            }));
     }
 
     /// Adds one way for an allowed client and for a forbidden one.
-    fn add_pair(&mut self, [friend, stranger]: [&str; 2], to: IpAddr, port: u16, server: &str) -> Result<()> {
-        self.add(&Cell { allowed: true, ..self.cell(friend, to, port, server)? });
+    fn add_pair(
+        &mut self,
+        [friend, stranger]: [&str; 2],
+        to: IpAddr,
+        port: u16,
+        server: &str,
+    ) -> Result<()> {
+        self.add(&Cell {
+            allowed: true,
+            ..self.cell(friend, to, port, server)?
+        });
         self.add(&self.cell(stranger, to, port, server)?);
         Ok(())
     }
 
     fn ingress_from_containers(&mut self) -> Result<()> {
         for clients @ [front, _] in [["front1", "other1"], ["front2", "other2"]] {
-            for (web, twin) in both(self.address("web")).into_iter().zip(both(SECOND_ADDRESS)) {
+            for (web, twin) in both(self.address("web"))
+                .into_iter()
+                .zip(both(SECOND_ADDRESS))
+            {
                 self.add_pair(clients, web, OPEN_PORT, "web")?;
                 self.add_pair(clients, twin, OPEN_PORT, "twin")?;
                 self.add(&self.cell(front, web, CLOSED_PORT, "web")?);
@@ -128,7 +160,10 @@ impl Matrix<'_> {
             }
         }
         // A container always reaches itself, also through its host port.
-        self.add(&Cell { allowed: true, ..self.cell("web", self.site.gateways[0], WEB_PORT, "web")? });
+        self.add(&Cell {
+            allowed: true,
+            ..self.cell("web", self.site.gateways[0], WEB_PORT, "web")?
+        });
         Ok(())
     }
 
@@ -143,25 +178,45 @@ impl Matrix<'_> {
 
     fn ingress_through_the_holder(&mut self) -> Result<()> {
         let first = self.cells.len();
-        self.add_pair([FRIENDS[2], STRANGERS[2]], FAR_VIP.parse()?, OPEN_PORT, "web")?;
+        self.add_pair(
+            [FRIENDS[2], STRANGERS[2]],
+            FAR_VIP.parse()?,
+            OPEN_PORT,
+            "web",
+        )?;
         self.add_pair(["front3", "other3"], FAR_VIP.parse()?, OPEN_PORT, "web")?;
-        self.add(&self.cell(self.site.hosts[HOLDER].name(), self.address("web"), OPEN_PORT, "web")?);
-        self.cells[first..].iter_mut().for_each(|cell| cell.gap = Some(Gap::LaggingHolder));
+        self.add(&self.cell(
+            self.site.hosts[HOLDER].name(),
+            self.address("web"),
+            OPEN_PORT,
+            "web",
+        )?);
+        self.cells[first..]
+            .iter_mut()
+            .for_each(|cell| cell.gap = Some(Gap::LaggingHolder));
         Ok(())
     }
 
     fn egress(&mut self) -> Result<()> {
         for jail in ["jail1", "jail2"] {
             for [front, other] in [["front1", "other1"], ["front2", "other2"]] {
-                for (friend, stranger) in both(self.address(front)).into_iter().zip(both(self.address(other)))
+                for (friend, stranger) in both(self.address(front))
+                    .into_iter()
+                    .zip(both(self.address(other)))
                 {
-                    self.add(&Cell { allowed: true, ..self.cell(jail, friend, OPEN_PORT, front)? });
+                    self.add(&Cell {
+                        allowed: true,
+                        ..self.cell(jail, friend, OPEN_PORT, front)?
+                    });
                     self.add(&self.cell(jail, friend, CLOSED_PORT, front)?);
                     self.add(&self.cell(jail, stranger, OPEN_PORT, other)?);
                 }
             }
             let gap = (jail == "jail1").then_some(Gap::RemoteHostPort);
-            self.add(&Cell { gap, ..self.cell(jail, self.site.gateways[1], OTHER_PORT, "other2")? });
+            self.add(&Cell {
+                gap,
+                ..self.cell(jail, self.site.gateways[1], OTHER_PORT, "other2")?
+            });
             self.add(&self.cell(jail, OTHER_VIP.parse::<IpAddr>()?, OPEN_PORT, "other2")?);
         }
         // `jail2` is masqueraded by its own host, and `jail1` leaves by its egress VIP.
@@ -186,8 +241,14 @@ impl Matrix<'_> {
                 self.cells.push(self.cell("jail1", to, GROUP_PORT, other)?);
             }
             for code in [PORT_UNREACHABLE, FRAGMENTATION_NEEDED] {
-                let kind = Kind::IcmpError { code, front: self.site.containers["front1"].netns().clone() };
-                self.cells.push(Cell { kind, ..self.cell(other, self.address("web"), OPEN_PORT, "web")? });
+                let kind = Kind::IcmpError {
+                    code,
+                    front: self.site.containers["front1"].netns().clone(),
+                };
+                self.cells.push(Cell {
+                    kind,
+                    ..self.cell(other, self.address("web"), OPEN_PORT, "web")?
+                });
             }
         }
         Ok(())
@@ -196,7 +257,10 @@ impl Matrix<'_> {
 
 /// Returns the name of the machine that has this address. Any other text is a name already.
 fn machine(client: &str) -> &str {
-    match [FRIENDS, STRANGERS].iter().find_map(|all| all.iter().position(|address| *address == client)) {
+    match [FRIENDS, STRANGERS]
+        .iter()
+        .find_map(|all| all.iter().position(|address| *address == client))
+    {
         Some(2) => "outer",
         Some(_) => "lan",
         None => client,

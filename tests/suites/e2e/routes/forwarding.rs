@@ -45,7 +45,10 @@ fn an_announcer_routes_for_no_stranger_until_it_is_made_a_router() -> Result<()>
         is_dropped(&host, &stranger, &machine, "not-a-router")?;
 
         stranger.netns().ip("addr add 10.99.1.9 dev lo")?;
-        stranger.netns().ip(&format!("route add 10.32.0.0/12 via {} src 10.99.1.9", host.address()))?;
+        stranger.netns().ip(&format!(
+            "route add 10.32.0.0/12 via {} src 10.99.1.9",
+            host.address()
+        ))?;
         is_dropped(&host, &stranger, &app, "wrong-interface")?;
 
         host.kill()?;
@@ -59,16 +62,22 @@ fn an_announcer_routes_for_no_stranger_until_it_is_made_a_router() -> Result<()>
         shell(&host, "iptables-nft -P FORWARD DROP")?;
         wait_reaches(machine.netns(), app.address(), SOON)?;
         shell(&host, "iptables-nft -P FORWARD ACCEPT")?;
-        let wall = "table ip wall { chain forward { type filter hook forward priority 0; iifname eth1 ct state new drop; }; }\n";
+        let wall = "table ip wall { chain forward { type filter hook forward priority 0; iifname \
+                    eth1 ct state new drop; }; }\n";
         kernel::nft(host.netns(), wall)?;
-        ensure!(follow_remedy(&host, Code::FirewallDrops)?.message.contains("from routed subnets"));
+        ensure!(
+            follow_remedy(&host, Code::FirewallDrops)?
+                .message
+                .contains("from routed subnets")
+        );
         wait_reaches(machine.netns(), app.address(), SOON)?;
         host.expect(&["reset", "--force"])?;
         wait_reaches(stranger.netns(), machine.address(), SOON).map(drop)
     })
 }
 
-/// An announcer that has just joined gets such packets, because its peers know its subnet before it knows theirs.
+/// An announcer that has just joined gets such packets, because its peers know its subnet before it
+/// knows theirs.
 #[test]
 fn a_reply_to_an_unknown_subnet_does_not_take_the_default_route() -> Result<()> {
     const UNKNOWN: &str = "10.99.7.1";
@@ -82,32 +91,47 @@ fn a_reply_to_an_unknown_subnet_does_not_take_the_default_route() -> Result<()> 
         let machine = machine(fabric, 1, lan)?;
         let internet = super::machine(fabric, 0, uplink)?;
         let tap = format!(
-            "table ip tap {{ chain tap {{ type filter hook prerouting priority -300; ip daddr {UNKNOWN} counter; }}; }}\n"
+            "table ip tap {{ chain tap {{ type filter hook prerouting priority -300; ip daddr \
+             {UNKNOWN} counter; }}; }}\n"
         );
         kernel::nft(internet.netns(), &tap)?;
-        announcer.netns().ip(&format!("route add default via {}", internet.address()))?;
+        announcer
+            .netns()
+            .ip(&format!("route add default via {}", internet.address()))?;
         other.netns().ip(&format!("addr add {UNKNOWN} dev lo"))?;
         let back = first_address(&other.expect(&["expose"])?)?;
-        let forge = format!("type nat hook postrouting priority 0; ip daddr 10.99.1.0/24 snat to {UNKNOWN};");
-        kernel::nft(other.netns(), &format!("table ip forge {{ chain forge {{ {forge} }}; }}\n"))?;
+        let forge = format!(
+            "type nat hook postrouting priority 0; ip daddr 10.99.1.0/24 snat to {UNKNOWN};"
+        );
+        kernel::nft(
+            other.netns(),
+            &format!("table ip forge {{ chain forge {{ {forge} }}; }}\n"),
+        )?;
         deadline::until_true("host2 has the route", SOON, || {
             Ok(other.netns().ip(&format!("route get {lan}")).is_ok())
         })?;
 
-        let drops = || announcer.status().map(|status| status["drops"]["wrong-interface"].as_u64());
+        let drops = || {
+            announcer
+                .status()
+                .map(|status| status["drops"]["wrong-interface"].as_u64())
+        };
         let client = other.netns().run(|| bind_udp([0, 0, 0, 0], 0))?;
         for server in [lan, machine.address()] {
             let before = drops()?;
             deadline::until_true("the ICMP error is dropped", SOON, || {
                 client.send_to(b"?", (server, 9))?;
-                let has_leaked = !kernel::nft(internet.netns(), "list table ip tap\n")?.contains("packets 0");
+                let has_leaked =
+                    !kernel::nft(internet.netns(), "list table ip tap\n")?.contains("packets 0");
                 ensure!(!has_leaked, "the reply of {server} took the default route");
                 Ok(drops()? > before)
             })?;
         }
 
         // A route of the administrator's own still leads back through the overlay.
-        announcer.netns().ip(&format!("route add {UNKNOWN} via {back}"))?;
+        announcer
+            .netns()
+            .ip(&format!("route add {UNKNOWN} via {back}"))?;
         [lan, machine.address()]
             .into_iter()
             .try_for_each(|to| wait_reaches(other.netns(), to, SOON).map(drop))
@@ -126,7 +150,10 @@ fn an_exposed_host_still_bridges_and_forwards_nothing_after_a_reset() -> Result<
             "addr flush dev eth1",
             "link set eth1 master br0",
             &format!("addr add {}/24 dev br0", host.addresses()[1]),
-            &format!("link add guest0 up master br0 type veth peer name eth0 netns {}", guest.netns().name()),
+            &format!(
+                "link add guest0 up master br0 type veth peer name eth0 netns {}",
+                guest.netns().name()
+            ),
         ] {
             host.netns().ip(step)?;
         }
@@ -139,6 +166,10 @@ fn an_exposed_host_still_bridges_and_forwards_nothing_after_a_reset() -> Result<
         wait_reaches(guest.netns(), machine.address(), SOON)?;
         host.expect(&["reset", "--force"])?;
         ensure!(!reaches(stranger.netns(), machine.address())?);
-        shell(&host, "cd /proc/sys/net/ipv4/conf; ! grep -v '^0' */forwarding */tag").map(drop)
+        shell(
+            &host,
+            "cd /proc/sys/net/ipv4/conf; ! grep -v '^0' */forwarding */tag",
+        )
+        .map(drop)
     })
 }

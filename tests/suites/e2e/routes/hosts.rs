@@ -23,7 +23,8 @@ use crate::policy_gaps::shell;
 const EAST: &str = "10.99.0.0/24";
 const WEST: &str = "10.99.1.0/24";
 /// Prints what Weft changes on a host apart from interfaces and nftables.
-const ROUTING: &str = "ip rule; ip -4 route show table all | sort; sysctl net.ipv4.conf.eth0.src_valid_mark";
+const ROUTING: &str =
+    "ip rule; ip -4 route show table all | sort; sysctl net.ipv4.conf.eth0.src_valid_mark";
 
 struct Sites {
     east: Host,
@@ -38,23 +39,42 @@ struct Sites {
 impl Sites {
     /// Both gateways announce their LANs, but west1 is a member, and awaits its approval.
     fn new(fabric: &Fabric) -> Result<Self> {
-        let hosts = [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?];
+        let hosts = [
+            fabric.host_on("east1", &[0])?,
+            fabric.host_on("west1", &[1])?,
+        ];
         let wan = Wan::new(fabric, &hosts)?;
         wan.set_edge(1, Edge::Public)?;
         let [mut east, mut west] = hosts;
-        shell(&east, "sysctl -w net.ipv4.conf.default.rp_filter=1 net.ipv4.conf.eth0.rp_filter=1")?;
+        shell(
+            &east,
+            "sysctl -w net.ipv4.conf.default.rp_filter=1 net.ipv4.conf.eth0.rp_filter=1",
+        )?;
         let pristine = shell(&east, ROUTING)?;
         east.init(&["--site=east", "--gateway", "--routed-subnets", EAST])?;
-        west.join(&east, &["--site=west", "--gateway", "--routed-subnets", WEST])?;
+        west.join(
+            &east,
+            &["--site=west", "--gateway", "--routed-subnets", WEST],
+        )?;
         wait_routes(&west, &[EAST])?;
         let far = machine(fabric, 1, Ipv4Addr::new(10, 99, 1, 254))?;
-        Ok(Self { east, west, far, pristine, _wan: wan })
+        Ok(Self {
+            east,
+            west,
+            far,
+            pristine,
+            _wan: wan,
+        })
     }
 
     fn approve(&self) -> Result<()> {
         self.east.expect(&["route", WEST, "west1"])?;
         deadline::until_true("east1 has the route", SOON, || {
-            Ok(self.east.netns().ip("route get 10.99.1.200")?.contains("dev weft"))
+            Ok(self
+                .east
+                .netns()
+                .ip("route get 10.99.1.200")?
+                .contains("dev weft"))
         })?;
         wait_reaches(self.east.netns(), self.far.address(), SOON).map(drop)
     }
@@ -70,9 +90,16 @@ fn passes(mut from: &TcpStream, mut to: &TcpStream) -> Result<()> {
 fn a_session_by_a_nic_survives_a_new_route_and_the_loss_of_its_announcer() -> Result<()> {
     scenario(|fabric| {
         let sites = Sites::new(fabric)?;
-        let listener = sites.east.netns().run(|| Ok(TcpListener::bind((sites.east.address(), 22))?))?;
-        let connect =
-            || sites.far.netns().run(|| Ok(TcpStream::connect_timeout(&listener.local_addr()?, SOON)?));
+        let listener = sites
+            .east
+            .netns()
+            .run(|| Ok(TcpListener::bind((sites.east.address(), 22))?))?;
+        let connect = || {
+            sites
+                .far
+                .netns()
+                .run(|| Ok(TcpStream::connect_timeout(&listener.local_addr()?, SOON)?))
+        };
         let client = connect()?;
         let (server, _) = listener.accept()?;
 
@@ -107,10 +134,20 @@ fn without_router_rules_and_bridge_only_the_api_server_is_reached() -> Result<()
         sites.east.wait_ready()?;
 
         sites.east.kill()?;
-        shell(&sites.east, "nft flush ruleset; conntrack -F; ip link del weft")?;
+        shell(
+            &sites.east,
+            "nft flush ruleset; conntrack -F; ip link del weft",
+        )?;
         let has_leaked = watch_leaks(fabric)?;
         for address in ["10.99.1.200", "10.32.0.77"] {
-            ensure!(sites.east.netns().ip(&format!("route get {address}")).is_err(), "{address} has a route");
+            ensure!(
+                sites
+                    .east
+                    .netns()
+                    .ip(&format!("route get {address}"))
+                    .is_err(),
+                "{address} has a route"
+            );
         }
         ensure!(!matches!(reaches(sites.east.netns(), far), Ok(true)) && !has_leaked()?);
         ensure!(tcp_round_trip(sites.east.netns(), far, b"?")? == b"?");
@@ -129,7 +166,8 @@ fn a_gateway_returns_although_the_name_of_its_peer_does_not_resolve() -> Result<
         sites.west.terminate()?;
         shell(
             &sites.west,
-            "nft 'table ip nat { chain in { type filter hook input priority 0; iifname eth1 ct state new drop; }; }'; conntrack -F",
+            "nft 'table ip nat { chain in { type filter hook input priority 0; iifname eth1 ct \
+             state new drop; }; }'; conntrack -F",
         )?;
         sites.west.launch(&["quic://east1.invalid"])?;
         wait_reaches(sites.east.netns(), sites.far.address(), SOON).map(drop)
@@ -139,12 +177,16 @@ fn a_gateway_returns_although_the_name_of_its_peer_does_not_resolve() -> Result<
 #[test]
 fn neither_a_bridge_address_nor_an_unapproved_subnet_opens_anything() -> Result<()> {
     scenario(|fabric| {
-        let Sites { east, west, far, .. } = &Sites::new(fabric)?;
+        let Sites {
+            east, west, far, ..
+        } = &Sites::new(fabric)?;
         let status = east.wait_status("it has an address", SOON, |status| {
             status["peer"]["bridge_addresses"][0].is_string()
         })?;
-        let bridge: std::net::IpAddr =
-            status["peer"]["bridge_addresses"][0].as_str().unwrap_or_default().parse()?;
+        let bridge: std::net::IpAddr = status["peer"]["bridge_addresses"][0]
+            .as_str()
+            .unwrap_or_default()
+            .parse()?;
         let mut app = fabric.container("app")?;
         west.attach(&mut app)?;
         wait_reaches(east.netns(), app.address(), SOON)?;
@@ -152,7 +194,8 @@ fn neither_a_bridge_address_nor_an_unapproved_subnet_opens_anything() -> Result<
         east.expect(&["expose"])?;
         wait_reaches(west.netns(), bridge, SOON)?;
 
-        far.netns().ip(&format!("route add 10.32.0.0/12 via {}", west.address()))?;
+        far.netns()
+            .ip(&format!("route add 10.32.0.0/12 via {}", west.address()))?;
         ensure!(!reaches(far.netns(), app.address())?);
         east.expect(&["route", WEST, "west1"])?;
         wait_reaches(far.netns(), app.address(), SOON).map(drop)
@@ -164,14 +207,20 @@ fn a_vpn_that_diverts_a_subnet_is_reported_and_the_command_helps() -> Result<()>
     scenario(|fabric| {
         let sites = Sites::new(fabric)?;
         sites.approve()?;
-        shell(&sites.east, "ip route add default via 10.99.0.254 table 51820")?;
         shell(
             &sites.east,
-            "ip rule add not fwmark 51820 table 51820; ip rule add table main suppress_prefixlength 0",
+            "ip route add default via 10.99.0.254 table 51820",
         )?;
-        sites.east.wait_status("only the subnet is diverted", SOON, |status| {
-            status["problems"][0]["subject"] == WEST && status["problems"][1].is_null()
-        })?;
+        shell(
+            &sites.east,
+            "ip rule add not fwmark 51820 table 51820; ip rule add table main \
+             suppress_prefixlength 0",
+        )?;
+        sites
+            .east
+            .wait_status("only the subnet is diverted", SOON, |status| {
+                status["problems"][0]["subject"] == WEST && status["problems"][1].is_null()
+            })?;
         follow_remedy(&sites.east, Code::RouteDiverted)?;
         sites.approve()
     })
@@ -180,7 +229,11 @@ fn a_vpn_that_diverts_a_subnet_is_reported_and_the_command_helps() -> Result<()>
 #[test]
 fn the_next_vlan_of_a_site_does_not_depend_on_its_announcer() -> Result<()> {
     scenario(|fabric| {
-        let mut hosts = [fabric.host("host1")?, fabric.host("host2")?, fabric.host_on("database", &[1])?];
+        let mut hosts = [
+            fabric.host("host1")?,
+            fabric.host("host2")?,
+            fabric.host_on("database", &[1])?,
+        ];
         fabric.route(&hosts)?;
         cluster(&mut hosts[..2], &[])?;
         let [announcer, neighbour, database] = &mut hosts;
@@ -217,6 +270,8 @@ fn a_host_has_a_name_only_while_it_is_exposed_and_no_container_has_it() -> Resul
         hosts[1].expect(&["expose"])?;
         wait_answer(Some(bridge))?;
         let mut namesake = fabric.container("namesake")?;
-        wait_answer(Some(hosts[1].attach_with(&mut namesake, &["--name", "host2"])?))
+        wait_answer(Some(
+            hosts[1].attach_with(&mut namesake, &["--name", "host2"])?,
+        ))
     })
 }

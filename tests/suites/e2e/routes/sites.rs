@@ -27,7 +27,8 @@ pub(super) fn watch_leaks(fabric: &Fabric) -> Result<impl Fn() -> Result<bool>> 
     kernel::nft(
         fabric.netns(),
         &format!(
-            "table ip tap {{ chain tap {{ type filter hook forward priority -300; {mesh}; oifname internet {rule}; }}; }}\n"
+            "table ip tap {{ chain tap {{ type filter hook forward priority -300; {mesh}; oifname \
+             internet {rule}; }}; }}\n"
         ),
     )?;
     Ok(|| Ok(!kernel::nft(fabric.netns(), "list table ip tap\n")?.contains("packets 0")))
@@ -36,22 +37,34 @@ pub(super) fn watch_leaks(fabric: &Fabric) -> Result<impl Fn() -> Result<bool>> 
 fn launch_gateway(host: &mut Host, site: &str, east: Ipv4Addr, subnet: Option<&str>) -> Result<()> {
     let target = format!("quic://{east}");
     let mut flags = vec!["--site", site, "--gateway", &target];
-    flags.extend(subnet.into_iter().flat_map(|subnet| ["--routed-subnets", subnet]));
+    flags.extend(
+        subnet
+            .into_iter()
+            .flat_map(|subnet| ["--routed-subnets", subnet]),
+    );
     host.launch(&flags)
 }
 
 fn send(clients: &[&Container], to: &Container) -> Result<()> {
-    clients.iter().try_for_each(|client| reaches(client.netns(), to.address()).map(drop))
+    clients
+        .iter()
+        .try_for_each(|client| reaches(client.netns(), to.address()).map(drop))
 }
 
 #[test]
 fn a_known_subnet_takes_the_default_route_only_after_a_withdrawal() -> Result<()> {
     scenario(|fabric| {
-        let mut hosts = [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?];
+        let mut hosts = [
+            fabric.host_on("east1", &[0])?,
+            fabric.host_on("west1", &[1])?,
+        ];
         hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
         let _wan = Wan::new(fabric, &hosts)?;
         let hub = hosts[0].address();
-        shell(&hosts[0], "sysctl -w net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=2")?;
+        shell(
+            &hosts[0],
+            "sysctl -w net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=2",
+        )?;
         hosts[0].launch(&EAST)?;
         launch_gateway(&mut hosts[1], "west", hub, None)?;
         settle(&mut hosts)?;
@@ -65,7 +78,10 @@ fn a_known_subnet_takes_the_default_route_only_after_a_withdrawal() -> Result<()
         // A flow that is older than the route joins it. The far machine has no return route.
         let client = udp(&app, 0)?;
         let server = udp(&far, 514)?;
-        kernel::drop_arriving(far.netns(), &format!("ip saddr != {} udp dport 514", west.address()))?;
+        kernel::drop_arriving(
+            far.netns(),
+            &format!("ip saddr != {} udp dport 514", west.address()),
+        )?;
         client.send_to(b"?", (far.address(), 514))?;
         west.terminate()?;
         launch_gateway(west, "west", hub, Some(WEST))?;
@@ -78,7 +94,8 @@ fn a_known_subnet_takes_the_default_route_only_after_a_withdrawal() -> Result<()
         ensure!(seen_as(&near, &far)? == west.address());
 
         // The gateway itself replies through the overlay, with more than fits into one packet.
-        far.netns().ip(&format!("route add 10.99.0.0/24 via {}", west.address()))?;
+        far.netns()
+            .ip(&format!("route add 10.99.0.0/24 via {}", west.address()))?;
         let _server = Echo::start(east.netns())?;
         let file = pattern(1 << 18);
         ensure!(tcp_round_trip(far.netns(), hub, &file)? == file);
@@ -112,8 +129,11 @@ fn a_known_subnet_takes_the_default_route_only_after_a_withdrawal() -> Result<()
 #[test]
 fn one_prefix_in_two_sites_is_two_networks() -> Result<()> {
     scenario(|fabric| {
-        let mut hosts =
-            [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?, fabric.host_on("south1", &[2])?];
+        let mut hosts = [
+            fabric.host_on("east1", &[0])?,
+            fabric.host_on("west1", &[1])?,
+            fabric.host_on("south1", &[2])?,
+        ];
         hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
         let _wan = Wan::new(fabric, &hosts)?;
         let [east, west, south] = &mut hosts;
@@ -123,11 +143,17 @@ fn one_prefix_in_two_sites_is_two_networks() -> Result<()> {
         launch_gateway(south, "south", east.address(), Some(WEST))?;
         wait_problem(east, Code::RouteConflict)?;
         west.kill()?;
-        ensure!(wait_problem(east, Code::RouteUnreachable)?.message.contains("west1"));
+        ensure!(
+            wait_problem(east, Code::RouteUnreachable)?
+                .message
+                .contains("west1")
+        );
 
         launch_gateway(west, "west", east.address(), None)?;
         wait_ended(east, Code::RouteConflict)?;
-        east.wait_status("the south has the subnet", SOON, |status| status["routes"][0]["host"] == "south1")
-            .map(drop)
+        east.wait_status("the south has the subnet", SOON, |status| {
+            status["routes"][0]["host"] == "south1"
+        })
+        .map(drop)
     })
 }

@@ -8,10 +8,18 @@ use super::*;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// Sends a thousand datagrams a second between containers behind two gateways, over a 250 ms link with this impairment.
+/// Sends a thousand datagrams a second between containers behind two gateways, over a 250 ms link
+/// with this impairment.
 fn loses_only_what_the_link_loses(trouble: Impairment) -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, Sites { gateways: 1, distance: 125 * MILLISECOND, ..sites(2) })?;
+        let (hosts, wan) = two_sites(
+            fabric,
+            Sites {
+                gateways: 1,
+                distance: 125 * MILLISECOND,
+                ..sites(2)
+            },
+        )?;
         let containers = attach_each(fabric, &hosts)?;
         soon(&containers[1], &containers[3])?;
         wan.disturb(Scope::Site(1), trouble);
@@ -19,7 +27,10 @@ fn loses_only_what_the_link_loses(trouble: Impairment) -> Result<()> {
         deadline::pause(4 * SECOND);
         let trail = stream.finish()?;
         let lost_per_mille = u32::try_from(trail.lost() * 1000 / trail.sent())?;
-        ensure!(lost_per_mille <= trouble.lost_per_mille + 30, "{lost_per_mille} of 1,000 are lost");
+        ensure!(
+            lost_per_mille <= trouble.lost_per_mille + 30,
+            "{lost_per_mille} of 1,000 are lost"
+        );
         ensure!(trail.doubled() == 0, "{} came twice", trail.doubled());
         Ok(())
     })
@@ -32,10 +43,14 @@ fn a_very_long_link_that_loses_three_per_cent_loses_no_more() -> Result<()> {
 
 #[test]
 fn a_link_that_reorders_packets_loses_none() -> Result<()> {
-    loses_only_what_the_link_loses(Impairment { jitter: 40 * MILLISECOND, ..Impairment::default() })
+    loses_only_what_the_link_loses(Impairment {
+        jitter: 40 * MILLISECOND,
+        ..Impairment::default()
+    })
 }
 
-/// The east has two gateways and a third host; the west has an office's single gateway, and a second host.
+/// The east has two gateways and a third host; the west has an office's single gateway, and a
+/// second host.
 fn data_centre_and_office(fabric: &Fabric) -> Result<(Vec<Host>, Vec<Container>, Wan)> {
     let (mut hosts, wan) = build(fabric, &[("east", 3), ("west", 2)])?;
     wan.set_distance(10 * MILLISECOND, 0);
@@ -54,9 +69,18 @@ fn is_avoided(place: fn(Ipv4Addr) -> Scope, trouble: Impairment, limit: Duration
         let (hosts, containers, wan) = data_centre_and_office(fabric)?;
         let _stream = Stream::start(&containers[2], &containers[4], 20 * MILLISECOND)?;
         let is_first = relays(&hosts[2], &hosts[4])?.contains(&"east1".to_owned());
-        let (bad, good) = if is_first { (&hosts[0], &hosts[1]) } else { (&hosts[1], &hosts[0]) };
+        let (bad, good) = if is_first {
+            (&hosts[0], &hosts[1])
+        } else {
+            (&hosts[1], &hosts[0])
+        };
         wan.disturb(place(bad.address()), trouble);
-        let pairs = [(&hosts[2], &hosts[4]), (&hosts[4], &hosts[2]), (bad, &hosts[3]), (&hosts[4], bad)];
+        let pairs = [
+            (&hosts[2], &hosts[4]),
+            (&hosts[4], &hosts[2]),
+            (bad, &hosts[3]),
+            (&hosts[4], bad),
+        ];
         deadline::until_true("all frames take the good link", limit, || {
             for (from, to) in pairs {
                 let path = relays(from, to)?;
@@ -70,8 +94,9 @@ fn is_avoided(place: fn(Ipv4Addr) -> Scope, trouble: Impairment, limit: Duration
             Ok(true)
         })?;
         for host in [bad, &hosts[2], &hosts[4]] {
-            let is_it =
-                |one: &weft_api::Problem| one.code == Code::LinkDegraded && one.subject.contains(bad.name());
+            let is_it = |one: &weft_api::Problem| {
+                one.code == Code::LinkDegraded && one.subject.contains(bad.name())
+            };
             let holds = || Ok(matches!(&in_status(host)?[..], [one] if is_it(one)));
             deadline::until_true("only the link is reported", 60 * SECOND, holds)?;
         }
@@ -95,7 +120,14 @@ fn a_gateway_that_loses_only_what_comes_in_is_avoided() -> Result<()> {
 
 #[test]
 fn a_gateway_that_has_become_slow_is_avoided() -> Result<()> {
-    is_avoided(Scope::Uplink, Impairment { delay: 100 * MILLISECOND, ..Impairment::default() }, 45 * SECOND)
+    is_avoided(
+        Scope::Uplink,
+        Impairment {
+            delay: 100 * MILLISECOND,
+            ..Impairment::default()
+        },
+        45 * SECOND,
+    )
 }
 
 #[test]
@@ -130,7 +162,11 @@ fn lasting_loss_of_two_per_cent_on_both_gateways_changes_a_path_at_most_once() -
     scenario(|fabric| {
         let (hosts, containers, wan) = data_centre_and_office(fabric)?;
         let _echo = Echo::start(containers[4].netns())?;
-        let _flow = Flow::start(containers[2].netns(), containers[4].address(), 20 * MILLISECOND)?;
+        let _flow = Flow::start(
+            containers[2].netns(),
+            containers[4].address(),
+            20 * MILLISECOND,
+        )?;
         deadline::pause(4 * SECOND); // The path that answered first need not be the preferred one.
         wan.disturb(Scope::Site(0), Impairment::losing(20));
         let mut taken = Vec::new();

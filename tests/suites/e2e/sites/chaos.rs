@@ -29,12 +29,24 @@ fn disturb(wan: &Wan, hosts: &[Host], random: &mut StdRng) -> Result<String> {
     let trouble = match random.random_range(0..7) {
         0 | 1 => Impairment::cut(),
         2 => Impairment::losing(random.random_range(10..400)),
-        3 => {
-            Impairment { jitter: Duration::from_millis(random.random_range(5..200)), ..Impairment::default() }
+        3 => Impairment {
+            jitter: Duration::from_millis(random.random_range(5..200)),
+            ..Impairment::default()
+        },
+        4 => Impairment {
+            mtu: Some(random.random_range(1000..1500)),
+            ..Impairment::default()
+        },
+        5 => {
+            return wan
+                .restart_nat(OFFICE)
+                .map(|()| "the NAT restarts".to_owned());
         }
-        4 => Impairment { mtu: Some(random.random_range(1000..1500)), ..Impairment::default() },
-        5 => return wan.restart_nat(OFFICE).map(|()| "the NAT restarts".to_owned()),
-        _ => return wan.move_public_address(OFFICE).map(|()| "the NAT is renumbered".to_owned()),
+        _ => {
+            return wan
+                .move_public_address(OFFICE)
+                .map(|()| "the NAT is renumbered".to_owned());
+        }
     };
     wan.disturb(place, trouble);
     Ok(format!("{place:?} {trouble:?}"))
@@ -45,7 +57,11 @@ fn all_talk(containers: &[Container]) -> Result<bool> {
     let addresses: Vec<Ipv4Addr> = containers.iter().map(Container::address).collect();
     let talks = |from: &Container| {
         let silent = unanswered_addresses(from.netns(), &addresses, SECOND)?;
-        ensure!(silent.is_empty(), "{} does not reach {silent:?} of {addresses:?}", from.name());
+        ensure!(
+            silent.is_empty(),
+            "{} does not reach {silent:?} of {addresses:?}",
+            from.name()
+        );
         for to in &addresses {
             ensure!(
                 udp_round_trip(from.netns(), *to, &pattern(1400))?,
@@ -56,23 +72,35 @@ fn all_talk(containers: &[Container]) -> Result<bool> {
         Ok(())
     };
     std::thread::scope(|scope| {
-        let threads: Vec<_> = containers.iter().map(|from| scope.spawn(move || talks(from))).collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| thread.join().map_err(|_| anyhow::anyhow!("a thread has panicked"))?)
+        let threads: Vec<_> = containers
+            .iter()
+            .map(|from| scope.spawn(move || talks(from)))
+            .collect();
+        threads.into_iter().try_for_each(|thread| {
+            thread
+                .join()
+                .map_err(|_| anyhow::anyhow!("a thread has panicked"))?
+        })
     })?;
     Ok(true)
 }
 
-#[expect(clippy::print_stdout, reason = "a run of an hour must show its progress")]
+#[expect(
+    clippy::print_stdout,
+    reason = "a run of an hour must show its progress"
+)]
 fn random_faults(fabric: &Fabric) -> Result<()> {
-    let seed = std::env::var("WEFT_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    let seed = std::env::var("WEFT_SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or(1);
     let mut random = StdRng::seed_from_u64(seed);
     let (mut hosts, wan) = build(fabric, &[("east", 3), ("cloud", 2), ("office", 2)])?;
     wan.set_edge(1, Edge::OneToOne)?;
     wan.set_distance(Duration::from_millis(30), 0);
     let far = [targets(&wan, &hosts[..2]), targets(&wan, &hosts[3..4])].concat();
-    // The east owns the whole range, so the other sites have to ask for more addresses now and then.
+    // The east owns the whole range, so the other sites have to ask for more addresses now and
+    // then.
     launch(&mut hosts[..3], 2, &[])?;
     settle(&mut hosts[..3])?;
     let mut given = BTreeMap::from([(hosts[0].allocated("first")?, "first".to_owned())]);
@@ -80,8 +108,15 @@ fn random_faults(fabric: &Fabric) -> Result<()> {
     launch(&mut hosts[5..], 1, &far)?;
     settle(&mut hosts)?;
     let containers = attach_each(fabric, &hosts)?;
-    given.extend(containers.iter().map(|container| (container.address(), container.name().to_owned())));
-    let _echoes = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
+    given.extend(
+        containers
+            .iter()
+            .map(|container| (container.address(), container.name().to_owned())),
+    );
+    let _echoes = containers
+        .iter()
+        .map(|one| Echo::start(one.netns()))
+        .collect::<Result<Vec<_>>>()?;
     let sniffer = Sniffer::start(fabric.netns(), MARKER)?;
     let end = deadline::now() + duration(8, 3600);
     while deadline::now() < end {
@@ -94,17 +129,25 @@ fn random_faults(fabric: &Fabric) -> Result<()> {
         let repair = end.min(deadline::now() + length);
         while deadline::now() < repair {
             let [from, to] = [(); 2].map(|()| random.random_range(0..hosts.len()));
-            udp_send(containers[from].netns(), (containers[to].address(), 9).into(), MARKER)?;
+            udp_send(
+                containers[from].netns(),
+                (containers[to].address(), 9).into(),
+                MARKER,
+            )?;
             let id = format!("id{}", given.len());
             let answer = hosts[from].weft(&["ipam", "allocate", "--timeout", "1s", "--id", &id])?;
             if let Ok(address) = first_address(&answer.stdout) {
-                ensure!(given.insert(address, id).is_none(), "{address} was given twice");
+                ensure!(
+                    given.insert(address, id).is_none(),
+                    "{address} was given twice"
+                );
             }
             deadline::pause(SECOND / 2);
         }
         wan.repair();
-        let took =
-            deadline::until_true(&format!("all talk after {faults:?}"), RECOVERY, || all_talk(&containers))?;
+        let took = deadline::until_true(&format!("all talk after {faults:?}"), RECOVERY, || {
+            all_talk(&containers)
+        })?;
         println!(
             "all talk after {:.1} s; {} addresses; {length:.0?} of {faults:?}",
             took.as_secs_f64(),
@@ -118,7 +161,10 @@ fn random_faults(fabric: &Fabric) -> Result<()> {
         seen.marked,
         seen.frames
     );
-    ensure!(given.len() > 1 + containers.len(), "no address was given out");
+    ensure!(
+        given.len() > 1 + containers.len(),
+        "no address was given out"
+    );
     Ok(())
 }
 

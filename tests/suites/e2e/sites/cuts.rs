@@ -7,8 +7,9 @@ use super::*;
 
 /// Waits until a host's only problem has this code, is about this site, and has no command.
 fn wait_only(host: &Host, code: Code, site: &str) -> Result<()> {
-    let is_it =
-        |one: &weft_api::Problem| one.code == code && one.subject == site && one.remedy.commands.is_empty();
+    let is_it = |one: &weft_api::Problem| {
+        one.code == code && one.subject == site && one.remedy.commands.is_empty()
+    };
     let holds = || {
         let mut problems = in_status(host)?;
         // Members also warn that their admin is beyond the cut.
@@ -32,23 +33,41 @@ fn a_spoke_that_is_cut_off_is_one_problem_everywhere_and_leaves_no_trace() -> Re
             wait_only(host, Code::SiteUnreachable, "north")?;
         }
         wait_problem(&hosts[0], Code::SiteUnreachable)?;
-        ensure!(Counters::of(&hosts[0])?.sum("weft_site_reachable") == 1.0, "no alert would name it");
+        ensure!(
+            Counters::of(&hosts[0])?.sum("weft_site_reachable") == 1.0,
+            "no alert would name it"
+        );
         let refused = hosts[2].weft(&["peer", "remove", "north2"])?;
-        ensure!(refused.stderr.contains("the whole site north is unreachable"), "{refused:?}");
+        ensure!(
+            refused
+                .stderr
+                .contains("the whole site north is unreachable"),
+            "{refused:?}"
+        );
         wan.repair();
         for host in &hosts {
             wait_problems(host, <[String]>::is_empty)?;
         }
-        let is_clean =
-            |status: &serde_json::Value| peer(status, "north1").is_some_and(|peer| peer["loss"] == 0.0);
-        hosts[0].wait_status("no loss is shown", 5 * SECOND, is_clean).map(drop)
+        let is_clean = |status: &serde_json::Value| {
+            peer(status, "north1").is_some_and(|peer| peer["loss"] == 0.0)
+        };
+        hosts[0]
+            .wait_status("no loss is shown", 5 * SECOND, is_clean)
+            .map(drop)
     })
 }
 
 #[test]
-fn a_link_that_is_cut_in_one_direction_is_one_problem_also_after_a_restart_of_its_gateway() -> Result<()> {
+fn a_link_that_is_cut_in_one_direction_is_one_problem_also_after_a_restart_of_its_gateway()
+-> Result<()> {
     scenario(|fabric| {
-        let (mut hosts, wan) = two_sites(fabric, Sites { gateways: 1, ..sites(2) })?;
+        let (mut hosts, wan) = two_sites(
+            fabric,
+            Sites {
+                gateways: 1,
+                ..sites(2)
+            },
+        )?;
         let _containers = attach_each(fabric, &hosts)?;
         wan.disturb(Scope::Towards(hosts[0].address()), Impairment::cut());
         hosts[2].terminate()?;

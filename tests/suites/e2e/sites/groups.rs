@@ -31,21 +31,38 @@ struct Pair {
 
 impl Pair {
     fn new(fabric: &Fabric) -> Result<Self> {
-        let mut hosts = [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?];
+        let mut hosts = [
+            fabric.host_on("east1", &[0])?,
+            fabric.host_on("west1", &[1])?,
+        ];
         let wan = Wan::new(fabric, &hosts)?;
         hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
-        hosts[0].launch(&["--site", "east", "--gateway", "--ipv6-prefix", "fd00:32::/96"])?;
+        hosts[0].launch(&[
+            "--site",
+            "east",
+            "--gateway",
+            "--ipv6-prefix",
+            "fd00:32::/96",
+        ])?;
         launch_west(&mut hosts)?;
         let containers = attach_each(fabric, &hosts)?;
         soon(&containers[0], &containers[1])?;
-        let pair = Self { hosts, containers, _wan: wan };
+        let pair = Self {
+            hosts,
+            containers,
+            _wan: wan,
+        };
         pair.wait_crosses(OTHER, false)?;
         Ok(pair)
     }
 
     fn wait_crosses(&self, group: &str, wanted: bool) -> Result<Duration> {
-        Path { from: &self.containers[0], host: &self.hosts[1], to: &self.containers[1] }
-            .wait_crosses(group, wanted)
+        Path {
+            from: &self.containers[0],
+            host: &self.hosts[1],
+            to: &self.containers[1],
+        }
+        .wait_crosses(group, wanted)
     }
 }
 
@@ -62,7 +79,11 @@ impl Path<'_> {
         let group: IpAddr = group.parse()?;
         let sniffer = Sniffer::start(self.host.netns(), MARKER)?;
         self.from.netns().run(|| {
-            let socket = UdpSocket::bind(if group.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            let socket = UdpSocket::bind(if group.is_ipv4() {
+                "0.0.0.0:0"
+            } else {
+                "[::]:0"
+            })?;
             Ok(socket.send_to(MARKER, (group, PORT))?)
         })?;
         // The round trip gives the datagram time to arrive.
@@ -71,7 +92,14 @@ impl Path<'_> {
     }
 
     fn wait_crosses(&self, group: &str, wanted: bool) -> Result<Duration> {
-        let what = format!("{group} {}", if wanted { "crosses" } else { "stays in its site" });
+        let what = format!(
+            "{group} {}",
+            if wanted {
+                "crosses"
+            } else {
+                "stays in its site"
+            }
+        );
         deadline::until_true(&what, 20 * SECOND, || {
             Ok(self.crosses(group)? == wanted && self.crosses(group)? == wanted)
         })
@@ -80,7 +108,14 @@ impl Path<'_> {
 
 fn launch_west(hosts: &mut [Host; 2]) -> Result<()> {
     let east = format!("quic://{}", hosts[0].address());
-    hosts[1].launch(&["--site", "west", "--gateway", "--ipv6-prefix", "fd00:32::/96", &east])?;
+    hosts[1].launch(&[
+        "--site",
+        "west",
+        "--gateway",
+        "--ipv6-prefix",
+        "fd00:32::/96",
+        &east,
+    ])?;
     settle(hosts)
 }
 
@@ -88,7 +123,11 @@ fn launch_west(hosts: &mut [Host; 2]) -> Result<()> {
 fn join(container: &Container, group: &str) -> Result<UdpSocket> {
     let group: IpAddr = group.parse()?;
     container.netns().run(|| {
-        let socket = UdpSocket::bind(if group.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        let socket = UdpSocket::bind(if group.is_ipv4() {
+            "0.0.0.0:0"
+        } else {
+            "[::]:0"
+        })?;
         match group {
             IpAddr::V4(group) => socket.join_multicast_v4(&group, &container.address())?,
             IpAddr::V6(group) => socket.join_multicast_v6(&group, 0)?,
@@ -98,7 +137,9 @@ fn join(container: &Container, group: &str) -> Result<UdpSocket> {
 }
 
 fn set(container: &Container, sysctl: &str, value: &str) -> Result<()> {
-    container.netns().run(|| Ok(std::fs::write(format!("/proc/sys/net/{sysctl}"), value)?))
+    container
+        .netns()
+        .run(|| Ok(std::fs::write(format!("/proc/sys/net/{sysctl}"), value)?))
 }
 
 /// Joins both groups, restarts the receiver's router, and leaves them.
@@ -120,7 +161,9 @@ fn join_restart_and_leave(pair: &mut Pair) -> Result<()> {
         pair.wait_crosses(group, true)?;
     }
     drop(members);
-    [GROUP, GROUP6].into_iter().try_for_each(|group| pair.wait_crosses(group, false).map(drop))
+    [GROUP, GROUP6]
+        .into_iter()
+        .try_for_each(|group| pair.wait_crosses(group, false).map(drop))
 }
 
 #[test]
@@ -132,9 +175,15 @@ fn multicast_arrives_once_in_both_sites() -> Result<()> {
         for to in &containers[1..] {
             soon(&containers[0], to)?;
         }
-        // A new router asks for all groups at first. Until that ends, an arrival does not show that a join is known.
+        // A new router asks for all groups at first. Until that ends, an arrival does not show that
+        // a join is known.
         for (host, to) in hosts.iter().zip(&containers).skip(2) {
-            Path { from: &containers[0], host, to }.wait_crosses(OTHER, false)?;
+            Path {
+                from: &containers[0],
+                host,
+                to,
+            }
+            .wait_crosses(OTHER, false)?;
         }
         let group = GROUP.parse()?;
         let listeners = containers[1..]
@@ -151,10 +200,14 @@ fn multicast_arrives_once_in_both_sites() -> Result<()> {
             deadline::pause(Duration::from_millis(10));
         }
         deadline::until_true("every message is there", 5 * SECOND, || {
-            Ok(listeners.iter().all(|one| messages.iter().all(|message| one.of(message) > 0)))
+            Ok(listeners
+                .iter()
+                .all(|one| messages.iter().all(|message| one.of(message) > 0)))
         })?;
         ensure!(
-            listeners.iter().all(|one| messages.iter().all(|message| one.of(message) == 1)),
+            listeners
+                .iter()
+                .all(|one| messages.iter().all(|message| one.of(message) == 1)),
             "some came twice"
         );
         Ok(())
@@ -183,8 +236,14 @@ fn members_with_igmpv2_and_mldv1_are_followed_and_do_not_hear_each_other() -> Re
         let at_container = Sniffer::start(pair.containers[1].netns(), &REPORT)?;
         let _member = join(&pair.containers[0], "239.9.9.9")?;
         join_restart_and_leave(&mut pair)?;
-        ensure!(at_host.finish()?.marked > 0, "the report is needed by the switches of bridged LANs");
-        ensure!(at_container.finish()?.marked == 0, "the report would suppress the container's own");
+        ensure!(
+            at_host.finish()?.marked > 0,
+            "the report is needed by the switches of bridged LANs"
+        );
+        ensure!(
+            at_container.finish()?.marked == 0,
+            "the report would suppress the container's own"
+        );
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! New hosts wait for the cluster of their targets instead of bootstrapping their own ring, however many they are.
+//! New hosts wait for the cluster of their targets instead of bootstrapping their own ring, however
+//! many they are.
 
 use weft_tests::wan::{Edge, Impairment, Scope};
 
@@ -19,21 +20,32 @@ fn waits(fabric: &Fabric, host: &Host, waiter: &str, target: &str) -> Result<()>
     Ok(())
 }
 
-/// Requests an address while `repair` ends the fault, and checks that all hosts form one cluster afterwards.
+/// Requests an address while `repair` ends the fault, and checks that all hosts form one cluster
+/// afterwards.
 fn joins_after(hosts: &mut [Host], repair: impl FnOnce() -> Result<()>) -> Result<()> {
     let last = hosts.last().context("no hosts")?;
-    let allocate = || deadline::until_true("an address", 60 * SECOND, || last.allocated("new").map(|_| true));
+    let allocate = || {
+        deadline::until_true("an address", 60 * SECOND, || {
+            last.allocated("new").map(|_| true)
+        })
+    };
     std::thread::scope(|scope| {
         let waiting = scope.spawn(allocate);
         repair()?;
-        waiting.join().map_err(|_| anyhow::anyhow!("the thread has panicked"))?
+        waiting
+            .join()
+            .map_err(|_| anyhow::anyhow!("the thread has panicked"))?
     })?;
     settle(hosts)?;
     let count = hosts.len();
     let owners = |status: &serde_json::Value| {
-        status["ipam"]["owners"].as_array().is_some_and(|owners| owners.len() == count)
+        status["ipam"]["owners"]
+            .as_array()
+            .is_some_and(|owners| owners.len() == count)
     };
-    hosts[0].wait_status("the newcomer has a part of this range", 10 * SECOND, owners).map(drop)
+    hosts[0]
+        .wait_status("the newcomer has a part of this range", 10 * SECOND, owners)
+        .map(drop)
 }
 
 #[test]
@@ -61,7 +73,10 @@ fn two_new_sites_that_reach_each_other_wait_for_the_one_in_use() -> Result<()> {
 fn a_new_rack_waits_for_the_target_of_one_of_its_hosts() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(4)?;
-        let targets: Vec<String> = hosts.iter().map(|host| format!("{}:6783", host.address())).collect();
+        let targets: Vec<String> = hosts
+            .iter()
+            .map(|host| format!("{}:6783", host.address()))
+            .collect();
         hosts[0].launch(&[])?;
         hosts[0].wait_ready()?;
         hosts[0].allocated("old")?;

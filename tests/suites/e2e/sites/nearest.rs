@@ -12,7 +12,13 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
 fn clients_leave_their_site_only_when_it_has_no_replica() -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, wan) = build(fabric, &[("east", 2), ("near", 1), ("far", 1)])?;
-        wan.disturb(Scope::Site(2), Impairment { delay: SECOND / 10, ..Impairment::default() });
+        wan.disturb(
+            Scope::Site(2),
+            Impairment {
+                delay: SECOND / 10,
+                ..Impairment::default()
+            },
+        );
         let outside = fabric.host_on("outside", &[0])?;
         let east = targets(&wan, &hosts[..1]);
         launch(&mut hosts[..2], 1, &[])?;
@@ -28,14 +34,21 @@ fn clients_leave_their_site_only_when_it_has_no_replica() -> Result<()> {
                     let found = dns::resolve(client.netns(), "nearest.web")?;
                     ensure!(found == Some(by_name), "the name leads to {found:?}");
                     let server = visit(outside.netns(), (VIP, 80))??.server;
-                    ensure!(by_vip.contains(&server.as_str()), "the VIP leads to {server}");
+                    ensure!(
+                        by_vip.contains(&server.as_str()),
+                        "the VIP leads to {server}"
+                    );
                 }
                 Ok(true)
             })
         };
         let mut replicas = Vec::new();
         let elsewhere = &["near1", "far1"][..];
-        for (host, by_vip) in [(&hosts[3], elsewhere), (&hosts[2], elsewhere), (&hosts[0], &["east1"])] {
+        for (host, by_vip) in [
+            (&hosts[3], elsewhere),
+            (&hosts[2], elsewhere),
+            (&hosts[0], &["east1"]),
+        ] {
             let mut replica = fabric.container(&format!("web{}", replicas.len()))?;
             let greeter = Greeter::start(replica.netns(), host.name())?;
             reach(host.attach_with(&mut replica, &["--name", "web"])?, by_vip)?;

@@ -1,5 +1,5 @@
-//! The simulator's underlays on real hosts: two routers of which one can dial the other get a direct
-//! path, and keep it without any third host.
+//! The simulator's underlays on real hosts: two routers of which one can dial the other get a
+//! direct path, and keep it without any third host.
 //!
 //! ```text
 //!  second LAN ── hosts ── LAN ── edge (NAT) ── internet ── edge ── LAN ── hosts
@@ -25,7 +25,11 @@ const INTERNET: u8 = 30;
 fn edge(fabric: &Fabric, index: u8, Cloud { edge, range, .. }: Cloud) -> Result<Host> {
     let router = fabric.host_on(&format!("edge{index}"), &[index, INTERNET])?;
     let public = format!("198.18.{index}");
-    let lan = if edge == Edge::Public { public.clone() } else { format!("10.0.{range}") };
+    let lan = if edge == Edge::Public {
+        public.clone()
+    } else {
+        format!("10.0.{range}")
+    };
     let inward = format!("dnat ip prefix to ip daddr map {{ {public}.0/24 : {lan}.0/24 }}");
     let outward = format!("snat ip prefix to ip saddr map {{ {lan}.0/24 : {public}.0/24 }}");
     let [inward, outward] = match edge {
@@ -60,7 +64,8 @@ fn edge(fabric: &Fabric, index: u8, Cloud { edge, range, .. }: Cloud) -> Result<
 fn configure(host: &Host, underlay: &Underlay, node: usize) -> Result<()> {
     let cloud = underlay.machines[node].cloud;
     for segment in [cloud, SECOND_LANS + cloud, VPN] {
-        host.netns().ip(&format!("address flush dev eth{segment} scope global"))?;
+        host.netns()
+            .ip(&format!("address flush dev eth{segment} scope global"))?;
     }
     for (interface, address) in underlay.addresses(node) {
         let segment = match interface {
@@ -68,10 +73,16 @@ fn configure(host: &Host, underlay: &Underlay, node: usize) -> Result<()> {
             "eth1" => SECOND_LANS + cloud,
             _ => VPN,
         };
-        host.netns().ip(&format!("address add {address} dev eth{segment} nodad"))?;
+        host.netns()
+            .ip(&format!("address add {address} dev eth{segment} nodad"))?;
         if segment == cloud {
-            let gateway = address.hosts().nth(if address.addr().is_ipv4() { 253 } else { 254 });
-            host.netns().ip(&format!("route replace default via {}", gateway.context("no gateway")?))?;
+            let gateway = address
+                .hosts()
+                .nth(if address.addr().is_ipv4() { 253 } else { 254 });
+            host.netns().ip(&format!(
+                "route replace default via {}",
+                gateway.context("no gateway")?
+            ))?;
         }
     }
     Ok(())
@@ -85,13 +96,19 @@ fn build(fabric: &Fabric, underlay: &Underlay) -> Result<(Vec<Host>, Vec<Host>)>
         configure(&host, underlay, node)?;
         hosts.push(host);
     }
-    let edges = (0..).zip(&underlay.clouds).map(|(index, cloud)| edge(fabric, index, *cloud));
+    let edges = (0..)
+        .zip(&underlay.clouds)
+        .map(|(index, cloud)| edge(fabric, index, *cloud));
     Ok((hosts, edges.collect::<Result<_>>()?))
 }
 
 /// Sets the hosts up as the README does. Only the first join names an address.
 fn set_up(hosts: &mut [Host], underlay: &Underlay) -> Result<()> {
-    let typed = format!("{}{}", if underlay.has_sites { "quic://" } else { "" }, underlay.public(0));
+    let typed = format!(
+        "{}{}",
+        if underlay.has_sites { "quic://" } else { "" },
+        underlay.public(0)
+    );
     for node in 0..hosts.len() {
         let site = underlay.site(node);
         let mut flags = vec!["--site", &site];
@@ -115,7 +132,9 @@ fn check(
 ) -> Result<()> {
     for &(one, two, medium) in pairs {
         for (from, to) in [(one, two), (two, one)] {
-            wait_direct(&hosts[from], &hosts[to], |address| underlay.medium(from, address) == medium)?;
+            wait_direct(&hosts[from], &hosts[to], |address| {
+                underlay.medium(from, address) == medium
+            })?;
         }
         wait_reaches(containers[one].netns(), containers[two].address(), LIMIT)?;
     }
@@ -134,7 +153,8 @@ fn run(fabric: &Fabric, seed: u64) -> Result<()> {
     let moved = 1 + choice % (hosts.len() - 1);
     underlay.machines[moved].number += 50;
     configure(&hosts[moved], &underlay, moved)?;
-    check(&hosts, &containers, &underlay, &pairs).context(format!("after renumbering host{moved}"))?;
+    check(&hosts, &containers, &underlay, &pairs)
+        .context(format!("after renumbering host{moved}"))?;
 
     let pair @ (one, two, _) = pairs[choice % pairs.len()];
     Host::kill_all(&mut hosts)?;
@@ -149,7 +169,10 @@ fn hosts_that_can_dial_each_other_get_the_best_direct_path() -> Result<()> {
     let seeds = first..first + number("WEFT_SEEDS").unwrap_or(3);
     let failure = |seed| {
         let error = scenario(|fabric| run(fabric, seed)).err()?;
-        Some(format!("seed {seed}, {:?}: {error:#}", Underlay::draw(seed)))
+        Some(format!(
+            "seed {seed}, {:?}: {error:#}",
+            Underlay::draw(seed)
+        ))
     };
     let failures: Vec<String> = seeds.into_par_iter().filter_map(failure).collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
@@ -158,8 +181,17 @@ fn hosts_that_can_dial_each_other_get_the_best_direct_path() -> Result<()> {
 
 #[test]
 fn a_token_with_only_private_addresses_says_so_and_the_command_helps() -> Result<()> {
-    let cloud = |range| Cloud { edge: Edge::OneToOne, range, has_ipv6: false };
-    let machine = |cloud| Machine { cloud, number: 1, has_second_nic: false, has_vpn: false };
+    let cloud = |range| Cloud {
+        edge: Edge::OneToOne,
+        range,
+        has_ipv6: false,
+    };
+    let machine = |cloud| Machine {
+        cloud,
+        number: 1,
+        has_second_nic: false,
+        has_vpn: false,
+    };
     let underlay = Underlay {
         clouds: vec![cloud(0), cloud(1)],
         machines: vec![machine(0), machine(1)],
@@ -170,16 +202,21 @@ fn a_token_with_only_private_addresses_says_so_and_the_command_helps() -> Result
         hosts[0].init(&["--site=paris", "--gateway"])?;
         let token = hosts[0].expect(&["token"])?;
         let office = &mut hosts[1];
-        let error =
-            office.join_with(&token, &["--site=office", "--gateway"]).err().context("it has joined")?;
+        let error = office
+            .join_with(&token, &["--site=office", "--gateway"])
+            .err()
+            .context("it has joined")?;
         let said = format!("{error:#}");
         ensure!(
-            said.contains("yet: the token has only private") && said.contains("peer add quic://ADDRESS"),
+            said.contains("yet: the token has only private")
+                && said.contains("peer add quic://ADDRESS"),
             "{said}"
         );
 
         // The hints outlive a restart, although they are no configuration.
-        ensure!(!std::fs::read_to_string(office.config_dir().join("weft.toml"))?.contains("10.0.0.1:"));
+        ensure!(
+            !std::fs::read_to_string(office.config_dir().join("weft.toml"))?.contains("10.0.0.1:")
+        );
         office.launch(&[])?;
         problems::wait_problem(office, Code::TargetUnreachable)?;
         ensure!(

@@ -25,7 +25,9 @@ fn hosts(fabric: &Fabric, count: usize) -> Result<Vec<Host>> {
 fn wait_all_use(hosts: &[Host], network: u8) -> Result<()> {
     for from in hosts {
         for to in hosts.iter().filter(|to| to.name() != from.name()) {
-            wait_direct(from, to, |address| address == to.addresses()[usize::from(network)])?;
+            wait_direct(from, to, |address| {
+                address == to.addresses()[usize::from(network)]
+            })?;
         }
     }
     Ok(())
@@ -33,17 +35,24 @@ fn wait_all_use(hosts: &[Host], network: u8) -> Result<()> {
 
 /// Drops what matches on the LAN. The links stay up, as behind a failed switch.
 fn block(hosts: &[Host], matching: &str) -> Result<()> {
-    let chain =
-        format!("chain in {{ type filter hook input priority -10; iifname eth{LAN} {matching} drop; }}");
-    hosts.iter().try_for_each(|host| shell(host, &format!("nft 'table inet fault {{ {chain}; }}'")).map(drop))
+    let chain = format!(
+        "chain in {{ type filter hook input priority -10; iifname eth{LAN} {matching} drop; }}"
+    );
+    hosts.iter().try_for_each(|host| {
+        shell(host, &format!("nft 'table inet fault {{ {chain}; }}'")).map(drop)
+    })
 }
 
 fn check_bytes_take_the_lan(hosts: &[Host], containers: &[Container]) -> Result<()> {
     let sent = |network| -> Result<u64> {
         let of = |host: &Host| {
-            let link: serde_json::Value =
-                host.netns().ip(&format!("-j -s link show eth{network}"))?.parse()?;
-            link[0]["stats64"]["tx"]["bytes"].as_u64().context("no counter")
+            let link: serde_json::Value = host
+                .netns()
+                .ip(&format!("-j -s link show eth{network}"))?
+                .parse()?;
+            link[0]["stats64"]["tx"]["bytes"]
+                .as_u64()
+                .context("no counter")
         };
         hosts.iter().map(of).sum()
     };
@@ -52,7 +61,10 @@ fn check_bytes_take_the_lan(hosts: &[Host], containers: &[Container]) -> Result<
         carry(from, to, &pattern(300_000))?;
     }
     let [vpn, lan] = [sent(VPN)? - before[0], sent(LAN)? - before[1]];
-    ensure!(vpn * 100 < vpn + lan, "the VPN has carried {vpn} bytes, and the LAN {lan}");
+    ensure!(
+        vpn * 100 < vpn + lan,
+        "the VPN has carried {vpn} bytes, and the LAN {lan}"
+    );
     Ok(())
 }
 
@@ -65,16 +77,24 @@ fn traffic_takes_the_lan_moves_to_the_vpn_when_that_fails_and_returns() -> Resul
         wait_all_use(&hosts, LAN)?;
         check_bytes_take_the_lan(&hosts, &containers)?;
 
-        let pinger =
-            Pinger::start(containers[1].netns(), containers[2].address(), Duration::from_millis(50))?;
+        let pinger = Pinger::start(
+            containers[1].netns(),
+            containers[2].address(),
+            Duration::from_millis(50),
+        )?;
         block(&hosts, "")?;
         wait_all_use(&hosts, VPN)?;
         wait_reaches(containers[1].netns(), containers[2].address(), LIMIT)?;
-        hosts.iter().try_for_each(|host| shell(host, "nft delete table inet fault").map(drop))?;
+        hosts
+            .iter()
+            .try_for_each(|host| shell(host, "nft delete table inet fault").map(drop))?;
         wait_all_use(&hosts, LAN)?;
         let pause = pinger.finish()?.longest_gap();
         println!("traffic paused for {pause:?}");
-        ensure!(pause < Duration::from_secs(10), "traffic paused for {pause:?}");
+        ensure!(
+            pause < Duration::from_secs(10),
+            "traffic paused for {pause:?}"
+        );
         check_bytes_take_the_lan(&hosts, &containers)
     })
 }
@@ -93,7 +113,8 @@ fn a_path_that_carries_the_session_but_no_frames_is_left() -> Result<()> {
 }
 
 #[test]
-fn the_operator_keeps_traffic_on_the_vpn_by_listen_by_trusting_it_or_without_a_secret() -> Result<()> {
+fn the_operator_keeps_traffic_on_the_vpn_by_listen_by_trusting_it_or_without_a_secret() -> Result<()>
+{
     scenario(|fabric| {
         let mut all = hosts(fabric, 6)?;
         let [bound, trusting, open] = all.get_disjoint_mut([0..2, 2..4, 4..6])?;
@@ -116,24 +137,36 @@ fn a_typed_address_is_no_error_while_its_renumbered_host_is_reachable() -> Resul
         // An earlier version of `weft join` wrote the same config file from a token.
         second.join(&first, &[&first.address().to_string()])?;
         second.terminate()?;
-        shell(&first, "ip -4 address flush eth0; ip address add 10.99.0.77/24 dev eth0")?;
+        shell(
+            &first,
+            "ip -4 address flush eth0; ip address add 10.99.0.77/24 dev eth0",
+        )?;
         second.launch(&[])?;
         second.wait_reaches(&["host1"], LIMIT)?;
         let is_quiet = || Ok(problems::find(&second, Code::TargetUnreachable)?.is_none());
-        deadline::throughout("the old address is no problem", Duration::from_secs(7), is_quiet)
+        deadline::throughout(
+            "the old address is no problem",
+            Duration::from_secs(7),
+            is_quiet,
+        )
     })
 }
 
 #[test]
 fn the_doctor_finds_a_nic_that_spoils_tcp_inside_vxlan_and_sleeve_helps() -> Result<()> {
     scenario(|fabric| {
-        let mut hosts = [fabric.host_on("host1", &[LAN])?, fabric.host_on("host2", &[LAN])?];
+        let mut hosts = [
+            fabric.host_on("host1", &[LAN])?,
+            fabric.host_on("host2", &[LAN])?,
+        ];
         cluster(&mut hosts, &["--trusted-subnets=10.99.1.0/24"])?;
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "fastpath")?;
         block(&hosts, "udp dport 6784 @th,224,16 0x0800 @th,312,8 6")?;
         let lost = |host: &Host| -> Result<_> {
-            Ok(problems::in_doctor(host)?.into_iter().find(|one| one.code == Code::TestPacketsLost))
+            Ok(problems::in_doctor(host)?
+                .into_iter()
+                .find(|one| one.code == Code::TestPacketsLost))
         };
         let (problem, _) = deadline::until("the doctor fails", LIMIT, || lost(&hosts[0]))?;
         ensure!(problem.remedy.text.contains("no-fastpath"), "{problem:?}");

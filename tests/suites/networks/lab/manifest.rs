@@ -13,14 +13,24 @@ pub(super) fn word(variant: impl Debug) -> String {
 }
 
 pub(super) fn qualified(Service(name, namespace): Service) -> String {
-    if namespace == Namespace::Default { word(name) } else { format!("{}.{}", word(name), word(namespace)) }
+    if namespace == Namespace::Default {
+        word(name)
+    } else {
+        format!("{}.{}", word(name), word(namespace))
+    }
 }
 
 pub(super) fn policy(policy: &Policy) -> Value {
-    let selector = policy.selects.map_or(json!({}), |name| json!({"matchLabels": {"name": word(name)}}));
+    let selector = policy.selects.map_or(
+        json!({}),
+        |name| json!({"matchLabels": {"name": word(name)}}),
+    );
     let mut spec = json!({"podSelector": selector});
     let mut types = Vec::new();
-    for (direction, end, rules) in [("Ingress", "from", &policy.ingress), ("Egress", "to", &policy.egress)] {
+    for (direction, end, rules) in [
+        ("Ingress", "from", &policy.ingress),
+        ("Egress", "to", &policy.egress),
+    ] {
         let Some(rules) = rules else { continue };
         let rule = |&Rule(peer, port)| json!({end: peers(peer), "ports": ports(port)});
         spec[direction.to_lowercase()] = rules.iter().map(rule).collect();
@@ -32,7 +42,10 @@ pub(super) fn policy(policy: &Policy) -> Value {
 }
 
 fn ports(port: Option<u16>) -> Value {
-    port.map_or(json!([]), |port| json!([{"port": port}, {"port": port, "protocol": "UDP"}]))
+    port.map_or(
+        json!([]),
+        |port| json!([{"port": port}, {"port": port, "protocol": "UDP"}]),
+    )
 }
 
 fn peers(peer: Peer) -> Value {
@@ -43,15 +56,16 @@ fn peers(peer: Peer) -> Value {
         Peer::Namespace(namespace) => {
             json!([{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": word(namespace)}}}])
         }
-        Peer::Inside(block) => {
-            both.map(|(version, _)| json!({"ipBlock": {"cidr": subnet(block, version)}})).collect()
-        }
+        Peer::Inside(block) => both
+            .map(|(version, _)| json!({"ipBlock": {"cidr": subnet(block, version)}}))
+            .collect(),
         Peer::Outside(block) => both
             .map(|(version, all)| {
                 let mut except = vec![subnet(block, version).to_string()];
                 // As the guide advises.
                 except.extend(
-                    (version == Version::V6 && block == Block::Overlay).then(|| "fe80::/10".to_owned()),
+                    (version == Version::V6 && block == Block::Overlay)
+                        .then(|| "fe80::/10".to_owned()),
                 );
                 json!({"ipBlock": {"cidr": all, "except": except}})
             })

@@ -15,7 +15,9 @@ use super::ruleset::Ruleset;
 use super::underlay::{self, Underlay, subnet};
 use crate::flows::{PORTS, host_port};
 use crate::network::Network;
-use crate::scenario::{self, Block, Container, Datapath, Lan, Namespace, Runtime, Service, Version};
+use crate::scenario::{
+    self, Block, Container, Datapath, Lan, Namespace, Runtime, Service, Version,
+};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(20);
 /// Keeps polling from starving the routers.
@@ -35,19 +37,31 @@ impl<'a> Node<'a> {
         let fabric = underlay.fabric;
         let mut host = fabric.host_on(&format!("host{}", spec.id), &[])?;
         underlay.plug_in(spec, host.netns())?;
-        let docker = spec.docker.then(|| Docker::start(fabric, &host)).transpose()?;
+        let docker = spec
+            .docker
+            .then(|| Docker::start(fabric, &host))
+            .transpose()?;
         docker.iter().try_for_each(Docker::wait)?;
         let ruleset = Ruleset::of(&mut host)?;
-        Ok(Self { fabric, spec, docker, host, ruleset })
+        Ok(Self {
+            fabric,
+            spec,
+            docker,
+            host,
+            ruleset,
+        })
     }
 
-    /// Starts the router, and returns once it answers. A new host without a token founds the cluster.
+    /// Starts the router, and returns once it answers. A new host without a token founds the
+    /// cluster.
     pub(super) fn launch(&mut self, network: &Network, token: Option<&str>) -> Result<()> {
         let arguments = self.arguments(network);
         let arguments = Vec::from_iter(arguments.iter().map(String::as_str));
         match token {
             Some(token) => self.host.join_with(token, &arguments)?,
-            None if network.settings.secret && !self.host.is_set_up() => self.host.init(&arguments)?,
+            None if network.settings.secret && !self.host.is_set_up() => {
+                self.host.init(&arguments)?
+            }
             None => self.host.launch(&arguments)?,
         }
         self.host.wait_answers()
@@ -56,11 +70,15 @@ impl<'a> Node<'a> {
     fn arguments(&self, network: &Network) -> Vec<String> {
         let settings = network.settings;
         let subnets = |lan| {
-            let all = settings.versions().iter().map(|version| subnet(Block::Lan(lan), *version).to_string());
+            let all = settings
+                .versions()
+                .iter()
+                .map(|version| subnet(Block::Lan(lan), *version).to_string());
             Vec::from_iter(all).join(",")
         };
-        let is_gateway =
-            |host: scenario::Host| settings.secret && network.next_hop(Lan::Front(host.site)) == Some(host);
+        let is_gateway = |host: scenario::Host| {
+            settings.secret && network.next_hop(Lan::Front(host.site)) == Some(host)
+        };
         let front = Lan::Front(self.spec.site);
         let mut arguments = vec![format!("--site={}", word(self.spec.site))];
         arguments.extend(Founding::OneHost.flag().filter(|_| !settings.secret));
@@ -68,7 +86,10 @@ impl<'a> Node<'a> {
             arguments.push("--gateway".to_owned());
         }
         if settings.ipv6 {
-            arguments.push(format!("--ipv6-prefix={}", subnet(Block::Overlay, Version::V6)));
+            arguments.push(format!(
+                "--ipv6-prefix={}",
+                subnet(Block::Overlay, Version::V6)
+            ));
         }
         if settings.secret && network.trusts(front) {
             arguments.push(format!("--trusted-subnets={}", subnets(front)));
@@ -77,8 +98,12 @@ impl<'a> Node<'a> {
             arguments.push(format!("--native-routing=eth{}", underlay::number(front)));
         }
         if let Some(announcement) = network.announcement(self.spec.id) {
-            arguments.push(format!("--routed-subnets={}", subnets(network.lan_of(announcement))));
-            arguments.extend((!announcement.masquerade).then(|| "--no-route-masquerade".to_owned()));
+            arguments.push(format!(
+                "--routed-subnets={}",
+                subnets(network.lan_of(announcement))
+            ));
+            arguments
+                .extend((!announcement.masquerade).then(|| "--no-route-masquerade".to_owned()));
         }
         for &peer in network.hosts.iter().filter(|peer| **peer != self.spec) {
             let address = underlay::address(Lan::Front(peer.site), peer.id, Version::V4);
@@ -99,7 +124,9 @@ impl<'a> Node<'a> {
         }
         if self.spec.docker {
             let range = subnet(Block::Overlay, Version::V4);
-            self.docker(&format!("network create -d weft --ipam-driver weft --subnet {range} net"))?;
+            self.docker(&format!(
+                "network create -d weft --ipam-driver weft --subnet {range} net"
+            ))?;
         }
         Ok(())
     }
@@ -111,7 +138,8 @@ impl<'a> Node<'a> {
         }
         let netns = Netns::create("container")?;
         if container.runtime == Runtime::Cni {
-            cni::runtime(self.fabric, &self.host)?.add(&self.conflist()?, &attachment(container, &netns))?;
+            cni::runtime(self.fabric, &self.host)?
+                .add(&self.conflist()?, &attachment(container, &netns))?;
         } else if namespace == Namespace::Default {
             self.weft(&format!("attach --name {} {}", word(name), netns.name()))?;
         } else {
@@ -128,7 +156,9 @@ impl<'a> Node<'a> {
     pub(super) fn detach(&self, container: Container, netns: &Netns) -> Result<()> {
         match container.runtime {
             Runtime::Attach => self.weft(&format!("detach {}", netns.name())).map(drop),
-            Runtime::Docker => self.docker(&format!("rm --force {}", docker_name(container))).map(drop),
+            Runtime::Docker => self
+                .docker(&format!("rm --force {}", docker_name(container)))
+                .map(drop),
             Runtime::Cni => {
                 cni::runtime(self.fabric, &self.host)?
                     .del(&self.conflist()?, &attachment(container, netns))?;
@@ -138,33 +168,48 @@ impl<'a> Node<'a> {
     }
 
     fn conflist(&self) -> Result<Conflist> {
-        cni::network_with(&self.host, "1.0.0", json!({"capabilities": {"portMappings": true}}))
+        cni::network_with(
+            &self.host,
+            "1.0.0",
+            json!({"capabilities": {"portMappings": true}}),
+        )
     }
 
     fn run_in_docker(&self, container: Container) -> Result<Netns> {
         let Service(service, project) = container.service;
         let name = docker_name(container);
-        let mut options = format!("--name {name} --network net --dns 169.254.32.53 --stop-timeout 0");
+        let mut options =
+            format!("--name {name} --network net --dns 169.254.32.53 --stop-timeout 0");
         if project != Namespace::Default {
             options += &format!(" --network-alias {}", word(service));
-            for (key, value) in
-                [("project", word(project)), ("service", word(service)), ("config-hash", name.clone())]
-            {
+            for (key, value) in [
+                ("project", word(project)),
+                ("service", word(service)),
+                ("config-hash", name.clone()),
+            ] {
                 options += &format!(" --label com.docker.compose.{key}={value}");
             }
         }
         if container.published {
-            options += &format!(" -p {0}:{1} -p {0}:{1}/udp", host_port(container.id), PORTS[0]);
+            options += &format!(
+                " -p {0}:{1} -p {0}:{1}/udp",
+                host_port(container.id),
+                PORTS[0]
+            );
         }
         self.docker(&format!("run --detach {options} {IMAGE} /bin/sleep 3600"))?;
         Netns::of_process(
             "container",
-            self.docker(&format!("inspect -f {{{{.State.Pid}}}} {name}"))?.parse()?,
+            self.docker(&format!("inspect -f {{{{.State.Pid}}}} {name}"))?
+                .parse()?,
         )
     }
 
     fn docker(&self, words: &str) -> Result<String> {
-        self.docker.as_ref().context("no Docker")?.expect(&Vec::from_iter(words.split_whitespace()))
+        self.docker
+            .as_ref()
+            .context("no Docker")?
+            .expect(&Vec::from_iter(words.split_whitespace()))
     }
 
     pub(super) fn weft(&self, words: &str) -> Result<String> {
@@ -172,53 +217,93 @@ impl<'a> Node<'a> {
     }
 
     pub(crate) fn shell(&self, line: &str) -> Result<()> {
-        self.host.netns().execute(Command::new("sh").args(["-ec", line]), "", LIMIT)?.success(line).map(drop)
+        self.host
+            .netns()
+            .execute(Command::new("sh").args(["-ec", line]), "", LIMIT)?
+            .success(line)
+            .map(drop)
     }
 
-    /// Calls the API as `weft` does. A check has hundreds of questions, which is too many for a process each.
+    /// Calls the API as `weft` does. A check has hundreds of questions, which is too many for a
+    /// process each.
     pub(crate) fn call(&self, request: &Request) -> Result<Response> {
-        Ok(Client::new(self.host.socket()).within(LIMIT).call(request)?)
+        Ok(Client::new(self.host.socket())
+            .within(LIMIT)
+            .call(request)?)
     }
 
-    /// Waits until the router has heard of everything in the network, and uses the intended datapath.
+    /// Waits until the router has heard of everything in the network, and uses the intended
+    /// datapath.
     pub(super) fn wait_informed(&self, network: &Network) -> Result<()> {
-        deadline::until_true(&format!("{} is up to date", self.host.name()), LIMIT, || {
-            let Response::Status(status) = self.call(&Request::Status)? else { bail!("not a status") };
-            self.compare(&status, network).inspect_err(|_| deadline::pause(PAUSE))?;
-            self.repair_default_routes(&status).map(|()| true)
-        })
+        deadline::until_true(
+            &format!("{} is up to date", self.host.name()),
+            LIMIT,
+            || {
+                let Response::Status(status) = self.call(&Request::Status)? else {
+                    bail!("not a status")
+                };
+                self.compare(&status, network)
+                    .inspect_err(|_| deadline::pause(PAUSE))?;
+                self.repair_default_routes(&status).map(|()| true)
+            },
+        )
         .map(drop)
     }
 
     /// Follows the remedy for each namespace that is older than the first subnet route.
     fn repair_default_routes(&self, status: &Status) -> Result<()> {
-        let problems = status.problems.iter().filter(|problem| problem.code == Code::RouteUnreachable);
+        let problems = status
+            .problems
+            .iter()
+            .filter(|problem| problem.code == Code::RouteUnreachable);
         let mut commands = problems.flat_map(|problem| &problem.remedy.commands);
         commands.try_for_each(|command| self.weft(&command.argv[1..].join(" ")).map(drop))
     }
 
     fn compare(&self, status: &Status, network: &Network) -> Result<()> {
-        let Status { peers, policies, published, egress, routes, .. } = status;
+        let Status {
+            peers,
+            policies,
+            published,
+            egress,
+            routes,
+            ..
+        } = status;
         let reachable = || peers.iter().filter(|peer| peer.reachable);
         ensure!(reachable().count() + 1 == network.hosts.len(), "{peers:?}");
         for peer in reachable().filter(|peer| peer.site == status.peer.site) {
-            ensure!(peer.datapath.map(word) == Some(word(network.settings.datapath)), "{peer:?}");
+            ensure!(
+                peer.datapath.map(word) == Some(word(network.settings.datapath)),
+                "{peer:?}"
+            );
         }
-        ensure!(policies.lagging.is_empty() && policies.closed.is_empty(), "{policies:?}");
+        ensure!(
+            policies.lagging.is_empty() && policies.closed.is_empty(),
+            "{policies:?}"
+        );
         ensure!(published.len() == 2 * network.vips.len(), "{published:?}");
         ensure!(egress.len() == network.egress.len(), "{egress:?}");
         for announcement in &network.announcements {
             for version in network.settings.versions() {
                 let subnet = subnet(Block::Lan(network.lan_of(*announcement)), *version);
-                ensure!(routes.iter().any(|route| route.subnet == subnet), "{routes:?}");
+                ensure!(
+                    routes.iter().any(|route| route.subnet == subnet),
+                    "{routes:?}"
+                );
             }
         }
         ensure!(
-            status.problems.iter().all(|problem| problem.code != Code::RouteRefused),
+            status
+                .problems
+                .iter()
+                .all(|problem| problem.code != Code::RouteRefused),
             "{:?}",
             status.problems
         );
-        ensure!(!status.peer.bridge_addresses.is_empty(), "no bridge address");
+        ensure!(
+            !status.peer.bridge_addresses.is_empty(),
+            "no bridge address"
+        );
         Ok(())
     }
 
@@ -240,7 +325,13 @@ fn docker_name(container: Container) -> String {
 
 fn attachment(container: Container, netns: &Netns) -> Attachment {
     let mapping = |protocol| json!({"hostPort": host_port(container.id), "containerPort": PORTS[0], "protocol": protocol});
-    let mappings = if container.published { json!(["tcp", "udp"].map(mapping)) } else { json!([]) };
+    let mappings = if container.published {
+        json!(["tcp", "udp"].map(mapping))
+    } else {
+        json!([])
+    };
     let attachment = Attachment::new(&format!("c{}", container.id), netns);
-    attachment.arg("K8S_POD_NAME", &word(container.service.0)).capability("portMappings", mappings)
+    attachment
+        .arg("K8S_POD_NAME", &word(container.service.0))
+        .capability("portMappings", mappings)
 }

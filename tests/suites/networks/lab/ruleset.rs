@@ -19,10 +19,23 @@ impl Ruleset {
     /// Gives the routers of a host a file of their own.
     pub(super) fn of(host: &mut Host) -> Result<Self> {
         let file = host.state_dir().with_file_name("nftables.conf");
-        std::fs::File::options().create(true).append(true).open(&file)?;
+        std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(&file)?;
         let mount = "mount --bind \"$0\" /etc/nftables.conf && exec \"$@\"";
-        host.set_under(&["unshare", "--mount", "sh", "-c", mount, &file.to_string_lossy()]);
-        Ok(Self { netns: host.netns().clone(), file })
+        host.set_under(&[
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            mount,
+            &file.to_string_lossy(),
+        ]);
+        Ok(Self {
+            netns: host.netns().clone(),
+            file,
+        })
     }
 
     pub(super) fn save(&self) -> Result<()> {
@@ -33,7 +46,8 @@ impl Ruleset {
         Ok(std::fs::write(&self.file, "")?)
     }
 
-    /// Waits until the router has noticed a saved copy. The kernel refuses to replace a table that it still owns.
+    /// Waits until the router has noticed a saved copy. The kernel refuses to replace a table that
+    /// it still owns.
     pub(super) fn wait_released(&self) -> Result<()> {
         let is_released = || Ok(self.saved()?.is_empty() || !self.list()?.contains("flags owner"));
         deadline::until_true("the router owns no table", LIMIT, is_released).map(drop)
@@ -45,7 +59,11 @@ impl Ruleset {
 
     pub(super) fn boot(&self) -> Result<()> {
         let saved = self.saved()?;
-        if saved.is_empty() { Ok(()) } else { load(&self.netns, &for_boot(saved)?) }
+        if saved.is_empty() {
+            Ok(())
+        } else {
+            load(&self.netns, &for_boot(saved)?)
+        }
     }
 
     /// Loads the current rules where no interface exists yet, as at boot.
@@ -54,7 +72,9 @@ impl Ruleset {
     }
 
     fn list(&self) -> Result<String> {
-        self.netns.execute(Command::new("nft").args(["list", "ruleset"]), "", LIMIT)?.success("nft list")
+        self.netns
+            .execute(Command::new("nft").args(["list", "ruleset"]), "", LIMIT)?
+            .success("nft list")
     }
 
     fn saved(&self) -> Result<String> {
@@ -63,15 +83,22 @@ impl Ruleset {
 }
 
 fn load(netns: &Netns, rules: &str) -> Result<()> {
-    kernel::nft(netns, rules).map(drop).context("the saved ruleset does not load")
+    kernel::nft(netns, rules)
+        .map(drop)
+        .context("the saved ruleset does not load")
 }
 
-/// Leaves out a documented gap: Linux before 6.16 refuses the table of native routing until its devices exist.
+/// Leaves out a documented gap: Linux before 6.16 refuses the table of native routing until its
+/// devices exist.
 fn for_boot(rules: String) -> Result<String> {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
-    let version = release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+    let version = release
+        .split(['.', '-'])
+        .map_while(|number| number.parse::<u32>().ok());
     if version.ge([6, 16]) {
         return Ok(rules);
     }
-    Ok(Regex::new(r"(?ms)^table netdev .*?^\}")?.replace_all(&rules, "").into_owned())
+    Ok(Regex::new(r"(?ms)^table netdev .*?^\}")?
+        .replace_all(&rules, "")
+        .into_owned())
 }

@@ -32,7 +32,10 @@ pub(crate) struct Interface {
 impl Interface {
     pub(crate) fn on_overlay(&self, version: Version) -> Option<IpAddr> {
         let overlay = subnet(Block::Overlay, version);
-        self.addresses.iter().copied().find(|address| overlay.contains(address))
+        self.addresses
+            .iter()
+            .copied()
+            .find(|address| overlay.contains(address))
     }
 }
 
@@ -41,7 +44,8 @@ impl Station {
         const BUFFER: usize = 4 << 20;
         netns.run(|| {
             let mut listeners = Vec::new();
-            let mut datagrams = vec![Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?.into()];
+            let mut datagrams =
+                vec![Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?.into()];
             for port in PORTS {
                 listeners.push(TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?);
                 datagrams.push(UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?);
@@ -51,9 +55,17 @@ impl Station {
                 setsockopt(socket, sockopt::RcvBufForce, &BUFFER)?;
                 setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?;
             }
-            listeners.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
+            listeners
+                .iter()
+                .try_for_each(|listener| listener.set_nonblocking(true))?;
             let frames = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
-            Ok(Self { netns: netns.clone(), interfaces: BTreeMap::new(), listeners, datagrams, frames })
+            Ok(Self {
+                netns: netns.clone(),
+                interfaces: BTreeMap::new(),
+                listeners,
+                datagrams,
+                frames,
+            })
         })
     }
 }
@@ -63,11 +75,21 @@ pub(super) fn interfaces(netns: &Netns) -> Result<BTreeMap<String, Interface>> {
     netns.run(|| {
         let mut interfaces = BTreeMap::<String, Interface>::new();
         for entry in getifaddrs()?.filter(|entry| entry.interface_name != "lo") {
-            let Some(address) = entry.address else { continue };
+            let Some(address) = entry.address else {
+                continue;
+            };
             let interface = interfaces.entry(entry.interface_name).or_default();
             interface.link = interface.link.or(address.as_link_addr().copied());
-            interface.addresses.extend(address.as_sockaddr_in().map(|address| IpAddr::from(address.ip())));
-            interface.addresses.extend(address.as_sockaddr_in6().map(|address| IpAddr::from(address.ip())));
+            interface.addresses.extend(
+                address
+                    .as_sockaddr_in()
+                    .map(|address| IpAddr::from(address.ip())),
+            );
+            interface.addresses.extend(
+                address
+                    .as_sockaddr_in6()
+                    .map(|address| IpAddr::from(address.ip())),
+            );
         }
         Ok(interfaces)
     })

@@ -10,7 +10,8 @@ pub(super) enum Direction {
     Egress,
 }
 
-/// Whether a container may have a connection with `other`, on this port of the server. It always reaches itself.
+/// Whether a container may have a connection with `other`, on this port of the server. It always
+/// reaches itself.
 pub(super) fn allows(
     network: &Network,
     container: Container,
@@ -36,19 +37,28 @@ pub(super) fn is_closed(network: &Network, container: Container) -> bool {
 }
 
 /// Returns the rules of each policy that isolates a container.
-fn rules(network: &Network, container: Container, direction: Direction) -> impl Iterator<Item = &Vec<Rule>> {
+fn rules(
+    network: &Network,
+    container: Container,
+    direction: Direction,
+) -> impl Iterator<Item = &Vec<Rule>> {
     let Service(name, namespace) = container.service;
     let all = network.policies.iter();
-    all.filter(move |policy| policy.namespace == namespace && policy.selects.is_none_or(|only| only == name))
-        .filter_map(move |policy| match direction {
-            Direction::Ingress => policy.ingress.as_ref(),
-            Direction::Egress => policy.egress.as_ref(),
-        })
+    all.filter(move |policy| {
+        policy.namespace == namespace && policy.selects.is_none_or(|only| only == name)
+    })
+    .filter_map(move |policy| match direction {
+        Direction::Ingress => policy.ingress.as_ref(),
+        Direction::Egress => policy.egress.as_ref(),
+    })
 }
 
 fn matches(network: &Network, peer: Peer, own: Namespace, address: Address) -> bool {
-    let service =
-        if let Address::Container(id) = address { Some(network.container(id).service) } else { None };
+    let service = if let Address::Container(id) = address {
+        Some(network.container(id).service)
+    } else {
+        None
+    };
     match peer {
         Peer::Any => true,
         Peer::Named(name) => service == Some(Service(name, own)),

@@ -18,17 +18,27 @@ impl Host {
     pub fn wait_datapath(&self, peer: &Self, datapath: &str, limit: Duration) -> Result<Value> {
         let what = format!("{datapath} to {}", peer.name());
         let serves = |status: &Value| {
-            connection(status, peer.name()).is_some_and(|connection| connection["datapath"] == datapath)
+            connection(status, peer.name())
+                .is_some_and(|connection| connection["datapath"] == datapath)
         };
         let status = self.wait_status(&what, limit, serves)?;
-        Ok(connection(&status, peer.name()).cloned().unwrap_or_default())
+        Ok(connection(&status, peer.name())
+            .cloned()
+            .unwrap_or_default())
     }
 
-    /// Waits until traffic to `peer` uses `datapath` for a reason that contains `words`, and returns the connection.
+    /// Waits until traffic to `peer` uses `datapath` for a reason that contains `words`, and
+    /// returns the connection.
     ///
     /// # Errors
     /// When `limit` passes first; the message holds the last status.
-    pub fn wait_reason(&self, peer: &Self, datapath: &str, words: &str, limit: Duration) -> Result<Value> {
+    pub fn wait_reason(
+        &self,
+        peer: &Self,
+        datapath: &str,
+        words: &str,
+        limit: Duration,
+    ) -> Result<Value> {
         let what = format!("{datapath} to {} because: {words}", peer.name());
         let serves = |status: &Value| {
             connection(status, peer.name()).is_some_and(|connection| {
@@ -37,7 +47,9 @@ impl Host {
             })
         };
         let status = self.wait_status(&what, limit, serves)?;
-        Ok(connection(&status, peer.name()).cloned().unwrap_or_default())
+        Ok(connection(&status, peer.name())
+            .cloned()
+            .unwrap_or_default())
     }
 }
 

@@ -11,11 +11,15 @@ use crate::{Container, Fabric};
 /// # Errors
 /// When the mesh does not come up in time.
 pub fn mesh(hosts: &mut [Host], arguments: &[&str]) -> Result<()> {
-    let addresses: Vec<(String, String)> =
-        hosts.iter().map(|host| (host.name.clone(), host.address().to_string())).collect();
+    let addresses: Vec<(String, String)> = hosts
+        .iter()
+        .map(|host| (host.name.clone(), host.address().to_string()))
+        .collect();
     for host in hosts.iter_mut() {
-        let others =
-            addresses.iter().filter(|(name, _)| *name != host.name).map(|(_, address)| address.as_str());
+        let others = addresses
+            .iter()
+            .filter(|(name, _)| *name != host.name)
+            .map(|(_, address)| address.as_str());
         let words: Vec<&str> = arguments.iter().copied().chain(others).collect();
         host.launch(&words)?;
     }
@@ -31,21 +35,28 @@ pub fn settle(hosts: &mut [Host]) -> Result<()> {
         host.wait_ready()?;
     }
     for host in hosts.iter() {
-        let others: Vec<&str> =
-            hosts.iter().filter(|other| other.name != host.name).map(|other| other.name.as_str()).collect();
+        let others: Vec<&str> = hosts
+            .iter()
+            .filter(|other| other.name != host.name)
+            .map(|other| other.name.as_str())
+            .collect();
         host.wait_reaches(&others, READY_LIMIT)?;
     }
     Ok(())
 }
 
-/// Waits until every host has the IPAM ring. The host that founds a cluster answers its first request before the others
-/// have heard of the ring, so a test calls this before it cuts that host off.
+/// Waits until every host has the IPAM ring. The host that founds a cluster answers its first
+/// request before the others have heard of the ring, so a test calls this before it cuts that host
+/// off.
 ///
 /// # Errors
 /// On timeout.
 pub fn wait_ring(hosts: &[Host]) -> Result<()> {
     let has_ring = |status: &serde_json::Value| status["ipam"]["owners"][0].is_object();
-    hosts.iter().try_for_each(|host| host.wait_status("it has the ring", READY_LIMIT, has_ring).map(drop))
+    hosts.iter().try_for_each(|host| {
+        host.wait_status("it has the ring", READY_LIMIT, has_ring)
+            .map(drop)
+    })
 }
 
 /// Gives every host a container: `c1`, `c2` and so on.
@@ -68,11 +79,16 @@ pub fn attach_each(fabric: &Fabric, hosts: &[Host]) -> Result<Vec<Container>> {
 pub fn relays(from: &Host, to: &Host) -> Result<Vec<String>> {
     let status = from.status()?;
     let entry = peer(&status, to.name()).with_context(|| format!("{} is unknown", to.name()))?;
-    let names = entry["path"].as_array().with_context(|| format!("no path: {entry:#}"))?;
+    let names = entry["path"]
+        .as_array()
+        .with_context(|| format!("no path: {entry:#}"))?;
     let nickname = |name: &serde_json::Value| {
         let peers = status["peers"].as_array().into_iter().flatten();
         let named = peers.into_iter().find(|peer| peer["name"] == *name);
-        named.and_then(|peer| peer["nickname"].as_str()).unwrap_or("?").to_owned()
+        named
+            .and_then(|peer| peer["nickname"].as_str())
+            .unwrap_or("?")
+            .to_owned()
     };
     Ok(names.iter().map(nickname).collect())
 }

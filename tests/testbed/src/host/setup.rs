@@ -69,8 +69,18 @@ impl Host {
     fn set_up(&mut self, command: &[&str], flags: &[&str], input: &str) -> Result<()> {
         // In a PID namespace, the detached router cannot outlive the command.
         let mut weft = Command::new("unshare");
-        weft.args(["--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", THEN_STOP]);
-        weft.arg(self.state_dir().join("lock")).arg(self.binary()?).args(command);
+        weft.args([
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "sh",
+            "-c",
+            THEN_STOP,
+        ]);
+        weft.arg(self.state_dir().join("lock"))
+            .arg(self.binary()?)
+            .args(command);
         weft.arg("--config").arg(self.config());
         weft.arg("--socket").arg(self.socket());
         weft.arg("--state-dir").arg(self.state_dir());

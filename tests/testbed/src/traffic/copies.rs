@@ -28,20 +28,31 @@ impl Copies {
         let socket = container.netns().run(|| {
             let socket = bind_udp(Ipv4Addr::UNSPECIFIED, port)?;
             if let Some(group) = group {
-                socket.join_multicast_v4(&group, &container.address()).context("cannot join the group")?;
+                socket
+                    .join_multicast_v4(&group, &container.address())
+                    .context("cannot join the group")?;
             }
             socket.set_read_timeout(Some(POLL_TIMEOUT))?;
             Ok(socket)
         })?;
         let counts = Counts::default();
         let counted = Arc::clone(&counts);
-        let receiver = Background::start(|stop| std::thread::spawn(move || count(&socket, &counted, &stop)));
-        Ok(Self { counts, _receiver: receiver })
+        let receiver =
+            Background::start(|stop| std::thread::spawn(move || count(&socket, &counted, &stop)));
+        Ok(Self {
+            counts,
+            _receiver: receiver,
+        })
     }
 
     /// How many copies of `payload` have arrived so far.
     pub fn of(&self, payload: &[u8]) -> u32 {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).get(payload).copied().unwrap_or(0)
+        self.counts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(payload)
+            .copied()
+            .unwrap_or(0)
     }
 }
 

@@ -1,7 +1,9 @@
 //! A UDP and TCP echo server, and its clients.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{
+    IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -40,13 +42,20 @@ impl Echo {
     /// When the port is taken, or there is no such address.
     pub fn start_at(netns: &Netns, address: impl Into<IpAddr>) -> Result<Self> {
         let address = address.into();
-        let udp = netns.run(|| bind_udp(address, ECHO_PORT)).context("UDP echo")?;
-        let tcp = netns.run(|| Ok(TcpListener::bind((address, ECHO_PORT))?)).context("TCP echo")?;
+        let udp = netns
+            .run(|| bind_udp(address, ECHO_PORT))
+            .context("UDP echo")?;
+        let tcp = netns
+            .run(|| Ok(TcpListener::bind((address, ECHO_PORT))?))
+            .context("TCP echo")?;
         udp.set_read_timeout(Some(POLL_TIMEOUT))?;
         tcp.set_nonblocking(true)?;
         let udp = Background::start(|stop| std::thread::spawn(move || serve_udp(&udp, &stop)));
         let tcp = Background::start(|stop| std::thread::spawn(move || serve_tcp(&tcp, &stop)));
-        Ok(Self { _udp: udp, _tcp: tcp })
+        Ok(Self {
+            _udp: udp,
+            _tcp: tcp,
+        })
     }
 }
 
@@ -93,7 +102,11 @@ fn serve_stream(mut stream: TcpStream) -> std::io::Result<()> {
 
 /// The unspecified address of the same family.
 fn any(address: IpAddr) -> IpAddr {
-    if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+    if address.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    }
 }
 
 /// Whether `payload` comes back over UDP within a second.
@@ -148,7 +161,9 @@ pub fn tcp_round_trip(from: &Netns, to: impl Into<IpAddr>, payload: &[u8]) -> Re
             });
             stream.write_all(payload).context("TCP write")?;
             stream.shutdown(Shutdown::Write)?;
-            let back = back.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let back = back
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             back.context("TCP read")
         })
     })

@@ -1,4 +1,5 @@
-//! A steady flow of small UDP requests, to measure the outage an application sees while routers restart.
+//! A steady flow of small UDP requests, to measure the outage an application sees while routers
+//! restart.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -33,10 +34,14 @@ impl Flow {
     pub fn start(from: &Netns, to: Ipv4Addr, interval: Duration) -> Result<Self> {
         let socket = from.run(|| {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-            socket.connect((to, ECHO_PORT)).context("no route for the flow")?;
+            socket
+                .connect((to, ECHO_PORT))
+                .context("no route for the flow")?;
             Ok(socket)
         })?;
-        Ok(Self(Background::start(|stop| std::thread::spawn(move || ask(&socket, interval, &stop)))))
+        Ok(Self(Background::start(|stop| {
+            std::thread::spawn(move || ask(&socket, interval, &stop))
+        })))
     }
 
     /// Stops sending, waits for the last replies, and returns the report.
@@ -67,7 +72,9 @@ fn ask(socket: &UdpSocket, interval: Duration, stop: &AtomicBool) -> Result<Flow
             let _ = socket.send(&number.to_be_bytes());
             due += interval;
         }
-        let rest = due.saturating_duration_since(now).clamp(Duration::from_millis(1), interval);
+        let rest = due
+            .saturating_duration_since(now)
+            .clamp(Duration::from_millis(1), interval);
         hear(socket, rest, &mut report)?;
     }
 }
@@ -79,7 +86,10 @@ fn hear(socket: &UdpSocket, timeout: Duration, report: &mut FlowReport) -> Resul
         Ok(8) => {
             let mut number = [0; 8];
             number.copy_from_slice(&buffer[..8]);
-            report.answered.entry(u64::from_be_bytes(number)).or_insert_with(deadline::now);
+            report
+                .answered
+                .entry(u64::from_be_bytes(number))
+                .or_insert_with(deadline::now);
             Ok(())
         }
         Ok(_) => Ok(()),
@@ -104,10 +114,14 @@ impl FlowReport {
     /// The arrival time of the first reply to a request sent at or after `moment`.
     pub fn first_answer_after(&self, moment: Instant) -> Option<Instant> {
         let fresh = self.asked.iter().filter(|(_, asked)| **asked >= moment);
-        fresh.filter_map(|(number, _)| self.answered.get(number)).min().copied()
+        fresh
+            .filter_map(|(number, _)| self.answered.get(number))
+            .min()
+            .copied()
     }
 
-    /// Whether any of the last tenth of the requests got a reply. If none did, the outage never ended.
+    /// Whether any of the last tenth of the requests got a reply. If none did, the outage never
+    /// ended.
     pub fn arrives_at_the_end(&self) -> bool {
         self.asked
             .keys()
@@ -122,6 +136,10 @@ impl FlowReport {
         moments.extend(self.asked.values().next());
         moments.extend(self.asked.values().next_back());
         moments.sort();
-        moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+        moments
+            .windows(2)
+            .map(|pair| pair[1] - pair[0])
+            .max()
+            .unwrap_or_default()
     }
 }

@@ -20,26 +20,51 @@ pub struct Pings {
     pub received: u32,
 }
 
-/// Sends `count` echo requests with `size` bytes of payload, five a second. Each has a second for its answer.
+/// Sends `count` echo requests with `size` bytes of payload, five a second. Each has a second for
+/// its answer.
 ///
 /// # Errors
 /// When `ping` cannot run; lost answers are a result, not an error.
 pub fn ping(from: &Netns, to: impl Into<IpAddr>, count: u32, size: usize) -> Result<Pings> {
     let to = to.into();
-    // One `ping` for all requests would wait only 200 ms for the last answer, which is too short on a busy machine.
+    // One `ping` for all requests would wait only 200 ms for the last answer, which is too short on
+    // a busy machine.
     let answered = |number: u32| {
         deadline::pause(INTERVAL * number);
         let mut ping = Command::new("ping");
-        ping.args(["-n", "-q", "-W", "1", "-c", "1", "-s", &size.to_string(), &to.to_string()]);
-        anyhow::Ok(from.execute(&mut ping, "", Duration::from_secs(11))?.stdout.contains(" 1 received"))
+        ping.args([
+            "-n",
+            "-q",
+            "-W",
+            "1",
+            "-c",
+            "1",
+            "-s",
+            &size.to_string(),
+            &to.to_string(),
+        ]);
+        anyhow::Ok(
+            from.execute(&mut ping, "", Duration::from_secs(11))?
+                .stdout
+                .contains(" 1 received"),
+        )
     };
     std::thread::scope(|scope| {
-        let requests: Vec<_> = (0..count).map(|number| scope.spawn(move || answered(number))).collect();
+        let requests: Vec<_> = (0..count)
+            .map(|number| scope.spawn(move || answered(number)))
+            .collect();
         let mut received = 0;
         for request in requests {
-            received += u32::from(request.join().map_err(|_| anyhow!("the thread of a ping panicked"))??);
+            received += u32::from(
+                request
+                    .join()
+                    .map_err(|_| anyhow!("the thread of a ping panicked"))??,
+            );
         }
-        Ok(Pings { sent: count, received })
+        Ok(Pings {
+            sent: count,
+            received,
+        })
     })
 }
 
@@ -57,5 +82,7 @@ pub fn reaches(from: &Netns, to: impl Into<IpAddr>) -> Result<bool> {
 /// When `limit` passes without an answer.
 pub fn wait_reaches(from: &Netns, to: impl Into<IpAddr>, limit: Duration) -> Result<Duration> {
     let to = to.into();
-    deadline::until_true(&format!("{} reaches {to}", from.name()), limit, || reaches(from, to))
+    deadline::until_true(&format!("{} reaches {to}", from.name()), limit, || {
+        reaches(from, to)
+    })
 }

@@ -41,7 +41,9 @@ impl Pinger {
         })?;
         let identifier = IDENTIFIER.fetch_add(1, Ordering::Relaxed);
         let work = move |stop: &AtomicBool| ping(&socket, identifier, interval, stop);
-        Ok(Self(Background::start(|stop| std::thread::spawn(move || work(&stop)))))
+        Ok(Self(Background::start(|stop| {
+            std::thread::spawn(move || work(&stop))
+        })))
     }
 
     /// Stops pinging, waits for the last answers and reports.
@@ -55,16 +57,26 @@ impl Pinger {
 
 /// Opens a raw ICMP socket, wrapped as a `UdpSocket` because `std` has no raw socket type.
 fn open() -> Result<UdpSocket> {
-    let raw = socket(AddressFamily::Inet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Icmp)?;
+    let raw = socket(
+        AddressFamily::Inet,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::Icmp,
+    )?;
     enlarge_buffer(&raw);
     Ok(UdpSocket::from(raw))
 }
 
-/// Pings all addresses concurrently, each until it replies. Returns those that have not replied within `limit`.
+/// Pings all addresses concurrently, each until it replies. Returns those that have not replied
+/// within `limit`.
 ///
 /// # Errors
 /// When a socket cannot be opened.
-pub fn unanswered_addresses(from: &Netns, to: &[Ipv4Addr], limit: Duration) -> Result<BTreeSet<Ipv4Addr>> {
+pub fn unanswered_addresses(
+    from: &Netns,
+    to: &[Ipv4Addr],
+    limit: Duration,
+) -> Result<BTreeSet<Ipv4Addr>> {
     const AGAIN: Duration = Duration::from_millis(500);
     let identifier = IDENTIFIER.fetch_add(1, Ordering::Relaxed);
     from.run(|| {
@@ -92,7 +104,12 @@ pub fn unanswered_addresses(from: &Netns, to: &[Ipv4Addr], limit: Duration) -> R
     })
 }
 
-fn ping(socket: &UdpSocket, identifier: u16, interval: Duration, stop: &AtomicBool) -> Result<PacketLog> {
+fn ping(
+    socket: &UdpSocket,
+    identifier: u16,
+    interval: Duration,
+    stop: &AtomicBool,
+) -> Result<PacketLog> {
     let mut log = PacketLog::default();
     let mut due = deadline::now();
     let mut number = 0;
@@ -112,7 +129,9 @@ fn ping(socket: &UdpSocket, identifier: u16, interval: Duration, stop: &AtomicBo
             number += 1;
             due += interval;
         }
-        let rest = due.saturating_duration_since(now).clamp(Duration::from_millis(1), interval);
+        let rest = due
+            .saturating_duration_since(now)
+            .clamp(Duration::from_millis(1), interval);
         hear(socket, identifier, rest, &mut log)?;
     }
 }
@@ -149,7 +168,9 @@ fn request(identifier: u16, number: u64) -> Vec<u8> {
 
 /// The ones' complement of the ones' complement sum of all words (RFC 1071).
 fn checksum(packet: &[u8]) -> u16 {
-    let words = packet.chunks(2).map(|pair| u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
+    let words = packet
+        .chunks(2)
+        .map(|pair| u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
     let sum = words.fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(word);
         sum + u16::from(carry)
@@ -157,10 +178,15 @@ fn checksum(packet: &[u8]) -> u16 {
     !sum
 }
 
-/// The sequence number of a reply to our request. A raw socket receives every ICMP packet, with its IP header.
+/// The sequence number of a reply to our request. A raw socket receives every ICMP packet, with its
+/// IP header.
 fn answer(packet: &[u8], identifier: u16) -> Option<u64> {
     let header = usize::from(packet.first()? & 0x0f) * 4;
     let icmp = packet.get(header..header + HEADER + NUMBER)?;
     let ours = icmp[0] == ECHO_REPLY && icmp[4..6] == identifier.to_be_bytes();
-    ours.then(|| icmp[HEADER..].iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    ours.then(|| {
+        icmp[HEADER..]
+            .iter()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte))
+    })
 }

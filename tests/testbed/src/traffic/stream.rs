@@ -27,7 +27,9 @@ impl Stream {
     /// # Errors
     /// When a socket cannot be opened or there is no route.
     pub fn start(from: &Container, to: &Container, interval: Duration) -> Result<Self> {
-        let receiver = to.netns().run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+        let receiver = to
+            .netns()
+            .run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
         enlarge_buffer(&receiver);
         receiver.set_read_timeout(Some(POLL_TIMEOUT))?;
         let target = (to.address(), receiver.local_addr()?.port());
@@ -36,8 +38,11 @@ impl Stream {
             socket.connect(target).context("no route for the stream")?;
             Ok(socket)
         })?;
-        let receiver = Background::start(|stop| std::thread::spawn(move || receive(&receiver, &stop)));
-        let sender = Background::start(|stop| std::thread::spawn(move || Ok(send(&sender, interval, &stop))));
+        let receiver =
+            Background::start(|stop| std::thread::spawn(move || receive(&receiver, &stop)));
+        let sender = Background::start(|stop| {
+            std::thread::spawn(move || Ok(send(&sender, interval, &stop)))
+        });
         Ok(Self { sender, receiver })
     }
 

@@ -17,7 +17,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// When the connection fails or stalls for ten seconds.
 pub fn carry(from: &Container, to: &Container, bytes: &[u8]) -> Result<Vec<u8>> {
-    let listener = to.netns().run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
+    let listener = to
+        .netns()
+        .run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
     listener.set_nonblocking(true)?;
     let target = (to.address(), listener.local_addr()?.port()).into();
     std::thread::scope(|scope| {
@@ -28,12 +30,16 @@ pub fn carry(from: &Container, to: &Container, bytes: &[u8]) -> Result<Vec<u8>> 
             stream.write_all(bytes).context("TCP write")?;
             Ok(stream.shutdown(Shutdown::Write)?)
         })?;
-        receiver.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        receiver
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 fn receive(listener: &TcpListener) -> Result<Vec<u8>> {
-    let accepted = deadline::until("a connection comes in", TIMEOUT * 2, || Ok(listener.accept().ok()));
+    let accepted = deadline::until("a connection comes in", TIMEOUT * 2, || {
+        Ok(listener.accept().ok())
+    });
     let ((mut stream, _), _) = accepted?;
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(TIMEOUT))?;

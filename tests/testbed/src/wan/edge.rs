@@ -1,7 +1,7 @@
 //! The firewalls and NATs of all sites, as one nftables table.
 //!
-//! A packet crosses the fabric's namespace twice: on leaving its site and on entering another. Each site has its own
-//! conntrack zone.
+//! A packet crosses the fabric's namespace twice: on leaving its site and on entering another. Each
+//! site has its own conntrack zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -42,8 +42,16 @@ impl Site {
     }
 
     fn rules(&self) -> Vec<String> {
-        let Self { number, edge, shared, restarts } = self;
-        let (private, public) = (format!("10.99.{number}.0/24"), format!("198.18.{number}.0/24"));
+        let Self {
+            number,
+            edge,
+            shared,
+            restarts,
+        } = self;
+        let (private, public) = (
+            format!("10.99.{number}.0/24"),
+            format!("198.18.{number}.0/24"),
+        );
         let zone = 1 + u16::from(*number) + 16 * restarts;
         let mut rules = vec![
             format!("first iifname seg{number} ct zone set {zone}"),
@@ -53,12 +61,17 @@ impl Site {
         match edge {
             Edge::Public => return rules,
             Edge::OneToOne => {
-                rules.push(format!("{leaving} snat to ip saddr & 0.0.255.255 | 198.18.0.0"));
                 rules.push(format!(
-                    "enter iifname internet ip daddr {public} dnat to ip daddr & 0.0.255.255 | 10.99.0.0"
+                    "{leaving} snat to ip saddr & 0.0.255.255 | 198.18.0.0"
+                ));
+                rules.push(format!(
+                    "enter iifname internet ip daddr {public} dnat to ip daddr & 0.0.255.255 | \
+                     10.99.0.0"
                 ));
             }
-            Edge::Nat if *restarts > 0 => rules.push(format!("{leaving} snat to {shared} fully-random")),
+            Edge::Nat if *restarts > 0 => {
+                rules.push(format!("{leaving} snat to {shared} fully-random"))
+            }
             Edge::Nat => rules.push(format!("{leaving} snat to {shared}")),
         }
         rules.push(format!("first iifname internet ip daddr {private} drop"));
@@ -88,13 +101,26 @@ impl Edges {
     pub(super) fn new(numbers: BTreeSet<u8>) -> Self {
         let site = |number| {
             let edge = if number == 0 { Edge::Public } else { Edge::Nat };
-            (number, Site { number, edge, shared: Ipv4Addr::new(198, 18, number, 254), restarts: 0 })
+            (
+                number,
+                Site {
+                    number,
+                    edge,
+                    shared: Ipv4Addr::new(198, 18, number, 254),
+                    restarts: 0,
+                },
+            )
         };
-        Self { sites: numbers.into_iter().map(site).collect(), open_ports: None }
+        Self {
+            sites: numbers.into_iter().map(site).collect(),
+            open_ports: None,
+        }
     }
 
     pub(super) fn site(&mut self, number: u8) -> &mut Site {
-        self.sites.get_mut(&number).expect("a test names only sites that have hosts")
+        self.sites
+            .get_mut(&number)
+            .expect("a test names only sites that have hosts")
     }
 
     /// The whole table as one transaction.
@@ -102,9 +128,16 @@ impl Edges {
         let mut rules: Vec<String> = self.sites.values().flat_map(Site::rules).collect();
         if let Some(ports) = &self.open_ports {
             rules.push("firewall ct state established,related accept".to_owned());
-            rules.extend(ports.iter().map(|port| format!("firewall udp dport {port} accept")));
+            rules.extend(
+                ports
+                    .iter()
+                    .map(|port| format!("firewall udp dport {port} accept")),
+            );
             rules.push("firewall iifname internet drop".to_owned());
         }
-        format!("{CHAINS}add rule ip wan {}\n", rules.join("\nadd rule ip wan "))
+        format!(
+            "{CHAINS}add rule ip wan {}\n",
+            rules.join("\nadd rule ip wan ")
+        )
     }
 }

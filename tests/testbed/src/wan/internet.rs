@@ -62,7 +62,10 @@ pub struct Impairment {
 impl Impairment {
     /// Loses this many packets of a thousand.
     pub fn losing(lost_per_mille: u32) -> Self {
-        Self { lost_per_mille, ..Self::default() }
+        Self {
+            lost_per_mille,
+            ..Self::default()
+        }
     }
 
     /// Loses everything.
@@ -87,9 +90,15 @@ impl Conditions {
         if self.withdrawn.contains(&from) || self.withdrawn.contains(&to) {
             return None;
         }
-        let met = self.impairments.iter().filter(|(scope, _)| scope.is_passed(from, to));
+        let met = self
+            .impairments
+            .iter()
+            .filter(|(scope, _)| scope.is_passed(from, to));
         let mut delay = Duration::ZERO;
-        for impairment in met.map(|(_, impairment)| impairment).chain([&self.everywhere]) {
+        for impairment in met
+            .map(|(_, impairment)| impairment)
+            .chain([&self.everywhere])
+        {
             if random.random_range(0..1000) < impairment.lost_per_mille
                 || impairment.mtu.is_some_and(|mtu| packet.len() > mtu)
             {
@@ -102,30 +111,44 @@ impl Conditions {
 }
 
 /// Reads packets from a TUN device and writes them back when due, until stopped.
-pub(super) fn carry(mut device: File, conditions: &Mutex<Conditions>, stop: &AtomicBool) -> Result<()> {
+pub(super) fn carry(
+    mut device: File,
+    conditions: &Mutex<Conditions>,
+    stop: &AtomicBool,
+) -> Result<()> {
     sys::raise_thread_priority(); // A busy machine must not make the internet slow.
     let mut random = StdRng::seed_from_u64(1);
     let mut in_flight: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
     let (mut buffer, mut number) = (vec![0; 65_536], 0);
     while !stop.load(Ordering::Relaxed) {
-        let due = in_flight.keys().next().map(|(at, _)| at.saturating_duration_since(deadline::now()));
+        let due = in_flight
+            .keys()
+            .next()
+            .map(|(at, _)| at.saturating_duration_since(deadline::now()));
         let milliseconds = due.map_or(50, |due| due.as_micros().div_ceil(1000).min(50));
-        poll(&mut [PollFd::new(device.as_fd(), PollFlags::POLLIN)], u8::try_from(milliseconds)?)?;
+        poll(
+            &mut [PollFd::new(device.as_fd(), PollFlags::POLLIN)],
+            u8::try_from(milliseconds)?,
+        )?;
         for _ in 0..AT_ONCE {
             let packet = match device.read(&mut buffer) {
                 Ok(length) => &buffer[..length],
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) => return Err(error.into()),
             };
-            if let Some(delay) =
-                lock(conditions).delay(packet, &mut random).filter(|_| in_flight.len() < IN_FLIGHT)
+            if let Some(delay) = lock(conditions)
+                .delay(packet, &mut random)
+                .filter(|_| in_flight.len() < IN_FLIGHT)
             {
                 number += 1;
                 in_flight.insert((deadline::now() + delay, number), packet.to_vec());
             }
         }
         let now = deadline::now();
-        while let Some(packet) = in_flight.first_entry().filter(|packet| packet.key().0 <= now) {
+        while let Some(packet) = in_flight
+            .first_entry()
+            .filter(|packet| packet.key().0 <= now)
+        {
             let _ = device.write(&packet.remove()); // A full queue is a loss like any other.
         }
     }

@@ -25,7 +25,10 @@ async fn api_server(request: hyper::Request<Body>) -> Result<hyper::Response<Bod
 }
 
 fn caches() -> Caches {
-    Caches::watch(&Client::new(tower::service_fn(api_server), "default"), "a".to_owned())
+    Caches::watch(
+        &Client::new(tower::service_fn(api_server), "default"),
+        "a".to_owned(),
+    )
 }
 
 /// Waits until a push is possible, and returns the pods that it would know.
@@ -47,11 +50,22 @@ async fn the_first_policy_of_either_kind_is_pushed_only_with_the_pods_of_all_nod
         assert_eq!(pods(&mut caches, false, &mut updates).await, ["shop/a"]);
         updates.poll(&caches.cluster().unwrap(), BTreeSet::new());
 
-        let cache =
-            if kind == Kind::NetworkPolicy { &mut caches.policies } else { &mut caches.cluster_policies };
-        let policy = Object { kind, namespace: "shop".into(), name: "one".into(), spec: json!({}) };
+        let cache = if kind == Kind::NetworkPolicy {
+            &mut caches.policies
+        } else {
+            &mut caches.cluster_policies
+        };
+        let policy = Object {
+            kind,
+            namespace: "shop".into(),
+            name: "one".into(),
+            spec: json!({}),
+        };
         cache.all = Some([(policy.full_name(), policy)].into());
-        assert_eq!(pods(&mut caches, false, &mut updates).await, ["shop/a", "shop/b"]);
+        assert_eq!(
+            pods(&mut caches, false, &mut updates).await,
+            ["shop/a", "shop/b"]
+        );
 
         let cluster = caches.cluster().unwrap();
         let update = updates.poll(&cluster, BTreeSet::new());
@@ -63,5 +77,8 @@ async fn the_first_policy_of_either_kind_is_pushed_only_with_the_pods_of_all_nod
 
 #[tokio::test]
 async fn the_node_that_expires_static_ips_has_all_pods_without_a_policy() {
-    assert_eq!(pods(&mut caches(), true, &mut Updates::default()).await, ["shop/a", "shop/b"]);
+    assert_eq!(
+        pods(&mut caches(), true, &mut Updates::default()).await,
+        ["shop/a", "shop/b"]
+    );
 }

@@ -23,8 +23,8 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePor
 use crate::names::BridgeName;
 use crate::nat::{HostPort, Reserved};
 use crate::pipeline::{
-    BRIDGE_BITS, MARK_UNDERLAY, RULE_BYPASS, RULE_END, RULE_FROM_CONTAINERS, RULE_GUARD, RULE_MARKED,
-    RULE_REVERSE_PATH, route_marks_of,
+    BRIDGE_BITS, MARK_UNDERLAY, RULE_BYPASS, RULE_END, RULE_FROM_CONTAINERS, RULE_GUARD,
+    RULE_MARKED, RULE_REVERSE_PATH, route_marks_of,
 };
 use crate::subnets::SubnetRoutes;
 use crate::vip::io::routes::family;
@@ -60,7 +60,12 @@ pub(super) fn wanted(
     ports: &Reserved,
     bridge: &BridgeName,
 ) -> Vec<RoutingRule> {
-    let rule = |priority, action| RoutingRule { action, priority, is_ipv4, ..RoutingRule::default() };
+    let rule = |priority, action| RoutingRule {
+        action,
+        priority,
+        is_ipv4,
+        ..RoutingRule::default()
+    };
     let bypass = || rule(RULE_BYPASS, Action::Goto(RULE_END));
     let own = |port: &HostPort| RoutingRule {
         interface: Some("lo".to_owned()),
@@ -71,26 +76,47 @@ pub(super) fn wanted(
     let mut rules = vec![
         rule(RULE_GUARD, Action::Lookup),
         rule(RULE_END, Action::Nop),
-        RoutingRule { mark: Some(MARK_UNDERLAY), mask: Some(u32::MAX), ..bypass() },
+        RoutingRule {
+            mark: Some(MARK_UNDERLAY),
+            mask: Some(u32::MAX),
+            ..bypass()
+        },
     ];
     for port in &ports.mesh {
-        rules.push(RoutingRule { source_port: Some(port.port), ..own(port) });
-        rules.push(RoutingRule { destination_port: Some(port.port), ..own(port) });
+        rules.push(RoutingRule {
+            source_port: Some(port.port),
+            ..own(port)
+        });
+        rules.push(RoutingRule {
+            destination_port: Some(port.port),
+            ..own(port)
+        });
     }
     for server in &subnets.bypass {
         let to = server.address.map(IpNet::from);
-        rules.push(RoutingRule { to, destination_port: Some(server.port), ..own(server) });
+        rules.push(RoutingRule {
+            to,
+            destination_port: Some(server.port),
+            ..own(server)
+        });
     }
     // `rp_filter` needs the ports of the servers' replies. The kernel reads them only if a rule
     // without `iif lo` asks for a protocol: see `fib_rule_requires_fldissect`.
     if is_ipv4 && let Some(server) = subnets.bypass.first() {
-        rules.push(RoutingRule { protocol: Some(server.protocol as u8), ..rule(RULE_BYPASS, Action::Nop) });
+        rules.push(RoutingRule {
+            protocol: Some(server.protocol as u8),
+            ..rule(RULE_BYPASS, Action::Nop)
+        });
     }
     // With `src_valid_mark`, `rp_filter` looks a machine's address up with its packet's mark, and
-    // would find the announcer. Only containers really send to a subnet of this host with such a mark.
+    // would find the announcer. Only containers really send to a subnet of this host with such a
+    // mark.
     if is_ipv4 && subnets.admitted().next().is_some() {
         let skip = || rule(RULE_FROM_CONTAINERS, Action::Goto(RULE_MARKED));
-        rules.extend(subnets.ranges.iter().map(|range| RoutingRule { from: Some(*range), ..skip() }));
+        rules.extend(subnets.ranges.iter().map(|range| RoutingRule {
+            from: Some(*range),
+            ..skip()
+        }));
         rules.extend(subnets.admitted().map(|subnet| RoutingRule {
             to: Some(subnet),
             interface: Some(bridge.to_string()),
@@ -99,7 +125,11 @@ pub(super) fn wanted(
             ..rule(RULE_REVERSE_PATH, Action::Goto(RULE_GUARD))
         }));
     }
-    rules.retain(|rule| rule.from.or(rule.to).is_none_or(|network| network.addr().is_ipv4() == is_ipv4));
+    rules.retain(|rule| {
+        rule.from
+            .or(rule.to)
+            .is_none_or(|network| network.addr().is_ipv4() == is_ipv4)
+    });
     // The kernel refuses the highest port in a rule.
     rules.retain(|rule| rule.source_port.or(rule.destination_port) != Some(u16::MAX));
     rules
@@ -109,7 +139,10 @@ impl RoutingRule {
     pub(super) fn read(message: &RuleMessage) -> Self {
         let header = &message.header;
         let network = |address: &IpAddr, length| IpNet::new(*address, length).ok();
-        let mut rule = Self { is_ipv4: header.family == AddressFamily::Inet, ..Self::default() };
+        let mut rule = Self {
+            is_ipv4: header.family == AddressFamily::Inet,
+            ..Self::default()
+        };
         if header.action == RuleAction::ToTable {
             rule.action = Action::Lookup;
         }
@@ -124,7 +157,9 @@ impl RoutingRule {
                 RuleAttribute::FwMask(mask) => rule.mask = Some(*mask),
                 RuleAttribute::IpProtocol(protocol) => rule.protocol = Some((*protocol).into()),
                 RuleAttribute::SourcePortRange(ports) => rule.source_port = Some(ports.start),
-                RuleAttribute::DestinationPortRange(ports) => rule.destination_port = Some(ports.start),
+                RuleAttribute::DestinationPortRange(ports) => {
+                    rule.destination_port = Some(ports.start)
+                }
                 _ => {}
             }
         }
@@ -133,7 +168,10 @@ impl RoutingRule {
 
     pub(super) fn message(&self, table: u32) -> RuleMessage {
         let mut message = RuleMessage::default();
-        let only = |port| RulePortRange { start: port, end: port };
+        let only = |port| RulePortRange {
+            start: port,
+            end: port,
+        };
         let (action, target) = match self.action {
             Action::Nop => (RuleAction::Nop, None),
             Action::Goto(target) => (RuleAction::Goto, Some(target)),
@@ -154,9 +192,14 @@ impl RoutingRule {
             self.interface.clone().map(RuleAttribute::Iifname),
             self.mark.map(RuleAttribute::FwMark),
             self.mask.map(RuleAttribute::FwMask),
-            self.protocol.map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
-            self.source_port.map(only).map(RuleAttribute::SourcePortRange),
-            self.destination_port.map(only).map(RuleAttribute::DestinationPortRange),
+            self.protocol
+                .map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
+            self.source_port
+                .map(only)
+                .map(RuleAttribute::SourcePortRange),
+            self.destination_port
+                .map(only)
+                .map(RuleAttribute::DestinationPortRange),
         ];
         message.attributes = attributes.into_iter().flatten().collect();
         message

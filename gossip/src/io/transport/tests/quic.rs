@@ -12,7 +12,9 @@ async fn gateway_transport(ip: IpAddr) -> Transport {
     let socket = std::net::UdpSocket::bind((ip, 0)).unwrap();
     let no_spare_port = Arc::new(|_, _| Err(io::ErrorKind::Unsupported.into()));
     let identity = Identity::from_secret([1; 32]);
-    let inbox = transport.start_quic(&identity, vec![socket.try_clone().unwrap()], no_spare_port).unwrap();
+    let inbox = transport
+        .start_quic(&identity, vec![socket.try_clone().unwrap()], no_spare_port)
+        .unwrap();
     let socket = UdpSocket::from_std(socket).unwrap();
     tokio::spawn(async move {
         let mut buffer = [0; 2000];
@@ -42,7 +44,10 @@ async fn joined() -> Vec<Router> {
     let first = Router::gateway(1, keyring, &[]).await;
     let contact = [first.quic()];
     let mut routers = vec![first, Router::gateway(2, keyring, &contact).await];
-    until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
+    until(&mut routers, |all| {
+        all.iter().all(|router| router.established() == 1)
+    })
+    .await;
     routers
 }
 
@@ -60,7 +65,11 @@ async fn two_gateways_have_a_session_over_quic_and_talk() {
             }
             _ => None,
         });
-        assert_eq!(ends, Some((LOOPBACK, LOOPBACK)), "both addresses of a session are known");
+        assert_eq!(
+            ends,
+            Some((LOOPBACK, LOOPBACK)),
+            "both addresses of a session are known"
+        );
     }
 }
 
@@ -77,33 +86,60 @@ async fn a_gateway_that_ends_is_lost_at_once() {
 async fn another_secret_is_refused_and_the_dialler_learns_why() {
     let first = Router::gateway(1, Keyring::new(ClusterKey::Secret([9; 32])), &[]).await;
     let contact = [first.quic()];
-    let mut routers =
-        vec![first, Router::gateway(2, Keyring::new(ClusterKey::Secret([8; 32])), &contact).await];
+    let mut routers = vec![
+        first,
+        Router::gateway(2, Keyring::new(ClusterKey::Secret([8; 32])), &contact).await,
+    ];
     let error = |router: &Router| router.mesh.connections().find_map(|view| view.error);
     until(&mut routers, |all| error(&all[1]).is_some()).await;
     let error = error(&routers[1]).unwrap();
-    assert_eq!(error, ConnectionError::Secret, "the peer's last message was lost");
+    assert_eq!(
+        error,
+        ConnectionError::Secret,
+        "the peer's last message was lost"
+    );
     assert!(routers[0].mesh.counters().secret_mismatches > 0);
 }
 
-/// Dials `to`. Returns the connection ID at `from`, and the token with which `to` can adopt the connection.
+/// Dials `to`. Returns the connection ID at `from`, and the token with which `to` can adopt the
+/// connection.
 async fn connect(from: &mut Transport, to: &mut Transport) -> (ConnectionId, AcceptToken) {
     let near = ConnectionId(1);
-    from.execute(Output::Dial { connection: near, target: Target::quic(to.quic_addr().unwrap()) });
+    from.execute(Output::Dial {
+        connection: near,
+        target: Target::quic(to.quic_addr().unwrap()),
+    });
     let event = from.next().await;
-    assert!(matches!(event, TransportEvent::Input(Input::Dialed { .. })), "{event:?}");
-    from.execute(Output::Send { connection: near, bytes: b"hello".to_vec() });
-    let TransportEvent::Accepted { token, .. } = to.next().await else { panic!("it is accepted") };
+    assert!(
+        matches!(event, TransportEvent::Input(Input::Dialed { .. })),
+        "{event:?}"
+    );
+    from.execute(Output::Send {
+        connection: near,
+        bytes: b"hello".to_vec(),
+    });
+    let TransportEvent::Accepted { token, .. } = to.next().await else {
+        panic!("it is accepted")
+    };
     (near, token)
 }
 
 #[tokio::test(flavor = "current_thread")]
 async fn what_was_sent_before_a_close_still_arrives() {
-    let (mut one, mut two) = (gateway_transport(LOOPBACK).await, gateway_transport(LOOPBACK).await);
+    let (mut one, mut two) = (
+        gateway_transport(LOOPBACK).await,
+        gateway_transport(LOOPBACK).await,
+    );
     let (near, token) = timeout(LIMIT, connect(&mut one, &mut two)).await.unwrap();
     let length = 30_000; // exceeds the initial flow-control window, which forces a writer task
-    one.execute(Output::Send { connection: near, bytes: vec![1; length] });
-    one.execute(Output::Send { connection: near, bytes: b"last words".to_vec() });
+    one.execute(Output::Send {
+        connection: near,
+        bytes: vec![1; length],
+    });
+    one.execute(Output::Send {
+        connection: near,
+        bytes: b"last words".to_vec(),
+    });
     one.execute(Output::Close { connection: near });
     two.adopt(token, ConnectionId(2));
     let mut heard = Vec::new();
@@ -121,7 +157,8 @@ async fn what_was_sent_before_a_close_still_arrives() {
     assert_eq!(heard.len(), b"hello".len() + length + b"last words".len());
 }
 
-/// A NAT in front of `server`. Each message on the returned channel makes it rebind to a new source port.
+/// A NAT in front of `server`. Each message on the returned channel makes it rebind to a new source
+/// port.
 async fn nat(server: SocketAddr) -> (SocketAddr, Sender<()>) {
     let bind = || UdpSocket::bind((LOOPBACK, 0));
     let (inside, mut outside) = (bind().await.unwrap(), bind().await.unwrap());
@@ -154,7 +191,10 @@ async fn a_client_whose_source_port_changes_keeps_its_session() {
     let first = Router::gateway(1, keyring, &[]).await;
     let (contact, forget) = nat(first.quic()).await;
     let mut routers = vec![first, Router::gateway(2, keyring, &[contact]).await];
-    until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
+    until(&mut routers, |all| {
+        all.iter().all(|router| router.established() == 1)
+    })
+    .await;
     let shown = |router: &Router| router.mesh.connections().next().unwrap().address;
     let before = shown(&routers[0]);
     forget.send(()).await.unwrap();
@@ -162,7 +202,11 @@ async fn a_client_whose_source_port_changes_keeps_its_session() {
     talk(&mut routers, 0, 1, 1_000).await;
     until(&mut routers, |all| shown(&all[0]) != before).await;
     let counters = routers.iter().map(|router| *router.mesh.counters());
-    assert!(counters.clone().all(|counters| (counters.sessions, counters.sessions_lost) == (1, 0)));
+    assert!(
+        counters
+            .clone()
+            .all(|counters| (counters.sessions, counters.sessions_lost) == (1, 0))
+    );
 }
 
 /// Accepts one connection, dials `to`, and forwards the bytes in both directions.
@@ -174,17 +218,31 @@ async fn man_in_the_middle(mut transport: Transport, to: SocketAddr) {
         match transport.next().await {
             TransportEvent::Accepted { token, .. } => {
                 transport.adopt(token, inbound);
-                transport.execute(Output::Dial { connection: outbound, target: Target::quic(to) });
+                transport.execute(Output::Dial {
+                    connection: outbound,
+                    target: Target::quic(to),
+                });
             }
             TransportEvent::Input(Input::Dialed { connection, .. }) => {
                 connected = true;
-                transport.execute(Output::Send { connection, bytes: std::mem::take(&mut early) });
+                transport.execute(Output::Send {
+                    connection,
+                    bytes: std::mem::take(&mut early),
+                });
             }
-            TransportEvent::Input(Input::Received { connection, bytes }) if connection == outbound => {
-                transport.execute(Output::Send { connection: inbound, bytes });
+            TransportEvent::Input(Input::Received { connection, bytes })
+                if connection == outbound =>
+            {
+                transport.execute(Output::Send {
+                    connection: inbound,
+                    bytes,
+                });
             }
             TransportEvent::Input(Input::Received { bytes, .. }) if connected => {
-                transport.execute(Output::Send { connection: outbound, bytes });
+                transport.execute(Output::Send {
+                    connection: outbound,
+                    bytes,
+                });
             }
             TransportEvent::Input(Input::Received { bytes, .. }) => early.extend(bytes),
             TransportEvent::Input(_) => {}
@@ -200,8 +258,15 @@ async fn channel_binding_defeats_a_tls_man_in_the_middle() {
     let contact = [middle.quic_addr().unwrap()];
     tokio::spawn(man_in_the_middle(middle, first.quic()));
     let mut routers = vec![first, Router::gateway(2, keyring, &contact).await];
-    until(&mut routers, |all| all[0].mesh.counters().secret_mismatches > 0).await;
-    assert!(routers.iter().all(|router| router.mesh.counters().sessions == 0));
+    until(&mut routers, |all| {
+        all[0].mesh.counters().secret_mismatches > 0
+    })
+    .await;
+    assert!(
+        routers
+            .iter()
+            .all(|router| router.mesh.counters().sessions == 0)
+    );
 }
 
 #[tokio::test(flavor = "current_thread")]
@@ -211,12 +276,17 @@ async fn idle_connections_do_not_lock_out_a_gateway() {
     let contact = first.quic();
     let mut strangers = gateway_transport(LOOPBACK).await;
     // Nothing is sent, so the streams never begin.
-    let dial = |number| Output::Dial { connection: ConnectionId(number), target: Target::quic(contact) };
+    let dial = |number| Output::Dial {
+        connection: ConnectionId(number),
+        target: Target::quic(contact),
+    };
     // One at a time: on a busy machine, simultaneous handshakes would all exceed the dial timeout.
     for number in 0..32 {
         strangers.execute(dial(number));
         while !matches!(
-            timeout(LIMIT, strangers.next()).await.expect("the dial succeeds"),
+            timeout(LIMIT, strangers.next())
+                .await
+                .expect("the dial succeeds"),
             TransportEvent::Input(Input::Dialed { .. })
         ) {}
     }
@@ -224,9 +294,15 @@ async fn idle_connections_do_not_lock_out_a_gateway() {
         strangers.execute(dial(number));
     }
     let second = gateway_transport("127.0.0.2".parse().unwrap()).await;
-    let mut routers = vec![first, Router::with(second, 2, keyring, vec![Target::quic(contact)])];
+    let mut routers = vec![
+        first,
+        Router::with(second, 2, keyring, vec![Target::quic(contact)]),
+    ];
     let start = now();
-    until(&mut routers, |all| all.iter().all(|router| router.established() == 1)).await;
+    until(&mut routers, |all| {
+        all.iter().all(|router| router.established() == 1)
+    })
+    .await;
     assert_in_time(start.elapsed(), Duration::from_secs(2));
 }
 
@@ -234,7 +310,10 @@ async fn idle_connections_do_not_lock_out_a_gateway() {
 async fn only_gateways_dial_over_quic() {
     let mut transport = Transport::bind(SocketAddr::new(LOOPBACK, 0)).await.unwrap();
     let connection = ConnectionId(1);
-    transport.execute(Output::Dial { connection, target: "quic://far".parse().unwrap() });
+    transport.execute(Output::Dial {
+        connection,
+        target: "quic://far".parse().unwrap(),
+    });
     let TransportEvent::Input(Input::DialFailed { error, .. }) = transport.next().await else {
         panic!("it fails")
     };

@@ -1,6 +1,8 @@
-//! Random histories with several admins, a hostile member, partitions, wrong clocks and hosts that are off.
+//! Random histories with several admins, a hostile member, partitions, wrong clocks and hosts that
+//! are off.
 //!
-//! The model knows only what the commands have printed. `WEFT_FIRST` and `WEFT_SEEDS` choose the seeds.
+//! The model knows only what the commands have printed. `WEFT_FIRST` and `WEFT_SEEDS` choose the
+//! seeds.
 
 use std::collections::BTreeMap;
 
@@ -32,15 +34,22 @@ struct Model {
 impl Model {
     fn must_be_out(&self, host: NodeId) -> bool {
         let id = self.tokens[&host].terms().id;
-        let is_excluded = self.closures.iter().any(|(closed, stay)| *closed == id && !stay.contains(&host));
+        let is_excluded = self
+            .closures
+            .iter()
+            .any(|(closed, stay)| *closed == id && !stay.contains(&host));
         !self.listed.contains(&host) || self.removed.contains_key(&host) || is_excluded
     }
 
     /// Returns the other hosts that have tried the same token for one host.
     fn rivals(&self, host: NodeId) -> impl Iterator<Item = NodeId> {
         let terms = self.tokens[&host].terms();
-        let same = self.tokens.iter().filter(move |(_, token)| !terms.is_reusable && token.terms() == terms);
-        same.map(|(other, _)| *other).filter(move |other| *other != host)
+        let same = self
+            .tokens
+            .iter()
+            .filter(move |(_, token)| !terms.is_reusable && token.terms() == terms);
+        same.map(|(other, _)| *other)
+            .filter(move |other| *other != host)
     }
 }
 
@@ -61,11 +70,28 @@ impl History {
         let mut rng = StdRng::seed_from_u64(seed);
         let admins = cluster(&mut sim, rng.random_range(2..=3), 0);
         set_value(&mut sim, 0, Some(1));
-        let token = issue(&mut sim, 0, TokenOptions { is_reusable: rng.random(), ..ONE_HOST });
+        let token = issue(
+            &mut sim,
+            0,
+            TokenOptions {
+                is_reusable: rng.random(),
+                ..ONE_HOST
+            },
+        );
         let hostile = join(&mut sim, &token, &admins);
         let disk_copy = sim.mesh(hostile).saved_membership();
-        let model = Model { tokens: [(hostile, token)].into(), ..Model::default() };
-        Self { sim, rng, admins, hostile: vec![hostile], disk_copy, model }
+        let model = Model {
+            tokens: [(hostile, token)].into(),
+            ..Model::default()
+        };
+        Self {
+            sim,
+            rng,
+            admins,
+            hostile: vec![hostile],
+            disk_copy,
+            model,
+        }
     }
 
     fn runs(&self, node: NodeId) -> bool {
@@ -82,8 +108,14 @@ impl History {
         let token = self.model.tokens.get(&host).cloned();
         match (self.rng.random_range(0..14), token) {
             (0..3, _) if self.runs(admin) => {
-                let options = TokenOptions { is_reusable: self.rng.random(), ..ONE_HOST };
-                if let Ok(keys) = self.sim.act(admin, |mesh, now| mesh.issue_token(options, now)) {
+                let options = TokenOptions {
+                    is_reusable: self.rng.random(),
+                    ..ONE_HOST
+                };
+                if let Ok(keys) = self
+                    .sim
+                    .act(admin, |mesh, now| mesh.issue_token(options, now))
+                {
                     self.add_host(&keys[0]);
                 }
             }
@@ -92,24 +124,30 @@ impl History {
             (5, Some(_)) if self.runs(admin) => self.close(admin, host, true),
             (6, _) if self.runs(admin) => self.close(admin, self.hostile[0], true),
             (7, _) => {
-                let (left, right): (Vec<_>, Vec<_>) = (0..HOST_LIMIT).partition(|_| self.rng.random());
+                let (left, right): (Vec<_>, Vec<_>) =
+                    (0..HOST_LIMIT).partition(|_| self.rng.random());
                 self.sim.heal();
                 self.sim.partition(&left, &right);
             }
             (8, _) => self.sim.heal(),
             (9, _) if self.runs(host) => power_off(&mut self.sim, host),
-            (10, _) if self.runs(host) => skew(&mut self.sim, host, *SKEWS.choose(&mut self.rng).unwrap()),
+            (10, _) if self.runs(host) => {
+                skew(&mut self.sim, host, *SKEWS.choose(&mut self.rng).unwrap())
+            }
             (11..13, _) => self.attack(host),
             _ if !self.runs(host) => self.sim.boot(host),
             _ => {}
         }
-        let pause = *[MILLISECOND, SECOND, 3 * SECOND, 15 * SECOND].choose(&mut self.rng).unwrap();
+        let pause = *[MILLISECOND, SECOND, 3 * SECOND, 15 * SECOND]
+            .choose(&mut self.rng)
+            .unwrap();
         self.run_for(pause);
     }
 
     fn add_host(&mut self, token: &TokenKey) -> Option<NodeId> {
         let targets = [self.any_host(), *self.admins.choose(&mut self.rng).unwrap()];
-        let host = (self.sim.nodes.len() < HOST_LIMIT).then(|| join(&mut self.sim, token, &targets))?;
+        let host =
+            (self.sim.nodes.len() < HOST_LIMIT).then(|| join(&mut self.sim, token, &targets))?;
         self.model.tokens.insert(host, token.clone());
         Some(host)
     }
@@ -118,10 +156,16 @@ impl History {
     fn close(&mut self, admin: NodeId, host: NodeId, removes: bool) {
         let id = self.model.tokens[&host].terms().id;
         let name = self.sim.name(host);
-        let was_closed =
-            self.sim.mesh(admin).tokens().iter().any(|view| view.terms.id == id && view.is_closed);
+        let was_closed = self
+            .sim
+            .mesh(admin)
+            .tokens()
+            .iter()
+            .any(|view| view.terms.id == id && view.is_closed);
         let is_done = self.sim.act(admin, |mesh, now| match removes {
-            true => mesh.lock_out(name, now).is_ok_and(|tokens| tokens.contains(&id)),
+            true => mesh
+                .lock_out(name, now)
+                .is_ok_and(|tokens| tokens.contains(&id)),
             false => mesh.revoke_token(id, now).is_ok(),
         });
         if is_done && removes {
@@ -156,8 +200,15 @@ impl History {
     }
 
     fn listed_by(&self, admin: NodeId) -> BTreeSet<NodeId> {
-        let hosts = self.sim.mesh(admin).tokens().into_iter().flat_map(|view| view.hosts);
-        hosts.map(|(_, nickname)| nickname["node".len()..].parse().unwrap()).collect()
+        let hosts = self
+            .sim
+            .mesh(admin)
+            .tokens()
+            .into_iter()
+            .flat_map(|view| view.hosts);
+        hosts
+            .map(|(_, nickname)| nickname["node".len()..].parse().unwrap())
+            .collect()
     }
 
     /// Checks after every event that no admin takes back a host that it has removed.
@@ -165,10 +216,16 @@ impl History {
         let until = self.sim.now() + time;
         while let Some((node, report)) = self.sim.step(until) {
             if let Output::RecordChanged { .. } | Output::Established { .. } = report {
-                for (host, _) in
-                    self.model.removed.iter().filter(|(_, admin)| **admin == node && self.runs(node))
+                for (host, _) in self
+                    .model
+                    .removed
+                    .iter()
+                    .filter(|(_, admin)| **admin == node && self.runs(node))
                 {
-                    assert!(!knows(&self.sim, node, *host), "node{host} has returned to node{node}");
+                    assert!(
+                        !knows(&self.sim, node, *host),
+                        "node{host} has returned to node{node}"
+                    );
                 }
             }
         }
@@ -189,13 +246,25 @@ impl History {
             skew(&mut self.sim, node, 0);
         }
         self.run_for(3 * TTL);
-        let Self { sim, model, hostile, admins: mut honest, .. } = self;
-        for host in
-            model.tokens.keys().copied().filter(|host| !hostile.contains(host) && !model.must_be_out(*host))
+        let Self {
+            sim,
+            model,
+            hostile,
+            admins: mut honest,
+            ..
+        } = self;
+        for host in model
+            .tokens
+            .keys()
+            .copied()
+            .filter(|host| !hostile.contains(host) && !model.must_be_out(*host))
         {
             honest.push(host);
         }
-        assert!(full(&sim, &honest), "an authorized host of {honest:?} is shut out");
+        assert!(
+            full(&sim, &honest),
+            "an authorized host of {honest:?} is shut out"
+        );
         for host in model.tokens.keys().copied() {
             let has_rival = model.rivals(host).any(|rival| knows(&sim, 0, rival));
             assert!(
@@ -206,12 +275,17 @@ impl History {
         for node in honest {
             let view = |node| {
                 let mesh = sim.mesh(node);
-                let members =
-                    BTreeSet::from_iter(mesh.records().map(|record| record.name).chain([mesh.name()]));
+                let members = BTreeSet::from_iter(
+                    mesh.records()
+                        .map(|record| record.name)
+                        .chain([mesh.name()]),
+                );
                 (
                     members,
                     Vec::from_iter(
-                        mesh.tokens().into_iter().map(|view| (view.terms, view.is_closed, view.hosts)),
+                        mesh.tokens()
+                            .into_iter()
+                            .map(|view| (view.terms, view.is_closed, view.hosts)),
                     ),
                     mesh.cluster_entries().hash(),
                 )
@@ -230,7 +304,12 @@ fn views_converge_no_removed_host_returns_and_no_authorized_host_is_shut_out() {
         print!("seed {seed}: ");
         let mut history = History::new(seed);
         (0..STEPS).for_each(|_| history.step());
-        let Model { tokens, listed, closures, removed } = history.finish();
+        let Model {
+            tokens,
+            listed,
+            closures,
+            removed,
+        } = history.finish();
         println!(
             "{} joins, {} authorized, {} closures, {} removals",
             tokens.len(),

@@ -1,5 +1,6 @@
-//! Checks the external access of Docker containers. They leave through Docker's bridge and its NAT, which the temporary
-//! container does not, so the pings are sent from the network namespace of a running one.
+//! Checks the external access of Docker containers. They leave through Docker's bridge and its NAT,
+//! which the temporary container does not, so the pings are sent from the network namespace of a
+//! running one.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -16,41 +17,58 @@ use crate::io::temp_container::Pinger;
 /// The most containers that are tried. One alone may have a firewall of its own.
 const CONTAINER_LIMIT: usize = 3;
 
-/// Pings `target` from a Docker container. Returns `None` if there is none, or if the host gets no reply either.
+/// Pings `target` from a Docker container. Returns `None` if there is none, or if the host gets no
+/// reply either.
 pub(super) fn outside(client: &Client, status: &Status, target: Ipv4Addr) -> Option<Finding> {
-    status.attachments.iter().find(|attachment| attachment.is_docker())?;
+    status
+        .attachments
+        .iter()
+        .find(|attachment| attachment.is_docker())?;
     Pinger::new().ok()?.first_to_reply(&[target]).ok()??;
     let Ok(Response::DockerNamespaces(namespaces)) = client.call(&Request::DockerNamespaces) else {
         return None;
     };
     // An egress VIP does not use Docker's NAT.
-    let has_egress_vip =
-        |attachment: &Attachment| status.egress.iter().any(|vip| attachment.names.contains(&vip.name));
+    let has_egress_vip = |attachment: &Attachment| {
+        status
+            .egress
+            .iter()
+            .any(|vip| attachment.names.contains(&vip.name))
+    };
     let pingers = status.attachments.iter().filter_map(|attachment| {
         let paths = namespaces.get(&attachment.id)?;
         if has_egress_vip(attachment) || is_denied(client, &attachment.id, target.into(), "icmp") {
             return None;
         }
-        let pinger = paths.iter().find_map(|path| open_inside(path, attachment, target))?;
+        let pinger = paths
+            .iter()
+            .find_map(|path| open_inside(path, attachment, target))?;
         Some((attachment.names.first().unwrap_or(&attachment.id), pinger))
     });
-    let mut finding = Finding::skipped(OUTSIDE, format!("found no Docker container that may ping {target}"));
+    let mut finding = Finding::skipped(
+        OUTSIDE,
+        format!("found no Docker container that may ping {target}"),
+    );
     for (name, mut pinger) in pingers.take(CONTAINER_LIMIT) {
         if let Ok(Some(_)) = pinger.first_to_reply(&[target]) {
-            return Some(Finding::passed(OUTSIDE, format!("the Docker container {name} can ping {target}")));
+            return Some(Finding::passed(
+                OUTSIDE,
+                format!("the Docker container {name} can ping {target}"),
+            ));
         }
         finding = Finding::error(
             Code::TestPacketsLost,
             "Docker",
             format!("this host can ping {target}, but the Docker container {name} cannot"),
-            "if a firewall reload has removed Docker's NAT rules, restart Docker; otherwise look for a rule that drops \
-             the packets in `nft list ruleset`",
+            "if a firewall reload has removed Docker's NAT rules, restart Docker; otherwise look \
+             for a rule that drops the packets in `nft list ruleset`",
         );
     }
     Some(finding)
 }
 
-/// Opens a socket in the network namespace at `path`, if that is the attachment's and has a route to `target`.
+/// Opens a socket in the network namespace at `path`, if that is the attachment's and has a route
+/// to `target`.
 fn open_inside(path: &Path, attachment: &Attachment, target: Ipv4Addr) -> Option<Pinger> {
     inside(path, attachment, |socket| {
         socket.connect((target, probe::PORT)).ok()?;
@@ -58,8 +76,8 @@ fn open_inside(path: &Path, attachment: &Attachment, target: Ipv4Addr) -> Option
     })
 }
 
-/// Runs `work` in the network namespace at `path`, with a socket at the attachment's address. Returns `None` if the
-/// namespace lacks that address, as when the path has a reused PID.
+/// Runs `work` in the network namespace at `path`, with a socket at the attachment's address.
+/// Returns `None` if the namespace lacks that address, as when the path has a reused PID.
 pub(super) fn inside<T: Send>(
     path: &Path,
     attachment: &Attachment,

@@ -13,12 +13,16 @@ use weft_testbed::Directory;
 
 /// A server without a running router.
 async fn without_router() -> Server {
-    Server::bind(Client::new("/no/such/dir/weft.sock")).await.unwrap()
+    Server::bind(Client::new("/no/such/dir/weft.sock"))
+        .await
+        .unwrap()
 }
 
 /// Sends a request and returns the whole response.
 async fn ask(port: u16, line: &str, host: &str) -> String {
-    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+        .await
+        .unwrap();
     let request = format!("{line} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut text = String::new();
@@ -31,18 +35,37 @@ async fn the_page_is_found_only_at_its_address_and_only_from_this_computer() {
     let server = without_router().await;
     let (port, prefix) = (server.port, server.page.prefix.clone());
     assert_eq!(server.address(), format!("http://127.0.0.1:{port}{prefix}"));
-    assert_ne!(prefix, without_router().await.page.prefix, "each start has a new address");
+    assert_ne!(
+        prefix,
+        without_router().await.page.prefix,
+        "each start has a new address"
+    );
     tokio::spawn(server.serve());
     let page = format!("GET {prefix}");
-    for host in [format!("127.0.0.1:{port}"), "localhost:9000".to_owned(), "LOCALHOST".to_owned()] {
+    for host in [
+        format!("127.0.0.1:{port}"),
+        "localhost:9000".to_owned(),
+        "LOCALHOST".to_owned(),
+    ] {
         let text = ask(port, &page, &host).await;
-        assert!(text.starts_with("HTTP/1.1 200") && text.contains("<title>Weft</title>"), "{host}: {text}");
+        assert!(
+            text.starts_with("HTTP/1.1 200") && text.contains("<title>Weft</title>"),
+            "{host}: {text}"
+        );
     }
-    for host in
-        ["evil.example", "evil.example:80", "127.0.0.1.evil.example", "localhost@evil.example", "", "["]
-    {
+    for host in [
+        "evil.example",
+        "evil.example:80",
+        "127.0.0.1.evil.example",
+        "localhost@evil.example",
+        "",
+        "[",
+    ] {
         let text = ask(port, &page, host).await;
-        assert!(text.starts_with("HTTP/1.1 4") && !text.contains("Weft"), "{host}: {text}");
+        assert!(
+            text.starts_with("HTTP/1.1 4") && !text.contains("Weft"),
+            "{host}: {text}"
+        );
     }
     let guess = prefix.replace(|digit: char| digit.is_ascii_hexdigit(), "0");
     for line in [
@@ -67,7 +90,10 @@ async fn the_page_loads_its_own_files_and_nothing_else() {
     let (port, prefix) = (server.port, server.page.prefix.clone());
     tokio::spawn(server.serve());
     let page = ask(port, &format!("GET {prefix}"), "localhost").await;
-    assert!(page.contains("content-security-policy: default-src 'none'; script-src 'self'"), "{page}");
+    assert!(
+        page.contains("content-security-policy: default-src 'none'; script-src 'self'"),
+        "{page}"
+    );
     let links = page.split(['"', '\'']).zip(page.split(['"', '\'']).skip(1));
     let links: Vec<&str> = links
         .filter(|(before, _)| before.ends_with("src=") || before.ends_with("href="))
@@ -76,10 +102,16 @@ async fn the_page_loads_its_own_files_and_nothing_else() {
     assert_eq!(links, ["data:,", "page.css", "page.js"]);
     for name in &links[1..] {
         let file = ask(port, &format!("GET {prefix}{name}"), "localhost").await;
-        assert!(file.starts_with("HTTP/1.1 200") && file.len() > 1000, "{name}: {file}");
+        assert!(
+            file.starts_with("HTTP/1.1 200") && file.len() > 1000,
+            "{name}: {file}"
+        );
     }
     for (name, _, text) in FILES {
-        assert!(!text.contains("http:") && !text.contains("https:") && !text.contains("style="), "{name}");
+        assert!(
+            !text.contains("http:") && !text.contains("https:") && !text.contains("style="),
+            "{name}"
+        );
     }
 }
 
@@ -100,7 +132,11 @@ async fn the_snapshot_has_the_status_and_the_containers_of_every_host() {
             serde_json::from_value(text).unwrap()
         };
         let endpoints = vec![
-            endpoint("0a:58:0a:20:00:01", &["10.32.0.1", "fd00::1"], &["web", "www"]),
+            endpoint(
+                "0a:58:0a:20:00:01",
+                &["10.32.0.1", "fd00::1"],
+                &["web", "www"],
+            ),
             endpoint("0e:11:11:22:22:33", &["10.32.0.2"], &[]), // the host's own
             endpoint("0a:58:0a:20:00:03", &[], &[]),            // learned by its bridge
             endpoint("0a:58:0a:20:00:04", &["10.32.0.4"], &[]),
@@ -127,7 +163,10 @@ async fn the_snapshot_has_the_status_and_the_containers_of_every_host() {
     });
     let text = ask(port, &line, "127.0.0.1").await;
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
-    assert!(head.starts_with("HTTP/1.1 200") && head.contains("cache-control: no-store"), "{head}");
+    assert!(
+        head.starts_with("HTTP/1.1 200") && head.contains("cache-control: no-store"),
+        "{head}"
+    );
     let snapshot: serde_json::Value = serde_json::from_str(body).unwrap();
     assert_eq!(snapshot["status"]["peer"]["nickname"], "host1");
     assert_eq!(
@@ -137,5 +176,8 @@ async fn the_snapshot_has_the_status_and_the_containers_of_every_host() {
     answers.await.unwrap();
     router.await.unwrap();
     let text = ask(port, &line, "127.0.0.1").await;
-    assert!(text.starts_with("HTTP/1.1 503") && text.contains("no router answers on"), "{text}");
+    assert!(
+        text.starts_with("HTTP/1.1 503") && text.contains("no router answers on"),
+        "{text}"
+    );
 }

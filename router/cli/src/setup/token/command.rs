@@ -9,27 +9,35 @@ use crate::args::{NewToken, TokenCommand};
 use crate::table::Table;
 use crate::{Context, error::CliError, exit_code::ExitCode, peer};
 
-const ADMIN_WARNING: &str = "warning: this token contains the cluster secret. That cannot be taken back, not even by its expiry: only `weft secret rotate` ends it.";
-const OPEN_WARNING: &str = "warning: this cluster has no secret, so any host can join, also without a token";
+const ADMIN_WARNING: &str = "warning: this token contains the cluster secret. That cannot be taken \
+                             back, not even by its expiry: only `weft secret rotate` ends it.";
+const OPEN_WARNING: &str =
+    "warning: this cluster has no secret, so any host can join, also without a token";
 
 pub(crate) fn run(
     context: &mut Context<'_>,
     command: Option<TokenCommand>,
     new: &NewToken,
 ) -> Result<ExitCode, CliError> {
-    if command.is_some() && (new.ttl.is_some() || new.reusable || new.admin || new.signing.key_file.is_some())
+    if command.is_some()
+        && (new.ttl.is_some() || new.reusable || new.admin || new.signing.key_file.is_some())
     {
-        return Err(CliError::Usage("the flags before the subcommand are only for a new token".to_owned()));
+        return Err(CliError::Usage(
+            "the flags before the subcommand are only for a new token".to_owned(),
+        ));
     }
     match command {
         None => issue(context, new)?,
-        Some(TokenCommand::List) if context.json => {
-            context.output.json(&serde_json::json!({ "tokens": peer::tokens(context)? }))?
-        }
+        Some(TokenCommand::List) if context.json => context
+            .output
+            .json(&serde_json::json!({ "tokens": peer::tokens(context)? }))?,
         Some(TokenCommand::List) => context.output.text(&table(&peer::tokens(context)?))?,
         Some(TokenCommand::Revoke { id, signing }) => {
-            let response =
-                context.call(&signing.read()?.wrap(Request::TokenRevoke { id: id.to_string() }))?;
+            let response = context.call(
+                &signing
+                    .read()?
+                    .wrap(Request::TokenRevoke { id: id.to_string() }),
+            )?;
             return context.show(response);
         }
     }
@@ -63,18 +71,29 @@ fn table(tokens: &[ListedToken]) -> String {
         };
         let state = match token.state {
             TokenState::Open => {
-                format!("open for {}", span(token.expires.saturating_sub(clock::unix_time().as_secs())))
+                format!(
+                    "open for {}",
+                    span(token.expires.saturating_sub(clock::unix_time().as_secs()))
+                )
             }
             TokenState::Used => "used".to_owned(),
             TokenState::Expired => "expired".to_owned(),
             TokenState::Revoked => "revoked".to_owned(),
         };
-        let hosts: Vec<&str> = token.hosts.iter().map(|host| host.nickname.as_str()).collect();
+        let hosts: Vec<&str> = token
+            .hosts
+            .iter()
+            .map(|host| host.nickname.as_str())
+            .collect();
         table.row([
             token.id.clone(),
             admits,
             state,
-            if hosts.is_empty() { "-".to_owned() } else { hosts.join(", ") },
+            if hosts.is_empty() {
+                "-".to_owned()
+            } else {
+                hosts.join(", ")
+            },
         ]);
     }
     table.render(&[])

@@ -44,14 +44,20 @@ impl Schema for JoinToken {
     }
 
     fn from_wire(wire: wire::JoinToken) -> Result<Self, Unreadable> {
-        let secrets = wire.secrets.into_iter().map(|secret| match secret.kind.ok_or(Unreadable)? {
-            SecretKind::Key(secret) => Schema::from_wire(secret).map(ClusterKey::Secret),
-            SecretKind::Public(public) => Schema::from_wire(public).map(ClusterKey::Public),
-            SecretKind::Open(()) => Ok(ClusterKey::OPEN),
-        });
+        let secrets =
+            wire.secrets
+                .into_iter()
+                .map(|secret| match secret.kind.ok_or(Unreadable)? {
+                    SecretKind::Key(secret) => Schema::from_wire(secret).map(ClusterKey::Secret),
+                    SecretKind::Public(public) => Schema::from_wire(public).map(ClusterKey::Public),
+                    SecretKind::Open(()) => Ok(ClusterKey::OPEN),
+                });
         let keyring = match secrets.collect::<Result<Vec<_>, _>>()?[..] {
             [current] => Keyring::new(current),
-            [current, previous] => Keyring { current, previous: Some(previous) },
+            [current, previous] => Keyring {
+                current,
+                previous: Some(previous),
+            },
             _ => return Err(Unreadable),
         };
         if wire.keys.is_empty() {
@@ -106,21 +112,36 @@ mod tests {
 
     #[test]
     fn the_golden_token_of_every_version_keeps_its_meaning() {
-        let versions = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden")).unwrap();
-        let areas = versions.filter_map(|version| fs::read_dir(version.unwrap().path().join("token")).ok());
+        let versions =
+            fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden")).unwrap();
+        let areas =
+            versions.filter_map(|version| fs::read_dir(version.unwrap().path().join("token")).ok());
         let files: Vec<_> = areas.flatten().map(|file| file.unwrap().path()).collect();
-        assert!(!files.is_empty(), "add token/join.txt with {}", example().encode());
+        assert!(
+            !files.is_empty(),
+            "add token/join.txt with {}",
+            example().encode()
+        );
         for file in files {
             let token = JoinToken::decode(&fs::read_to_string(&file).unwrap()).unwrap();
-            assert!(token == example(), "{} has changed its meaning", file.display());
+            assert!(
+                token == example(),
+                "{} has changed its meaning",
+                file.display()
+            );
         }
     }
 
     #[test]
     fn the_fuzz_corpus_has_a_valid_token_and_passes_through_its_target() {
-        let files =
-            fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus/token")).unwrap();
-        let corpus: Vec<_> = files.map(|file| fs::read(file.unwrap().path()).unwrap()).collect();
+        let files = fs::read_dir(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../tests/fuzz/corpus/token"
+        ))
+        .unwrap();
+        let corpus: Vec<_> = files
+            .map(|file| fs::read(file.unwrap().path()).unwrap())
+            .collect();
         assert!(corpus.iter().any(|bytes| decode(bytes).is_ok()));
         corpus.iter().for_each(|bytes| crate::fuzz_token(bytes));
     }
@@ -132,13 +153,19 @@ mod tests {
         assert!(decode(&with_field(15, b"later")).unwrap() == example());
         assert!(decode(&with_field(5, named_peer)).unwrap() == example());
         let mut flags = Settings::default();
-        decode(&with_field(4, setting)).unwrap().complete(&mut flags, &Default::default(), false).unwrap();
+        decode(&with_field(4, setting))
+            .unwrap()
+            .complete(&mut flags, &Default::default(), false)
+            .unwrap();
         assert_eq!(flags.get("later"), None);
     }
 
     #[test]
     fn an_unknown_kind_of_secret_or_fixed_setting_needs_the_newer_version() {
-        for bytes in [with_field(2, b"\x7a\x01k"), with_field(4, b"\x0a\x05later\x18\x01")] {
+        for bytes in [
+            with_field(2, b"\x7a\x01k"),
+            with_field(4, b"\x0a\x05later\x18\x01"),
+        ] {
             let error = decode(&bytes).err().unwrap();
             assert!(error.contains("install the newer version"), "{error}");
         }
@@ -148,7 +175,12 @@ mod tests {
     fn a_token_above_the_limit_is_refused() {
         let mut token = example();
         token.settings.set("site", "x".repeat(LIMIT));
-        assert!(decode(&schema::encode(&token)).err().unwrap().contains("longer than"));
+        assert!(
+            decode(&schema::encode(&token))
+                .err()
+                .unwrap()
+                .contains("longer than")
+        );
     }
 
     proptest! {

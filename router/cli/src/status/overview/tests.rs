@@ -7,13 +7,29 @@ use crate::status::text::tests::status;
 
 #[test]
 fn numbers_are_short() {
-    let shown = [0, 999, 1_000, 1_234, 12_345, 999_999, 1_000_000, 5_600_000_000, u64::MAX].map(bytes);
+    let shown = [
+        0,
+        999,
+        1_000,
+        1_234,
+        12_345,
+        999_999,
+        1_000_000,
+        5_600_000_000,
+        u64::MAX,
+    ]
+    .map(bytes);
     assert_eq!(
         shown,
-        ["0 B", "999 B", "1.0 kB", "1.2 kB", "12 kB", "999 kB", "1.0 MB", "5.6 GB", "18446 PB"]
+        [
+            "0 B", "999 B", "1.0 kB", "1.2 kB", "12 kB", "999 kB", "1.0 MB", "5.6 GB", "18446 PB"
+        ]
     );
     let shown = [0, 59, 60, 3_599, 3_600, 100_000, 200_000].map(duration);
-    assert_eq!(shown, ["0 s", "59 s", "1 min", "59 min", "1 h", "27 h", "2 days"]);
+    assert_eq!(
+        shown,
+        ["0 s", "59 s", "1 min", "59 min", "1 h", "27 h", "2 days"]
+    );
 }
 
 #[test]
@@ -25,7 +41,11 @@ fn the_headline_is_coloured() {
         headline(&status)
     );
     status.problems = vec![Problem::error(Code::VipInUse, "bridge", "gone", "wait")];
-    assert!(headline(&status).contains("\x1b[31mhost1 has 1 problem"), "{:?}", headline(&status));
+    assert!(
+        headline(&status).contains("\x1b[31mhost1 has 1 problem"),
+        "{:?}",
+        headline(&status)
+    );
 }
 
 fn healthy_cluster(hosts: usize) -> Status {
@@ -34,11 +54,17 @@ fn healthy_cluster(hosts: usize) -> Status {
         datapath: Some(Datapath::Fastpath),
         ..status().peers.remove(0)
     };
-    Status { peers: (2..=hosts).map(peer).collect(), ..status() }
+    Status {
+        peers: (2..=hosts).map(peer).collect(),
+        ..status()
+    }
 }
 
 fn report(peer: &mut Peer, code: &str, severity: Severity) {
-    peer.problems.push(PeerProblem { code: code.to_owned(), severity });
+    peer.problems.push(PeerProblem {
+        code: code.to_owned(),
+        severity,
+    });
 }
 
 #[test]
@@ -47,11 +73,23 @@ fn three_hundred_hosts_fit_one_screen_with_errors_first() {
     for (index, peer) in status.peers.iter_mut().enumerate().skip(40) {
         report(peer, &format!("code-{}", index % 20), Severity::Warning);
     }
-    report(&mut status.peers[250], "docker-plugin-down", Severity::Error);
+    report(
+        &mut status.peers[250],
+        "docker-plugin-down",
+        Severity::Error,
+    );
     for peer in &mut status.peers[..40] {
         peer.reachable = false;
-        let remedy = Remedy { text: "remove them".to_owned(), commands: vec![Command::local(["weft"]); 40] };
-        status.problems.push(Problem::error(Code::PeerUnreachable, &peer.nickname, "no answer", remedy));
+        let remedy = Remedy {
+            text: "remove them".to_owned(),
+            commands: vec![Command::local(["weft"]); 40],
+        };
+        status.problems.push(Problem::error(
+            Code::PeerUnreachable,
+            &peer.nickname,
+            "no answer",
+            remedy,
+        ));
     }
     let text = overview(&status);
     assert!(text.lines().count() <= 24, "{text}");
@@ -62,7 +100,10 @@ fn three_hundred_hosts_fit_one_screen_with_errors_first() {
         "code-0",
         "259 on fastpath",
     ];
-    assert!(parts.map(|part| text.find(part).expect(part)).is_sorted(), "{text}");
+    assert!(
+        parts.map(|part| text.find(part).expect(part)).is_sorted(),
+        "{text}"
+    );
 }
 
 #[test]
@@ -71,7 +112,10 @@ fn a_rollout_waits_for_errors_and_for_hosts_of_unknown_health_but_not_for_warnin
     report(&mut status.peers[0], "sysctl", Severity::Warning);
     assert_eq!(health::obstacle(&status), None);
     status.starting.push("host1".to_owned());
-    assert_eq!(health::obstacle(&status).unwrap(), "host1 is still starting");
+    assert_eq!(
+        health::obstacle(&status).unwrap(),
+        "host1 is still starting"
+    );
     status.peers[1].reachable = false;
     assert_eq!(health::obstacle(&status).unwrap(), "host3 is unreachable");
     report(&mut status.peers[0], "later-code", Severity::Error);

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use weft_api::{
-    AttachmentState, ConnectionState, Datapath, Ipam, IpamState, Owner, PodName, Role, ThisPeer, Transport,
+    AttachmentState, ConnectionState, Datapath, Ipam, IpamState, Owner, PodName, Role, ThisPeer,
+    Transport,
 };
 
 use super::*;
@@ -81,7 +82,12 @@ pub(crate) fn status() -> Status {
         via: Some("1111222233334444".to_owned()),
         ..peer("5555666677778888", "host5")
     };
-    let gone = Peer { reachable: false, hops: None, links: vec![], ..peer("9999aaaabbbbcccc", "host6") };
+    let gone = Peer {
+        reachable: false,
+        hops: None,
+        links: vec![],
+        ..peer("9999aaaabbbbcccc", "host6")
+    };
     Status {
         cluster_id: None,
         routes: Vec::new(),
@@ -103,7 +109,11 @@ pub(crate) fn status() -> Status {
         encryption: true,
         rotating: false,
         targets: vec!["10.0.0.2:6783".to_owned(), "10.0.0.3:6783".to_owned()],
-        connections: vec![connection(Some("host2"), "10.0.0.2:6783"), inbound, retrying],
+        connections: vec![
+            connection(Some("host2"), "10.0.0.2:6783"),
+            inbound,
+            retrying,
+        ],
         peers: vec![peer("1111222233334444", "host2"), far, gone],
         ipam: Ipam {
             state: IpamState::Ready,
@@ -148,7 +158,10 @@ pub(crate) fn status() -> Status {
         exposed: vec![],
         confined: false,
         container_drops: Vec::new(),
-        drops: BTreeMap::from([(weft_api::DropReason::Oversized, 2), (weft_api::DropReason::NoPath, 10)]),
+        drops: BTreeMap::from([
+            (weft_api::DropReason::Oversized, 2),
+            (weft_api::DropReason::NoPath, 10),
+        ]),
         bridge: "weft".to_owned(),
         problems: vec![],
         starting: Vec::new(),
@@ -194,11 +207,24 @@ fn each_section_has_a_table() {
 #[test]
 fn peers_of_other_sites_are_shown_with_their_gateways_and_the_quality_of_the_path() {
     let mut status = status();
-    let path = ["1111222233334444", "5555666677778888"].map(str::to_owned).to_vec();
+    let path = ["1111222233334444", "5555666677778888"]
+        .map(str::to_owned)
+        .to_vec();
     let (site, datapath) = ("west".to_owned(), Some(Datapath::Sleeve));
     let (mtu, loss, rtt_us) = (Some(1450), Some(0.03), Some(23_400));
-    let distant = Peer { site, path, datapath, mtu, loss, rtt_us, ..status.peers.remove(2) };
-    status.peers.push(Peer { reachable: true, ..distant });
+    let distant = Peer {
+        site,
+        path,
+        datapath,
+        mtu,
+        loss,
+        rtt_us,
+        ..status.peers.remove(2)
+    };
+    status.peers.push(Peer {
+        reachable: true,
+        ..distant
+    });
     let expected = "
   OTHER SITES  DATAPATH  GATEWAYS      PATH MTU  LOSS      RTT
   host6        sleeve    host2, host5      1450   3 %    23 ms
@@ -211,10 +237,16 @@ fn pods_are_listed_by_their_names_in_kubernetes() {
     let mut status = status();
     let pod = |namespace: &str, name: &str| Attachment {
         id: "3f0c2a9b1c2d".repeat(5),
-        pod: Some(PodName { namespace: namespace.to_owned(), name: name.to_owned() }),
+        pod: Some(PodName {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }),
         ..status.attachments[0].clone()
     };
-    let pods = [pod("kube-system", "coredns-f9fd979d6-x2x4q"), pod("default", "web-0")];
+    let pods = [
+        pod("kube-system", "coredns-f9fd979d6-x2x4q"),
+        pod("default", "web-0"),
+    ];
     status.attachments.extend(pods);
     let expected = "  ID                NAMESPACE      INTERFACE  NAMES   ADDRESS       STATE
   netns-4026532251  /run/netns/c1  eth0       c1 web  10.32.0.1/12  ok
@@ -231,7 +263,9 @@ fn docker_containers_are_listed_by_their_service_names() {
     let mut status = status();
     let container = &mut status.attachments[0];
     container.netns = "docker/78c48b79aea2".to_owned();
-    container.names = ["web.shop", "shop-web-1.shop", "0c97fabc4ac4.shop"].map(str::to_owned).to_vec();
+    container.names = ["web.shop", "shop-web-1.shop", "0c97fabc4ac4.shop"]
+        .map(str::to_owned)
+        .to_vec();
     container.labels.insert("app".to_owned(), "web".to_owned());
     let expected = "  DOCKER CONTAINER  ADDRESS       STATE  OTHER NAMES
   web.shop          10.32.0.1/12  ok     shop-web-1.shop 0c97fabc4ac4.shop
@@ -254,21 +288,34 @@ fn the_names_on_an_unreachable_host_are_marked() {
         out_of_rotation: (!peer.reachable).then_some(weft_api::OutOfRotation::Unreachable),
     };
     let text = names(&[container(&peers[0]), container(&peers[2])]);
-    assert!(text.ends_with("host2  -\n  web    10.32.0.1  host6  unreachable\n"), "{text}");
+    assert!(
+        text.ends_with("host2  -\n  web    10.32.0.1  host6  unreachable\n"),
+        "{text}"
+    );
 }
 
 #[test]
 fn equal_reasons_are_printed_once() {
     let mut status = status();
-    status.connections = ["host3", "host2"].map(|name| connection(Some(name), "10.0.0.2:6783")).to_vec();
+    status.connections = ["host3", "host2"]
+        .map(|name| connection(Some(name), "10.0.0.2:6783"))
+        .to_vec();
     let text = connections(&status);
-    assert!(text.ends_with("\n\n  host2, host3  secret set and link not trusted\n"), "{text}");
+    assert!(
+        text.ends_with("\n\n  host2, host3  secret set and link not trusted\n"),
+        "{text}"
+    );
 }
 
 #[test]
 fn an_empty_section_says_so() {
     let mut status = status();
-    (status.targets, status.connections, status.peers, status.attachments) = (vec![], vec![], vec![], vec![]);
+    (
+        status.targets,
+        status.connections,
+        status.peers,
+        status.attachments,
+    ) = (vec![], vec![], vec![], vec![]);
     assert_eq!(connections(&status), "  no connections\n");
     assert_eq!(peers(&status).lines().count(), 2, "only this host");
     assert_eq!(targets(&status), "  no targets\n");
@@ -288,9 +335,15 @@ fn addresses_without_an_owner_and_duplicates_are_listed() {
         settlement: weft_api::Settlement::Disconnected,
         ended: false,
     }];
-    let words = ipam(&status).split_whitespace().collect::<Vec<_>>().join(" ");
+    let words = ipam(&status)
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ");
     assert!(words.contains("Without owner 22"), "{words}");
-    assert!(words.ends_with("SETTLEMENT ENDED 10.32.0.7 host3 host1 disconnected no"), "{words}");
+    assert!(
+        words.ends_with("SETTLEMENT ENDED 10.32.0.7 host3 host1 disconnected no"),
+        "{words}"
+    );
 }
 
 #[test]
@@ -311,7 +364,13 @@ fn disabled_ipam_shows_no_counts() {
 
 #[test]
 fn a_host_name_is_shown_with_the_address_in_use() {
-    let named = Connection { address: "host2:6783".to_owned(), ..connection(Some("host2"), "10.0.0.2:6783") };
-    let text = connections(&Status { connections: vec![named], ..status() });
+    let named = Connection {
+        address: "host2:6783".to_owned(),
+        ..connection(Some("host2"), "10.0.0.2:6783")
+    };
+    let text = connections(&Status {
+        connections: vec![named],
+        ..status()
+    });
     assert!(text.contains("host2:6783 (10.0.0.2:6783)"), "{text}");
 }

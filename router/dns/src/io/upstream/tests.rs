@@ -12,8 +12,12 @@ const TRUNCATED: u8 = 0x83;
 
 /// Builds a message about the name `a` with this many A records.
 fn message(flags: u8, records: u8) -> Vec<u8> {
-    let mut message = vec![0, 7, flags, 0x80, 0, 1, 0, records, 0, 0, 0, 0, 1, b'a', 0, 0, 1, 0, 1];
-    message.extend((0..records).flat_map(|last| [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, last]));
+    let mut message = vec![
+        0, 7, flags, 0x80, 0, 1, 0, records, 0, 0, 0, 0, 1, b'a', 0, 0, 1, 0, 1,
+    ];
+    message.extend(
+        (0..records).flat_map(|last| [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, last]),
+    );
     message
 }
 
@@ -25,13 +29,18 @@ async fn respond(resolver: &UdpSocket, flags: u8) {
 
 #[tokio::test]
 async fn a_silent_resolver_recovers_by_a_response_that_comes_after_the_lookup() {
-    let (first, second) =
-        tokio::try_join!(UdpSocket::bind("127.0.0.1:0"), UdpSocket::bind("127.0.0.1:0")).unwrap();
+    let (first, second) = tokio::try_join!(
+        UdpSocket::bind("127.0.0.1:0"),
+        UdpSocket::bind("127.0.0.1:0")
+    )
+    .unwrap();
     let resolvers = [&first, &second].map(|socket| socket.local_addr().unwrap());
     let (forwarder, query) = (Arc::<Forwarder>::default(), message(QUERY, 0));
     forwarder.silent().insert(resolvers[0]);
-    let (response, ()) =
-        tokio::join!(forwarder.ask(&resolvers, &query, Transport::Udp), respond(&second, COMPLETE));
+    let (response, ()) = tokio::join!(
+        forwarder.ask(&resolvers, &query, Transport::Udp),
+        respond(&second, COMPLETE)
+    );
     assert!(response.is_some() && forwarder.silent().len() == 1);
     respond(&first, COMPLETE).await;
     while forwarder.lingering.available_permits() < MAX_LINGERING {
@@ -51,5 +60,10 @@ async fn an_empty_truncated_response_is_refilled_over_tcp() {
         read(&mut stream).await.unwrap();
         write(&mut stream, &message(COMPLETE, 100)).await.unwrap();
     });
-    assert_eq!(exchange(resolver, &message(QUERY, 0), Transport::Udp).await.unwrap(), message(TRUNCATED, 30));
+    assert_eq!(
+        exchange(resolver, &message(QUERY, 0), Transport::Udp)
+            .await
+            .unwrap(),
+        message(TRUNCATED, 30)
+    );
 }

@@ -21,7 +21,8 @@ const GOSSIP_ROUNDS: usize = 50;
 
 pub(super) const OWNED: &str =
     "a router allocates only addresses that it owns and that no known record lists";
-pub(super) const UNIQUE: &str = "a duplicate needs a host that was removed while it ran, or lost state";
+pub(super) const UNIQUE: &str =
+    "a duplicate needs a host that was removed while it ran, or lost state";
 pub(super) const SETTLES: &str =
     "in the end the older lease keeps its address, and every address has a living owner";
 pub(super) const PROPERTIES: [&str; 3] = [OWNED, UNIQUE, SETTLES];
@@ -92,7 +93,9 @@ impl State {
 
     /// Whether a host's current incarnation has a tombstone.
     fn is_buried(&self, at: usize) -> bool {
-        self.tombstones[at].iter().any(|tombstone| tombstone.supersedes(Some(self.hosts[at].record())))
+        self.tombstones[at]
+            .iter()
+            .any(|tombstone| tombstone.supersedes(Some(self.hosts[at].record())))
     }
 
     /// Each living host with each other host.
@@ -105,7 +108,9 @@ impl State {
     /// The entries about one host that would be new to another.
     fn news(&self, to: usize, about: usize) -> impl Iterator<Item = &Entry> {
         let known = self.hosts[to].directory.get(&about);
-        let entries = self.tombstones[about].iter().chain([self.hosts[about].record()]);
+        let entries = self.tombstones[about]
+            .iter()
+            .chain([self.hosts[about].record()]);
         entries.filter(move |entry| entry.supersedes(known))
     }
 
@@ -113,7 +118,10 @@ impl State {
     fn users(&self) -> BTreeMap<Ipv4Addr, Vec<usize>> {
         let mut users: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for at in self.living() {
-            self.hosts[at].leases.keys().for_each(|address| users.entry(*address).or_default().push(at));
+            self.hosts[at]
+                .leases
+                .keys()
+                .for_each(|address| users.entry(*address).or_default().push(at));
         }
         for (address, hosts) in &mut users {
             hosts.sort_by_key(|at| self.hosts[*at].leases[address].since);
@@ -128,7 +136,8 @@ type Step = (Hashed<Host>, Input, u64);
 pub(super) struct Cluster {
     events: Vec<Event>,
     start: State,
-    /// The result of each step. Few states of one host combine into many global states, so this saves most of the work.
+    /// The result of each step. Few states of one host combine into many global states, so this
+    /// saves most of the work.
     #[expect(clippy::disallowed_types, reason = "never iterated")]
     steps: Mutex<std::collections::HashMap<Step, Hashed<Host>>>,
 }
@@ -139,23 +148,41 @@ impl Cluster {
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let now = Instant::now();
         let hosts = std::array::from_fn(|at| Hashed::new(Host::new(at, admins, RANGE, fault, now)));
-        let mut state = State { hosts, is_gone: [false; HOSTS], tombstones: Default::default(), happened: 0 };
-        let cluster = Self { events: events.to_vec(), start: state.clone(), steps: Mutex::default() };
+        let mut state = State {
+            hosts,
+            is_gone: [false; HOSTS],
+            tombstones: Default::default(),
+            happened: 0,
+        };
+        let cluster = Self {
+            events: events.to_vec(),
+            start: state.clone(),
+            steps: Mutex::default(),
+        };
         cluster.step(&mut state, 0, Input::Found);
         for at in 0..HOSTS {
             cluster.step(&mut state, at, Input::Start(None));
             assert!(cluster.spread(&mut state), "the gossip never ends");
         }
         state.hosts = state.hosts.map(|host| Hashed::new(host.backed_up()));
-        Self { start: state, ..cluster }
+        Self {
+            start: state,
+            ..cluster
+        }
     }
 
     fn step(&self, state: &mut State, at: usize, input: Input) {
-        let time = state.hosts.iter().map(|host| host.leases.len() as u64).sum();
+        let time = state
+            .hosts
+            .iter()
+            .map(|host| host.leases.len() as u64)
+            .sum();
         let mut steps = self.steps.lock().unwrap();
         let next = steps.entry((state.hosts[at].clone(), input, time));
         state.hosts[at] = next
-            .or_insert_with_key(|(host, input, time)| Hashed::new(host.after(input, Timestamp(*time))))
+            .or_insert_with_key(|(host, input, time)| {
+                Hashed::new(host.after(input, Timestamp(*time)))
+            })
             .clone();
     }
 
@@ -173,7 +200,11 @@ impl Cluster {
         match event {
             Event::Allocate(at) => self.step(state, at, Input::Start(None)),
             Event::Claim { by, from } => {
-                self.step(state, by, Input::Start(self.start.hosts[from].available.first().copied()));
+                self.step(
+                    state,
+                    by,
+                    Input::Start(self.start.hosts[from].available.first().copied()),
+                );
             }
             Event::Crash(at) => self.step(state, at, Input::Restart(RANGE, Disk::Intact)),
             Event::LoseState(at) => self.step(state, at, Input::Restart(RANGE, Disk::Lost)),
@@ -197,11 +228,15 @@ impl Cluster {
 
     fn may_happen(state: &State, event: Event) -> bool {
         use Event::{
-            Allocate, Claim, Crash, Die, Evict, LoseState, Rejoin, Remove, Reset, RollBack, Wait, Widen,
+            Allocate, Claim, Crash, Die, Evict, LoseState, Rejoin, Remove, Reset, RollBack, Wait,
+            Widen,
         };
         match event {
             Remove { by, peer } => {
-                let is_buried = matches!(state.hosts[by].directory.get(&peer), Some(Entry::Tombstone(..)));
+                let is_buried = matches!(
+                    state.hosts[by].directory.get(&peer),
+                    Some(Entry::Tombstone(..))
+                );
                 !state.is_gone[by] && state.is_gone[peer] && !is_buried
             }
             Rejoin(at) => !state.is_gone[at] && state.is_buried(at),
@@ -220,9 +255,17 @@ impl Cluster {
 
     /// Whether something has happened after which the guarantee allows a duplicate.
     fn is_excused(&self, state: &State) -> bool {
-        let mut happened = self.events.iter().enumerate().filter(|(index, _)| state.has_happened(*index));
-        happened
-            .any(|(_, event)| matches!(event, Event::Evict { .. } | Event::LoseState(_) | Event::RollBack(_)))
+        let mut happened = self
+            .events
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| state.has_happened(*index));
+        happened.any(|(_, event)| {
+            matches!(
+                event,
+                Event::Evict { .. } | Event::LoseState(_) | Event::RollBack(_)
+            )
+        })
     }
 
     /// Delivers gossip between all pairs of hosts in turn. Returns whether it has ended.
@@ -247,12 +290,18 @@ impl Cluster {
     fn heal(&self, state: &mut State) {
         for at in 0..HOSTS {
             let is_buried = state.is_buried(at);
-            if let Some(by) = state.living().next().filter(|_| state.is_gone[at] && !is_buried) {
+            if let Some(by) = state
+                .living()
+                .next()
+                .filter(|_| state.is_gone[at] && !is_buried)
+            {
                 self.happen(state, Event::Remove { by, peer: at });
             } else if is_buried && !state.is_gone[at] {
                 self.step(state, at, Input::Rejoin);
             }
-            if state.hosts[at].range == RANGE && state.hosts.iter().any(|host| host.range == WIDE_RANGE) {
+            if state.hosts[at].range == RANGE
+                && state.hosts.iter().any(|host| host.range == WIDE_RANGE)
+            {
                 self.happen(state, Event::Widen(at));
             }
         }
@@ -268,17 +317,25 @@ impl Cluster {
             if is_settled(&state) {
                 return true;
             }
-            state.living().for_each(|at| self.step(&mut state, at, Input::Wait));
+            state
+                .living()
+                .for_each(|at| self.step(&mut state, at, Input::Wait));
         }
         false
     }
 }
 
-/// Whether the living hosts agree on a complete ring of living owners, the oldest lease of each address is the only one
-/// connected, all its users report a duplicate, and every other address can be allocated on exactly one host.
+/// Whether the living hosts agree on a complete ring of living owners, the oldest lease of each
+/// address is the only one connected, all its users report a duplicate, and every other address can
+/// be allocated on exactly one host.
 fn is_settled(state: &State) -> bool {
-    let (users, hosts) = (state.users(), state.living().map(|at| (at, &state.hosts[at])));
-    let Some((_, first)) = hosts.clone().next() else { return true };
+    let (users, hosts) = (
+        state.users(),
+        state.living().map(|at| (at, &state.hosts[at])),
+    );
+    let Some((_, first)) = hosts.clone().next() else {
+        return true;
+    };
     let is_kept = |(address, users): (&Ipv4Addr, &Vec<usize>)| {
         users.iter().enumerate().all(|(rank, at)| {
             let host = &state.hosts[*at];
@@ -287,8 +344,11 @@ fn is_settled(state: &State) -> bool {
                 && host.ring.owner_of((*address).into()) == Some(name(users[0]))
         })
     };
-    let mut accounted: Vec<_> =
-        hosts.clone().flat_map(|(_, host)| &host.available).chain(users.keys()).collect();
+    let mut accounted: Vec<_> = hosts
+        .clone()
+        .flat_map(|(_, host)| &host.available)
+        .chain(users.keys())
+        .collect();
     accounted.sort_unstable();
     hosts.clone().all(|(_, host)| host.ring == first.ring)
         && users.iter().all(is_kept)
@@ -298,8 +358,12 @@ fn is_settled(state: &State) -> bool {
 fn allocates_only_its_own(state: &State) -> bool {
     state.living().all(|at| {
         let host = &state.hosts[at];
-        host.available.iter().all(|address| host.ring.owner_of((*address).into()) == Some(name(at)))
-            && !host.listed().any(|address| host.available.contains(address))
+        host.available
+            .iter()
+            .all(|address| host.ring.owner_of((*address).into()) == Some(name(at)))
+            && !host
+                .listed()
+                .any(|address| host.available.contains(address))
     })
 }
 
@@ -307,7 +371,9 @@ fn allocates_only_its_own(state: &State) -> bool {
 fn is_unique(state: &State) -> bool {
     let mut seen = BTreeSet::new();
     let hosts = state.living().map(|at| &state.hosts[at]);
-    hosts.flat_map(|host| host.leases.keys().chain(&host.available)).all(|address| seen.insert(address))
+    hosts
+        .flat_map(|host| host.leases.keys().chain(&host.available))
+        .all(|address| seen.insert(address))
 }
 
 impl Model for Cluster {
@@ -325,7 +391,11 @@ impl Model for Cluster {
             }
         }
         for (to, about) in state.pairs() {
-            actions.extend(state.news(to, about).map(|entry| Action::Hear(to, about, entry.clone())));
+            actions.extend(
+                state
+                    .news(to, about)
+                    .map(|entry| Action::Hear(to, about, entry.clone())),
+            );
         }
     }
 
@@ -338,11 +408,16 @@ impl Model for Cluster {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(OWNED, |_, state| allocates_only_its_own(state)),
-            Property::always(UNIQUE, |cluster: &Self, state| cluster.is_excused(state) || is_unique(state)),
+            Property::always(UNIQUE, |cluster: &Self, state| {
+                cluster.is_excused(state) || is_unique(state)
+            }),
             Property::always(SETTLES, Self::settles),
             Property::sometimes(INHERITED, |cluster: &Self, state: &State| {
                 let departed = &cluster.start.hosts[0].available;
-                state.is_gone[0] && state.living().any(|at| state.hosts[at].available.is_superset(departed))
+                state.is_gone[0]
+                    && state
+                        .living()
+                        .any(|at| state.hosts[at].available.is_superset(departed))
             }),
             Property::sometimes(DUPLICATE, |_, state: &State| {
                 state.users().values().any(|users| users.len() > 1)

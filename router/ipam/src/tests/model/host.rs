@@ -1,4 +1,5 @@
-//! One host of the model: the real allocator and arbiter, with a disk, containers and copies of the peers' records.
+//! One host of the model: the real allocator and arbiter, with a disk, containers and copies of the
+//! peers' records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
@@ -88,7 +89,8 @@ pub(super) enum Entry {
 }
 
 impl Entry {
-    /// Whether gossip replaces `known` with this entry, given that a record is always the latest of its host.
+    /// Whether gossip replaces `known` with this entry, given that a record is always the latest of
+    /// its host.
     pub(super) fn supersedes(&self, known: Option<&Self>) -> bool {
         let stamp = |entry: &Self| match entry {
             Self::Record(incarnation, _) => (*incarnation, None),
@@ -103,9 +105,11 @@ impl Entry {
 pub(super) enum Input {
     Found,
     Hear(usize, Entry),
-    /// Starts a container, with this address or with any. The call is retried until it has an answer.
+    /// Starts a container, with this address or with any. The call is retried until it has an
+    /// answer.
     Start(Option<Ipv4Addr>),
-    /// Restarts the router with this range and without its cached records. The containers keep running.
+    /// Restarts the router with this range and without its cached records. The containers keep
+    /// running.
     Restart(Ipv4Net, Disk),
     /// Raises the incarnation, as a router does that hears of its own removal.
     Rejoin,
@@ -130,7 +134,8 @@ pub(super) struct Host {
     pub(super) allocator: Allocator,
     disk: Snapshot,
     backup: Hashed<Snapshot>,
-    /// The last record before the state was lost or rolled back. A peer returns it late, and admins must do without it.
+    /// The last record before the state was lost or rolled back. A peer returns it late, and admins
+    /// must do without it.
     former: Option<Hashed<Record>>,
     /// The addresses that waiting calls ask for; `None` stands for any.
     calls: Vec<Option<Ipv4Addr>>,
@@ -195,10 +200,12 @@ impl Host {
     }
 
     fn peers(&self) -> impl Iterator<Item = (usize, &Hashed<Record>)> {
-        self.directory.iter().filter_map(|(peer, entry)| match entry {
-            Entry::Record(_, record) if *peer != self.me => Some((*peer, record)),
-            Entry::Record(..) | Entry::Tombstone(..) => None,
-        })
+        self.directory
+            .iter()
+            .filter_map(|(peer, entry)| match entry {
+                Entry::Record(_, record) if *peer != self.me => Some((*peer, record)),
+                Entry::Record(..) | Entry::Tombstone(..) => None,
+            })
     }
 
     /// The host after an input. New leases get the age `time`.
@@ -225,10 +232,17 @@ impl Host {
         if let (Some(Entry::Record(_, last)), Entry::Tombstone(..)) =
             (self.directory.insert(peer, entry.clone()), entry)
         {
-            self.allocator.abandon(&Vec::from_iter(last.leases.keys().copied()), self.now);
+            self.allocator
+                .abandon(&Vec::from_iter(last.leases.keys().copied()), self.now);
         }
         if self.directory.len() == HOSTS {
-            self.allocator.set_startup(Startup { stage: Stage::Member, catch_up: CatchUp::Done }, self.now);
+            self.allocator.set_startup(
+                Startup {
+                    stage: Stage::Member,
+                    catch_up: CatchUp::Done,
+                },
+                self.now,
+            );
         }
     }
 
@@ -243,12 +257,16 @@ impl Host {
         self.allocator = allocator(self.me, range, self.incarnation, self.now);
         match disk {
             Disk::Intact => self.allocator.restore(self.disk.clone()).unwrap(),
-            Disk::Backup => self.allocator.restore(Snapshot::clone(&self.backup)).unwrap(),
+            Disk::Backup => self
+                .allocator
+                .restore(Snapshot::clone(&self.backup))
+                .unwrap(),
             Disk::Lost => {}
         }
         self.allocator.set_cluster(CLUSTER, self.now);
         for address in self.leases.keys() {
-            self.allocator.adopt(&address.to_string(), *address, self.now);
+            self.allocator
+                .adopt(&address.to_string(), *address, self.now);
         }
         self.disk = self.allocator.snapshot();
         self.calls.clear();
@@ -268,17 +286,27 @@ impl Host {
             }
         }
         self.arbitrate();
-        if self.allocator.take_changes().must_save && self.fault != Some(Fault::PublishesBeforeSaving) {
+        if self.allocator.take_changes().must_save
+            && self.fault != Some(Fault::PublishesBeforeSaving)
+        {
             self.disk = self.allocator.snapshot();
         }
-        let record = Hashed::new(Record { entries: self.allocator.published(), leases: self.leases.clone() });
-        self.directory.insert(self.me, Entry::Record(self.incarnation, record));
+        let record = Hashed::new(Record {
+            entries: self.allocator.published(),
+            leases: self.leases.clone(),
+        });
+        self.directory
+            .insert(self.me, Entry::Record(self.incarnation, record));
         self.ring = Ring::from(self.allocator.snapshot().ring.as_slice());
         let mut probe = self.allocator.clone();
-        self.available =
-            (0..).map_while(|id| probe.allocate(&format!("probe{id}"), None, self.now).ok()).collect();
-        self.available
-            .extend(self.range.hosts().filter(|address| probe.claim("probe", &[*address], self.now).is_ok()));
+        self.available = (0..)
+            .map_while(|id| probe.allocate(&format!("probe{id}"), None, self.now).ok())
+            .collect();
+        self.available.extend(
+            self.range
+                .hosts()
+                .filter(|address| probe.claim("probe", &[*address], self.now).is_ok()),
+        );
     }
 
     fn update_members(&mut self) {
@@ -308,7 +336,8 @@ impl Host {
         self.allocator.set_departed(heirs, self.now);
     }
 
-    /// Passes the arbiter's verdicts to the allocator, and disconnects the containers that have lost.
+    /// Passes the arbiter's verdicts to the allocator, and disconnects the containers that have
+    /// lost.
     fn arbitrate(&mut self) {
         let mut arbiter = Arbiter::default();
         arbiter.set(name(self.me), Presence::Reachable, self.leases.clone());
@@ -316,7 +345,8 @@ impl Host {
             arbiter.set(name(peer), Presence::Reachable, record.leases.clone());
         }
         if self.fault != Some(Fault::IgnoresLeases) {
-            self.allocator.follow_leases(&arbiter, self.range.hosts(), self.now);
+            self.allocator
+                .follow_leases(&arbiter, self.range.hosts(), self.now);
         }
         for (address, lease) in &mut self.leases {
             lease.has_yielded = arbiter.winner(*address) != Some(name(self.me));
@@ -325,10 +355,17 @@ impl Host {
     }
 
     fn retry_calls(&mut self, since: Timestamp) {
-        let Self { allocator, leases, now, .. } = self;
+        let Self {
+            allocator,
+            leases,
+            now,
+            ..
+        } = self;
         self.calls.retain(|wanted| {
             let result = match wanted {
-                Some(address) => allocator.claim(&address.to_string(), &[*address], *now).map(|()| *address),
+                Some(address) => allocator
+                    .claim(&address.to_string(), &[*address], *now)
+                    .map(|()| *address),
                 None => allocator.allocate(&format!("container{}", leases.len()), None, *now),
             };
             if let Ok(address) = result {
@@ -344,6 +381,15 @@ impl Host {
 }
 
 fn allocator(me: usize, range: Ipv4Net, incarnation: u8, now: Instant) -> Allocator {
-    let config = AllocatorConfig { range, voters: Some(HOSTS) };
-    Allocator::new(config, name(me), String::new(), me as u64 * 256 + u64::from(incarnation), now)
+    let config = AllocatorConfig {
+        range,
+        voters: Some(HOSTS),
+    };
+    Allocator::new(
+        config,
+        name(me),
+        String::new(),
+        me as u64 * 256 + u64::from(incarnation),
+        now,
+    )
 }

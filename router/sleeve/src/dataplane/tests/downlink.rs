@@ -7,14 +7,28 @@ fn three_sites() -> Net {
     let mut net = Net::mesh(3);
     for node in 0..3 {
         for peer in (0..3).filter(|other| *other != node).map(name) {
-            net.command(node, Command::Measure { peer, paths: vec![Path::DIRECT], other_site: true });
+            net.command(
+                node,
+                Command::Measure {
+                    peer,
+                    paths: vec![Path::DIRECT],
+                    other_site: true,
+                },
+            );
         }
-        net.command(node, Command::DownlinkRate { peer: name(2), rate: "4mbit".parse().ok() });
+        net.command(
+            node,
+            Command::DownlinkRate {
+                peer: name(2),
+                rate: "4mbit".parse().ok(),
+            },
+        );
     }
     net
 }
 
-/// Offers these flows (from, to, Mbit/s) until their queues are steady. Checks the kbit/s on the wire, within 8 %.
+/// Offers these flows (from, to, Mbit/s) until their queues are steady. Checks the kbit/s on the
+/// wire, within 8 %.
 #[track_caller]
 fn expect<const N: usize>(net: &mut Net, flows: [(usize, usize, u64); N], expected: [usize; N]) {
     for tick in 0..500 {
@@ -28,10 +42,18 @@ fn expect<const N: usize>(net: &mut Net, flows: [(usize, usize, u64); N], expect
     }
     for ((from, to, _), expected) in flows.into_iter().zip(expected) {
         // Heartbeats are smaller, and MTU probes larger.
-        let frames = net.seen.iter().filter(|seen| (seen.0, seen.1) == (from, to));
-        let lengths = frames.map(|seen| seen.2.len()).filter(|length| (1170..8000).contains(length));
+        let frames = net
+            .seen
+            .iter()
+            .filter(|seen| (seen.0, seen.1) == (from, to));
+        let lengths = frames
+            .map(|seen| seen.2.len())
+            .filter(|length| (1170..8000).contains(length));
         let kilobits = lengths.map(|length| length + 46).sum::<usize>() / 125;
-        assert!(kilobits.abs_diff(expected) <= expected * 8 / 100, "{kilobits} kbit/s from {from} to {to}");
+        assert!(
+            kilobits.abs_diff(expected) <= expected * 8 / 100,
+            "{kilobits} kbit/s from {from} to {to}"
+        );
     }
 }
 
@@ -54,6 +76,12 @@ fn a_slow_downlink_leaves_the_rest_of_the_uplink_to_other_sites() {
 fn pacing_ends_with_the_rate() {
     let mut net = three_sites();
     expect(&mut net, [(0, 2, 5)], [3800]);
-    net.command(0, Command::DownlinkRate { peer: name(2), rate: None });
+    net.command(
+        0,
+        Command::DownlinkRate {
+            peer: name(2),
+            rate: None,
+        },
+    );
     expect(&mut net, [(0, 2, 5)], [5000]);
 }

@@ -1,4 +1,5 @@
-//! Each thread sends from its own port if the path allows that, and otherwise from the router's main port.
+//! Each thread sends from its own port if the path allows that, and otherwise from the router's
+//! main port.
 
 use crate::sim::{Fate, MILLI, Net, SECOND, frame, mac};
 use crate::{
@@ -11,7 +12,11 @@ use std::{cell::Cell, rc::Rc, time::Duration};
 use weft_gossip::{PeerName, Psk};
 
 fn lane_of(datagram: &[u8]) -> u8 {
-    if Kind::of(datagram) == Ok(Kind::Data) { Header::parse(datagram).unwrap().lane() } else { 0 }
+    if Kind::of(datagram) == Ok(Kind::Data) {
+        Header::parse(datagram).unwrap().lane()
+    } else {
+        0
+    }
 }
 
 /// Two nodes, and a firewall between them that drops the lanes whose bits are set.
@@ -19,16 +24,23 @@ fn behind_firewall(blocked: u8) -> (Net, Rc<Cell<u8>>) {
     let blocked = Rc::new(Cell::new(blocked));
     let firewall = Rc::clone(&blocked);
     let wire = move |_, _, bytes: &[u8]| {
-        if firewall.get() >> lane_of(bytes) & 1 == 1 { Fate::Lost } else { Fate::Arrives }
+        if firewall.get() >> lane_of(bytes) & 1 == 1 {
+            Fate::Lost
+        } else {
+            Fate::Arrives
+        }
     };
     (Net::with_lanes(4, Box::new(wire)), blocked)
 }
 
-/// Sends a frame from `thread` every 10 ms. Returns the lane of each frame, or `None` if it was lost.
+/// Sends a frame from `thread` every 10 ms. Returns the lane of each frame, or `None` if it was
+/// lost.
 fn stream(net: &mut Net, thread: u8, time: Duration) -> Vec<Option<u8>> {
     let send = |_| {
         net.clear();
-        net.nodes[0].data.begin_batch(thread, &mut Outputs::default());
+        net.nodes[0]
+            .data
+            .begin_batch(thread, &mut Outputs::default());
         net.capture(0, &frame(mac(0), mac(1), 100, 1));
         let lane = lane_of(&net.seen[0].2);
         net.run(MILLI * 10);
@@ -82,13 +94,21 @@ fn sent(net: &Net) -> usize {
 #[test]
 fn sparse_traffic_costs_at_most_a_kilobyte_a_second() {
     for blocked in [0, 0b1110] {
-        for (length, pause) in [(100, 200), (100, 1000), (100, 9000), (1400, 500), (1400, 3000)] {
+        for (length, pause) in [
+            (100, 200),
+            (100, 1000),
+            (100, 9000),
+            (1400, 500),
+            (1400, 3000),
+        ] {
             let (mut net, _) = behind_firewall(blocked);
             net.run(SECOND * 45);
             net.clear();
             let mut frames = 0;
             for thread in (0..4).cycle().take((45_000 / pause) as usize) {
-                net.nodes[0].data.begin_batch(thread, &mut Outputs::default());
+                net.nodes[0]
+                    .data
+                    .begin_batch(thread, &mut Outputs::default());
                 let before = sent(&net);
                 net.capture(0, &frame(mac(0), mac(1), length, 1));
                 frames += sent(&net) - before;
@@ -96,7 +116,10 @@ fn sparse_traffic_costs_at_most_a_kilobyte_a_second() {
                 net.run(MILLI * pause);
             }
             let overhead = (sent(&net) - frames) / 45;
-            assert!(overhead <= 1000, "{overhead} B/s for {length} bytes every {pause} ms");
+            assert!(
+                overhead <= 1000,
+                "{overhead} B/s for {length} bytes every {pause} ms"
+            );
         }
     }
 }
@@ -116,7 +139,13 @@ fn lanes_that_work_are_not_probed_while_nothing_is_sent() {
     let (mut net, _) = behind_firewall(0);
     net.clear();
     net.run(SECOND * 60);
-    assert!(!net.seen.is_empty() && net.seen.iter().all(|(_, _, datagram)| lane_of(datagram) == 0));
+    assert!(
+        !net.seen.is_empty()
+            && net
+                .seen
+                .iter()
+                .all(|(_, _, datagram)| lane_of(datagram) == 0)
+    );
 }
 
 #[test]
@@ -125,7 +154,14 @@ fn a_router_that_starts_among_many_peers_probes_a_path_later_or_for_a_large_fram
         let mut net = Net::new(vec![Psk::derive("secret"); 2], KeyLimits::default());
         net.nodes[0].data.config.lanes = 4;
         for peer in (0..200).map(PeerName::from_u64) {
-            net.command(0, Command::Measure { peer, paths: Vec::new(), other_site: false });
+            net.command(
+                0,
+                Command::Measure {
+                    peer,
+                    paths: Vec::new(),
+                    other_site: false,
+                },
+            );
         }
         net.connect_all();
         net.run(SECOND);
@@ -139,6 +175,9 @@ fn a_router_that_starts_among_many_peers_probes_a_path_later_or_for_a_large_fram
         }
         let session = net.session(0, 1);
         assert_eq!(session.lanes, 4);
-        assert!(matches!(session.paths[0].state, PathState::Up { mtu: 1500.., .. }));
+        assert!(matches!(
+            session.paths[0].state,
+            PathState::Up { mtu: 1500.., .. }
+        ));
     }
 }

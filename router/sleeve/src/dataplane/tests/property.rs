@@ -1,5 +1,5 @@
-//! Under random faults of sessions, paths, routers and the wire, no nonce repeats (the simulator checks every send), no
-//! frame is duplicated or invented, and traffic recovers afterwards.
+//! Under random faults of sessions, paths, routers and the wire, no nonce repeats (the simulator
+//! checks every send), no frame is duplicated or invented, and traffic recovers afterwards.
 
 use crate::sim::{Fate, MILLI, Net, SECOND, Wire, frame, mac, name, path};
 use crate::{dataplane::Command, keys::KeyLimits, path::Path};
@@ -63,12 +63,23 @@ fn apply(net: &mut Net, step: Step, mark: u64, sent: &mut BTreeSet<Vec<u8>>) {
         Step::Restart(node) => net.restart(node),
         Step::EndSession(one, two) => {
             net.command(one, Command::EndSession { peer: name(two) });
-            net.command(one, Command::Endpoints { peer: name(two), macs: [mac(two)].into(), flooded: true });
+            net.command(
+                one,
+                Command::Endpoints {
+                    peer: name(two),
+                    macs: [mac(two)].into(),
+                    flooded: true,
+                },
+            );
         }
         Step::Wire(kind) => net.wire = wire(kind),
         Step::Address(node) => net.addresses[node].set_port(7000 + u16::try_from(mark).unwrap()),
         Step::Path(from, to, relayed) => {
-            let used = if relayed { path(&[3 - from - to]) } else { Path::DIRECT };
+            let used = if relayed {
+                path(&[3 - from - to])
+            } else {
+                Path::DIRECT
+            };
             net.use_path(from, to, Some(used));
         }
     }

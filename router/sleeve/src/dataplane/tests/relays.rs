@@ -33,13 +33,23 @@ fn chain(count: usize) -> Net {
 
 /// Loses every datagram between node 0 and another one.
 fn block(net: &mut Net, other: usize) {
-    net.wire = Box::new(
-        move |from, to, _| if from + to == other && from * to == 0 { Fate::Lost } else { Fate::Arrives },
-    );
+    net.wire = Box::new(move |from, to, _| {
+        if from + to == other && from * to == 0 {
+            Fate::Lost
+        } else {
+            Fate::Arrives
+        }
+    });
 }
 
 fn rejected(net: &Net, node: usize, reason: RejectReason) -> u64 {
-    net.nodes[node].data.counters().rejects.get(&reason).copied().unwrap_or_default()
+    net.nodes[node]
+        .data
+        .counters()
+        .rejects
+        .get(&reason)
+        .copied()
+        .unwrap_or_default()
 }
 
 #[test]
@@ -47,8 +57,10 @@ fn handshake_and_frames_cross_up_to_four_relays() {
     for count in 3..=6 {
         let mut net = chain(count);
         for length in [60, 1464, 30_000] {
-            let (there, back) =
-                (frame(mac(0), mac(count - 1), length, 5), frame(mac(count - 1), mac(0), length, 6));
+            let (there, back) = (
+                frame(mac(0), mac(count - 1), length, 5),
+                frame(mac(count - 1), mac(0), length, 6),
+            );
             net.capture(0, &there);
             net.capture(count - 1, &back);
             net.run(MILLI * 2);
@@ -79,7 +91,9 @@ fn the_mtu_of_a_relayed_path_is_that_of_its_narrowest_hop() {
     net.capture(0, &sent);
     net.run(MILLI * 10);
     assert_eq!(net.frames(2), [sent]);
-    let PathState::Up { mtu, .. } = net.state(0, 2, path(&[1])) else { panic!("the path works") };
+    let PathState::Up { mtu, .. } = net.state(0, 2, path(&[1])) else {
+        panic!("the path works")
+    };
     assert!((1020..=1028).contains(&mtu), "{mtu}");
 }
 
@@ -89,7 +103,11 @@ fn all_sent(data: &mut Dataplane) -> Vec<(SocketAddr, usize, Vec<u8>)> {
     data.end_batch(&mut outputs);
     for mut transmit in outputs.transmits {
         transmit.seal();
-        runs.extend(transmit.runs().map(|run| (run.to, run.segment, run.bytes.to_vec())));
+        runs.extend(
+            transmit
+                .runs()
+                .map(|run| (run.to, run.segment, run.bytes.to_vec())),
+        );
     }
     runs
 }
@@ -98,7 +116,9 @@ fn all_sent(data: &mut Dataplane) -> Vec<(SocketAddr, usize, Vec<u8>)> {
 fn a_relay_forwards_a_gso_run_unchanged() {
     let mut net = chain(3);
     let address = net.addresses[0];
-    net.nodes[0].data.handle_captured(&frame(mac(0), mac(2), 60_000, 1), None, net.now);
+    net.nodes[0]
+        .data
+        .handle_captured(&frame(mac(0), mac(2), 60_000, 1), None, net.now);
     let (_, segment, sent) = all_sent(&mut net.nodes[0].data).remove(0);
     assert!(sent.len() / segment >= 6);
     let to = net.addresses[2];
@@ -112,7 +132,10 @@ fn a_relay_forwards_a_gso_run_unchanged() {
     assert_eq!(relay(sent.clone()), [(to, segment, sent.clone())]);
     // GRO may coalesce datagrams with different destinations; each is routed separately.
     let (one, two) = (&sent[..segment], &sent[segment..2 * segment]);
-    assert_eq!(relay([one, &vec![0x24; segment], two].concat()), [(to, segment, [one, two].concat())]);
+    assert_eq!(
+        relay([one, &vec![0x24; segment], two].concat()),
+        [(to, segment, [one, two].concat())]
+    );
     assert_eq!(rejected(&net, 1, RejectReason::UnknownIndex), 1);
 }
 
@@ -123,8 +146,13 @@ fn a_relay_serves_only_the_path_that_names_it_and_the_hop_before_it() {
     let (one, two) = (net.addresses[0], net.addresses[2]);
     let datagram = |sender, relays: &[usize], receiver| {
         let mut bytes = Vec::new();
-        RelayHeader { flow: 7, sender: name(sender), path: path(relays), receiver: name(receiver) }
-            .write(&mut bytes);
+        RelayHeader {
+            flow: 7,
+            sender: name(sender),
+            path: path(relays),
+            receiver: name(receiver),
+        }
+        .write(&mut bytes);
         bytes.extend([Kind::Data.byte(); 60]);
         bytes
     };
@@ -141,7 +169,11 @@ fn a_relay_serves_only_the_path_that_names_it_and_the_hop_before_it() {
     assert_eq!(net.nodes[1].data.counters().relayed, before);
     net.datagram(1, one, &datagram(0, &[1], 2));
     net.run(MILLI);
-    assert_eq!(rejected(&net, 2, RejectReason::UnknownIndex), 1, "an honest one arrives");
+    assert_eq!(
+        rejected(&net, 2, RejectReason::UnknownIndex),
+        1,
+        "an honest one arrives"
+    );
 }
 
 #[test]
@@ -161,20 +193,32 @@ fn a_relay_cannot_decrypt_what_it_forwards() {
         net.run(MILLI);
     }
     assert_eq!((net.frames(0).len(), net.frames(2).len()), (20, 20));
-    let recorded: Vec<_> =
-        net.seen.iter().filter(|(from, _, _)| *from == 1).map(|(_, _, bytes)| bytes.clone()).collect();
-    let record_relayed = recorded.iter().filter(|bytes| Kind::of(bytes) == Ok(Kind::Relayed));
-    let inner: Vec<_> =
-        record_relayed.map(|bytes| bytes[RelayHeader::parse(bytes).unwrap().length()..].to_vec()).collect();
+    let recorded: Vec<_> = net
+        .seen
+        .iter()
+        .filter(|(from, _, _)| *from == 1)
+        .map(|(_, _, bytes)| bytes.clone())
+        .collect();
+    let record_relayed = recorded
+        .iter()
+        .filter(|bytes| Kind::of(bytes) == Ok(Kind::Relayed));
+    let inner: Vec<_> = record_relayed
+        .map(|bytes| bytes[RelayHeader::parse(bytes).unwrap().length()..].to_vec())
+        .collect();
     let kinds = [Kind::Initiation, Kind::Response, Kind::Data]
         .map(|kind| inner.iter().any(|bytes| Kind::of(bytes) == Ok(kind)));
     assert_eq!(kinds, [true; 3]);
-    assert!(!recorded.iter().any(|bytes| bytes.windows(marker.len()).any(|bytes| bytes == marker)));
+    assert!(
+        !recorded
+            .iter()
+            .any(|bytes| bytes.windows(marker.len()).any(|bytes| bytes == marker))
+    );
     for bytes in &inner {
         assert!(!net.can_open(1, bytes), "{bytes:?}");
     }
     assert!(
-        inner.iter().any(|bytes| net.can_open(0, bytes)) && inner.iter().any(|bytes| net.can_open(2, bytes))
+        inner.iter().any(|bytes| net.can_open(0, bytes))
+            && inner.iter().any(|bytes| net.can_open(2, bytes))
     );
 }
 
@@ -187,13 +231,20 @@ fn a_relay_cannot_change_the_path_unseen() {
     let header = RelayHeader::parse(&sent).unwrap();
     let inner = &sent[header.length()..];
     let mut longer = Vec::new();
-    RelayHeader { path: path(&[1, 3]), ..header }.write(&mut longer);
+    RelayHeader {
+        path: path(&[1, 3]),
+        ..header
+    }
+    .write(&mut longer);
     longer.extend(inner);
     let relay = net.addresses[1];
     for changed in [longer, inner.to_vec()] {
         net.datagram(2, relay, &changed);
     }
-    assert_eq!((net.frames(2).len(), rejected(&net, 2, RejectReason::Forged)), (0, 2));
+    assert_eq!(
+        (net.frames(2).len(), rejected(&net, 2, RejectReason::Forged)),
+        (0, 2)
+    );
     net.datagram(2, relay, &sent);
     assert_eq!(net.frames(2).len(), 1);
 }
@@ -201,19 +252,34 @@ fn a_relay_cannot_change_the_path_unseen() {
 #[test]
 fn a_relay_tells_flows_apart_by_their_labels_and_queues_no_heartbeat() {
     let mut net = chain(3);
-    net.command(0, Command::Endpoints { peer: name(1), macs: [].into(), flooded: false });
+    net.command(
+        0,
+        Command::Endpoints {
+            peer: name(1),
+            macs: [].into(),
+            flooded: false,
+        },
+    );
     let frames = [1, 1, 2, 1].map(|port| datagram(false, port, b"small").0);
     net.capture_all(0, &frames);
     net.run(SECOND);
     assert_eq!(net.frames(2), frames);
-    let relayed =
-        net.seen.iter().filter(|(from, _, bytes)| *from == 0 && Kind::of(bytes) == Ok(Kind::Relayed));
+    let relayed = net
+        .seen
+        .iter()
+        .filter(|(from, _, bytes)| *from == 0 && Kind::of(bytes) == Ok(Kind::Relayed));
     let (queued, control): (Vec<_>, Vec<_>) = relayed
         .map(|(_, _, bytes)| RelayHeader::parse(bytes).unwrap())
         .partition(|header| net.nodes[1].data.is_transit(net.addresses[0], header));
-    assert!(matches!(queued[..], [one, two, again] if one != two && one == again), "{queued:?}");
+    assert!(
+        matches!(queued[..], [one, two, again] if one != two && one == again),
+        "{queued:?}"
+    );
     assert!(!control.is_empty());
-    assert!(!net.nodes[1].data.is_transit(net.addresses[2], &queued[0]), "it comes from the wrong hop");
+    assert!(
+        !net.nodes[1].data.is_transit(net.addresses[2], &queued[0]),
+        "it comes from the wrong hop"
+    );
 }
 
 /// Sends frames in both directions for `time`.
@@ -233,17 +299,36 @@ fn when_one_direction_fails_only_its_sender_must_change_its_path() {
     net.measure(1, 0, &[DIRECT, relayed]);
     talk(&mut net, SECOND);
     net.clear();
-    net.wire = Box::new(|from, to, _| if (from, to) == (0, 1) { Fate::Lost } else { Fate::Arrives });
+    net.wire = Box::new(|from, to, _| {
+        if (from, to) == (0, 1) {
+            Fate::Lost
+        } else {
+            Fate::Arrives
+        }
+    });
     let began = net.now;
     talk(&mut net, MILLI * 700);
     let states = net.states(0, 1, DIRECT);
-    assert!(matches!(states[..], [(_, PathState::Suspect), (_, PathState::Down)]), "{states:?}");
+    assert!(
+        matches!(states[..], [(_, PathState::Suspect), (_, PathState::Down)]),
+        "{states:?}"
+    );
     assert!(states[1].0 - began <= MILLI * 700);
-    assert!(is_up(net.state(0, 1, relayed)), "the other path was tested meanwhile");
+    assert!(
+        is_up(net.state(0, 1, relayed)),
+        "the other path was tested meanwhile"
+    );
     net.use_path(0, 1, Some(relayed));
     talk(&mut net, SECOND);
-    assert_eq!(net.state(0, 1, DIRECT), PathState::Down, "inbound frames do not prove the outbound path");
-    assert!(is_up(net.state(1, 0, DIRECT)), "its acks come through the relay");
+    assert_eq!(
+        net.state(0, 1, DIRECT),
+        PathState::Down,
+        "inbound frames do not prove the outbound path"
+    );
+    assert!(
+        is_up(net.state(1, 0, DIRECT)),
+        "its acks come through the relay"
+    );
     net.clear();
     talk(&mut net, SECOND * 3);
     assert_eq!((net.frames(0).len(), net.frames(1).len()), (300, 300));
@@ -254,7 +339,11 @@ fn when_one_direction_fails_only_its_sender_must_change_its_path() {
     net.use_path(0, 1, Some(DIRECT));
     net.clear();
     talk(&mut net, SECOND);
-    assert_eq!((net.frames(0).len(), net.frames(1).len()), (100, 100), "no frame is lost or doubled");
+    assert_eq!(
+        (net.frames(0).len(), net.frames(1).len()),
+        (100, 100),
+        "no frame is lost or doubled"
+    );
 }
 
 #[test]

@@ -29,7 +29,10 @@ fn frames_of_every_size_cross_unchanged_in_both_directions() {
         assert_eq!(net.frames(0).last(), Some(&back), "{length}");
     }
     let counters = net.nodes[0].data.counters();
-    assert_eq!((counters.forwarded.frames, counters.injected.frames), (8, 8));
+    assert_eq!(
+        (counters.forwarded.frames, counters.injected.frames),
+        (8, 8)
+    );
     assert_eq!((counters.drops, counters.rejects), ([].into(), [].into()));
 }
 
@@ -45,7 +48,9 @@ fn a_super_frame_crosses_with_its_virtio_header() {
         checksum_offset: 16,
     };
     let sent = frame(mac(0), mac(1), 65_000, 1);
-    net.nodes[0].data.handle_captured(&sent, Some(offload.into()), net.now);
+    net.nodes[0]
+        .data
+        .handle_captured(&sent, Some(offload.into()), net.now);
     net.drain(0);
     net.run(MILLI);
     assert_eq!(net.nodes[1].injected, [(sent, Some(offload.into()))]);
@@ -57,7 +62,9 @@ fn small_frames_of_one_batch_share_a_datagram() {
     net.capture(0, &frame(mac(0), mac(1), 60, 0));
     net.run(MILLI);
     net.clear();
-    let frames: Vec<_> = (0..10).map(|mark| frame(mac(0), mac(1), 66, mark)).collect();
+    let frames: Vec<_> = (0..10)
+        .map(|mark| frame(mac(0), mac(1), 66, mark))
+        .collect();
     net.capture_all(0, &frames);
     assert_eq!(net.seen.len(), 1);
     net.run(MILLI);
@@ -67,7 +74,9 @@ fn small_frames_of_one_batch_share_a_datagram() {
 #[test]
 fn a_stream_of_frames_slightly_too_large_costs_hardly_more_datagrams_than_frames() {
     let mut net = Net::mesh(2);
-    let frames: Vec<_> = (0..40).map(|mark| frame(mac(0), mac(1), 1464, mark)).collect();
+    let frames: Vec<_> = (0..40)
+        .map(|mark| frame(mac(0), mac(1), 1464, mark))
+        .collect();
     net.capture_all(0, &frames);
     assert!(net.seen.len() <= 43, "{}", net.seen.len());
     net.run(MILLI);
@@ -77,7 +86,14 @@ fn a_stream_of_frames_slightly_too_large_costs_hardly_more_datagrams_than_frames
 #[test]
 fn broadcasts_and_unknown_addresses_cost_one_copy_for_each_peer_of_the_flood_set() {
     let mut net = Net::mesh(4);
-    net.command(0, Command::Endpoints { peer: name(3), macs: [mac(3)].into(), flooded: false });
+    net.command(
+        0,
+        Command::Endpoints {
+            peer: name(3),
+            macs: [mac(3)].into(),
+            flooded: false,
+        },
+    );
     for (to, length) in [(MacAddr::BROADCAST, 60), (MacAddr::new([2; 6]), 20_000)] {
         let sent = frame(mac(0), to, length, 9);
         net.capture(0, &sent);
@@ -96,34 +112,57 @@ fn frames_for_a_peer_without_a_path_are_dropped_and_counted() {
     net.capture(0, &frame(mac(0), mac(1), 60, 1));
     net.run(MILLI);
     assert!(net.frames(1).is_empty());
-    assert_eq!(net.nodes[0].data.counters().drops, [(DropReason::NoPath, 1)].into());
-    assert!(!net.nodes[0].data.wants_frames(), "nothing needs to be captured");
+    assert_eq!(
+        net.nodes[0].data.counters().drops,
+        [(DropReason::NoPath, 1)].into()
+    );
+    assert!(
+        !net.nodes[0].data.wants_frames(),
+        "nothing needs to be captured"
+    );
     assert!(is_up(net.state(0, 1, DIRECT)), "the path is still measured");
     net.capture(1, &frame(mac(1), mac(0), 60, 2));
     net.run(MILLI);
-    assert_eq!(net.frames(0).len(), 1, "what the peer sends is taken all the same");
+    assert_eq!(
+        net.frames(0).len(),
+        1,
+        "what the peer sends is taken all the same"
+    );
     net.command(0, Command::EndSession { peer: name(1) });
     assert!(net.nodes[0].data.counters().sessions.is_empty());
-    assert_eq!(net.nodes[0].data.counters().macs, 0, "its addresses end with the session");
+    assert_eq!(
+        net.nodes[0].data.counters().macs,
+        0,
+        "its addresses end with the session"
+    );
 }
 
 #[test]
 fn each_pair_uses_the_cheapest_suite_that_both_accept() {
     let net = Net::mesh(3);
-    assert_eq!([1, 2].map(|other| net.session(0, other).suite), [Some(Suite::Aes), Some(Suite::ChaCha)]);
+    assert_eq!(
+        [1, 2].map(|other| net.session(0, other).suite),
+        [Some(Suite::Aes), Some(Suite::ChaCha)]
+    );
 }
 
 #[test]
 fn both_begin_at_the_same_time_and_end_up_with_one_session() {
     let net = Net::mesh(2);
     let handshakes = [net.session(0, 1).handshakes, net.session(1, 0).handshakes];
-    assert!(handshakes.iter().all(|made| (1..=2).contains(made)), "{handshakes:?}");
+    assert!(
+        handshakes.iter().all(|made| (1..=2).contains(made)),
+        "{handshakes:?}"
+    );
 }
 
 #[test]
 fn keys_are_renewed_under_traffic_without_losing_a_frame() {
     for latency in [Duration::ZERO, MILLI * 40] {
-        let limits = KeyLimits { age: SECOND * 3, datagrams: 1 << 20 };
+        let limits = KeyLimits {
+            age: SECOND * 3,
+            datagrams: 1 << 20,
+        };
         let mut net = Net::new(vec![Psk::open(); 2], limits);
         net.wire = Box::new(move |_, _, _| Fate::Late(latency));
         net.connect_all();
@@ -138,7 +177,10 @@ fn keys_are_renewed_under_traffic_without_losing_a_frame() {
             net.run(MILLI * 5);
         }
         net.run(SECOND);
-        assert!(net.frames(1) == there && net.frames(0) == back, "every frame, in order");
+        assert!(
+            net.frames(1) == there && net.frames(0) == back,
+            "every frame, in order"
+        );
         let handshakes = net.session(0, 1).handshakes;
         assert!((9..=14).contains(&handshakes), "{handshakes}");
         assert_eq!(net.nodes[1].data.counters().rejects, [].into());
@@ -153,12 +195,20 @@ fn an_idle_session_costs_a_heartbeat_every_ten_seconds_and_new_keys_every_two_mi
     let before = net.session(0, 1).handshakes;
     net.run(SECOND * 600);
     let heartbeats = 60 * 2 * 2; // with an ack, in each direction
-    assert!((heartbeats..=heartbeats + 30).contains(&net.seen.len()), "{}", net.seen.len());
+    assert!(
+        (heartbeats..=heartbeats + 30).contains(&net.seen.len()),
+        "{}",
+        net.seen.len()
+    );
     let renewed = net.session(0, 1).handshakes - before;
     assert!((4..=12).contains(&renewed), "{renewed}");
     net.capture(0, &frame(mac(0), mac(1), 60, 1));
     net.run(SECOND);
-    assert_eq!(net.frames(1).len(), 1, "and it is ready for frames all the time");
+    assert_eq!(
+        net.frames(1).len(),
+        1,
+        "and it is ready for frames all the time"
+    );
 }
 
 #[test]
@@ -192,7 +242,13 @@ fn a_path_that_falls_silent_is_down_within_700_ms_and_comes_back() {
         let mut net = Net::mesh(2);
         let silent = Rc::new(Cell::new(false));
         let flag = Rc::clone(&silent);
-        net.wire = Box::new(move |_, _, _| if flag.get() { Fate::Lost } else { Fate::Arrives });
+        net.wire = Box::new(move |_, _, _| {
+            if flag.get() {
+                Fate::Lost
+            } else {
+                Fate::Arrives
+            }
+        });
         let talk = |net: &mut Net, time: Duration| {
             for _ in 0..time.as_millis() / 10 {
                 net.capture(0, &frame(mac(0), mac(1), 60, 1));
@@ -204,16 +260,24 @@ fn a_path_that_falls_silent_is_down_within_700_ms_and_comes_back() {
         silent.set(true);
         let began = net.now;
         talk(&mut net, SECOND * 4);
-        let [(suspect, PathState::Suspect), (down, PathState::Down)] = net.states(0, 1, DIRECT)[..] else {
+        let [(suspect, PathState::Suspect), (down, PathState::Down)] = net.states(0, 1, DIRECT)[..]
+        else {
             panic!("{:?}", net.nodes[0].events)
         };
-        assert!(suspect - began <= MILLI * 400 && down - began <= MILLI * 700, "{:?}", down - began);
+        assert!(
+            suspect - began <= MILLI * 400 && down - began <= MILLI * 700,
+            "{:?}",
+            down - began
+        );
         silent.set(false);
         net.run(SECOND * 2);
         net.capture(0, &frame(mac(0), mac(1), 1464, 1));
         net.run(MILLI * 100);
         assert_eq!(net.frames(1).len(), 1);
-        assert!(matches!(net.state(0, 1, DIRECT), PathState::Up { mtu: 9000, .. }));
+        assert!(matches!(
+            net.state(0, 1, DIRECT),
+            PathState::Up { mtu: 9000, .. }
+        ));
     }
 }
 
@@ -222,7 +286,13 @@ fn a_path_around_the_world_survives_a_lost_heartbeat_and_is_down_within_two_seco
     let mut net = Net::mesh(2);
     let lost = Rc::new(Cell::new(false));
     let flag = Rc::clone(&lost);
-    net.wire = Box::new(move |_, _, _| if flag.get() { Fate::Lost } else { Fate::Late(MILLI * 175) });
+    net.wire = Box::new(move |_, _, _| {
+        if flag.get() {
+            Fate::Lost
+        } else {
+            Fate::Late(MILLI * 175)
+        }
+    });
     let talk = |net: &mut Net, time: Duration| {
         for _ in 0..time.as_millis() / 10 {
             net.capture(0, &frame(mac(0), mac(1), 60, 1));
@@ -238,7 +308,10 @@ fn a_path_around_the_world_survives_a_lost_heartbeat_and_is_down_within_two_seco
         talk(&mut net, SECOND * 3);
     }
     let states = net.states(0, 1, DIRECT);
-    assert!(states.len() > 2 && !states.iter().any(|(_, state)| *state == PathState::Down), "{states:?}");
+    assert!(
+        states.len() > 2 && !states.iter().any(|(_, state)| *state == PathState::Down),
+        "{states:?}"
+    );
     lost.set(true);
     talk(&mut net, SECOND * 2);
     assert_eq!(net.state(0, 1, DIRECT), PathState::Down);
@@ -265,13 +338,21 @@ fn an_overloaded_peer_that_loses_most_datagrams_is_not_taken_for_dead() {
 fn a_reduced_path_mtu_is_discovered_and_frames_still_pass() {
     for limit in [700, 1300] {
         let mut net = Net::mesh(2);
-        net.wire = Box::new(move |_, _, bytes| if bytes.len() > limit { Fate::Lost } else { Fate::Arrives });
+        net.wire = Box::new(move |_, _, bytes| {
+            if bytes.len() > limit {
+                Fate::Lost
+            } else {
+                Fate::Arrives
+            }
+        });
         // Large frames are black-holed at first; they pass again within five seconds of traffic.
         for mark in 0..50 {
             net.capture(0, &frame(mac(0), mac(1), 1464, mark));
             net.run(MILLI * 100);
         }
-        let PathState::Up { mtu, .. } = net.state(0, 1, DIRECT) else { panic!("the path works") };
+        let PathState::Up { mtu, .. } = net.state(0, 1, DIRECT) else {
+            panic!("the path works")
+        };
         let reported = net.states(0, 1, DIRECT).last().copied();
         assert!(
             matches!(reported, Some((_, PathState::Up { mtu: reported, .. })) if reported == mtu),
@@ -283,14 +364,23 @@ fn a_reduced_path_mtu_is_discovered_and_frames_still_pass() {
         net.run(SECOND);
         assert_eq!(net.frames(1), [sent], "{limit}");
         let mtu = usize::from(mtu);
-        assert!(mtu <= limit + 28 && mtu + usize::from(pmtu::STEP) >= limit + 28, "{mtu}");
+        assert!(
+            mtu <= limit + 28 && mtu + usize::from(pmtu::STEP) >= limit + 28,
+            "{mtu}"
+        );
     }
 }
 
 #[test]
 fn a_path_that_drops_everything_above_700_bytes_from_the_start_works() {
     let mut net = Net::new(vec![Psk::open(); 2], KeyLimits::default());
-    net.wire = Box::new(|_, _, bytes| if bytes.len() > 700 { Fate::Lost } else { Fate::Arrives });
+    net.wire = Box::new(|_, _, bytes| {
+        if bytes.len() > 700 {
+            Fate::Lost
+        } else {
+            Fate::Arrives
+        }
+    });
     net.connect_all();
     net.run(SECOND * 2);
     let sent = frame(mac(0), mac(1), 10_014, 1);
@@ -316,7 +406,13 @@ fn fragments_may_be_reordered_and_incomplete_frames_time_out() {
     net.run(MILLI * 5);
     assert_eq!(net.frames(1), [sent]);
     net.clear();
-    net.wire = Box::new(|_, _, bytes| if bytes.len() > 8000 { Fate::Lost } else { Fate::Arrives });
+    net.wire = Box::new(|_, _, bytes| {
+        if bytes.len() > 8000 {
+            Fate::Lost
+        } else {
+            Fate::Arrives
+        }
+    });
     net.capture(0, &frame(mac(0), mac(1), 9200, 2));
     net.wire = Box::new(|_, _, _| Fate::Arrives);
     net.run(SECOND * 12);
@@ -332,7 +428,13 @@ fn a_peer_whose_address_changes_is_followed() {
     net.capture(1, &frame(mac(1), mac(0), 60, 1));
     net.run(LATENCY * 2);
     // Repeating the configured address must not undo the roaming.
-    net.command(0, Command::Address { peer: name(1), address: Some(configured) });
+    net.command(
+        0,
+        Command::Address {
+            peer: name(1),
+            address: Some(configured),
+        },
+    );
     let sent = frame(mac(0), mac(1), 60, 2);
     net.capture(0, &sent);
     net.run(LATENCY * 2);
@@ -347,5 +449,8 @@ fn counters_are_reported_when_asked_for() {
         panic!("{:?}", net.nodes[0].events)
     };
     assert_eq!(counters.macs, 2);
-    assert_eq!(counters.sessions.keys().copied().collect::<BTreeSet<_>>(), [name(1), name(2)].into());
+    assert_eq!(
+        counters.sessions.keys().copied().collect::<BTreeSet<_>>(),
+        [name(1), name(2)].into()
+    );
 }

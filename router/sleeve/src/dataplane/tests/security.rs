@@ -15,7 +15,13 @@ fn marked(length: usize) -> Vec<u8> {
 }
 
 fn rejected(net: &Net, node: usize, reason: RejectReason) -> u64 {
-    net.nodes[node].data.counters().rejects.get(&reason).copied().unwrap_or_default()
+    net.nodes[node]
+        .data
+        .counters()
+        .rejects
+        .get(&reason)
+        .copied()
+        .unwrap_or_default()
 }
 
 #[test]
@@ -34,7 +40,10 @@ fn no_frame_shows_on_the_wire_even_without_a_cluster_secret() {
 
 #[test]
 fn routers_with_different_secrets_never_exchange_a_frame() {
-    let mut net = Net::new(vec![Psk::derive("one"), Psk::derive("two")], KeyLimits::default());
+    let mut net = Net::new(
+        vec![Psk::derive("one"), Psk::derive("two")],
+        KeyLimits::default(),
+    );
     net.connect_all();
     for _ in 0..20 {
         net.capture(0, &marked(600));
@@ -43,7 +52,9 @@ fn routers_with_different_secrets_never_exchange_a_frame() {
     }
     assert!(net.frames(0).is_empty() && net.frames(1).is_empty());
     assert!(
-        !net.seen.iter().any(|(_, _, bytes)| Kind::of(bytes) != Ok(Kind::Initiation)),
+        !net.seen
+            .iter()
+            .any(|(_, _, bytes)| Kind::of(bytes) != Ok(Kind::Initiation)),
         "an outsider gets a reply"
     );
     assert!(rejected(&net, 0, RejectReason::BadHandshake) > 0);
@@ -59,7 +70,8 @@ fn changed_repeated_short_and_long_datagrams_are_counted_and_never_injected() {
     let from = net.addresses[0];
     net.datagram(1, from, &good);
     assert_eq!(rejected(&net, 1, RejectReason::Replayed), 1);
-    // Use a datagram that the receiver has not seen, so that the replay check cannot mask a failure.
+    // Use a datagram that the receiver has not seen, so that the replay check cannot mask a
+    // failure.
     net.wire = Box::new(|_, _, _| Fate::Lost);
     net.capture(0, &marked(600));
     let (_, _, good) = net.seen.pop().unwrap();
@@ -80,13 +92,20 @@ fn changed_repeated_short_and_long_datagrams_are_counted_and_never_injected() {
     let rejects = net.nodes[1].data.counters().rejects;
     let total: u64 = rejects.values().sum();
     assert_eq!(total, 1 + good.len() as u64 * 9 + 3, "{rejects:?}");
-    for reason in
-        [RejectReason::Truncated, RejectReason::UnknownKind, RejectReason::UnknownIndex, RejectReason::Forged]
-    {
+    for reason in [
+        RejectReason::Truncated,
+        RejectReason::UnknownKind,
+        RejectReason::UnknownIndex,
+        RejectReason::Forged,
+    ] {
         assert!(rejects.contains_key(&reason), "{reason:?}");
     }
     net.datagram(1, from, &good);
-    assert_eq!(net.frames(1), [marked(600)], "and the datagram itself is still good");
+    assert_eq!(
+        net.frames(1),
+        [marked(600)],
+        "and the datagram itself is still good"
+    );
 }
 
 #[test]
@@ -96,7 +115,10 @@ fn recorded_handshakes_change_nothing_even_after_a_restart() {
     net.run(SECOND);
     let to = |net: &Net, node| {
         let kind = |bytes: &[u8]| matches!(Kind::of(bytes), Ok(Kind::Initiation | Kind::Response));
-        let seen = net.seen.iter().filter(|(_, to, bytes)| *to == node && kind(bytes));
+        let seen = net
+            .seen
+            .iter()
+            .filter(|(_, to, bytes)| *to == node && kind(bytes));
         seen.map(|(_, _, bytes)| bytes.clone()).collect::<Vec<_>>()
     };
     let (recorded, from) = (to(&net, 1), net.addresses[0]);
@@ -107,7 +129,9 @@ fn recorded_handshakes_change_nothing_even_after_a_restart() {
             net.run(SECOND);
         }
         net.clear();
-        recorded.iter().for_each(|message| net.datagram(1, from, message));
+        recorded
+            .iter()
+            .for_each(|message| net.datagram(1, from, message));
         assert!(restarted || net.nodes[1].rejected.contains(&HandshakeError::Replayed));
         net.run(SECOND);
         net.capture(0, &marked(600));
@@ -124,7 +148,9 @@ fn random_datagrams_are_rejected_and_counted() {
     for length in 0..1500 {
         let mut bytes = Vec::with_capacity(length);
         bytes.resize_with(length, || {
-            noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            noise = noise
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             noise.to_be_bytes()[0]
         });
         if let Some(first) = bytes.first_mut().filter(|_| length % 2 == 0) {
@@ -133,7 +159,10 @@ fn random_datagrams_are_rejected_and_counted() {
         net.datagram(1, stranger, &bytes);
     }
     assert!(net.frames(1).is_empty());
-    assert_eq!(net.nodes[1].data.counters().rejects.values().sum::<u64>(), 1500);
+    assert_eq!(
+        net.nodes[1].data.counters().rejects.values().sum::<u64>(),
+        1500
+    );
     net.capture(0, &marked(600));
     net.run(LATENCY * 2);
     assert_eq!(net.frames(1), [marked(600)]);

@@ -1,4 +1,5 @@
-//! The datagrams of every released version, from `tests/golden/*/sleeve`. They were made with the keys of this file.
+//! The datagrams of every released version, from `tests/golden/*/sleeve`. They were made with the
+//! keys of this file.
 
 use std::{fs, net::SocketAddr, path::PathBuf};
 
@@ -18,15 +19,28 @@ const INITIATOR_INDEX: u32 = 0x0101_0102;
 const RESPONDER_INDEX: u32 = 0x0202_0203;
 const HOP: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 6783);
 
-/// Returns the file of each version that has it. If none has, the failure shows what this version would write.
+/// Returns the file of each version that has it. If none has, the failure shows what this version
+/// would write.
 fn golden(name: &str, current: &[u8]) -> Vec<Vec<u8>> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden");
-    let paths =
-        fs::read_dir(root).unwrap().map(|version| version.unwrap().path().join(format!("sleeve/{name}.hex")));
-    let read =
-        |path| hex::decode(fs::read_to_string(path).unwrap().split_whitespace().collect::<String>()).unwrap();
+    let paths = fs::read_dir(root)
+        .unwrap()
+        .map(|version| version.unwrap().path().join(format!("sleeve/{name}.hex")));
+    let read = |path| {
+        hex::decode(
+            fs::read_to_string(path)
+                .unwrap()
+                .split_whitespace()
+                .collect::<String>(),
+        )
+        .unwrap()
+    };
     let files: Vec<_> = paths.filter(|path| path.exists()).map(read).collect();
-    assert!(!files.is_empty(), "add sleeve/{name}.hex: {}", hex::encode(current));
+    assert!(
+        !files.is_empty(),
+        "add sleeve/{name}.hex: {}",
+        hex::encode(current)
+    );
     files
 }
 
@@ -52,7 +66,12 @@ fn machine(end: u8, suites: Suites) -> Handshakes {
 /// Returns an initiator that has just sent its initiation, and that message.
 fn initiator(now: Instant) -> (Handshakes, Vec<u8>) {
     let mut machine = machine(INITIATOR, Suites::accepted(true));
-    machine.want(identity(RESPONDER).name(), *identity(RESPONDER).noise_key(), vec![Path::DIRECT], now);
+    machine.want(
+        identity(RESPONDER).name(),
+        *identity(RESPONDER).noise_key(),
+        vec![Path::DIRECT],
+        now,
+    );
     machine.handle_timeout(now);
     let initiation = outputs(&mut machine).0.remove(0);
     (machine, initiation)
@@ -61,33 +80,70 @@ fn initiator(now: Instant) -> (Handshakes, Vec<u8>) {
 /// Returns the response to an initiation, and the responder's keys.
 fn respond(initiation: &[u8], suite: Suite, now: Instant) -> (Vec<u8>, SessionKeys) {
     let mut responder = machine(RESPONDER, Suites::only(suite));
-    assert_eq!(deliver(&mut responder, &[initiation.to_vec()], now), [Ok(())]);
+    assert_eq!(
+        deliver(&mut responder, &[initiation.to_vec()], now),
+        [Ok(())]
+    );
     let (mut messages, mut keys) = outputs(&mut responder);
     (messages.remove(0), keys.remove(0))
 }
 
 /// Decrypts the payload of an initiation.
 fn payload(initiation: &[u8]) -> Vec<u8> {
-    let Some(Message::Initiation { noise, .. }) = Message::parse(initiation) else { panic!("an initiation") };
+    let Some(Message::Initiation { noise, .. }) = Message::parse(initiation) else {
+        panic!("an initiation")
+    };
     let pattern = Pattern::Sleeve { remote_key: None };
-    Handshake::new(pattern, &identity(RESPONDER), &psk(), PROLOGUE, false, [0; 32]).read(noise).unwrap()
+    Handshake::new(
+        pattern,
+        &identity(RESPONDER),
+        &psk(),
+        PROLOGUE,
+        false,
+        [0; 32],
+    )
+    .read(noise)
+    .unwrap()
 }
 
-/// Returns an initiator that has sent this initiation, whatever this version has appended to its own.
+/// Returns an initiator that has sent this initiation, whatever this version has appended to its
+/// own.
 fn initiator_of(initiation: &[u8], now: Instant) -> Handshakes {
     let (mut machine, _) = initiator(now);
-    let sent = machine.awaiting(INITIATOR_INDEX).unwrap().1.sent.as_mut().unwrap();
-    let pattern = Pattern::Sleeve { remote_key: Some(*identity(RESPONDER).noise_key()) };
-    sent.handshake = Handshake::new(pattern, &identity(INITIATOR), &psk(), PROLOGUE, true, [INITIATOR; 32]);
+    let sent = machine
+        .awaiting(INITIATOR_INDEX)
+        .unwrap()
+        .1
+        .sent
+        .as_mut()
+        .unwrap();
+    let pattern = Pattern::Sleeve {
+        remote_key: Some(*identity(RESPONDER).noise_key()),
+    };
+    sent.handshake = Handshake::new(
+        pattern,
+        &identity(INITIATOR),
+        &psk(),
+        PROLOGUE,
+        true,
+        [INITIATOR; 32],
+    );
     sent.handshake.write(&payload(initiation));
     sent.mac1 = *message::mac1(initiation).unwrap();
     machine
 }
 
-/// Returns each golden initiation with the reply of the same version. A version has all three messages or none.
-fn exchanges(reply: &str, current: &[u8], now: Instant) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + use<> {
+/// Returns each golden initiation with the reply of the same version. A version has all three
+/// messages or none.
+fn exchanges(
+    reply: &str,
+    current: &[u8],
+    now: Instant,
+) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + use<> {
     let replies = golden(reply, current);
-    golden("initiation", &initiator(now).1).into_iter().zip(replies)
+    golden("initiation", &initiator(now).1)
+        .into_iter()
+        .zip(replies)
 }
 
 #[test]
@@ -100,8 +156,14 @@ fn golden_initiations_are_answered_and_ours_only_extends_them() {
         assert!(response.len() <= initiation.len());
         assert!(payload(&current).starts_with(&payload(&initiation)));
         let offer = Offer::read(&payload(&initiation)).unwrap();
-        assert_eq!((offer.incarnation, offer.boot, offer.counter), (Incarnation(7), BootId(8), 1));
-        assert_eq!((offer.secret, offer.suites), (psk().tag(), Suites::accepted(true)));
+        assert_eq!(
+            (offer.incarnation, offer.boot, offer.counter),
+            (Incarnation(7), BootId(8), 1)
+        );
+        assert_eq!(
+            (offer.secret, offer.suites),
+            (psk().tag(), Suites::accepted(true))
+        );
     }
 }
 
@@ -111,7 +173,10 @@ fn check_response(suite: Suite) {
     for (initiation, response) in exchanges(&format!("response-{suite}"), &current, now) {
         let mut initiator = initiator_of(&initiation, now);
         assert_eq!(deliver(&mut initiator, &[response], now), [Ok(())]);
-        match_up(&outputs(&mut initiator).1[0], &respond(&initiation, suite, now).1);
+        match_up(
+            &outputs(&mut initiator).1[0],
+            &respond(&initiation, suite, now).1,
+        );
     }
 }
 
@@ -125,19 +190,28 @@ fn a_golden_cookie_is_used_in_the_next_initiation() {
     for (initiation, cookie) in exchanges("cookie", &current, now) {
         let mut initiator = initiator_of(&initiation, now);
         assert_eq!(deliver(&mut initiator, &[cookie], now), [Ok(())]);
-        let (_, cookie, _) = initiator.awaiting(INITIATOR_INDEX).unwrap().1.cookie.unwrap();
+        let (_, cookie, _) = initiator
+            .awaiting(INITIATOR_INDEX)
+            .unwrap()
+            .1
+            .cookie
+            .unwrap();
         initiator.handle_timeout(now);
         assert!(message::has_cookie(&outputs(&mut initiator).0[0], &cookie));
     }
 }
 
-/// Checks that the golden datagram decrypts to these chunks, and that this version writes the same bytes.
+/// Checks that the golden datagram decrypts to these chunks, and that this version writes the same
+/// bytes.
 fn check_datagram(name: &str, suite: Suite, path: Path, chunks: &[Chunk<'_>]) {
     let (_, now) = pair();
     let [sender, receiver] = [INITIATOR, RESPONDER].map(|end| identity(end).name());
     let (_, keys) = respond(&initiator(now).1, suite, now);
     let cipher = Cipher::new(suite, &keys.receive);
-    let header = Header { index: RESPONDER_INDEX, counter: Header::first_counter(3) + 5 };
+    let header = Header {
+        index: RESPONDER_INDEX,
+        counter: Header::first_counter(3) + 5,
+    };
     let mut current = Route::new(sender, path, receiver, HOP).relays;
     current.extend(header.bytes());
     let mut body = Vec::new();
@@ -153,8 +227,16 @@ fn check_datagram(name: &str, suite: Suite, path: Path, chunks: &[Chunk<'_>]) {
         let Ok(Opened::Data(data)) = opener.open(HOP, &mut datagram) else {
             panic!("{name} does not decrypt")
         };
-        assert_eq!((data.header, data.header.lane(), data.arrival.back), (header, 3, path.reversed()));
-        assert_eq!(Chunks::new(data.chunks).collect::<Result<Vec<_>, _>>().unwrap(), chunks);
+        assert_eq!(
+            (data.header, data.header.lane(), data.arrival.back),
+            (header, 3, path.reversed())
+        );
+        assert_eq!(
+            Chunks::new(data.chunks)
+                .collect::<Result<Vec<_>, _>>()
+                .unwrap(),
+            chunks
+        );
     }
 }
 
@@ -167,10 +249,20 @@ fn frames() -> [Chunk<'static>; 2] {
         checksum_start: 54,
         checksum_offset: 16,
     };
-    let fragment = Fragment { id: 9, total: 65_550, offset: 1300 };
+    let fragment = Fragment {
+        id: 9,
+        total: 65_550,
+        offset: 1300,
+    };
     [
         Chunk::Frame(FrameHeader::default(), b"a whole frame"),
-        Chunk::Frame(FrameHeader { fragment: Some(fragment), vnet: Some(offload.into()) }, b"a fragment"),
+        Chunk::Frame(
+            FrameHeader {
+                fragment: Some(fragment),
+                vnet: Some(offload.into()),
+            },
+            b"a fragment",
+        ),
     ]
 }
 
@@ -185,14 +277,22 @@ fn every_suite_has_a_golden_response_and_datagram() {
 #[test]
 fn a_golden_relayed_datagram_decrypts_and_names_its_path() {
     let path =
-        Path::through(&[0x1111_1111_1111_1112, 0x3333_3333_3333_3334].map(PeerName::from_u64)).unwrap();
+        Path::through(&[0x1111_1111_1111_1112, 0x3333_3333_3333_3334].map(PeerName::from_u64))
+            .unwrap();
     check_datagram("relayed", Suite::ChaCha, path, &frames());
 }
 
 #[test]
 fn golden_heartbeats_and_probes_decrypt() {
-    let heartbeat = Heartbeat { path: 1, sequence: 0x0203_0405 };
-    let probe = MtuProbe { path: 6, round: 0x0708_090a, size: 1500 };
+    let heartbeat = Heartbeat {
+        path: 1,
+        sequence: 0x0203_0405,
+    };
+    let probe = MtuProbe {
+        path: 6,
+        round: 0x0708_090a,
+        size: 1500,
+    };
     let controls = [
         Control::Heartbeat(heartbeat),
         Control::HeartbeatAck(heartbeat),
@@ -201,5 +301,10 @@ fn golden_heartbeats_and_probes_decrypt() {
         Control::LaneProbe(11),
         Control::LaneAck(12),
     ];
-    check_datagram("probes", Suite::ChaCha, Path::DIRECT, &controls.map(Chunk::Control));
+    check_datagram(
+        "probes",
+        Suite::ChaCha,
+        Path::DIRECT,
+        &controls.map(Chunk::Control),
+    );
 }

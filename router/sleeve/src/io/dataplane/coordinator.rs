@@ -1,7 +1,8 @@
 //! The coordinator thread: handles commands, timers and events, and opens the captures.
 //!
-//! The coordinator sends only the packets that have waited for a slow link. Running this work on a separate thread lets
-//! the workers sleep without a timeout. The control plane sends commands through the [`DataplaneHandle`].
+//! The coordinator sends only the packets that have waited for a slow link. Running this work on a
+//! separate thread lets the workers sleep without a timeout. The control plane sends commands
+//! through the [`DataplaneHandle`].
 
 use super::{DataplaneConfig, Driver, Shared, cpu_wait::CpuWait, now};
 use crate::{
@@ -25,7 +26,8 @@ use weft_gossip::io::supervisor::Supervised;
 
 /// The capacity of the command queue: several commands for each of ten thousand peers.
 const COMMANDS: usize = 100_000;
-/// The maximum number of queued messages (`Notice`) that the coordinator handles between two timer checks.
+/// The maximum number of queued messages (`Notice`) that the coordinator handles between two timer
+/// checks.
 const NOTICES_AT_ONCE: usize = 1000;
 /// The maximum number of events buffered while the channel to the control plane is full.
 const BACKLOG: usize = 4096;
@@ -60,7 +62,10 @@ impl DataplaneHandle {
             return Err(SendError::Full);
         }
         self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        self.shared.notices.send(Notice::Command(command)).map_err(|_| SendError::Ended)
+        self.shared
+            .notices
+            .send(Notice::Command(command))
+            .map_err(|_| SendError::Ended)
     }
 
     /// Sets the MTU of the capture interface, in bytes. Does nothing if the data plane has stopped.
@@ -83,7 +88,8 @@ pub(super) enum Notice {
     Command(Command),
     /// The capture interface has a new MTU.
     Mtu(u16),
-    /// An event or timer is due before the coordinator's planned wakeup, or the supervisor pings it.
+    /// An event or timer is due before the coordinator's planned wakeup, or the supervisor pings
+    /// it.
     Wake,
     /// A worker's capture has failed, so the captures must be reopened.
     CaptureLost(io::Error),
@@ -94,7 +100,8 @@ pub(super) struct Coordinator {
     driver: Driver,
     /// One channel per worker, for sending it a new capture.
     workers: Vec<Sender<Box<dyn Capture>>>,
-    /// Duplicates of the captures' descriptors, for changing their filters; empty while the interface is missing.
+    /// Duplicates of the captures' descriptors, for changing their filters; empty while the
+    /// interface is missing.
     sockets: Vec<OwnedFd>,
     /// Whether the capture filters currently accept frames.
     frames: bool,
@@ -136,11 +143,15 @@ impl Coordinator {
         let mut cpu_wait = CpuWait::new(now());
         while !shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
             let first = notices.recv_timeout(self.pause());
-            for notice in first.into_iter().chain(notices.try_iter().take(NOTICES_AT_ONCE)) {
+            for notice in first
+                .into_iter()
+                .chain(notices.try_iter().take(NOTICES_AT_ONCE))
+            {
                 match notice {
                     Notice::Command(command) => {
                         self.driver.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-                        self.driver.run_batch(0, |data, now| data.handle_command(command, now));
+                        self.driver
+                            .run_batch(0, |data, now| data.handle_command(command, now));
                     }
                     Notice::CaptureLost(error) => self.lose_captures(&error),
                     Notice::Mtu(mtu) => self.set_mtu(mtu),
@@ -154,7 +165,8 @@ impl Coordinator {
             self.reopen_captures();
             self.set_filter();
             let forwarded = shared.machine().data.forwarded_bytes();
-            self.backlog.extend(cpu_wait.measure(forwarded, now()).map(Event::CpuWait));
+            self.backlog
+                .extend(cpu_wait.measure(forwarded, now()).map(Event::CpuWait));
             self.report();
             supervised.answer();
         }
@@ -166,7 +178,10 @@ impl Coordinator {
         let retry = (!self.backlog.is_empty()).then(|| now + BACKLOG_RETRY);
         let missing = self.sockets.is_empty().then_some(self.reopen_at);
         let mut machine = self.driver.shared.machine();
-        machine.wakes_at = [retry, missing].into_iter().flatten().fold(now + LONGEST_WAIT, Instant::min);
+        machine.wakes_at = [retry, missing]
+            .into_iter()
+            .flatten()
+            .fold(now + LONGEST_WAIT, Instant::min);
         machine.plan_wake(now);
         machine.wakes_at.saturating_duration_since(now)
     }
@@ -178,13 +193,17 @@ impl Coordinator {
             return;
         }
         self.frames = wanted;
-        if let Err(error) = self.sockets.iter().try_for_each(|socket| filter(socket.as_fd(), wanted)) {
+        if let Err(error) = self
+            .sockets
+            .iter()
+            .try_for_each(|socket| filter(socket.as_fd(), wanted))
+        {
             self.lose_captures(&error);
         }
     }
 
-    /// Forwards pending events to the control plane. Events that do not fit into the channel stay in the backlog, which
-    /// drops its oldest events on overflow.
+    /// Forwards pending events to the control plane. Events that do not fit into the channel stay
+    /// in the backlog, which drops its oldest events on overflow.
     fn report(&mut self) {
         let mut machine = self.driver.shared.machine();
         while let Some(event) = machine.data.poll_event() {
@@ -194,10 +213,16 @@ impl Coordinator {
                 self.backlog.push_back(event);
             }
         }
-        let lost = self.backlog.drain(..self.backlog.len().saturating_sub(BACKLOG)).count();
+        let lost = self
+            .backlog
+            .drain(..self.backlog.len().saturating_sub(BACKLOG))
+            .count();
         machine.data.io_counters().events_lost += lost as u64;
         drop(machine);
-        for event in self.backlog.drain(..self.backlog.len().min(self.events.capacity())) {
+        for event in self
+            .backlog
+            .drain(..self.backlog.len().min(self.events.capacity()))
+        {
             let _ = self.events.try_send(event); // This is the only sender, so an error means a closed channel.
         }
     }
@@ -219,7 +244,13 @@ impl Coordinator {
         if !self.sockets.is_empty() {
             tracing::warn!(interface = self.config.interface, %error, "the capture interface is gone");
             self.sockets.clear();
-            self.driver.shared.machine().data.io_counters().capture.clear();
+            self.driver
+                .shared
+                .machine()
+                .data
+                .io_counters()
+                .capture
+                .clear();
             self.reopen_at = now() + self.reopen;
         }
     }
@@ -249,7 +280,9 @@ impl Coordinator {
         let DataplaneConfig { interface, mtu, .. } = &self.config;
         let captures = self.kind.open(interface, *mtu, self.workers.len())?;
         // Do the fallible steps first, so that either every worker gets a capture or none does.
-        let sockets = captures.iter().map(|capture| capture.fd().try_clone_to_owned());
+        let sockets = captures
+            .iter()
+            .map(|capture| capture.fd().try_clone_to_owned());
         self.sockets = sockets.collect::<io::Result<_>>()?;
         self.frames = false;
         for (worker, capture) in self.workers.iter().zip(captures) {

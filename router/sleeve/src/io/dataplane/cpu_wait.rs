@@ -21,7 +21,11 @@ pub(super) struct CpuWait {
 
 impl CpuWait {
     pub(super) fn new(now: Instant) -> Self {
-        Self { since: now, forwarded: 0, waited: BTreeMap::new() }
+        Self {
+            since: now,
+            forwarded: 0,
+            waited: BTreeMap::new(),
+        }
     }
 
     /// Takes the bytes forwarded so far. At the end of a period with traffic, returns the largest
@@ -31,7 +35,14 @@ impl CpuWait {
         if period < PERIOD {
             return None;
         }
-        let start = std::mem::replace(self, Self { since: now, forwarded, waited: run_delays() });
+        let start = std::mem::replace(
+            self,
+            Self {
+                since: now,
+                forwarded,
+                waited: run_delays(),
+            },
+        );
         if forwarded - start.forwarded < BUSY_RATE * period.as_secs() {
             return None;
         }

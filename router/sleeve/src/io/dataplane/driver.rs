@@ -26,10 +26,14 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, outputs: Outputs::default() }
+        Self {
+            shared,
+            outputs: Outputs::default(),
+        }
     }
 
-    /// Locks the data plane, runs `work` as one batch, unlocks it, and sends the resulting datagrams.
+    /// Locks the data plane, runs `work` as one batch, unlocks it, and sends the resulting
+    /// datagrams.
     pub(super) fn run_batch(&mut self, thread: u8, work: impl FnOnce(&mut Dataplane, Instant)) {
         let mut machine = self.shared.machine();
         let now = now(); // Read under the lock, so that the data plane's time is monotonic.
@@ -38,7 +42,10 @@ impl Driver {
         let has_changes = machine.data.end_batch(&mut self.outputs);
         let is_due_earlier = has_changes && machine.plan_wake(now);
         drop(machine);
-        self.outputs.transmits.iter_mut().for_each(|transmit| seal_and_send(&self.shared, transmit));
+        self.outputs
+            .transmits
+            .iter_mut()
+            .for_each(|transmit| seal_and_send(&self.shared, transmit));
         if is_due_earlier {
             self.shared.notify(Notice::Wake);
         }
@@ -55,7 +62,8 @@ fn seal_and_send(shared: &Shared, transmit: &mut Transmit) {
     }
 }
 
-/// Counts a failed send. The datagrams are dropped whatever the error; retransmission is left to the upper layers.
+/// Counts a failed send. The datagrams are dropped whatever the error; retransmission is left to
+/// the upper layers.
 fn send_failed(shared: &Shared, error: &io::Error, run: Run<'_>) {
     let mut machine = shared.machine();
     match error.raw_os_error() {
@@ -70,7 +78,8 @@ fn send_failed(shared: &Shared, error: &io::Error, run: Run<'_>) {
 }
 
 impl Drop for Driver {
-    /// Stops all data plane threads when one exits, because the flows steered to that thread would be black-holed.
+    /// Stops all data plane threads when one exits, because the flows steered to that thread would
+    /// be black-holed.
     fn drop(&mut self) {
         self.shared.end();
     }
@@ -98,7 +107,10 @@ impl Shared {
     ) -> io::Result<Self> {
         let eventfd = |_| EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
         Ok(Self {
-            machine: Mutex::new(Machine { data, wakes_at: now() }),
+            machine: Mutex::new(Machine {
+                data,
+                wakes_at: now(),
+            }),
             sockets,
             notices,
             waiting: AtomicUsize::new(0),
@@ -108,7 +120,9 @@ impl Shared {
     }
 
     pub(super) fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().expect("the data plane stops when one of its threads panics")
+        self.machine
+            .lock()
+            .expect("the data plane stops when one of its threads panics")
     }
 
     pub(super) fn notify(&self, notice: Notice) {
@@ -138,10 +152,14 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Lowers `wakes_at` if an event or timer is due earlier. Returns `true` if the caller must wake the
-    /// coordinator.
+    /// Lowers `wakes_at` if an event or timer is due earlier. Returns `true` if the caller must
+    /// wake the coordinator.
     pub(super) fn plan_wake(&mut self, now: Instant) -> bool {
-        let due = if self.data.has_events() { Some(now) } else { self.data.poll_timeout() };
+        let due = if self.data.has_events() {
+            Some(now)
+        } else {
+            self.data.poll_timeout()
+        };
         let earlier = due.filter(|due| *due < self.wakes_at);
         self.wakes_at = earlier.unwrap_or(self.wakes_at);
         earlier.is_some()

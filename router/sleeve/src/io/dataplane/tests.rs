@@ -4,7 +4,8 @@
 //!   ca ─ sa [data plane A] 127.0.0.1 ── UDP ── 127.0.0.1 [data plane B] sb ─ cb
 //! ```
 //!
-//! `ca` and `cb` stand in for the bridges: the test writes and reads frames there. It also acts as both control planes.
+//! `ca` and `cb` stand in for the bridges: the test writes and reads frames there. It also acts as
+//! both control planes.
 
 mod load;
 
@@ -49,12 +50,17 @@ fn in_namespace(test: fn()) {
 }
 
 fn ip(arguments: &str) {
-    let status = Process::new("ip").args(arguments.split_whitespace()).status().unwrap();
+    let status = Process::new("ip")
+        .args(arguments.split_whitespace())
+        .status()
+        .unwrap();
     assert!(status.success(), "ip {arguments}");
 }
 
 fn port(host: &str) {
-    ip(&format!("link add s{host} mtu 1450 type veth peer name c{host} mtu 1450"));
+    ip(&format!(
+        "link add s{host} mtu 1450 type veth peer name c{host} mtu 1450"
+    ));
     ip(&format!("link set s{host} up"));
     ip(&format!("link set c{host} up"));
 }
@@ -78,7 +84,10 @@ impl Host {
         let identity = Identity::from_secret([number; 32]);
         let listen = "127.0.0.1:0".parse().unwrap();
         let threads = NonZero::new(threads).unwrap();
-        let config = DataplaneConfig { threads, ..config(&identity, interface, capture) };
+        let config = DataplaneConfig {
+            threads,
+            ..config(&identity, interface, capture)
+        };
         let sockets = Sockets::bind(listen).unwrap();
         let port = sockets.port().unwrap();
         let handle = spawn(config, sockets, sender).unwrap();
@@ -91,7 +100,14 @@ impl Host {
             suites,
         };
         let handshakes = Handshakes::new(config, Entropy::seeded(number.into()));
-        Self { identity, handshakes, handle, port, events, seen: Vec::new() }
+        Self {
+            identity,
+            handshakes,
+            handle,
+            port,
+            events,
+            seen: Vec::new(),
+        }
     }
 
     fn send(&self, command: Command) {
@@ -99,11 +115,28 @@ impl Host {
     }
 
     fn connect(&self, other: &Self) {
-        let (peer, address) = (other.identity.name(), SocketAddr::from(([127, 0, 0, 1], other.port)));
-        self.send(Command::Address { peer, address: Some(address) });
-        self.send(Command::Endpoints { peer, macs: [].into(), flooded: true });
-        self.send(Command::Measure { peer, paths: vec![Path::DIRECT], other_site: false });
-        self.send(Command::Use { peer, path: Some(Path::DIRECT) });
+        let (peer, address) = (
+            other.identity.name(),
+            SocketAddr::from(([127, 0, 0, 1], other.port)),
+        );
+        self.send(Command::Address {
+            peer,
+            address: Some(address),
+        });
+        self.send(Command::Endpoints {
+            peer,
+            macs: [].into(),
+            flooded: true,
+        });
+        self.send(Command::Measure {
+            peer,
+            paths: vec![Path::DIRECT],
+            other_site: false,
+        });
+        self.send(Command::Use {
+            peer,
+            path: Some(Path::DIRECT),
+        });
     }
 
     /// Acts as the control plane for handshakes, and records all other events.
@@ -111,12 +144,16 @@ impl Host {
         while let Ok(event) = self.events.try_recv() {
             match event {
                 Event::Handshake { reply_to, bytes } => {
-                    let known = |key: &[u8; 32]| (key == other.noise_key()).then(|| other.name().into());
+                    let known =
+                        |key: &[u8; 32]| (key == other.noise_key()).then(|| other.name().into());
                     // Errors are expected: if both ends initiate at once, one abandons its attempt.
-                    let _ = self.handshakes.handle_message(reply_to, &bytes, &known, now());
+                    let _ = self
+                        .handshakes
+                        .handle_message(reply_to, &bytes, &known, now());
                 }
                 Event::KeysWanted { peer } => {
-                    self.handshakes.want(peer, *other.noise_key(), vec![Path::DIRECT], now());
+                    self.handshakes
+                        .want(peer, *other.noise_key(), vec![Path::DIRECT], now());
                 }
                 event @ (Event::Path { .. }
                 | Event::Pong { .. }
@@ -136,8 +173,13 @@ impl Host {
         self.send(Command::Counters);
         until(|| {
             exchange(self, pair);
-            let at = self.seen.iter().position(|event| matches!(event, Event::Counters(_)))?;
-            let Event::Counters(counters) = self.seen.remove(at) else { return None };
+            let at = self
+                .seen
+                .iter()
+                .position(|event| matches!(event, Event::Counters(_)))?;
+            let Event::Counters(counters) = self.seen.remove(at) else {
+                return None;
+            };
             Some(*counters)
         })
     }
@@ -213,8 +255,9 @@ fn frame(from: MacAddr, to: MacAddr, length: usize, mark: u8) -> Vec<u8> {
 /// Reads all queued frames.
 fn receive(capture: &mut dyn Capture, take: &mut dyn FnMut(&[u8])) -> io::Result<()> {
     loop {
-        let may_have_more = match capture.read(false, &mut FramePool::default(), &mut |frame, _| take(&frame))
-        {
+        let may_have_more = match capture.read(false, &mut FramePool::default(), &mut |frame, _| {
+            take(&frame)
+        }) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
             read => read?,
         };
@@ -228,7 +271,10 @@ fn receive(capture: &mut dyn Capture, take: &mut dyn FnMut(&[u8])) -> io::Result
 fn read(probe: &mut VnetCapture, count: usize, wanted: fn(&[u8]) -> bool) -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     until(|| {
-        receive(probe, &mut |frame| frames.extend(wanted(frame).then(|| frame.to_vec()))).unwrap();
+        receive(probe, &mut |frame| {
+            frames.extend(wanted(frame).then(|| frame.to_vec()))
+        })
+        .unwrap();
         (frames.len() >= count).then_some(())
     });
     frames
@@ -242,7 +288,12 @@ fn frames_cross(one: CaptureMode, two: CaptureMode) {
     let (mut one, mut two) = pair(one, two);
     let (mut bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
     for (mark, length) in [(1, 60), (2, 590), (3, 1464), (4, 1464), (5, 61)] {
-        let there = frame(MAC_A, if mark == 1 { MacAddr::BROADCAST } else { MAC_B }, length, mark);
+        let there = frame(
+            MAC_A,
+            if mark == 1 { MacAddr::BROADCAST } else { MAC_B },
+            length,
+            mark,
+        );
         bridge_a.send(&there, PLAIN).unwrap();
         assert_eq!(read(&mut bridge_b, 1, is_test), [there]);
         let back = frame(MAC_B, MAC_A, length, mark);
@@ -251,7 +302,11 @@ fn frames_cross(one: CaptureMode, two: CaptureMode) {
     }
     let (from_a, from_b) = (one.counters(&mut two), two.counters(&mut one));
     for counters in [from_a, from_b] {
-        assert_eq!((counters.captured.frames, counters.injected.frames), (5, 5), "no injection is captured");
+        assert_eq!(
+            (counters.captured.frames, counters.injected.frames),
+            (5, 5),
+            "no injection is captured"
+        );
         assert_eq!((counters.drops, counters.rejects), ([].into(), [].into()));
     }
 }
@@ -271,13 +326,16 @@ fn frames_cross_between_pcap_and_a_packet_socket() {
     in_namespace(|| frames_cross(CaptureMode::Pcap, CaptureMode::Auto));
 }
 
-/// Builds a TCP GSO frame of 40 × 1,000 bytes with a partial checksum, as a container's kernel would.
+/// Builds a TCP GSO frame of 40 × 1,000 bytes with a partial checksum, as a container's kernel
+/// would.
 fn super_frame() -> (Vec<u8>, VnetHeader) {
     let mut frame = [MAC_B.octets(), MAC_A.octets()].concat();
     frame.extend([8, 0, 0x45, 0]);
     frame.extend((40 + 40_000_u16).to_be_bytes());
     frame.extend([0, 1, 0x40, 0, 64, 6, 0, 0, 10, 9, 0, 1, 10, 9, 0, 2]);
-    frame.extend([0, 80, 0, 81, 0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 1, 1, 0, 0, 0, 0]);
+    frame.extend([
+        0, 80, 0, 81, 0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 1, 1, 0, 0, 0, 0,
+    ]);
     frame.resize(54 + 40_000, 7);
     let offload = Offload {
         flags: 1,
@@ -352,7 +410,15 @@ fn an_interface_that_is_deleted_and_made_again_is_captured_again() {
                 arrived.then_some(())
             });
             assert!(one.counters(&mut two).io.capture_opened >= 2);
-            let down = |event: &Event| matches!(event, Event::Path { state: PathState::Down, .. });
+            let down = |event: &Event| {
+                matches!(
+                    event,
+                    Event::Path {
+                        state: PathState::Down,
+                        ..
+                    }
+                )
+            };
             assert!(!one.seen.iter().any(down), "the session lives on");
             drop((one, two));
             ip("link del sa");
@@ -368,7 +434,11 @@ fn when_any_thread_loses_its_capture_all_get_new_ones() {
         let mut one = Host::with_threads(1, "sa", CaptureMode::Vnet, 3);
         let mut two = Host::start(2, "sb", CaptureMode::Vnet);
         connect(&mut one, &mut two);
-        one.handle.shared.notify(Notice::CaptureLost(io::Error::from_raw_os_error(libc::ENETDOWN)));
+        one.handle
+            .shared
+            .notify(Notice::CaptureLost(io::Error::from_raw_os_error(
+                libc::ENETDOWN,
+            )));
         until(|| (one.counters(&mut two).io.capture_opened == 2).then_some(()));
 
         let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
@@ -386,16 +456,29 @@ fn the_port_is_free_again_when_the_handle_is_dropped_and_not_before() {
     in_namespace(|| {
         port("a");
         let host = Host::start(1, "sa", CaptureMode::Pcap);
-        let (identity, listen) = (host.identity.clone(), SocketAddr::from(([127, 0, 0, 1], host.port)));
+        let (identity, listen) = (
+            host.identity.clone(),
+            SocketAddr::from(([127, 0, 0, 1], host.port)),
+        );
         let again = |interface: &str| {
             let (sender, _events) = mpsc::channel(1);
-            spawn(config(&identity, interface, CaptureMode::Auto), Sockets::bind(listen)?, sender)
+            spawn(
+                config(&identity, interface, CaptureMode::Auto),
+                Sockets::bind(listen)?,
+                sender,
+            )
         };
-        assert_eq!(again("sa").err().map(|error| error.kind()), Some(io::ErrorKind::AddrInUse));
+        assert_eq!(
+            again("sa").err().map(|error| error.kind()),
+            Some(io::ErrorKind::AddrInUse)
+        );
         drop(host);
         // A child process forked by another test holds a copy of the socket until it calls exec.
         let _handle = until(|| again("not-there-yet").ok());
-        assert_eq!(again("sa").err().map(|error| error.kind()), Some(io::ErrorKind::AddrInUse));
+        assert_eq!(
+            again("sa").err().map(|error| error.kind()),
+            Some(io::ErrorKind::AddrInUse)
+        );
     });
 }
 
@@ -407,7 +490,11 @@ fn while_no_peer_is_on_sleeve_not_a_single_frame_is_captured() {
             let bridge = probe("ca");
             let sent = frame(MAC_A, MacAddr::BROADCAST, 100, 3);
             let peer = two.identity.name();
-            for (path, captured) in [(Some(Path::DIRECT), 10), (None, 10), (Some(Path::DIRECT), 20)] {
+            for (path, captured) in [
+                (Some(Path::DIRECT), 10),
+                (None, 10),
+                (Some(Path::DIRECT), 20),
+            ] {
                 one.send(Command::Use { peer, path });
                 one.counters(&mut two);
                 (0..10).for_each(|_| bridge.send(&sent, PLAIN).unwrap());
@@ -415,7 +502,11 @@ fn while_no_peer_is_on_sleeve_not_a_single_frame_is_captured() {
                     poll(&mut [], 20_u8).unwrap();
                     (one.counters(&mut two).captured.frames >= captured).then_some(())
                 });
-                assert_eq!(one.counters(&mut two).captured.frames, captured, "{mode:?}, {path:?}");
+                assert_eq!(
+                    one.counters(&mut two).captured.frames,
+                    captured,
+                    "{mode:?}, {path:?}"
+                );
             }
             drop((one, two));
             ip("link del sa");
@@ -428,7 +519,9 @@ fn while_no_peer_is_on_sleeve_not_a_single_frame_is_captured() {
 fn packet(flow: u8, number: u16) -> Vec<u8> {
     let mut frame = [MAC_B.octets(), MAC_A.octets()].concat();
     let length = if number.is_multiple_of(7) { 1400 } else { 60 };
-    frame.extend([8, 0, 0x45, 0, 0, 0, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 9, 0, 1, 10, 9, 0, 2]);
+    frame.extend([
+        8, 0, 0x45, 0, 0, 0, 0, 0, 0x40, 0, 64, 17, 0, 0, 10, 9, 0, 1, 10, 9, 0, 2,
+    ]);
     frame[16..18].copy_from_slice(&(length - 14_u16).to_be_bytes());
     frame.extend([40, flow, 50, 0]);
     frame.extend((length - 34).to_be_bytes());
@@ -454,7 +547,13 @@ fn the_packets_of_each_flow_keep_their_order_whichever_thread_carries_them() {
         let mut one = Host::with_threads(1, "sa", CaptureMode::Vnet, 4);
         let mut two = Host::with_threads(2, "sb", CaptureMode::Vnet, 3);
         connect(&mut one, &mut two);
-        until(|| one.counters(&mut two).sessions.values().all(|session| session.lanes == 4).then_some(()));
+        until(|| {
+            one.counters(&mut two)
+                .sessions
+                .values()
+                .all(|session| session.lanes == 4)
+                .then_some(())
+        });
         let (bridge_a, mut bridge_b) = (probe("ca"), probe("cb"));
         let mut next = [0; FLOWS as usize];
         for number in 0..PACKETS {
@@ -465,15 +564,24 @@ fn the_packets_of_each_flow_keep_their_order_whichever_thread_carries_them() {
         let (sent, mut arrived) = (u64::from(FLOWS) * u64::from(PACKETS), 0);
         until(|| {
             let mut take = |frame: &[u8]| {
-                let Some((flow, number)) = marks(frame) else { return };
-                assert!(number >= next[usize::from(flow)], "packet {number} of flow {flow} is late");
+                let Some((flow, number)) = marks(frame) else {
+                    return;
+                };
+                assert!(
+                    number >= next[usize::from(flow)],
+                    "packet {number} of flow {flow} is late"
+                );
                 next[usize::from(flow)] = number + 1;
                 arrived += 1;
             };
             receive(&mut bridge_b, &mut take).unwrap();
-            // On a busy machine the burst stands in the queues for so long that CoDel drops some of it.
+            // On a busy machine the burst stands in the queues for so long that CoDel drops some of
+            // it.
             let both = [one.counters(&mut two), two.counters(&mut one)];
-            let dropped: u64 = both.iter().filter_map(|host| host.drops.get(&DropReason::Congestion)).sum();
+            let dropped: u64 = both
+                .iter()
+                .filter_map(|host| host.drops.get(&DropReason::Congestion))
+                .sum();
             (arrived + dropped == sent).then_some(())
         });
         assert!(arrived > sent / 2, "only {arrived} packets arrived");
@@ -485,15 +593,24 @@ fn captures_share_the_frames_of_an_interface_by_flow() {
     in_namespace(|| {
         port("a");
         let mut captures = CaptureKind::Vnet.open("sa", 1450, 4).unwrap();
-        captures.iter().for_each(|capture| filter(capture.fd(), true).unwrap());
+        captures
+            .iter()
+            .for_each(|capture| filter(capture.fd(), true).unwrap());
         let bridge = probe("ca");
-        (0..640).for_each(|number| bridge.send(&packet((number % 64) as u8, number), PLAIN).unwrap());
+        (0..640).for_each(|number| {
+            bridge
+                .send(&packet((number % 64) as u8, number), PLAIN)
+                .unwrap()
+        });
         let mut total = 0;
         for capture in &mut captures {
             let mut flows = BTreeMap::<u8, usize>::new();
             let mut take = |frame: &[u8]| *flows.entry(marks(frame).unwrap().0).or_default() += 1;
             receive(capture.as_mut(), &mut take).unwrap();
-            assert!(flows.values().all(|packets| *packets == 10), "each flow comes to one capture");
+            assert!(
+                flows.values().all(|packets| *packets == 10),
+                "each flow comes to one capture"
+            );
             assert!(flows.len() < 64, "they share the work");
             total += flows.len();
         }

@@ -1,8 +1,8 @@
 //! A worker thread, which forwards its share of the traffic.
 //!
-//! It alternates between two steps: it drains its capture and sockets into its [`FlowQueue`], and it forwards one batch
-//! from that queue. Reading comes first, so that a backlog builds where it can be scheduled, and not in the kernel's
-//! socket buffers, which are FIFOs.
+//! It alternates between two steps: it drains its capture and sockets into its [`FlowQueue`], and
+//! it forwards one batch from that queue. Reading comes first, so that a backlog builds where it
+//! can be scheduled, and not in the kernel's socket buffers, which are FIFOs.
 
 use super::{Driver, Shared, coordinator::Notice, now, random_seed};
 use crate::{
@@ -34,9 +34,11 @@ const CAPTURE: u64 = 10;
 const SPARE_PORTS: u64 = 11;
 const COORDINATOR: u64 = 12;
 
-/// The maximum number of datagrams per batch, small enough that they stay in the CPU cache after decryption.
+/// The maximum number of datagrams per batch, small enough that they stay in the CPU cache after
+/// decryption.
 const DATAGRAMS: usize = 64;
-/// The maximum cost that is read from one socket between two batches, so that a flood cannot stop all forwarding.
+/// The maximum cost that is read from one socket between two batches, so that a flood cannot stop
+/// all forwarding.
 const READ_COST: usize = 4 * BATCH_COST;
 
 /// The state of one worker thread.
@@ -55,7 +57,8 @@ pub(super) struct Worker {
     batch: Dequeued,
     /// The frames of that batch that go to the bridge.
     for_bridge: Vec<OwnedFrame>,
-    /// The buffers of captured frames and transit datagrams. Those of received frames belong to the data plane.
+    /// The buffers of captured frames and transit datagrams. Those of received frames belong to the
+    /// data plane.
     pool: FramePool,
 }
 
@@ -96,16 +99,21 @@ impl Worker {
         let sockets = shared.sockets.of(self.thread);
         let (mut events, mut last_source) = ([EpollEvent::empty(); 5], COORDINATOR);
         let waker = Arc::clone(&shared);
-        let supervised = Supervised::thread("a worker of the data plane", move || waker.wake_workers());
+        let supervised =
+            Supervised::thread("a worker of the data plane", move || waker.wake_workers());
         while !shared.stop.load(Ordering::Acquire) {
             let is_idle = self.queue.is_empty();
-            let timeout = if is_idle { EpollTimeout::NONE } else { EpollTimeout::ZERO };
+            let timeout = if is_idle {
+                EpollTimeout::NONE
+            } else {
+                EpollTimeout::ZERO
+            };
             // `epoll_wait` fails only when it is interrupted by a signal.
             let count = self.epoll.wait(&mut events, timeout).unwrap_or(0);
             let now = now();
             for event in &events[..count] {
-                // When input alternates between the capture and a socket (as with ping), a second packet is rarely
-                // queued. In that case, read only one packet to keep latency low.
+                // When input alternates between the capture and a socket (as with ping), a second
+                // packet is rarely queued. In that case, read only one packet to keep latency low.
                 let only_one = is_idle && count == 1 && event.data() != last_source;
                 last_source = event.data();
                 match event.data() {
@@ -125,17 +133,27 @@ impl Worker {
 
     /// Queues frames from the bridge.
     fn read_capture(&mut self, only_one: bool, now: Instant) {
-        let Some(capture) = &mut self.capture else { return };
+        let Some(capture) = &mut self.capture else {
+            return;
+        };
         let (mut total, mut read) = (0, Ok(true));
         while total < READ_COST && matches!(read, Ok(true)) {
             read = capture.read(only_one, &mut self.pool, &mut |bytes, vnet| {
                 total += cost(bytes.len());
                 self.overload.observe(&bytes);
-                self.queue.push(Packet { origin: Origin::Captured(vnet), bytes }, now);
+                self.queue.push(
+                    Packet {
+                        origin: Origin::Captured(vnet),
+                        bytes,
+                    },
+                    now,
+                );
             });
         }
         let has_backlog = matches!(read, Ok(true));
-        let new_floods = self.overload.update(has_backlog && capture.is_congested(), now);
+        let new_floods = self
+            .overload
+            .update(has_backlog && capture.is_congested(), now);
         if has_backlog {
             let dropped = capture.dropped();
             let data = &mut self.driver.shared.machine().data;
@@ -172,44 +190,76 @@ impl Worker {
                 Ok(may_have_more) => may_have_more,
                 Err(error) => return self.socket_failed(&error),
             };
-            total += self.buffers.messages().map(|(run, _)| cost(run.len())).sum::<usize>();
+            total += self
+                .buffers
+                .messages()
+                .map(|(run, _)| cost(run.len()))
+                .sum::<usize>();
             self.receive(socket, now);
             if !may_have_more {
                 return;
             }
         }
         let dropped = socket.dropped();
-        self.driver.shared.machine().data.io_counters().socket_dropped += dropped;
+        self.driver
+            .shared
+            .machine()
+            .data
+            .io_counters()
+            .socket_dropped += dropped;
     }
 
     /// Reads a gateway's spare ports.
     fn read_spare_ports(&mut self, now: Instant) {
         let shared = Arc::clone(&self.driver.shared);
-        shared.sockets.readable_spares().for_each(|spare| self.read_socket(&spare, false, now));
+        shared
+            .sockets
+            .readable_spares()
+            .for_each(|spare| self.read_socket(&spare, false, now));
     }
 
-    /// Decrypts the datagrams of the last read. Queues their frames and the transit datagrams, and handles the rest.
+    /// Decrypts the datagrams of the last read. Queues their frames and the transit datagrams, and
+    /// handles the rest.
     fn receive(&mut self, socket: &Socket, now: Instant) {
         let opener = self.driver.shared.machine().data.opener();
         let (mut datagrams, mut opened) = (socket.datagrams(&mut self.buffers), Vec::new());
         loop {
-            opened.extend(datagrams.by_ref().take(DATAGRAMS).map(|(from, bytes)| opener.open(from, bytes)));
+            opened.extend(
+                datagrams
+                    .by_ref()
+                    .take(DATAGRAMS)
+                    .map(|(from, bytes)| opener.open(from, bytes)),
+            );
             if opened.is_empty() {
                 return;
             }
             self.driver.run_batch(self.thread, |data, now| {
                 for datagram in opened.drain(..) {
                     match datagram {
-                        Ok(Opened::ForOthers(from, header, bytes)) if data.is_transit(from, &header) => {
+                        Ok(Opened::ForOthers(from, header, bytes))
+                            if data.is_transit(from, &header) =>
+                        {
                             let bytes = self.pool.copy(bytes);
-                            self.queue.push(Packet { origin: Origin::Transit(from), bytes }, now);
+                            self.queue.push(
+                                Packet {
+                                    origin: Origin::Transit(from),
+                                    bytes,
+                                },
+                                now,
+                            );
                         }
                         _ => data.handle_datagram(&datagram, now),
                     }
                 }
             });
             for (bytes, vnet) in self.driver.outputs.frames.drain(..) {
-                self.queue.push(Packet { origin: Origin::Received(vnet), bytes }, now);
+                self.queue.push(
+                    Packet {
+                        origin: Origin::Received(vnet),
+                        bytes,
+                    },
+                    now,
+                );
             }
         }
     }
@@ -228,16 +278,28 @@ impl Worker {
     /// Injects the received frames of the batch into the bridge.
     fn inject(&mut self) {
         self.batch.packets.retain_mut(|packet| {
-            let Origin::Received(vnet) = packet.origin else { return true };
-            self.for_bridge.push((std::mem::take(&mut packet.bytes), vnet));
+            let Origin::Received(vnet) = packet.origin else {
+                return true;
+            };
+            self.for_bridge
+                .push((std::mem::take(&mut packet.bytes), vnet));
             false
         });
         let frames = &mut self.for_bridge;
         if frames.is_empty() {
             return;
         }
-        let failed = self.capture.as_mut().map_or(frames.len(), |capture| capture.inject(frames));
-        (0..failed).for_each(|_| self.driver.shared.machine().data.handle_dropped(DropReason::InjectFailed));
+        let failed = self
+            .capture
+            .as_mut()
+            .map_or(frames.len(), |capture| capture.inject(frames));
+        (0..failed).for_each(|_| {
+            self.driver
+                .shared
+                .machine()
+                .data
+                .handle_dropped(DropReason::InjectFailed)
+        });
         self.driver.outputs.frames.append(frames);
     }
 
@@ -251,7 +313,9 @@ impl Worker {
             for Packet { origin, mut bytes } in self.batch.packets.drain(..) {
                 match origin {
                     Origin::Captured(vnet) => data.handle_captured(&bytes, vnet, now),
-                    Origin::Transit(from) => data.handle_datagram(&data.opener().open(from, &mut bytes), now),
+                    Origin::Transit(from) => {
+                        data.handle_datagram(&data.opener().open(from, &mut bytes), now)
+                    }
                     Origin::Received(_) | Origin::Switched(..) => {}
                 }
                 self.pool.recycle(bytes);
@@ -279,17 +343,24 @@ impl Worker {
 
     /// Reads and handles the capture's pending socket error (`SO_ERROR`).
     fn take_error(&mut self) {
-        let error = self.capture.as_ref().and_then(|capture| getsockopt(&capture.fd(), SocketError).ok());
+        let error = self
+            .capture
+            .as_ref()
+            .and_then(|capture| getsockopt(&capture.fd(), SocketError).ok());
         if let Some(number @ 1..) = error {
             self.capture_failed(io::Error::from_raw_os_error(number));
         }
     }
 
-    /// Counts a receive error, except for `WouldBlock`. That error is expected when the kernel wakes the thread for a
-    /// datagram and then discards the datagram because of a bad checksum.
+    /// Counts a receive error, except for `WouldBlock`. That error is expected when the kernel
+    /// wakes the thread for a datagram and then discards the datagram because of a bad checksum.
     fn socket_failed(&self, error: &io::Error) {
-        self.driver.shared.machine().data.io_counters().receive_failed +=
-            u64::from(error.kind() != io::ErrorKind::WouldBlock);
+        self.driver
+            .shared
+            .machine()
+            .data
+            .io_counters()
+            .receive_failed += u64::from(error.kind() != io::ErrorKind::WouldBlock);
     }
 
     fn capture_failed(&mut self, error: io::Error) {
@@ -298,16 +369,24 @@ impl Worker {
         }
         if error.raw_os_error() == Some(libc::EINVAL) {
             // The kernel dropped a frame that a virtio-net header cannot describe.
-            return self.driver.shared.machine().data.handle_dropped(DropReason::Malformed);
+            return self
+                .driver
+                .shared
+                .machine()
+                .data
+                .handle_dropped(DropReason::Malformed);
         }
         self.close_capture();
-        // Reopen all captures. Otherwise the kernel would keep steering flows to this worker's failed capture.
+        // Reopen all captures. Otherwise the kernel would keep steering flows to this worker's
+        // failed capture.
         self.driver.shared.notify(Notice::CaptureLost(error));
     }
 
     fn replace_capture(&mut self) {
         let _ = self.driver.shared.wakes[usize::from(self.thread)].read();
-        let Some(capture) = self.captures.try_iter().last() else { return };
+        let Some(capture) = self.captures.try_iter().last() else {
+            return;
+        };
         self.close_capture();
         match self.epoll.add(capture.fd(), readable(CAPTURE)) {
             Ok(()) => self.capture = Some(capture),
@@ -317,7 +396,8 @@ impl Worker {
 
     fn close_capture(&mut self) {
         if let Some(capture) = self.capture.take() {
-            // Remove the capture from epoll explicitly. Closing is not enough: the coordinator holds a duplicate fd.
+            // Remove the capture from epoll explicitly. Closing is not enough: the coordinator
+            // holds a duplicate fd.
             let _ = self.epoll.delete(capture.fd());
         }
     }

@@ -20,7 +20,13 @@ struct Path {
 impl Path {
     fn new() -> Self {
         let start = Instant::now();
-        Self { live: Liveness::new(false, start, start), start, now: start, stages: Vec::new(), sent: 0 }
+        Self {
+            live: Liveness::new(false, start, start),
+            start,
+            now: start,
+            stages: Vec::new(),
+            sent: 0,
+        }
     }
 
     fn note(&mut self, before: Stage) {
@@ -30,7 +36,8 @@ impl Path {
         }
     }
 
-    /// Advances time. Heartbeats are acknowledged if `acked`; a frame is sent every 20 ms if `busy`.
+    /// Advances time. Heartbeats are acknowledged if `acked`; a frame is sent every 20 ms if
+    /// `busy`.
     fn run(&mut self, time: Duration, busy: bool, acked: bool) {
         let end = self.now + time;
         let mut frame = self.now;
@@ -48,7 +55,11 @@ impl Path {
                 self.live.handle_ack(sequence, self.now + RTT);
                 self.note(before);
             }
-            let next = if busy { self.live.deadline().min(frame) } else { self.live.deadline() };
+            let next = if busy {
+                self.live.deadline().min(frame)
+            } else {
+                self.live.deadline()
+            };
             self.now = next.max(self.now + RTT * 2).min(end);
         }
     }
@@ -62,8 +73,12 @@ fn a_busy_path_that_falls_silent_is_suspect_after_the_first_miss_and_down_within
         let silent = path.now - path.start;
         path.run(SECOND * 3, true, false);
         path.run(SECOND * 2, true, true);
-        let [(_, Stage::Up), (suspect, Stage::Suspect), (down, Stage::Down), (up, Stage::Up)] =
-            path.stages[..]
+        let [
+            (_, Stage::Up),
+            (suspect, Stage::Suspect),
+            (down, Stage::Down),
+            (up, Stage::Up),
+        ] = path.stages[..]
         else {
             panic!("{:?}", path.stages)
         };
@@ -80,7 +95,11 @@ fn the_first_frame_after_a_pause_finds_out_whether_the_path_still_works() {
     let silent = path.now - path.start;
     path.run(SECOND, true, false);
     assert_eq!(path.stages[2].1, Stage::Down);
-    assert!(path.stages[2].0 - silent <= MILLI * 455, "{:?}", path.stages[2].0 - silent);
+    assert!(
+        path.stages[2].0 - silent <= MILLI * 455,
+        "{:?}",
+        path.stages[2].0 - silent
+    );
 }
 
 #[test]
@@ -162,7 +181,8 @@ fn a_path_that_is_back_shows_no_loss() {
     assert_eq!((path.live.stage(), path.live.loss()), (Stage::Up, 0));
 }
 
-/// Returns how long a busy inter-site link takes to report 10 % loss, or `None` if it does not within five minutes.
+/// Returns how long a busy inter-site link takes to report 10 % loss, or `None` if it does not
+/// within five minutes.
 fn time_to_show_ten_per_cent(loss: f64, seed: u64) -> Option<Duration> {
     use rand::{RngExt as _, SeedableRng as _};
     let mut random = rand::rngs::StdRng::seed_from_u64(seed);
@@ -203,7 +223,11 @@ fn repeated_acks_keep_a_path_up_despite_lost_heartbeats() {
     assert_eq!(path.stages.len(), 1, "{:?}", path.stages);
     path.run(SECOND, true, false);
     path.live.handle_ack(last, path.now);
-    assert_eq!(path.live.stage(), Stage::Down, "an old ack does not bring a path back");
+    assert_eq!(
+        path.live.stage(),
+        Stage::Down,
+        "an old ack does not bring a path back"
+    );
 }
 
 #[test]
@@ -235,7 +259,11 @@ fn stray_frames_and_a_rare_loss_keep_an_idle_link_quiet() {
         link.run(MILLI, false, false);
         link.run(SECOND * 60, false, true);
     }
-    assert!((120..=150).contains(&link.sent), "{} heartbeats in ten minutes", link.sent);
+    assert!(
+        (120..=150).contains(&link.sent),
+        "{} heartbeats in ten minutes",
+        link.sent
+    );
 }
 
 #[test]
@@ -244,6 +272,10 @@ fn a_link_that_was_idle_fails_as_fast_as_a_busy_one() {
         let mut link = idle_link();
         link.run(MILLI * busy_for, true, true);
         link.run(MILLI * 555, true, false);
-        assert_eq!(link.live.stage(), Stage::Down, "after {busy_for} ms of frames");
+        assert_eq!(
+            link.live.stage(),
+            Stage::Down,
+            "after {busy_for} ms of frames"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Latency histograms of CNI calls for `/metrics`. These calls are on the critical path of pod startup.
+//! Latency histograms of CNI calls for `/metrics`. These calls are on the critical path of pod
+//! startup.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,8 @@ pub(super) struct CniTimes(BTreeMap<&'static str, CallTimes>);
 
 impl Default for CniTimes {
     fn default() -> Self {
-        // Create an empty histogram for every verb, so that Prometheus sees the first failure as an increase from zero.
+        // Create an empty histogram for every verb, so that Prometheus sees the first failure as an
+        // increase from zero.
         let none = |verb: &str| CallTimes {
             verb: verb.to_owned(),
             failures: 0,
@@ -22,7 +24,11 @@ impl Default for CniTimes {
             buckets: BUCKETS.map(|longest| (longest, 0)).into(),
             overflow: 0,
         };
-        Self(["add", "check", "del", "gc"].map(|verb| (verb, none(verb))).into())
+        Self(
+            ["add", "check", "del", "gc"]
+                .map(|verb| (verb, none(verb)))
+                .into(),
+        )
     }
 }
 
@@ -40,11 +46,17 @@ pub(super) fn verb(request: &Request) -> Option<&'static str> {
 impl CniTimes {
     /// Records a completed call.
     pub(super) fn add(&mut self, verb: &str, time: Duration, failed: bool) {
-        let Some(calls) = self.0.get_mut(verb) else { return };
+        let Some(calls) = self.0.get_mut(verb) else {
+            return;
+        };
         let seconds = time.as_secs_f64();
         calls.seconds += seconds;
         calls.failures += u64::from(failed);
-        match calls.buckets.iter_mut().find(|(longest, _)| seconds <= *longest) {
+        match calls
+            .buckets
+            .iter_mut()
+            .find(|(longest, _)| seconds <= *longest)
+        {
             Some((_, count)) => *count += 1,
             None => calls.overflow += 1,
         }
@@ -69,7 +81,10 @@ mod tests {
         let calls = times.list().remove(0);
         let counts: Vec<u64> = calls.buckets.iter().map(|(_, count)| *count).collect();
         assert_eq!(counts, [1, 1, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!((calls.verb.as_str(), calls.overflow, calls.failures), ("add", 1, 1));
+        assert_eq!(
+            (calls.verb.as_str(), calls.overflow, calls.failures),
+            ("add", 1, 1)
+        );
         assert!((calls.seconds - 7.021).abs() < 1e-9);
     }
 }

@@ -1,4 +1,5 @@
-//! Tests of the attach socket with real descriptors. Each test creates its network namespace on a separate thread.
+//! Tests of the attach socket with real descriptors. Each test creates its network namespace on a
+//! separate thread.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +18,8 @@ struct Netns(File);
 impl Netns {
     fn new() -> Self {
         let made = thread::spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace needs root, or `unshare -Urnm`");
+            unshare(CloneFlags::CLONE_NEWNET)
+                .expect("a network namespace needs root, or `unshare -Urnm`");
             File::open("/proc/thread-self/ns/net").unwrap()
         });
         Self(made.join().unwrap())
@@ -59,7 +61,8 @@ async fn the_netns_and_netlink_descriptors_are_passed_on() {
     assert_eq!(namespace.inode(), netns.0.metadata().unwrap().ino());
     let asked = request(&namespace);
     let expected = asked.clone();
-    let asking = spawn_blocking(move || client.call_with(&asked, &namespace.into_descriptors().unwrap()));
+    let asking =
+        spawn_blocking(move || client.call_with(&asked, &namespace.into_descriptors().unwrap()));
     let call = calls.recv().await.unwrap();
     assert_eq!(call.request, expected);
     let descriptors = call.descriptors.unwrap();
@@ -71,8 +74,13 @@ async fn the_netns_and_netlink_descriptors_are_passed_on() {
         ["lo"],
         "the netlink socket sees the namespace, which has a loopback and nothing else"
     );
-    call.reply.send(Ok(Response::Addresses(vec!["10.32.0.1/12".to_owned()]))).unwrap();
-    assert_eq!(asking.await.unwrap(), Ok(Response::Addresses(vec!["10.32.0.1/12".to_owned()])));
+    call.reply
+        .send(Ok(Response::Addresses(vec!["10.32.0.1/12".to_owned()])))
+        .unwrap();
+    assert_eq!(
+        asking.await.unwrap(),
+        Ok(Response::Addresses(vec!["10.32.0.1/12".to_owned()]))
+    );
 }
 
 /// The names of the links a netlink socket sees, by a hand-made dump request.
@@ -105,12 +113,20 @@ async fn a_call_that_times_out_is_closed() {
     let (client, mut calls) = server(&dir);
     let netns = Netns::new();
     let namespace = Namespace::open(&netns.path()).unwrap();
-    let Request::Attach(attach) = request(&namespace) else { panic!("attach is attach") };
+    let Request::Attach(attach) = request(&namespace) else {
+        panic!("attach is attach")
+    };
     // The router times out before its client does, so the client receives the reason.
-    let asked = Request::Attach(Attach { timeout_ms: 0, ..attach });
-    let asking = spawn_blocking(move || client.call_with(&asked, &namespace.into_descriptors().unwrap()));
+    let asked = Request::Attach(Attach {
+        timeout_ms: 0,
+        ..attach
+    });
+    let asking =
+        spawn_blocking(move || client.call_with(&asked, &namespace.into_descriptors().unwrap()));
     let mut call = calls.recv().await.unwrap();
-    timeout(Duration::from_secs(8), call.reply.closed()).await.unwrap();
+    timeout(Duration::from_secs(8), call.reply.closed())
+        .await
+        .unwrap();
     assert_eq!(asking.await.unwrap().unwrap_err().code, ErrorCode::NotNow);
 }
 
@@ -123,11 +139,20 @@ async fn a_client_that_dies_closes_its_call() {
     let body = serde_json::to_vec(&request(&namespace)).unwrap();
     let descriptors = namespace.into_descriptors().unwrap();
     let socket = connected(&dir);
-    send_raw(&socket, &body, &[descriptors.netns.as_raw_fd(), descriptors.netlink.as_raw_fd()]);
+    send_raw(
+        &socket,
+        &body,
+        &[
+            descriptors.netns.as_raw_fd(),
+            descriptors.netlink.as_raw_fd(),
+        ],
+    );
     let mut call = calls.recv().await.unwrap();
     assert!(!call.reply.is_closed());
     drop(socket);
-    timeout(Duration::from_secs(2), call.reply.closed()).await.unwrap();
+    timeout(Duration::from_secs(2), call.reply.closed())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -140,11 +165,31 @@ async fn malformed_packets_are_refused_with_a_message() {
     let attach = br#"{"verb":"attach","addresses":[],"ifname":"eth0","default_route":true,"netns":"x","netns_inode":1,"timeout_ms":1}"#;
     let cases: [(&[u8], &[i32], &str); 6] = [
         (b"rubbish", &[], "malformed request"),
-        (br#"{"verb":"status"}"#, &[], "only requests to attach a container"),
-        (attach, &[], "a request to attach has two descriptors, not 0"),
-        (attach, &[null; 5], "a request to attach has two descriptors, not 5"),
-        (attach, &[null, null], "the first descriptor is not a network namespace"),
-        (attach, &[own, null], "that is the network namespace of the router itself"),
+        (
+            br#"{"verb":"status"}"#,
+            &[],
+            "only requests to attach a container",
+        ),
+        (
+            attach,
+            &[],
+            "a request to attach has two descriptors, not 0",
+        ),
+        (
+            attach,
+            &[null; 5],
+            "a request to attach has two descriptors, not 5",
+        ),
+        (
+            attach,
+            &[null, null],
+            "the first descriptor is not a network namespace",
+        ),
+        (
+            attach,
+            &[own, null],
+            "that is the network namespace of the router itself",
+        ),
     ];
     for (body, descriptors, expected) in cases {
         let socket = connected(&dir);
@@ -161,15 +206,36 @@ async fn malformed_packets_are_refused_with_a_message() {
 
 fn connected(dir: &Directory) -> OwnedFd {
     use nix::sys::socket::{AddressFamily, SockFlag, UnixAddr, connect, socket};
-    let socket = socket(AddressFamily::Unix, SockType::SeqPacket, SockFlag::SOCK_CLOEXEC, None).unwrap();
-    connect(socket.as_raw_fd(), &UnixAddr::new(&dir.path().join("weft-attach.sock")).unwrap()).unwrap();
+    let socket = socket(
+        AddressFamily::Unix,
+        SockType::SeqPacket,
+        SockFlag::SOCK_CLOEXEC,
+        None,
+    )
+    .unwrap();
+    connect(
+        socket.as_raw_fd(),
+        &UnixAddr::new(&dir.path().join("weft-attach.sock")).unwrap(),
+    )
+    .unwrap();
     socket
 }
 
 fn send_raw(socket: &OwnedFd, body: &[u8], descriptors: &[i32]) {
     let rights = [nix::sys::socket::ControlMessage::ScmRights(descriptors)];
-    let rights = if descriptors.is_empty() { &rights[..0] } else { &rights[..] };
-    sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(body)], rights, MsgFlags::MSG_NOSIGNAL, None).unwrap();
+    let rights = if descriptors.is_empty() {
+        &rights[..0]
+    } else {
+        &rights[..]
+    };
+    sendmsg::<()>(
+        socket.as_raw_fd(),
+        &[IoSlice::new(body)],
+        rights,
+        MsgFlags::MSG_NOSIGNAL,
+        None,
+    )
+    .unwrap();
 }
 
 #[tokio::test]
@@ -180,7 +246,11 @@ async fn the_client_sees_the_router_end() {
     let server = tokio::spawn(AttachSocket::bind(&api).unwrap().serve(sender));
     let client = Client::new(&api);
     let early = client.clone();
-    assert!(!spawn_blocking(move || early.wait_for_end(Duration::from_millis(100))).await.unwrap());
+    assert!(
+        !spawn_blocking(move || early.wait_for_end(Duration::from_millis(100)))
+            .await
+            .unwrap()
+    );
     let waiting = spawn_blocking(move || client.wait_for_end(Duration::from_secs(10)));
     sleep(Duration::from_millis(50)).await;
     drop(receiver);

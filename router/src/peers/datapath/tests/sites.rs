@@ -1,4 +1,5 @@
-//! Path selection between two sites with two gateways each. Every router runs the real selector and data plane.
+//! Path selection between two sites with two gateways each. Every router runs the real selector and
+//! data plane.
 //!
 //! ```text
 //!  site A                                site B
@@ -57,8 +58,14 @@ impl Sites {
             plaintext: plaintext.clone(),
             suites,
         };
-        let datapaths = (0..ROUTERS).map(|_| Datapaths::new(config.clone())).collect();
-        let mut sites = Self { net, datapaths, mark: 0 };
+        let datapaths = (0..ROUTERS)
+            .map(|_| Datapaths::new(config.clone()))
+            .collect();
+        let mut sites = Self {
+            net,
+            datapaths,
+            mark: 0,
+        };
         let fastpath = Fastpath::Port(6784);
         let offer = Offer {
             sleeve: Some(6783),
@@ -89,7 +96,14 @@ impl Sites {
             };
             let peer = name(two);
             sites.net.command(one, Command::Address { peer, address });
-            sites.net.command(one, Command::Endpoints { peer, macs: [mac(two)].into(), flooded: true });
+            sites.net.command(
+                one,
+                Command::Endpoints {
+                    peer,
+                    macs: [mac(two)].into(),
+                    flooded: true,
+                },
+            );
             sites.datapaths[one].set_peer(peer, profile, sites.net.now);
         }
         sites
@@ -126,9 +140,20 @@ impl Sites {
         while let Some(output) = self.datapaths[router].poll_output() {
             let other = |peer| (0..ROUTERS).find(|other| name(*other) == peer).unwrap();
             match output {
-                DatapathOutput::Data(Command::Measure { peer, paths, other_site }) => {
+                DatapathOutput::Data(Command::Measure {
+                    peer,
+                    paths,
+                    other_site,
+                }) => {
                     self.net.nodes[router].paths.insert(peer, paths.clone());
-                    self.net.command(router, Command::Measure { peer, paths, other_site });
+                    self.net.command(
+                        router,
+                        Command::Measure {
+                            peer,
+                            paths,
+                            other_site,
+                        },
+                    );
                 }
                 DatapathOutput::Data(command) => self.net.command(router, command),
                 DatapathOutput::SleeveEnded { peer } => {
@@ -136,8 +161,12 @@ impl Sites {
                 }
                 DatapathOutput::FindRelays { peer } => {
                     let usable = |avoid: &BTreeSet<PeerName>| {
-                        let usable = |path: &Path| !path.relays().iter().any(|relay| avoid.contains(relay));
-                        candidate_paths(router, other(peer)).into_iter().filter(usable).collect()
+                        let usable =
+                            |path: &Path| !path.relays().iter().any(|relay| avoid.contains(relay));
+                        candidate_paths(router, other(peer))
+                            .into_iter()
+                            .filter(usable)
+                            .collect()
                     };
                     self.datapaths[router].find_relays(peer, usable, now);
                 }
@@ -156,7 +185,8 @@ impl Sites {
         frame
     }
 
-    /// Sends a frame from host 0 to host 5 every ten milliseconds. Returns the total duration of the loss.
+    /// Sends a frame from host 0 to host 5 every ten milliseconds. Returns the total duration of
+    /// the loss.
     fn talk(&mut self, length: usize, time: Duration) -> Duration {
         let before = self.net.frames(5).len();
         let count = u32::try_from(time.as_millis() / 10).unwrap();
@@ -171,17 +201,28 @@ impl Sites {
     /// The path from host 0 to host 5.
     fn path(&self) -> Path {
         let choice = self.datapaths[0].peer(name(5)).unwrap().choice();
-        assert_eq!(choice.reason.to_string(), "in another site: always encrypted");
-        let Some(Datapath::Sleeve(path)) = choice.datapath else { panic!("{choice:?}") };
+        assert_eq!(
+            choice.reason.to_string(),
+            "in another site: always encrypted"
+        );
+        let Some(Datapath::Sleeve(path)) = choice.datapath else {
+            panic!("{choice:?}")
+        };
         path
     }
 
     /// Makes a gateway silently drop all datagrams that it should relay.
     fn stop_forwarding(&mut self, gateway: usize) {
         self.net.wire = Box::new(move |from, _, bytes| {
-            let relayed = RelayHeader::parse(bytes).ok().filter(|_| Kind::of(bytes) == Ok(Kind::Relayed));
+            let relayed = RelayHeader::parse(bytes)
+                .ok()
+                .filter(|_| Kind::of(bytes) == Ok(Kind::Relayed));
             let foreign = relayed.is_some_and(|header| header.sender != name(gateway));
-            if from == gateway && foreign { Fate::Lost } else { Fate::Arrives }
+            if from == gateway && foreign {
+                Fate::Lost
+            } else {
+                Fate::Arrives
+            }
         });
     }
 }
@@ -189,10 +230,17 @@ impl Sites {
 /// The paths that the mesh would return: through different gateways, best first.
 fn candidate_paths(from: usize, to: usize) -> Vec<Path> {
     let through = |first: usize, second: usize| {
-        let hops: Vec<_> = [first, second].into_iter().filter(|hop| *hop != from && *hop != to).collect();
+        let hops: Vec<_> = [first, second]
+            .into_iter()
+            .filter(|hop| *hop != from && *hop != to)
+            .collect();
         path(&hops)
     };
-    let (near, far) = if site(from) == 0 { ([1, 2], [3, 4]) } else { ([3, 4], [1, 2]) };
+    let (near, far) = if site(from) == 0 {
+        ([1, 2], [3, 4])
+    } else {
+        ([3, 4], [1, 2])
+    };
     match (GATEWAYS.contains(&from), GATEWAYS.contains(&to)) {
         (false, false) => vec![through(near[0], far[0]), through(near[1], far[1])],
         (false, true) => near.map(|gateway| through(gateway, to)).into(),
@@ -211,8 +259,16 @@ fn frames_of_every_size_cross_and_no_datagram_goes_to_an_address_of_another_site
         assert_eq!(sites.net.frames(5).last(), Some(&there), "{length}");
         assert_eq!(sites.net.frames(0).last(), Some(&back), "{length}");
     }
-    let sent: BTreeSet<_> = sites.net.seen.iter().map(|(from, to, _)| (*from, *to)).collect();
-    assert!(sent.iter().all(|(from, to)| are_linked(*from, *to)), "{sent:?}");
+    let sent: BTreeSet<_> = sites
+        .net
+        .seen
+        .iter()
+        .map(|(from, to, _)| (*from, *to))
+        .collect();
+    assert!(
+        sent.iter().all(|(from, to)| are_linked(*from, *to)),
+        "{sent:?}"
+    );
 }
 
 #[test]
@@ -234,12 +290,17 @@ fn a_gateway_that_stops_forwarding_is_left_within_a_second_and_used_again_later(
 /// A TCP SYN with an MSS of 1,460 bytes.
 fn first_packet(from: usize, to: usize) -> Vec<u8> {
     let mut packet = [mac(to).octets(), mac(from).octets()].concat();
-    packet.extend([8, 0, 0x45, 0, 0, 44, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 9, 0, 1, 10, 9, 0, 2]);
-    packet.extend([0, 80, 0, 81, 0, 0, 0, 1, 0, 0, 0, 0, 0x60, 2, 1, 1, 0, 0, 0, 0, 2, 4, 5, 0xb4]);
+    packet.extend([
+        8, 0, 0x45, 0, 0, 44, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 9, 0, 1, 10, 9, 0, 2,
+    ]);
+    packet.extend([
+        0, 80, 0, 81, 0, 0, 0, 1, 0, 0, 0, 0, 0x60, 2, 1, 1, 0, 0, 0, 0, 2, 4, 5, 0xb4,
+    ]);
     packet
 }
 
-/// An inter-site link with a one-way delay of `distance` that drops datagrams longer than `limit` bytes.
+/// An inter-site link with a one-way delay of `distance` that drops datagrams longer than `limit`
+/// bytes.
 fn between_sites(distance: Duration, limit: usize) -> Wire {
     Box::new(move |from, to, bytes| match site(from) == site(to) {
         true => Fate::Arrives,
@@ -259,7 +320,10 @@ fn the_mss_is_clamped_between_gateways() {
         sites.pass(MILLI * 100);
         let arrived = sites.net.frames(3).remove(0);
         let segment = u16::from_be_bytes([arrived[56], arrived[57]]);
-        assert!(expected.contains(&segment), "{segment} bytes where the path takes {limit}");
+        assert!(
+            expected.contains(&segment),
+            "{segment} bytes where the path takes {limit}"
+        );
     }
 }
 
@@ -276,14 +340,20 @@ fn large_frames_pass_again_within_three_seconds_after_a_path_has_shrunk() {
     assert!(lost <= SECOND * 3, "{lost:?}");
     let lost = sites.talk(1464, SECOND * 3);
     assert!(lost <= under_way, "{lost:?}");
-    let PathState::Up { mtu, .. } = sites.net.state(0, 5, path(&[1, 3])) else { panic!("it works") };
-    assert!((1220..=1228).contains(&mtu), "{mtu} of 1228, the relay header included");
+    let PathState::Up { mtu, .. } = sites.net.state(0, 5, path(&[1, 3])) else {
+        panic!("it works")
+    };
+    assert!(
+        (1220..=1228).contains(&mtu),
+        "{mtu} of 1228, the relay header included"
+    );
 }
 
 #[test]
 fn the_mtu_of_a_standby_path_is_current_at_failover() {
     let mut sites = Sites::settled();
-    // Inter-site datagrams are limited to 1,200 bytes. The `broken` gateway, if any, sends nothing to the other site.
+    // Inter-site datagrams are limited to 1,200 bytes. The `broken` gateway, if any, sends nothing
+    // to the other site.
     let narrow = |broken: Option<usize>| -> Wire {
         Box::new(move |from, to, bytes| {
             let lost = site(from) != site(to) && (bytes.len() > 1200 || Some(from) == broken);
@@ -292,7 +362,10 @@ fn the_mtu_of_a_standby_path_is_current_at_failover() {
     };
     sites.net.wire = narrow(None);
     sites.talk(1464, SECOND * 4);
-    assert_eq!((sites.talk(1464, SECOND), sites.path()), (Duration::ZERO, path(&[1, 3])));
+    assert_eq!(
+        (sites.talk(1464, SECOND), sites.path()),
+        (Duration::ZERO, path(&[1, 3]))
+    );
     sites.net.wire = narrow(Some(1));
     while sites.path() == path(&[1, 3]) {
         sites.talk(1464, MILLI * 10);
@@ -305,15 +378,25 @@ fn gateways_cannot_decrypt_what_they_relay() {
     let mut sites = Sites::new();
     sites.pass(SECOND);
     sites.talk(1464, MILLI * 100);
-    let passed_on = sites.net.seen.iter().filter(|(from, _, _)| GATEWAYS.contains(from));
+    let passed_on = sites
+        .net
+        .seen
+        .iter()
+        .filter(|(from, _, _)| GATEWAYS.contains(from));
     let headers = passed_on.filter_map(|(_, _, bytes)| {
-        let header = RelayHeader::parse(bytes).ok().filter(|_| Kind::of(bytes) == Ok(Kind::Relayed))?;
+        let header = RelayHeader::parse(bytes)
+            .ok()
+            .filter(|_| Kind::of(bytes) == Ok(Kind::Relayed))?;
         ((header.sender, header.receiver) == (name(0), name(5))).then(|| &bytes[header.length()..])
     });
     let inner: BTreeSet<_> = headers.collect();
     assert!(inner.len() > 10);
     for bytes in inner {
-        assert!(!GATEWAYS.into_iter().any(|gateway| sites.net.can_open(gateway, bytes)));
+        assert!(
+            !GATEWAYS
+                .into_iter()
+                .any(|gateway| sites.net.can_open(gateway, bytes))
+        );
         assert!(sites.net.can_open(5, bytes) || Kind::of(bytes) != Ok(Kind::Data));
     }
 }
@@ -321,17 +404,32 @@ fn gateways_cannot_decrypt_what_they_relay() {
 #[test]
 fn the_gateways_pace_a_storm_of_broadcasts_and_other_frames_pass_it() {
     let mut sites = Sites::settled();
-    GATEWAYS.for_each(|gateway| sites.net.command(gateway, Command::UplinkRate("10mbit".parse().unwrap())));
+    GATEWAYS.for_each(|gateway| {
+        sites
+            .net
+            .command(gateway, Command::UplinkRate("10mbit".parse().unwrap()))
+    });
     for step in 0..20 {
-        let storm: Vec<_> =
-            (0..50).map(|mark| frame(mac(0), MacAddr::BROADCAST, 1000, step * 50 + mark)).collect();
+        let storm: Vec<_> = (0..50)
+            .map(|mark| frame(mac(0), MacAddr::BROADCAST, 1000, step * 50 + mark))
+            .collect();
         sites.net.capture_all(0, &storm);
         sites.pass(MILLI * 10);
     }
     let arrived = [1, 5].map(|router| sites.net.frames(router).len());
-    // In these 200 ms, the uplink carries 250 such frames, or fewer beside the MTU probes of 9,000 bytes.
-    assert!(arrived[0] == 1000 && (1..250).contains(&arrived[1]), "{arrived:?}");
-    assert!(sites.net.nodes[1].data.counters().drops.contains_key(&DropReason::SiteLimit));
+    // In these 200 ms, the uplink carries 250 such frames, or fewer beside the MTU probes of 9,000
+    // bytes.
+    assert!(
+        arrived[0] == 1000 && (1..250).contains(&arrived[1]),
+        "{arrived:?}"
+    );
+    assert!(
+        sites.net.nodes[1]
+            .data
+            .counters()
+            .drops
+            .contains_key(&DropReason::SiteLimit)
+    );
     let sent = sites.send(1, mac(5), 60);
     sites.pass(MILLI * 30);
     assert!(sites.net.frames(5).contains(&sent));

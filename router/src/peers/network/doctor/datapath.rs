@@ -1,4 +1,5 @@
-//! The datapaths to reachable peers. A port is blamed only if packets were sent to it and got no answer.
+//! The datapaths to reachable peers. A port is blamed only if packets were sent to it and got no
+//! answer.
 //!
 //! Peers with the same problem share it, because a blocked port usually affects many at once.
 
@@ -18,39 +19,72 @@ const ASK_GATEWAYS: &str = "see the status of the gateways of both sites, which 
 pub(super) fn lines(network: &Network, now: Instant) -> Vec<Finding> {
     let relayed = network.forwarding.datapaths.relayed();
     let diagnose = |record: &Record, peer: &Peer, hosts: &str| {
-        let advice = Advice { network, peer: peer.profile(), hosts };
+        let advice = Advice {
+            network,
+            peer: peer.profile(),
+            hosts,
+        };
         advice.diagnose(record, peer, relayed.contains(&record.name), now)
     };
     // A peer of another cluster has a problem of its own; the path is not at fault.
     let records = network.mesh.records();
-    let mut records: Vec<_> =
-        records.filter(|one| network.mesh.reaches(one.name) && !network.is_other_cluster(one.name)).collect();
+    let mut records: Vec<_> = records
+        .filter(|one| network.mesh.reaches(one.name) && !network.is_other_cluster(one.name))
+        .collect();
     records.sort_by_key(|record| &record.nickname);
     let mut lines = Vec::new();
     let mut groups: BTreeMap<Fault, Vec<(&Record, &Peer)>> = BTreeMap::new();
     for record in records {
-        let Some(peer) = network.forwarding.datapaths.peer(record.name) else { continue };
+        let Some(peer) = network.forwarding.datapaths.peer(record.name) else {
+            continue;
+        };
         let name = &record.nickname;
         match diagnose(record, peer, "") {
             Some(fault) => groups.entry(fault).or_default().push((record, peer)),
             None if peer.choice().datapath.is_none() => {
-                lines.push(Finding::skipped("peer", format!("{name}: searching for a working datapath")));
+                lines.push(Finding::skipped(
+                    "peer",
+                    format!("{name}: searching for a working datapath"),
+                ));
             }
-            None => {
-                lines.push(Finding::passed("peer", format!("{name}: {}", path_text(network, record.name))))
-            }
+            None => lines.push(Finding::passed(
+                "peer",
+                format!("{name}: {}", path_text(network, record.name)),
+            )),
         }
     }
     let problems = groups.into_values().rev().filter_map(|group| {
-        let names: Vec<String> = group.iter().map(|(record, _)| record.nickname.clone()).collect();
+        let names: Vec<String> = group
+            .iter()
+            .map(|(record, _)| record.nickname.clone())
+            .collect();
         let hosts = list(&names);
         let (record, peer) = group.first()?;
-        let Fault { severity, text, advice: (code, remedy) } = diagnose(record, peer, &hosts)?;
+        let Fault {
+            severity,
+            text,
+            advice: (code, remedy),
+        } = diagnose(record, peer, &hosts)?;
         let addresses = group.iter().filter_map(|(_, peer)| peer.profile().address);
         let addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
-        let tried = if addresses.is_empty() { String::new() } else { format!(" at {}", list(&addresses)) };
-        let problem = Problem::error(code, names.join(", "), format!("{hosts}{tried}: {text}"), remedy);
-        Some(Problem { severity, ..problem }.about(group.iter().map(|(record, _)| record.name)))
+        let tried = if addresses.is_empty() {
+            String::new()
+        } else {
+            format!(" at {}", list(&addresses))
+        };
+        let problem = Problem::error(
+            code,
+            names.join(", "),
+            format!("{hosts}{tried}: {text}"),
+            remedy,
+        );
+        Some(
+            Problem {
+                severity,
+                ..problem
+            }
+            .about(group.iter().map(|(record, _)| record.name)),
+        )
     });
     lines.extend(problems.map(Finding::from));
     lines
@@ -73,19 +107,39 @@ struct Advice<'a> {
 }
 
 impl Advice<'_> {
-    fn diagnose(&self, record: &Record, peer: &Peer, is_relayed: bool, now: Instant) -> Option<Fault> {
+    fn diagnose(
+        &self,
+        record: &Record,
+        peer: &Peer,
+        is_relayed: bool,
+        now: Instant,
+    ) -> Option<Fault> {
         let Choice { datapath, reason } = peer.choice();
         if datapath.is_none() {
             let text = format!("no working datapath: {reason}");
-            let wait = || (Code::DatapathFailed, "wait a moment: the router tests the path again".to_owned());
+            let wait = || {
+                (
+                    Code::DatapathFailed,
+                    "wait a moment: the router tests the path again".to_owned(),
+                )
+            };
             let advice = self.about(reason).unwrap_or_else(wait);
-            return peer.is_cut_off(now).then_some(Fault { severity: Severity::Error, text, advice });
+            return peer.is_cut_off(now).then_some(Fault {
+                severity: Severity::Error,
+                text,
+                advice,
+            });
         }
         if is_relayed && !self.peer.other_site && !self.network.mesh.has_session(record.name) {
-            let text = "frames are relayed through other hosts, because neither router can dial the other";
-            let port = self.peer.sleeve.map_or(weft_gossip::DEFAULT_PORT, |address| address.port());
+            let text =
+                "frames are relayed through other hosts, because neither router can dial the other";
+            let port = self
+                .peer
+                .sleeve
+                .map_or(weft_gossip::DEFAULT_PORT, |address| address.port());
             let remedy = format!(
-                "open TCP and UDP {port} on one side; if `weft peer list` shows that its public address was not tried, give it to `weft peer add`"
+                "open TCP and UDP {port} on one side; if `weft peer list` shows that its public \
+                 address was not tried, give it to `weft peer add`"
             );
             return Some(Fault {
                 severity: Severity::Warning,
@@ -94,56 +148,87 @@ impl Advice<'_> {
             });
         }
         if is_relayed {
-            // Acks return through the relay too, so each router has tested the direction in which it sends.
-            let is_mutual = record.entries.contains::<RelayedPeer>(&self.network.settings.me);
-            let text = "frames are relayed through other hosts, because the direct UDP path is down";
+            // Acks return through the relay too, so each router has tested the direction in which
+            // it sends.
+            let is_mutual = record
+                .entries
+                .contains::<RelayedPeer>(&self.network.settings.me);
+            let text =
+                "frames are relayed through other hosts, because the direct UDP path is down";
             let advice = (Code::DatapathFailed, self.open_sleeve(is_mutual));
-            return Some(Fault { severity: Severity::Warning, text: text.to_owned(), advice });
+            return Some(Fault {
+                severity: Severity::Warning,
+                text: text.to_owned(),
+                advice,
+            });
         }
         let text = format!("using a fallback datapath: {reason}");
-        Some(Fault { severity: Severity::Warning, text, advice: self.about(reason)? })
+        Some(Fault {
+            severity: Severity::Warning,
+            text,
+            advice: self.about(reason)?,
+        })
     }
 
-    /// Returns the code and the remedy; `None` if the reason is the user's choice, or passes by itself.
+    /// Returns the code and the remedy; `None` if the reason is the user's choice, or passes by
+    /// itself.
     fn about(&self, reason: &Reason) -> Option<(Code, String)> {
         let setting = |key| self.network.settings.host.setting(key);
         let failed = |remedy: String| (Code::DatapathFailed, remedy);
-        let same = |key| (Code::SettingMismatch, format!("give all routers the same {}", setting(key)));
+        let same = |key| {
+            (
+                Code::SettingMismatch,
+                format!("give all routers the same {}", setting(key)),
+            )
+        };
         let hosts = self.hosts;
         Some(match reason {
-            Reason::Neither(sleeve, fastpath) => {
-                self.about(sleeve).or_else(|| self.about(fastpath)).unwrap_or_else(|| {
-                    (Code::SettingMismatch, format!("remove {} on both hosts", setting("no-sleeve")))
-                })
-            }
+            Reason::Neither(sleeve, fastpath) => self
+                .about(sleeve)
+                .or_else(|| self.about(fastpath))
+                .unwrap_or_else(|| {
+                    (
+                        Code::SettingMismatch,
+                        format!("remove {} on both hosts", setting("no-sleeve")),
+                    )
+                }),
             Reason::SleeveUntried | Reason::SleeveSilent => failed(self.open_sleeve(true)),
-            Reason::FastpathBlocked { .. } | Reason::FastpathBlockedThere { .. } if !self.peer.confirmed => {
+            Reason::FastpathBlocked { .. } | Reason::FastpathBlockedThere { .. }
+                if !self.peer.confirmed =>
+            {
                 let off = setting("no-fastpath");
-                failed(format!("the peer is behind NAT, which VXLAN does not traverse; set {off} on {hosts}"))
+                failed(format!(
+                    "the peer is behind NAT, which VXLAN does not traverse; set {off} on {hosts}"
+                ))
             }
             Reason::FastpathBlocked { port } => {
-                let Fastpath::Port(theirs) = self.peer.offer.as_ref()?.fastpath else { return None };
+                let Fastpath::Port(theirs) = self.peer.offer.as_ref()?.fastpath else {
+                    return None;
+                };
                 failed(self.open_udp(theirs, Some(*port)))
             }
             Reason::FastpathBlockedThere { port } => failed(self.open_udp(*port, None)),
             Reason::PathTooSmall { .. } => {
                 let mtu = setting("mtu");
                 let remedy = format!(
-                    "raise the MTU of the network between the hosts, or give all routers a smaller {mtu}"
+                    "raise the MTU of the network between the hosts, or give all routers a smaller \
+                     {mtu}"
                 );
                 (Code::PathTooSmall, remedy)
             }
-            Reason::FastpathImpossibleHere(_) => {
-                failed(format!("remove that cause, or accept sleeve and set {}", setting("no-fastpath")))
-            }
+            Reason::FastpathImpossibleHere(_) => failed(format!(
+                "remove that cause, or accept sleeve and set {}",
+                setting("no-fastpath")
+            )),
             Reason::FastpathImpossibleThere(_) => failed(format!("see the status of {hosts}")),
             Reason::NativeBlocked => failed(format!(
                 "allow source addresses from the container range in the underlay, or remove {}",
                 setting("native-routing")
             )),
-            Reason::NativeImpossible(_) => {
-                failed(format!("set {} to another interface, or remove it", setting("native-routing")))
-            }
+            Reason::NativeImpossible(_) => failed(format!(
+                "set {} to another interface, or remove it",
+                setting("native-routing")
+            )),
             Reason::OtherVni { .. } => same("vni"),
             Reason::NoCommonCipher { .. } => same("cipher"),
             Reason::NoOffer | Reason::NoCommonSleeveVersion => (
@@ -170,7 +255,8 @@ impl Advice<'_> {
         })
     }
 
-    /// Returns the remedy for unanswered heartbeats. `is_mutual` says that inbound datagrams may be lost too.
+    /// Returns the remedy for unanswered heartbeats. `is_mutual` says that inbound datagrams may be
+    /// lost too.
     fn open_sleeve(&self, is_mutual: bool) -> String {
         let ours = self.network.forwarding.datapaths.config().sleeve;
         match self.peer.sleeve {
@@ -191,7 +277,10 @@ impl Advice<'_> {
                 format!("open UDP {there} between this host and {hosts}, in both directions")
             }
             Some(here) => {
-                format!("open UDP {there} from this host to {hosts}, and UDP {here} in the other direction")
+                format!(
+                    "open UDP {there} from this host to {hosts}, and UDP {here} in the other \
+                     direction"
+                )
             }
         }
     }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use weft_api::{Code, Finding, Installation, Problem, Remedy};
 use weft_gossip::{
-    ConnectionError, ConnectionState, ConnectionView, PeerName, Record, Refusal, Target, TransportKind,
-    is_private,
+    ConnectionError, ConnectionState, ConnectionView, PeerName, Record, Refusal, Target,
+    TransportKind, is_private,
 };
 
 use super::{NAMED, Network, list};
@@ -16,13 +16,21 @@ use crate::peers::network::joining::{is_at, is_unanswered};
 /// How long the first dial to a peer may take before its silence is a problem.
 const FIRST_DIAL: Duration = Duration::from_secs(5);
 
-const CHECK_LINK: &str = "check that the gateways of both sites are running and that UDP packets of 1280 bytes pass between them; both sites keep working and reconnect automatically";
+const CHECK_LINK: &str = "check that the gateways of both sites are running and that UDP packets \
+                          of 1280 bytes pass between them; both sites keep working and reconnect \
+                          automatically";
 
 /// Returns one problem for each site, peer and target.
 pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> Vec<Finding> {
     let mesh = &network.mesh;
-    let dials: Vec<ConnectionView> = mesh.connections().filter(|view| view.session.is_none()).collect();
-    let mut silent: Vec<&Record> = mesh.records().filter(|record| !mesh.reaches(record.name)).collect();
+    let dials: Vec<ConnectionView> = mesh
+        .connections()
+        .filter(|view| view.session.is_none())
+        .collect();
+    let mut silent: Vec<&Record> = mesh
+        .records()
+        .filter(|record| !mesh.reaches(record.name))
+        .collect();
     silent.sort_by_key(|record| &record.nickname);
     let mut dials_to: BTreeMap<PeerName, Vec<&ConnectionView>> = BTreeMap::new();
     let mut problems = Vec::from_iter(network.suspension_problems(now));
@@ -35,26 +43,45 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     problems.extend(target_problems(network));
     let dials_to = |record: &Record| dials_to.get(&record.name).map_or(&[][..], Vec::as_slice);
     let is_awaited = |record: &Record| {
-        let is_new = mesh.lost_since(record.name).is_none() && mesh.silent_for(record.name, now) < FIRST_DIAL;
+        let is_new = mesh.lost_since(record.name).is_none()
+            && mesh.silent_for(record.name, now) < FIRST_DIAL;
         is_new && refused(network, &record.nickname, dials_to(record)).is_none()
     };
 
     let mut lines = Vec::new();
     let cut_off = network.unreachable_sites();
-    for record in silent.into_iter().filter(|record| !network.is_other_cluster(record.name)) {
+    for record in silent
+        .into_iter()
+        .filter(|record| !network.is_other_cluster(record.name))
+    {
         if is_awaited(record) {
-            lines.push(Finding::skipped("peer", format!("{} is being dialled", record.nickname)));
+            lines.push(Finding::skipped(
+                "peer",
+                format!("{} is being dialled", record.nickname),
+            ));
         } else if !cut_off.contains_key(record.site.as_str()) {
-            problems.push(peer_problem(network, record, dials_to(record), electorate).about([record.name]));
+            problems.push(
+                peer_problem(network, record, dials_to(record), electorate).about([record.name]),
+            );
         }
     }
     for (site, routers) in cut_off {
-        if routers.iter().any(|router| !is_awaited(router) && !network.is_other_cluster(router.name)) {
-            let dials: Vec<_> = routers.iter().flat_map(|router| dials_to(router)).copied().collect();
+        if routers
+            .iter()
+            .any(|router| !is_awaited(router) && !network.is_other_cluster(router.name))
+        {
+            let dials: Vec<_> = routers
+                .iter()
+                .flat_map(|router| dials_to(router))
+                .copied()
+                .collect();
             problems.push(site_problem(network, site, &routers, &dials));
         }
     }
-    if problems.iter().all(|problem| problem.code != Code::NoGateway) {
+    if problems
+        .iter()
+        .all(|problem| problem.code != Code::NoGateway)
+    {
         problems.extend(network.refused_site_problem());
     }
     lines.extend(merge(problems).map(Finding::from));
@@ -68,8 +95,12 @@ pub(crate) fn target_problems(network: &Network) -> Vec<Problem> {
     let absent: Vec<&Record> = silent.chain(mesh.suspended()).collect();
     let unknown = unanswered(network).filter(|dial| meant_peer(network, dial, &absent).is_none());
     let hints = Vec::from_iter(mesh.hints().iter().map(ToString::to_string));
-    let mut problems: Vec<_> = unknown.filter_map(|dial| target_problem(network, &dial)).collect();
-    problems.retain(|problem| problem.code != Code::TargetUnreachable || !hints.contains(&problem.subject));
+    let mut problems: Vec<_> = unknown
+        .filter_map(|dial| target_problem(network, &dial))
+        .collect();
+    problems.retain(|problem| {
+        problem.code != Code::TargetUnreachable || !hints.contains(&problem.subject)
+    });
     problems.extend(hint_problem(network, &hints));
     problems
 }
@@ -83,19 +114,33 @@ fn hint_problem(network: &Network, addresses: &[String]) -> Option<Problem> {
     };
     // Where two clouds have the same private range, an address may lead to this very router.
     let is_futile = |dial: ConnectionView| {
-        dial.state == ConnectionState::Failed || dial.unreachable && refused(network, "", &[&dial]).is_none()
+        dial.state == ConnectionState::Failed
+            || dial.unreachable && refused(network, "", &[&dial]).is_none()
     };
-    if !network.mesh.connections().filter(|dial| addresses.contains(&dial.address)).all(is_futile) {
+    if !network
+        .mesh
+        .connections()
+        .filter(|dial| addresses.contains(&dial.address))
+        .all(is_futile)
+    {
         return None;
     }
-    let add = network.settings.host.weft(["peer", "add", &format!("{scheme}ADDRESS")]);
+    let add = network
+        .settings
+        .host
+        .weft(["peer", "add", &format!("{scheme}ADDRESS")]);
     let check = format!("check that a router runs there, and that its {protocol} port is open");
     let tried = list(addresses);
-    let (text, remedy) = if hints.iter().filter_map(Target::address).all(|hint| is_private(hint.ip())) {
+    let (text, remedy) = if hints
+        .iter()
+        .filter_map(Target::address)
+        .all(|hint| is_private(hint.ip()))
+    {
         (
             format!("the token has only private addresses ({tried}), and none answers"),
             format!(
-                "from another network, run `{add}` with the public address of that host; otherwise {check}"
+                "from another network, run `{add}` with the public address of that host; otherwise \
+                 {check}"
             ),
         )
     } else {
@@ -114,21 +159,31 @@ pub(crate) fn awaits_target(network: &Network) -> bool {
 
 fn unanswered(network: &Network) -> impl Iterator<Item = ConnectionView> {
     let mesh = &network.mesh;
-    let reachable: Vec<&Record> = mesh.records().filter(|record| mesh.reaches(record.name)).collect();
+    let reachable: Vec<&Record> = mesh
+        .records()
+        .filter(|record| mesh.reaches(record.name))
+        .collect();
     // An address is no problem while its host is reachable by another path.
     let is_spare = move |dial: &ConnectionView| {
         let record = meant_peer(network, dial, &reachable).and_then(|peer| mesh.record(peer));
-        record.is_some_and(|record| has_port_of(record, dial)) && refused(network, "", &[dial]).is_none()
+        record.is_some_and(|record| has_port_of(record, dial))
+            && refused(network, "", &[dial]).is_none()
     };
-    mesh.connections().filter(move |dial| dial.session.is_none() && is_unanswered(dial) && !is_spare(dial))
+    mesh.connections()
+        .filter(move |dial| dial.session.is_none() && is_unanswered(dial) && !is_spare(dial))
 }
 
 /// Another port at a peer's address may be forwarded to another host.
 fn has_port_of(record: &Record, dial: &ConnectionView) -> bool {
-    let Ok(target) = dial.address.parse::<Target>() else { return false };
+    let Ok(target) = dial.address.parse::<Target>() else {
+        return false;
+    };
     match dial.transport {
         TransportKind::Quic => record.gateway == Some(target.port()),
-        TransportKind::Tcp => record.contacts().iter().any(|contact| contact.port() == target.port()),
+        TransportKind::Tcp => record
+            .contacts()
+            .iter()
+            .any(|contact| contact.port() == target.port()),
     }
 }
 
@@ -144,7 +199,8 @@ fn meant_peer(network: &Network, dial: &ConnectionView, among: &[&Record]) -> Op
     among.iter().find(is_meant).map(|record| record.name)
 }
 
-/// Merges the problems that have the same remedy if there are many, as after a partition. Keeps all their commands.
+/// Merges the problems that have the same remedy if there are many, as after a partition. Keeps all
+/// their commands.
 fn merge(problems: Vec<Problem>) -> impl Iterator<Item = Problem> {
     let mut groups: BTreeMap<_, Vec<Problem>> = BTreeMap::new();
     for problem in problems {
@@ -174,21 +230,48 @@ fn refused(network: &Network, subject: &str, dials: &[&ConnectionView]) -> Optio
     dials.iter().find_map(|dial| {
         let error = dial.error.as_ref()?;
         let (code, remedy) = network.refusal_advice(error)?;
-        let place = if subject == dial.address { String::new() } else { format!(" at {}", dial.address) };
-        Some(Problem::error(code, subject, format!("{subject}{place}: {error}"), remedy))
+        let place = if subject == dial.address {
+            String::new()
+        } else {
+            format!(" at {}", dial.address)
+        };
+        Some(Problem::error(
+            code,
+            subject,
+            format!("{subject}{place}: {error}"),
+            remedy,
+        ))
     })
 }
 
-fn site_problem(network: &Network, site: &str, routers: &[&Record], dials: &[&ConnectionView]) -> Problem {
-    let mut names: Vec<String> = routers.iter().map(|router| router.nickname.clone()).collect();
+fn site_problem(
+    network: &Network,
+    site: &str,
+    routers: &[&Record],
+    dials: &[&ConnectionView],
+) -> Problem {
+    let mut names: Vec<String> = routers
+        .iter()
+        .map(|router| router.nickname.clone())
+        .collect();
     names.sort();
     let mut addresses: Vec<String> = dials.iter().map(|dial| dial.address.clone()).collect();
     addresses.sort();
     addresses.dedup();
-    let tried = if addresses.is_empty() { String::new() } else { format!(" (tried {})", list(&addresses)) };
-    let text = format!("the link to site {site} is down, so there is no answer from {}", list(&names));
+    let tried = if addresses.is_empty() {
+        String::new()
+    } else {
+        format!(" (tried {})", list(&addresses))
+    };
+    let text = format!(
+        "the link to site {site} is down, so there is no answer from {}",
+        list(&names)
+    );
     let problem = match refused(network, site, dials) {
-        Some(cause) => Problem { message: format!("{text} ({})", cause.message), ..cause },
+        Some(cause) => Problem {
+            message: format!("{text} ({})", cause.message),
+            ..cause
+        },
         None => Problem::error(Code::SiteUnreachable, site, text + &tried, CHECK_LINK),
     };
     problem.about(routers.iter().map(|router| router.name))
@@ -208,7 +291,9 @@ fn peer_problem(
         }
         return problem;
     }
-    let failed = dials.iter().find_map(|dial| Some((&dial.address, dial.error.as_ref()?)));
+    let failed = dials
+        .iter()
+        .find_map(|dial| Some((&dial.address, dial.error.as_ref()?)));
     let tried = match (failed, record.addresses().first()) {
         (Some((address, error)), _) => format!(" at {address} ({error})"),
         (None, Some(address)) => format!(" at {address}"),
@@ -216,26 +301,40 @@ fn peer_problem(
     };
     let remedy = removal_remedy(network, &[record.name], electorate);
     let has_successor = *name == network.settings.nickname
-        || network.mesh.records().any(|other| other.nickname == *name && network.mesh.reaches(other.name));
+        || network
+            .mesh
+            .records()
+            .any(|other| other.nickname == *name && network.mesh.reaches(other.name));
     if has_successor {
         let text = format!(
-            "{name} ({}) does not answer{tried}, and another router has its nickname: the host was probably reinstalled",
+            "{name} ({}) does not answer{tried}, and another router has its nickname: the host was \
+             probably reinstalled",
             record.name
         );
         return Problem::error(Code::PeerUnreachable, name, text, remedy);
     }
     if network.is_reached_by_kernel(record.name) {
-        let text = format!("{name}: the router does not answer{tried}, but its kernel still forwards frames");
+        let text = format!(
+            "{name}: the router does not answer{tried}, but its kernel still forwards frames"
+        );
         return Problem::warning(Code::PeerUnreachable, name, text, remedy);
     }
-    Problem::error(Code::PeerUnreachable, name, format!("{name} does not answer{tried}"), remedy)
+    Problem::error(
+        Code::PeerUnreachable,
+        name,
+        format!("{name} does not answer{tried}"),
+        remedy,
+    )
 }
 
-/// Says what to do about unreachable peers. Each command removes one of them, by its name: a reinstalled host has the
-/// same nickname.
+/// Says what to do about unreachable peers. Each command removes one of them, by its name: a
+/// reinstalled host has the same nickname.
 fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate) -> Remedy {
     // Only the routers of a site can tell a dead host there from a failed link.
-    let local: Vec<&PeerName> = peers.iter().filter(|peer| !network.is_in_other_site(**peer)).collect();
+    let local: Vec<&PeerName> = peers
+        .iter()
+        .filter(|peer| !network.is_in_other_site(**peer))
+        .collect();
     if local.is_empty() {
         return Remedy::new(
             "see the status of a gateway in that site; if none is reachable, restore the link",
@@ -251,17 +350,24 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
         Installation::Service | Installation::Manual { .. } | Installation::DaemonSet { .. } => "",
     };
     let minority = format!(
-        "check this host's network, and start the routers that are down; {reachable} of {size} routers are no majority and cannot tell a dead host from a partition.{rejoin} Only if a host is gone for good,"
+        "check this host's network, and start the routers that are down; {reachable} of {size} \
+         routers are no majority and cannot tell a dead host from a partition.{rejoin} Only if a \
+         host is gone for good,"
     );
     let (text, flags): (String, &[&str]) = match (electorate.is_majority_reachable(), is_member) {
-        (true, false) => ("start the router; or, only if it is gone for good, remove it".to_owned(), &[]),
+        (true, false) => (
+            "start the router; or, only if it is gone for good, remove it".to_owned(),
+            &[],
+        ),
         (true, true) => (
-            "start the router; or, only if it is gone for good, remove it after 30 s of silence".to_owned(),
+            "start the router; or, only if it is gone for good, remove it after 30 s of silence"
+                .to_owned(),
             &[],
         ),
         (false, false) => (
             format!(
-                "{minority} remove it by force, on one host: if it still runs, addresses can be allocated twice"
+                "{minority} remove it by force, on one host: if it still runs, addresses can be \
+                 allocated twice"
             ),
             &["--force"],
         ),
@@ -269,9 +375,13 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
             return Remedy::new(format!("{minority} run `weft peer remove` on an admin"));
         }
     };
-    let remove =
-        |peer: &PeerName| host.weft([&["peer", "remove"], flags, &[peer.to_string().as_str()]].concat());
-    Remedy { text, commands: local.into_iter().map(remove).collect() }
+    let remove = |peer: &PeerName| {
+        host.weft([&["peer", "remove"], flags, &[peer.to_string().as_str()]].concat())
+    };
+    Remedy {
+        text,
+        commands: local.into_iter().map(remove).collect(),
+    }
 }
 
 /// Diagnoses a target at which no peer is known; `None` during its first dials.
@@ -288,32 +398,42 @@ fn target_problem(network: &Network, dial: &ConnectionView) -> Option<Problem> {
     }
     let host = &network.settings.host;
     let check = match (error, dial.transport) {
-        (ConnectionError::Unresolved(_), _) => "correct the host name, or use an IP address".to_owned(),
+        (ConnectionError::Unresolved(_), _) => {
+            "correct the host name, or use an IP address".to_owned()
+        }
         (_, TransportKind::Quic) => format!(
-            "check that the remote router runs and is a gateway ({}), that the address is correct, and that its UDP port is open",
+            "check that the remote router runs and is a gateway ({}), that the address is correct, \
+             and that its UDP port is open",
             host.setting("gateway")
         ),
         (_, TransportKind::Tcp) => {
-            "check that the remote router runs, that the address is correct, and that its TCP port is open"
+            "check that the remote router runs, that the address is correct, and that its TCP port \
+             is open"
                 .to_owned()
         }
     };
     let remedy = match host.installation {
         // The targets are made from the Node objects and `WEFT_PEERS`.
-        Installation::DaemonSet { .. } => {
-            Remedy::new(format!("{check}; if it is gone for good, delete its Node, or its entry in WEFT_PEERS"))
-        }
+        Installation::DaemonSet { .. } => Remedy::new(format!(
+            "{check}; if it is gone for good, delete its Node, or its entry in WEFT_PEERS"
+        )),
         // Without its only target, a router stays alone, or even founds a cluster of its own.
         _ if network.mesh.cluster_id().is_none() || network.mesh.records().next().is_none() => {
             Remedy::new(format!(
-                "{check}; if no router will answer there, give `weft peer add` the address of a member of the cluster, and then forget this one"
+                "{check}; if no router will answer there, give `weft peer add` the address of a \
+                 member of the cluster, and then forget this one"
             ))
             .with(host.weft(["peer", "forget", address]))
         }
-        Installation::Service | Installation::Manual { .. } => {
-            Remedy::new(format!("{check}; or, if no router will answer there, forget the address"))
-                .with(host.weft(["peer", "forget", address]))
-        }
+        Installation::Service | Installation::Manual { .. } => Remedy::new(format!(
+            "{check}; or, if no router will answer there, forget the address"
+        ))
+        .with(host.weft(["peer", "forget", address])),
     };
-    Some(Problem::error(Code::TargetUnreachable, address, format!("{address}: {error}"), remedy))
+    Some(Problem::error(
+        Code::TargetUnreachable,
+        address,
+        format!("{address}: {error}"),
+        remedy,
+    ))
 }

@@ -1,11 +1,13 @@
-//! A minimal D-Bus client for firewalld: method calls with string arguments, and waiting for any signal.
+//! A minimal D-Bus client for firewalld: method calls with string arguments, and waiting for any
+//! signal.
 //!
 //! ```text
 //! byte order 1 | kind 1 | flags 1 | version 1 | body length 4 | serial 4 | fields length 4 | fields | body
 //! field:  code 1 | signature | value            each field, and the body, begins at a multiple of 8
 //! ```
 //!
-//! See "Message Protocol" in the D-Bus specification. The existing D-Bus crates are as large as the whole router.
+//! See "Message Protocol" in the D-Bus specification. The existing D-Bus crates are as large as the
+//! whole router.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -66,12 +68,17 @@ impl Bus {
         if !answer.is_some_and(|line| line.starts_with("OK ")) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        let mut bus = Self { stream, serial: 0, signalled: false };
+        let mut bus = Self {
+            stream,
+            serial: 0,
+            signalled: false,
+        };
         bus.call(&BUS, "Hello", &[])?.map_err(io::Error::other)?;
         Ok(bus)
     }
 
-    /// Calls a D-Bus method. The inner result is the method's string return value, or the text of its error reply.
+    /// Calls a D-Bus method. The inner result is the method's string return value, or the text of
+    /// its error reply.
     pub(super) fn call(
         &mut self,
         object: &Object,
@@ -79,10 +86,14 @@ impl Bus {
         arguments: &[&str],
     ) -> io::Result<Result<String, String>> {
         self.serial = self.serial.checked_add(1).unwrap_or(1);
-        self.stream.get_mut().write_all(&encode(self.serial, object, method, arguments))?;
-        self.stream.get_ref().set_read_timeout(Some(ANSWER_TIMEOUT))?;
-        // The next reply must be for this call: only one call is outstanding, and the system bus drops unsolicited
-        // replies.
+        self.stream
+            .get_mut()
+            .write_all(&encode(self.serial, object, method, arguments))?;
+        self.stream
+            .get_ref()
+            .set_read_timeout(Some(ANSWER_TIMEOUT))?;
+        // The next reply must be for this call: only one call is outstanding, and the system bus
+        // drops unsolicited replies.
         loop {
             match decode(&mut self.stream)? {
                 (RETURN, text) => return Ok(Ok(text)),
@@ -115,12 +126,25 @@ fn encode(serial: u32, object: &Object, method: &str, arguments: &[&str]) -> Vec
         push_string(&mut fields, value);
         pad(&mut fields, 8);
     }
-    fields.extend([SIGNATURE, 1, b'g', 0, u8::try_from(arguments.len()).unwrap_or(u8::MAX)]);
+    fields.extend([
+        SIGNATURE,
+        1,
+        b'g',
+        0,
+        u8::try_from(arguments.len()).unwrap_or(u8::MAX),
+    ]);
     fields.extend(arguments.iter().map(|_| b's').chain([0]));
     let mut body = Vec::new();
-    arguments.iter().for_each(|argument| push_string(&mut body, argument));
-    let mut message =
-        [[b'l', CALL, NO_AUTO_START, 1], length(&body), serial.to_le_bytes(), length(&fields)].concat();
+    arguments
+        .iter()
+        .for_each(|argument| push_string(&mut body, argument));
+    let mut message = [
+        [b'l', CALL, NO_AUTO_START, 1],
+        length(&body),
+        serial.to_le_bytes(),
+        length(&fields),
+    ]
+    .concat();
     message.extend(fields);
     pad(&mut message, 8);
     message.extend(body);
@@ -147,7 +171,11 @@ fn decode(stream: &mut impl Read) -> io::Result<(u8, String)> {
     stream.read_exact(header.as_flattened_mut())?;
     let [[order, kind, ..], body, _serial, fields] = header;
     let length = |bytes| {
-        let length = if order == b'l' { u32::from_le_bytes(bytes) } else { u32::from_be_bytes(bytes) };
+        let length = if order == b'l' {
+            u32::from_le_bytes(bytes)
+        } else {
+            u32::from_be_bytes(bytes)
+        };
         usize::try_from(length)
             .ok()
             .filter(|length| *length <= MESSAGE_LIMIT)
@@ -156,8 +184,13 @@ fn decode(stream: &mut impl Read) -> io::Result<(u8, String)> {
     let fields = length(fields)?.next_multiple_of(8);
     let mut rest = vec![0; fields + length(body)?];
     stream.read_exact(&mut rest)?;
-    let text = rest[fields..].split_first_chunk().and_then(|(size, text)| text.get(..length(*size).ok()?));
-    Ok((kind, String::from_utf8_lossy(text.unwrap_or_default()).into_owned()))
+    let text = rest[fields..]
+        .split_first_chunk()
+        .and_then(|(size, text)| text.get(..length(*size).ok()?));
+    Ok((
+        kind,
+        String::from_utf8_lossy(text.unwrap_or_default()).into_owned(),
+    ))
 }
 
 #[cfg(test)]
@@ -167,7 +200,10 @@ mod tests {
     #[test]
     fn a_message_is_read_back_and_a_damaged_one_does_no_harm() {
         let message = encode(1, &BUS, "AddMatch", &["first", "second"]);
-        assert_eq!(decode(&mut &message[..]).unwrap(), (CALL, "first".to_owned()));
+        assert_eq!(
+            decode(&mut &message[..]).unwrap(),
+            (CALL, "first".to_owned())
+        );
         for at in 0..message.len() {
             assert!(decode(&mut &message[..at]).is_err());
             let mut damaged = message.clone();

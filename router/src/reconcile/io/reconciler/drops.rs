@@ -24,11 +24,18 @@ pub(super) struct Drops {
 
 impl Drops {
     pub(super) fn new(firewall: &Firewall) -> Self {
-        Self { denied: firewall.denied().unwrap_or_default(), skipped: 0 }
+        Self {
+            denied: firewall.denied().unwrap_or_default(),
+            skipped: 0,
+        }
     }
 
     /// Returns reports of the changes since the last poll.
-    pub(super) fn read(&mut self, firewall: &mut Firewall, enforcement: &Enforcement) -> Vec<KernelReport> {
+    pub(super) fn read(
+        &mut self,
+        firewall: &mut Firewall,
+        enforcement: &Enforcement,
+    ) -> Vec<KernelReport> {
         if self.skipped > 0 {
             self.skipped -= 1;
             return Vec::new();
@@ -36,8 +43,8 @@ impl Drops {
         self.skipped = (enforcement.count() / CONTAINERS_PER_POLL).min(MOST_SKIPPED);
         let more = firewall.newly_dropped();
         let mut reports = Vec::new();
-        // Reread the kernel's set of denied connections even without new drops, so that a connection that has expired
-        // from the set is reported again the next time it is denied.
+        // Reread the kernel's set of denied connections even without new drops, so that a
+        // connection that has expired from the set is reported again the next time it is denied.
         if enforcement.has_tables() && (!more.totals.is_empty() || !self.denied.is_empty()) {
             reports.extend(self.read_denied(firewall));
         }
@@ -50,9 +57,17 @@ impl Drops {
     /// Returns the newly denied connections.
     fn read_denied(&mut self, firewall: &Firewall) -> Option<KernelReport> {
         let current = firewall.denied().ok()?;
-        let connections: Vec<_> = current.difference(&self.denied).take(DENIED_LIMIT).copied().collect();
-        self.denied.retain(|connection| current.contains(connection));
+        let connections: Vec<_> = current
+            .difference(&self.denied)
+            .take(DENIED_LIMIT)
+            .copied()
+            .collect();
+        self.denied
+            .retain(|connection| current.contains(connection));
         self.denied.extend(&connections);
-        (!connections.is_empty()).then(|| KernelReport::Denied { time: clock::timestamp(), connections })
+        (!connections.is_empty()).then(|| KernelReport::Denied {
+            time: clock::timestamp(),
+            connections,
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! The work on FDB and neighbour entries that grows with the cluster, arranged so that containers do not wait for it.
+//! The work on FDB and neighbour entries that grows with the cluster, arranged so that containers
+//! do not wait for it.
 //!
 //! A comparison reads the kernel on another thread. A refresh takes a few peers at a time.
 
@@ -10,7 +11,8 @@ use weft_fastpath::{Component, Dump, Error, Fastpath, Fdb, Problems, RemoteId};
 use crate::io::or_never;
 use crate::reconcile::DesiredKernel;
 
-/// The pause between two periodic comparisons, for each remote endpoint. Up to 6,000 of them, every resync has one.
+/// The pause between two periodic comparisons, for each remote endpoint. Up to 6,000 of them, every
+/// resync has one.
 const PAUSE_PER_ENDPOINT: Duration = Duration::from_millis(5);
 /// The number of peers whose entries are refreshed in one step.
 const REFRESHED_AT_ONCE: usize = 8;
@@ -34,19 +36,33 @@ pub(super) struct EntryUpkeep {
 
 impl EntryUpkeep {
     pub(super) fn new() -> Self {
-        Self { dump: None, needs_dump: false, dumped_at: Instant::now(), unrefreshed: Vec::new() }
+        Self {
+            dump: None,
+            needs_dump: false,
+            dumped_at: Instant::now(),
+            unrefreshed: Vec::new(),
+        }
     }
 
-    /// Whether a resync must include the entries. Removals have notifications, so it finds only additions and changes.
+    /// Whether a resync must include the entries. Removals have notifications, so it finds only
+    /// additions and changes.
     pub(super) fn is_due(&self, desired: &DesiredKernel, problems: &Problems) -> bool {
         let endpoints = u32::try_from(desired.remotes.entries().ports.len()).unwrap_or(u32::MAX);
         let has_failed = |part| problems.of(part).is_some();
         self.dumped_at.elapsed() >= PAUSE_PER_ENDPOINT * endpoints
-            || [Component::Bridge, Component::Fastpath, Component::Fdb].into_iter().any(has_failed)
+            || [Component::Bridge, Component::Fastpath, Component::Fdb]
+                .into_iter()
+                .any(has_failed)
     }
 
-    /// Starts a dump if the entries `may_differ`, or could at an earlier call while another dump was running.
-    pub(super) async fn dump_if(&mut self, may_differ: bool, fastpath: &Fastpath, problems: &mut Problems) {
+    /// Starts a dump if the entries `may_differ`, or could at an earlier call while another dump
+    /// was running.
+    pub(super) async fn dump_if(
+        &mut self,
+        may_differ: bool,
+        fastpath: &Fastpath,
+        problems: &mut Problems,
+    ) {
         self.needs_dump |= may_differ;
         if self.needs_dump && self.dump.is_none() {
             self.needs_dump = false;
@@ -88,9 +104,14 @@ impl EntryUpkeep {
             Step::Compare(Err(error)) => problems.set(Component::Fdb, [error]),
             Step::Compare(Ok(found)) => compare_entries(fastpath, desired, found, problems).await,
             Step::Refresh => {
-                let peers =
-                    self.unrefreshed.split_off(self.unrefreshed.len().saturating_sub(REFRESHED_AT_ONCE));
-                if let Err(error) = fastpath.entries.refresh(&desired.remotes.entries_of(&peers)).await {
+                let peers = self
+                    .unrefreshed
+                    .split_off(self.unrefreshed.len().saturating_sub(REFRESHED_AT_ONCE));
+                if let Err(error) = fastpath
+                    .entries
+                    .refresh(&desired.remotes.entries_of(&peers))
+                    .await
+                {
                     tracing::debug!(%error, "failed to refresh FDB entries");
                     self.needs_dump = true;
                 }
@@ -99,7 +120,8 @@ impl EntryUpkeep {
     }
 }
 
-/// Corrects the differences between the desired FDB and neighbour entries and those that a dump has `found`.
+/// Corrects the differences between the desired FDB and neighbour entries and those that a dump has
+/// `found`.
 pub(super) async fn compare_entries(
     fastpath: &Fastpath,
     desired: &DesiredKernel,
@@ -109,6 +131,9 @@ pub(super) async fn compare_entries(
     // The interface with the bridge's name may be foreign.
     if problems.of(Component::Bridge).is_none() {
         let links = desired.links(problems.of(Component::SourceFilter).is_none());
-        problems.set(Component::Fdb, fastpath.converge_entries(&links, found).await.err());
+        problems.set(
+            Component::Fdb,
+            fastpath.converge_entries(&links, found).await.err(),
+        );
     }
 }

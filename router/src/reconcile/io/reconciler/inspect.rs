@@ -26,7 +26,9 @@ pub(super) async fn answer(
             .map(Response::Plan)
             .map_err(|error| ApiError::failed(error.to_string())),
         Inspection::Report(mut report) => {
-            report.plan = plan(fastpath, desired).await.unwrap_or_else(|error| vec![error.to_string()]);
+            report.plan = plan(fastpath, desired)
+                .await
+                .unwrap_or_else(|error| vec![error.to_string()]);
             add_host_lines(&mut report.doctor, fastpath, desired, listening, peers).await;
             report.remove_label_values();
             Ok(Response::Report(report))
@@ -38,14 +40,39 @@ pub(super) async fn answer(
 async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String>, Error> {
     let mut lines = Vec::new();
     for table in desired.tables(&desired.filter(), fastpath.firewall.conntrack_limits()) {
-        lines.extend(fastpath.firewall.plan(&table)?.iter().map(ToString::to_string));
+        lines.extend(
+            fastpath
+                .firewall
+                .plan(&table)?
+                .iter()
+                .map(ToString::to_string),
+        );
     }
-    lines.extend(fastpath.firewall.unknown_tables()?.iter().map(|table| format!("delete the {table}")));
+    lines.extend(
+        fastpath
+            .firewall
+            .unknown_tables()?
+            .iter()
+            .map(|table| format!("delete the {table}")),
+    );
     lines.extend(fastpath.plan(&desired.links(true)).await?.lines());
-    // If the native routing interface is unusable, there are no rules to compare. `weft status` says why.
-    let native = fastpath.native.plan(desired.native().as_ref()).await.unwrap_or_default();
+    // If the native routing interface is unusable, there are no rules to compare. `weft status`
+    // says why.
+    let native = fastpath
+        .native
+        .plan(desired.native().as_ref())
+        .await
+        .unwrap_or_default();
     lines.extend(native.iter().map(ToString::to_string));
-    lines.extend(fastpath.firewall.forward.plan(&desired.local.rules).await?.iter().map(ToString::to_string));
+    lines.extend(
+        fastpath
+            .firewall
+            .forward
+            .plan(&desired.local.rules)
+            .await?
+            .iter()
+            .map(ToString::to_string),
+    );
     Ok(lines)
 }
 
@@ -57,16 +84,31 @@ async fn add_host_lines(
     peers: &[IpAddr],
 ) {
     let mut lines = Vec::new();
-    lines.extend(match fastpath.inspector().support(Some(&desired.interfaces(true))).await {
-        Ok(support) => support_lines(&support),
-        Err(error) => vec![Problem::from(error).into()],
-    });
+    lines.extend(
+        match fastpath
+            .inspector()
+            .support(Some(&desired.interfaces(true)))
+            .await
+        {
+            Ok(support) => support_lines(&support),
+            Err(error) => vec![Problem::from(error).into()],
+        },
+    );
     lines.extend(listening.held_lines(&desired.local.host));
     // Ignore a netlink error here, because the kernel support check has already reported it.
     if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
-        let line = host::mtu_line(&desired.local.host, desired.local.links.mtu, most, listening.sleeve);
+        let line = host::mtu_line(
+            &desired.local.host,
+            desired.local.links.mtu,
+            most,
+            listening.sleeve,
+        );
         // The desired MTU is only good news if the containers have it.
-        if line.problem().is_some() || diagnosis.problems.iter().all(|other| other.code != Code::ContainerMtu)
+        if line.problem().is_some()
+            || diagnosis
+                .problems
+                .iter()
+                .all(|other| other.code != Code::ContainerMtu)
         {
             lines.push(line);
         }
@@ -75,7 +117,8 @@ async fn add_host_lines(
     diagnosis.add(lines, &desired.local.host.nickname);
 }
 
-/// Reports whether the kernel supports each device type, and whether unused interfaces are left over.
+/// Reports whether the kernel supports each device type, and whether unused interfaces are left
+/// over.
 fn support_lines(support: &Support) -> Vec<Finding> {
     let mut lines = Vec::new();
     let modules = [
@@ -88,14 +131,22 @@ fn support_lines(support: &Support) -> Vec<Finding> {
             Finding::passed("kernel", format!("{module} devices are supported"))
         } else {
             // The kernel loads these modules on demand, so `modprobe` alone would fail too.
-            let remedy =
-                format!("install and allow the module {module}; after an upgrade of the kernel, reboot");
+            let remedy = format!(
+                "install and allow the module {module}; after an upgrade of the kernel, reboot"
+            );
             let text = format!("{module} devices are not supported");
-            Problem { severity, ..Problem::error(Code::ModuleMissing, module, text, remedy) }.into()
+            Problem {
+                severity,
+                ..Problem::error(Code::ModuleMissing, module, text, remedy)
+            }
+            .into()
         });
     }
     if support.leftovers.is_empty() {
-        lines.push(Finding::passed("leftovers", "no unused interface of Weft was found"));
+        lines.push(Finding::passed(
+            "leftovers",
+            "no unused interface of Weft was found",
+        ));
     }
     lines.extend(support.leftovers.iter().map(|name| {
         let remedy = Remedy::new("unless a running container still needs it, delete it")
@@ -117,11 +168,26 @@ mod tests {
 
     #[test]
     fn only_a_module_that_every_container_needs_is_an_error() {
-        let all = Support { bridge: true, veth: true, vxlan: true, leftovers: Vec::new() };
-        assert!(support_lines(&all).iter().all(|line| line.problem().is_none()));
-        let without_veth = support_lines(&Support { veth: false, ..all.clone() });
+        let all = Support {
+            bridge: true,
+            veth: true,
+            vxlan: true,
+            leftovers: Vec::new(),
+        };
+        assert!(
+            support_lines(&all)
+                .iter()
+                .all(|line| line.problem().is_none())
+        );
+        let without_veth = support_lines(&Support {
+            veth: false,
+            ..all.clone()
+        });
         assert!(assert_problem(without_veth, Code::ModuleMissing).is_error());
-        let without_vxlan = support_lines(&Support { vxlan: false, ..all });
+        let without_vxlan = support_lines(&Support {
+            vxlan: false,
+            ..all
+        });
         assert!(!assert_problem(without_vxlan, Code::ModuleMissing).is_error());
     }
 }

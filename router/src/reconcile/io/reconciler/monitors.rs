@@ -1,5 +1,5 @@
-//! The reconciler's event sources other than jobs: netlink notifications, MAC addresses learned on local ports, the
-//! firewall watcher and timers.
+//! The reconciler's event sources other than jobs: netlink notifications, MAC addresses learned on
+//! local ports, the firewall watcher and timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::reconcile::io::firewall_watch::{FirewallReport, FirewallWatch};
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The poll interval for state without notifications: sysctls, table occupancy and drop counters.
 const POLL_INTERVAL: Duration = Duration::from_millis(800);
-/// The minimum interval between two reports of learned MAC addresses, so that a flood of them comes in batches.
+/// The minimum interval between two reports of learned MAC addresses, so that a flood of them comes
+/// in batches.
 const LEARNED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The event that woke the reconciler.
@@ -41,7 +42,8 @@ pub(super) enum Wakeup {
     Poll,
 }
 
-/// The monitors and the timers. A netlink monitor is `None` before it is first opened and after an error.
+/// The monitors and the timers. A netlink monitor is `None` before it is first opened and after an
+/// error.
 pub(super) struct Monitors {
     links: Option<Monitor>,
     filter: Option<Monitor>,
@@ -72,13 +74,16 @@ impl Monitors {
         }
     }
 
-    /// Opens any closed monitors. Returns whether changes of learned MAC addresses may have been missed. If opening
-    /// fails, the periodic resync still finds all changes.
+    /// Opens any closed monitors. Returns whether changes of learned MAC addresses may have been
+    /// missed. If opening fails, the periodic resync still finds all changes.
     pub(super) fn open(&mut self, fastpath: &Fastpath) -> bool {
         self.links = self.links.take().or_else(|| Monitor::of_links().ok());
         self.filter = self.filter.take().or_else(|| Monitor::of_firewall().ok());
         let missed = self.addresses.is_none();
-        self.addresses = self.addresses.take().or_else(|| AddressMonitor::open(fastpath).ok());
+        self.addresses = self
+            .addresses
+            .take()
+            .or_else(|| AddressMonitor::open(fastpath).ok());
         missed
     }
 
@@ -93,7 +98,9 @@ impl Monitors {
     }
 
     fn collect(&mut self, change: &AddressChange) {
-        let Some(learned) = &mut self.learned else { return };
+        let Some(learned) = &mut self.learned else {
+            return;
+        };
         match change {
             AddressChange::Learned { mac, .. } => _ = learned.insert(*mac, true),
             AddressChange::Forgotten { mac } => _ = learned.insert(*mac, false),

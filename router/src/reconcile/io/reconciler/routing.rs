@@ -43,13 +43,23 @@ pub(super) async fn keep_guard(
         let rules = &desired.local.rules;
         let result = fastpath
             .subnets
-            .keep_guard(&rules.subnets, &rules.nat.reserved, &fastpath.firewall.routing)
+            .keep_guard(
+                &rules.subnets,
+                &rules.nat.reserved,
+                &fastpath.firewall.routing,
+            )
             .await;
         problems.set(Component::SubnetGuard, result.err());
     }
     if is_due(changed) && problems.of(Component::SubnetGuard).is_none() {
-        let found = fastpath.subnets.diverted(&desired.local.rules.subnets, &fastpath.firewall.routing).await;
-        problems.set(Component::OtherRoutingRules, found.unwrap_or_else(|error| vec![error.into()]));
+        let found = fastpath
+            .subnets
+            .diverted(&desired.local.rules.subnets, &fastpath.firewall.routing)
+            .await;
+        problems.set(
+            Component::OtherRoutingRules,
+            found.unwrap_or_else(|error| vec![error.into()]),
+        );
     }
 }
 
@@ -60,10 +70,19 @@ pub(super) async fn keep_forwarding(
     needs: &Needs,
     problems: &mut Problems,
 ) {
-    let Fastpath { prerequisites, firewall, .. } = fastpath;
-    if prerequisites.plan_forwarding(needs, &mut firewall.routing).await {
+    let Fastpath {
+        prerequisites,
+        firewall,
+        ..
+    } = fastpath;
+    if prerequisites
+        .plan_forwarding(needs, &mut firewall.routing)
+        .await
+    {
         let tables = routing_tables(&desired.local.links.bridge, &desired.local.rules);
-        let written = tables.iter().try_for_each(|table| firewall.converge(table).map(drop));
+        let written = tables
+            .iter()
+            .try_for_each(|table| firewall.converge(table).map(drop));
         let result = written.and_then(|()| firewall.protect(&desired.local.enforcement));
         problems.set(Component::SubnetRules, result.err());
     }

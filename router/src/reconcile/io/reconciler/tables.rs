@@ -1,4 +1,5 @@
-//! Writes Weft's nftables tables, in an order that never opens a container before its policies are in effect.
+//! Writes Weft's nftables tables, in an order that never opens a container before its policies are
+//! in effect.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +10,47 @@ use weft_fastpath::{
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
 
-/// Updates the tables where they differ from the desired state. Permits are revoked, but not granted.
+/// Updates the tables where they differ from the desired state. Permits are revoked, but not
+/// granted.
 pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
     let (firewall, enforcement) = (&mut fastpath.firewall, &desired.local.enforcement);
     let permits = permits_tables(&desired.local.links.bridge, enforcement, Grant::Nothing);
-    let revoked: Vec<Error> = permits.iter().filter_map(|table| firewall.converge(table).err()).collect();
+    let revoked: Vec<Error> = permits
+        .iter()
+        .filter_map(|table| firewall.converge(table).err())
+        .collect();
     let mut errors = BTreeMap::from([(Component::Policies, revoked)]);
     let filter = desired.filter();
     let tables = desired.tables(&filter, firewall.conntrack_limits());
     if enforcement.has_tables()
         && let Err(error) = firewall.change_together(&tables)
     {
-        tracing::debug!(%error, "cannot change policies and NAT in one transaction; changing policies first");
+        tracing::debug!(%error, "cannot change policies and NAT in one transaction; changing \
+                                 policies first");
     }
     for table in tables.iter().filter(|table| table.stage != Stage::Permits) {
         // A VIP must not forward to a new backend whose policies the kernel has rejected.
         let lacks_policies = enforcement.has_tables() && !errors[&Component::Policies].is_empty();
         if !(lacks_policies && table.component == Component::VipRules) {
-            errors.entry(table.component).or_default().extend(firewall.converge(table).err());
+            errors
+                .entry(table.component)
+                .or_default()
+                .extend(firewall.converge(table).err());
         }
     }
     let unprotected = firewall.protect(enforcement).err();
-    errors.entry(Component::PortRules).or_default().extend(unprotected);
+    errors
+        .entry(Component::PortRules)
+        .or_default()
+        .extend(unprotected);
     if !enforcement.is_empty() {
-        errors.entry(Component::Policies).or_default().extend(check_bridge_netfilter().err());
+        errors
+            .entry(Component::Policies)
+            .or_default()
+            .extend(check_bridge_netfilter().err());
     }
-    // Another version may have enforced policies in a table of its own, so that stays until ours are in effect.
+    // Another version may have enforced policies in a table of its own, so that stays until ours
+    // are in effect.
     if errors[&Component::Policies].is_empty() {
         let mut done = Teardown::default();
         firewall.remove_unknown_tables(&mut done);
@@ -49,13 +65,19 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
 }
 
 /// Updates only the table that has the addresses of remote containers.
-pub(super) fn write_address_sets(fastpath: &mut Fastpath, desired: &DesiredKernel) -> Result<(), Error> {
+pub(super) fn write_address_sets(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+) -> Result<(), Error> {
     let table = policy_table(&desired.local.links.bridge, &desired.local.enforcement);
     fastpath.firewall.converge(&table).map(drop)
 }
 
 /// Updates the backends and egress clients of VIPs, in one transaction with their policies.
-pub(super) fn write_backends(fastpath: &mut Fastpath, desired: &DesiredKernel) -> Result<(), Error> {
+pub(super) fn write_backends(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+) -> Result<(), Error> {
     let host = &desired.local;
     let mut tables = vec![policy_table(&host.links.bridge, &host.enforcement)];
     tables.extend(vip_tables(&host.links.bridge, &host.rules.vips));
@@ -64,45 +86,69 @@ pub(super) fn write_backends(fastpath: &mut Fastpath, desired: &DesiredKernel) -
     fastpath.firewall.protect(&host.enforcement)
 }
 
-/// Writes the source filter. If the kernel permits it only without the rules for VXLAN, removes VXLAN from `desired`
-/// and returns the reason. Any other failure is left for the reconciler to report and retry.
+/// Writes the source filter. If the kernel permits it only without the rules for VXLAN, removes
+/// VXLAN from `desired` and returns the reason. Any other failure is left for the reconciler to
+/// report and retry.
 pub(crate) fn disable_unguarded_vxlan(
     fastpath: &mut Fastpath,
     desired: &mut DesiredKernel,
 ) -> Option<&'static str> {
     let mut write_filter = |filter: Filter| {
         let tables = desired.tables(&filter, None);
-        let mut filters = tables.iter().filter(|table| table.component == Component::SourceFilter);
+        let mut filters = tables
+            .iter()
+            .filter(|table| table.component == Component::SourceFilter);
         filters.try_for_each(|table| fastpath.firewall.converge(table).map(drop))
     };
     let error = write_filter(desired.filter()).err()?;
     if error.errno() != Some(libc::EPERM) {
         return None;
     }
-    write_filter(Filter { vxlan_port: None, ..desired.filter() }).ok()?;
+    write_filter(Filter {
+        vxlan_port: None,
+        ..desired.filter()
+    })
+    .ok()?;
     desired.vni = None;
-    Some("its source filter needs nftables payload writes, which this kernel forbids in a user namespace")
+    Some(
+        "its source filter needs nftables payload writes, which this kernel forbids in a user \
+         namespace",
+    )
 }
 
-/// Opens the ports whose rules are in effect, and records which applied policies the kernel enforces.
-pub(super) fn grant_permits(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) {
+/// Opens the ports whose rules are in effect, and records which applied policies the kernel
+/// enforces.
+pub(super) fn grant_permits(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    status: &mut KernelStatus,
+) {
     let (host, problems) = (&desired.local, &mut status.problems);
     if host.enforcement.permits().is_some() {
         // The rules see no packets between containers until the bridge has been set up for them.
-        let of_bridge = problems.of(Component::Bridge).filter(|_| host.links.netfilter);
+        let of_bridge = problems
+            .of(Component::Bridge)
+            .filter(|_| host.links.netfilter);
         let mut problem = problems.of(Component::Policies).or(of_bridge).cloned();
-        let grant = if problem.is_none() { Grant::All } else { Grant::Unrestricted };
-        let [addresses, ports] = permits_tables(&host.links.bridge, &host.enforcement, grant).map(|table| {
-            fastpath.firewall.converge(&table).unwrap_or_else(|error| {
-                problem.get_or_insert_with(|| error.into());
-                Vec::new()
-            })
-        });
+        let grant = if problem.is_none() {
+            Grant::All
+        } else {
+            Grant::Unrestricted
+        };
+        let [addresses, ports] =
+            permits_tables(&host.links.bridge, &host.enforcement, grant).map(|table| {
+                fastpath.firewall.converge(&table).unwrap_or_else(|error| {
+                    problem.get_or_insert_with(|| error.into());
+                    Vec::new()
+                })
+            });
         if !ports.is_empty() {
             fastpath.answer_dropped_arp(&ports, |address| desired.mac_of(address));
         }
         Fastpath::announce_gateway(&addresses, &host.rules);
         problems.set(Component::Policies, problem);
     }
-    status.policy_hash = host.policy_hash.filter(|_| problems.of(Component::Policies).is_none());
+    status.policy_hash = host
+        .policy_hash
+        .filter(|_| problems.of(Component::Policies).is_none());
 }

@@ -1,4 +1,5 @@
-//! Traffic counters of the kernel's VXLAN devices, read on demand. The kernel does not count per peer.
+//! Traffic counters of the kernel's VXLAN devices, read on demand. The kernel does not count per
+//! peer.
 
 use serde::Serialize;
 use weft_api::Counter;
@@ -17,18 +18,26 @@ pub struct VxlanTraffic {
 
 /// Reads the counters; `None` if procfs cannot be read.
 pub fn carried(bridge: &BridgeName) -> Option<VxlanTraffic> {
-    std::fs::read_to_string("/proc/thread-self/net/dev").ok().map(|text| sum(&text, bridge))
+    std::fs::read_to_string("/proc/thread-self/net/dev")
+        .ok()
+        .map(|text| sum(&text, bridge))
 }
 
-/// Sums the VXLAN devices in the text of `/proc/net/dev`. Each line has the name, a colon, eight receive columns that
-/// start with bytes and packets, and then the transmit columns in the same order.
+/// Sums the VXLAN devices in the text of `/proc/net/dev`. Each line has the name, a colon, eight
+/// receive columns that start with bytes and packets, and then the transmit columns in the same
+/// order.
 fn sum(text: &str, bridge: &BridgeName) -> VxlanTraffic {
     let names = Underlay::ALL.map(|underlay| bridge.vxlan(underlay));
     let mut carried = VxlanTraffic::default();
     for line in text.lines() {
-        let Some((name, numbers)) = line.split_once(':') else { continue };
+        let Some((name, numbers)) = line.split_once(':') else {
+            continue;
+        };
         if names.iter().any(|device| device == name.trim()) {
-            let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+            let numbers: Vec<u64> = numbers
+                .split_whitespace()
+                .filter_map(|word| word.parse().ok())
+                .collect();
             let number = |column: usize| numbers.get(column).copied().unwrap_or_default();
             carried.received_bytes += number(0);
             carried.received_frames += number(1);
@@ -41,9 +50,20 @@ fn sum(text: &str, bridge: &BridgeName) -> VxlanTraffic {
 
 /// Returns the fastpath traffic as counters for `/metrics`.
 pub(super) fn counters(bridge: &BridgeName) -> Vec<Counter> {
-    let Some(carried) = carried(bridge) else { return Vec::new() };
+    let Some(carried) = carried(bridge) else {
+        return Vec::new();
+    };
     let sent = traffic("fastpath", "sent", carried.sent_frames, carried.sent_bytes);
-    [sent, traffic("fastpath", "received", carried.received_frames, carried.received_bytes)].concat()
+    [
+        sent,
+        traffic(
+            "fastpath",
+            "received",
+            carried.received_frames,
+            carried.received_bytes,
+        ),
+    ]
+    .concat()
 }
 
 #[cfg(test)]
@@ -59,8 +79,12 @@ weft-vx: 1000 10 0 0 0 0 0 0 2000 20 0 0 0 0 0 0
 weft-v6: 1 1 0 0 0 0 0 0 2 2 0 0 0 0 0 0
 other-vx: 70 7 0 0 0 0 0 0 70 7 0 0 0 0 0 0
 ";
-        let expected =
-            VxlanTraffic { sent_bytes: 2002, received_bytes: 1001, sent_frames: 22, received_frames: 11 };
+        let expected = VxlanTraffic {
+            sent_bytes: 2002,
+            received_bytes: 1001,
+            sent_frames: 22,
+            received_frames: 11,
+        };
         assert_eq!(sum(text, &BridgeName::default()), expected);
     }
 }

@@ -1,4 +1,5 @@
-//! Encodes a snapshot of the status and the counters for Prometheus, in the OpenMetrics text format.
+//! Encodes a snapshot of the status and the counters for Prometheus, in the OpenMetrics text
+//! format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -59,7 +60,10 @@ impl Collector for Snapshot {
                 // These two are exported even while they have no sample.
                 "dropped_frames" => DROPS_HELP,
                 "cni_call_failures" => FAILURES_HELP,
-                _ => counters.first().map(|counter| counter.help.as_str()).unwrap_or_default(),
+                _ => counters
+                    .first()
+                    .map(|counter| counter.help.as_str())
+                    .unwrap_or_default(),
             };
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for counter in counters {
@@ -67,7 +71,9 @@ impl Collector for Snapshot {
                 if labels.is_empty() {
                     family.encode_counter(&counter.value, NO_EXEMPLAR)?;
                 } else {
-                    family.encode_family(&labels)?.encode_counter(&counter.value, NO_EXEMPLAR)?;
+                    family
+                        .encode_family(&labels)?
+                        .encode_counter(&counter.value, NO_EXEMPLAR)?;
                 }
             }
         }
@@ -78,32 +84,58 @@ impl Collector for Snapshot {
 /// Encodes the latency histogram of CNI calls.
 fn encode_calls(calls: &[CallTimes], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let help = "Latency of CNI calls in seconds, by verb";
-    let mut family =
-        encoder.encode_descriptor("cni_call_duration_seconds", help, None, MetricType::Histogram)?;
+    let mut family = encoder.encode_descriptor(
+        "cni_call_duration_seconds",
+        help,
+        None,
+        MetricType::Histogram,
+    )?;
     for call in calls {
         let mut buckets = call.buckets.clone();
         buckets.push((f64::INFINITY, call.overflow));
         let count = buckets.iter().map(|(_, count)| count).sum();
         let labels = labels([("verb", call.verb.clone())]);
-        family.encode_family(&labels)?.encode_histogram::<Labels>(call.seconds, count, &buckets, None)?;
+        family.encode_family(&labels)?.encode_histogram::<Labels>(
+            call.seconds,
+            count,
+            &buckets,
+            None,
+        )?;
     }
     Ok(())
 }
 
-/// Groups the counters by name, as the format requires, and adds the dropped frames and the failed calls.
+/// Groups the counters by name, as the format requires, and adds the dropped frames and the failed
+/// calls.
 fn families(snapshot: &Metrics) -> BTreeMap<&str, Vec<Counter>> {
     let mut families: BTreeMap<&str, Vec<Counter>> = BTreeMap::new();
     for counter in &snapshot.counters {
-        families.entry(&counter.name).or_default().push(counter.clone());
+        families
+            .entry(&counter.name)
+            .or_default()
+            .push(counter.clone());
     }
-    let drops =
-        snapshot.status.drops.iter().chain(&snapshot.policy_drops).map(|(reason, value)| {
-            counter("dropped_frames", DROPS_HELP, &[("reason", reason.as_str())], *value)
-        });
-    let failures = snapshot
-        .cni
+    let drops = snapshot
+        .status
+        .drops
         .iter()
-        .map(|call| counter("cni_call_failures", FAILURES_HELP, &[("verb", &call.verb)], call.failures));
+        .chain(&snapshot.policy_drops)
+        .map(|(reason, value)| {
+            counter(
+                "dropped_frames",
+                DROPS_HELP,
+                &[("reason", reason.as_str())],
+                *value,
+            )
+        });
+    let failures = snapshot.cni.iter().map(|call| {
+        counter(
+            "cni_call_failures",
+            FAILURES_HELP,
+            &[("verb", &call.verb)],
+            call.failures,
+        )
+    });
     families.insert("dropped_frames", drops.collect());
     families.insert("cni_call_failures", failures.collect());
     families
@@ -112,10 +144,15 @@ fn families(snapshot: &Metrics) -> BTreeMap<&str, Vec<Counter>> {
 fn problems(status: &Status) -> Vec<Sample> {
     let mut counts: BTreeMap<_, u32> = BTreeMap::new();
     for problem in &status.problems {
-        *counts.entry((problem.code.as_str(), problem.severity.as_str())).or_default() += 1;
+        *counts
+            .entry((problem.code.as_str(), problem.severity.as_str()))
+            .or_default() += 1;
     }
     let sample = |((code, severity), count): ((&str, &str), u32)| {
-        (labels([("code", code.to_owned()), ("severity", severity.to_owned())]), f64::from(count))
+        (
+            labels([("code", code.to_owned()), ("severity", severity.to_owned())]),
+            f64::from(count),
+        )
     };
     counts.into_iter().map(sample).collect()
 }
@@ -128,13 +165,26 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
     for connection in &status.connections {
         *connections.entry(connection.state.to_string()).or_default() += 1;
     }
-    let connections =
-        connections.into_iter().map(|(state, count)| (labels([("state", state)]), f64::from(count)));
-    let states = [IpamState::Off, IpamState::Waiting, IpamState::Ready, IpamState::Split];
-    let states =
-        states.map(|state| (labels([("state", state.to_string())]), flag(state == status.ipam.state)));
-    let router =
-        [("version", &status.version), ("nickname", &status.peer.nickname), ("site", &status.peer.site)];
+    let connections = connections
+        .into_iter()
+        .map(|(state, count)| (labels([("state", state)]), f64::from(count)));
+    let states = [
+        IpamState::Off,
+        IpamState::Waiting,
+        IpamState::Ready,
+        IpamState::Split,
+    ];
+    let states = states.map(|state| {
+        (
+            labels([("state", state.to_string())]),
+            flag(state == status.ipam.state),
+        )
+    });
+    let router = [
+        ("version", &status.version),
+        ("nickname", &status.peer.nickname),
+        ("site", &status.peer.site),
+    ];
     let router = router.map(|(label, word)| (label, word.clone()));
     // A router without peers omits the last-contact age, so that it does not appear to be cut off.
     let contact = snapshot
@@ -143,14 +193,46 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
         .map(|age| (Vec::new(), number(age) / 1e3));
     let addresses = &status.ipam;
     vec![
-        ("info", "Version, nickname and site of the router; always 1", vec![(labels(router), 1.0)]),
-        ("ready", "1 if the router can attach containers", plain(flag(status.ready))),
-        ("encryption", "1 if a cluster secret is set", plain(flag(status.encryption))),
-        ("problems", "The problems in `weft status`, by code and severity", problems(status)),
-        ("connections", "Gossip connections and dial targets, by state", connections.collect()),
-        ("peers", "Other known peers, by whether gossip reaches them", reachable(status)),
-        ("peer_datapaths", "Reachable peers, by the datapath in use", datapaths(status)),
-        ("peer_rtt_seconds", "Median and maximum RTT to the peers, in seconds", round_trips(status)),
+        (
+            "info",
+            "Version, nickname and site of the router; always 1",
+            vec![(labels(router), 1.0)],
+        ),
+        (
+            "ready",
+            "1 if the router can attach containers",
+            plain(flag(status.ready)),
+        ),
+        (
+            "encryption",
+            "1 if a cluster secret is set",
+            plain(flag(status.encryption)),
+        ),
+        (
+            "problems",
+            "The problems in `weft status`, by code and severity",
+            problems(status),
+        ),
+        (
+            "connections",
+            "Gossip connections and dial targets, by state",
+            connections.collect(),
+        ),
+        (
+            "peers",
+            "Other known peers, by whether gossip reaches them",
+            reachable(status),
+        ),
+        (
+            "peer_datapaths",
+            "Reachable peers, by the datapath in use",
+            datapaths(status),
+        ),
+        (
+            "peer_rtt_seconds",
+            "Median and maximum RTT to the peers, in seconds",
+            round_trips(status),
+        ),
         (
             "site_reachable",
             "1 if any router of the site is reachable; exported only by gateways",
@@ -166,26 +248,46 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
             "Seconds since the last message from any peer",
             contact.into_iter().collect(),
         ),
-        ("ipam_state", "1 for the current state of IPAM, 0 for the other states", states.into()),
+        (
+            "ipam_state",
+            "1 for the current state of IPAM, 0 for the other states",
+            states.into(),
+        ),
         (
             "ipam_range_addresses",
             "Addresses in the allocation range of the cluster",
             plain(size(addresses.range)),
         ),
-        ("ipam_free_addresses", "Unallocated addresses in the whole cluster", plain(number(addresses.free))),
+        (
+            "ipam_free_addresses",
+            "Unallocated addresses in the whole cluster",
+            plain(number(addresses.free)),
+        ),
         (
             "ipam_owned_addresses",
             "Addresses that this peer owns in the IPAM ring",
             plain(number(addresses.owned)),
         ),
-        ("ipam_used_addresses", "Addresses allocated on this host", plain(number(addresses.used))),
-        ("ipam_unowned_addresses", "Addresses that no known peer owns", plain(number(addresses.unowned))),
+        (
+            "ipam_used_addresses",
+            "Addresses allocated on this host",
+            plain(number(addresses.used)),
+        ),
+        (
+            "ipam_unowned_addresses",
+            "Addresses that no known peer owns",
+            plain(number(addresses.unowned)),
+        ),
         (
             "ipam_duplicate_addresses",
             "Current duplicates that concern this host, by settlement",
             duplicates(status),
         ),
-        ("attachments", "Network namespaces attached on this host, by state", attachments(status)),
+        (
+            "attachments",
+            "Network namespaces attached on this host, by state",
+            attachments(status),
+        ),
         (
             "policy_lagging_hosts",
             "Hosts whose kernels do not enforce this router's applied policies",
@@ -204,25 +306,48 @@ fn workloads(snapshot: &Metrics) -> [(&'static str, &'static str, Vec<Sample>); 
     let status = &snapshot.status;
     // A container with several interfaces has several attachments.
     let count = |only_pods: bool| {
-        let counted = status.attachments.iter().filter(|one| !only_pods || one.pod.is_some());
-        vec![(Vec::new(), counted.map(|one| &one.id).collect::<BTreeSet<_>>().len() as f64)]
+        let counted = status
+            .attachments
+            .iter()
+            .filter(|one| !only_pods || one.pod.is_some());
+        vec![(
+            Vec::new(),
+            counted.map(|one| &one.id).collect::<BTreeSet<_>>().len() as f64,
+        )]
     };
-    let plugin = snapshot.is_docker_plugin_up.map(|is_up| (Vec::new(), flag(is_up)));
+    let plugin = snapshot
+        .is_docker_plugin_up
+        .map(|is_up| (Vec::new(), flag(is_up)));
     [
-        ("containers", "Containers attached on this host, including pods", count(false)),
+        (
+            "containers",
+            "Containers attached on this host, including pods",
+            count(false),
+        ),
         ("pods", "Kubernetes pods attached on this host", count(true)),
         (
             "docker_plugin_up",
             "1 if weft-docker is running; exported only by hosts that run or need it",
             plugin.into_iter().collect(),
         ),
-        ("vip_owned", "1 for each VIP that this host owns, 0 for the other VIPs", vips(status)),
-        ("vip_backends", "Reachable containers that can serve a port of `weft publish`", backends(snapshot)),
+        (
+            "vip_owned",
+            "1 for each VIP that this host owns, 0 for the other VIPs",
+            vips(status),
+        ),
+        (
+            "vip_backends",
+            "Reachable containers that can serve a port of `weft publish`",
+            backends(snapshot),
+        ),
     ]
 }
 
 fn vips(status: &Status) -> Vec<Sample> {
-    let published = status.published.iter().map(|line| (line.address, &line.peer));
+    let published = status
+        .published
+        .iter()
+        .map(|line| (line.address, &line.peer));
     let egress = status.egress.iter().map(|line| (line.address, &line.peer));
     let owners: BTreeMap<_, _> = published.chain(egress).collect();
     let is_ours = |owner: &Option<String>| owner.as_ref() == Some(&status.peer.name);
@@ -245,30 +370,50 @@ fn backends(snapshot: &Metrics) -> Vec<Sample> {
     snapshot.backends.iter().map(sample).collect()
 }
 
-/// Returns the median and the maximum RTT. One series per peer would make the cardinality unbounded.
+/// Returns the median and the maximum RTT. One series per peer would make the cardinality
+/// unbounded.
 fn round_trips(status: &Status) -> Vec<Sample> {
     let mut trips: Vec<u64> = status.peers.iter().filter_map(|peer| peer.rtt_us).collect();
     trips.sort_unstable();
     let sample = |name: &str, trip: Option<&u64>| {
-        trip.map(|trip| (labels([("statistic", name.to_owned())]), number(*trip) / 1e6))
+        trip.map(|trip| {
+            (
+                labels([("statistic", name.to_owned())]),
+                number(*trip) / 1e6,
+            )
+        })
     };
-    [sample("median", trips.get(trips.len() / 2)), sample("max", trips.last())]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        sample("median", trips.get(trips.len() / 2)),
+        sample("max", trips.last()),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn sites(status: &Status) -> Vec<Sample> {
     let mut sites: BTreeMap<&String, bool> = BTreeMap::new();
-    for peer in status.peers.iter().filter(|peer| status.peer.gateway && peer.site != status.peer.site) {
+    for peer in status
+        .peers
+        .iter()
+        .filter(|peer| status.peer.gateway && peer.site != status.peer.site)
+    {
         *sites.entry(&peer.site).or_default() |= peer.reachable;
     }
-    sites.into_iter().map(|(site, answers)| (labels([("site", site.clone())]), flag(answers))).collect()
+    sites
+        .into_iter()
+        .map(|(site, answers)| (labels([("site", site.clone())]), flag(answers)))
+        .collect()
 }
 
 fn bad_links(status: &Status) -> Vec<Sample> {
-    let own = status.bad_links.iter().filter(|link| link.from_peer == status.peer.name);
-    // Two gateways may have one nickname, and a series must be unique. So the value counts their links.
+    let own = status
+        .bad_links
+        .iter()
+        .filter(|link| link.from_peer == status.peer.name);
+    // Two gateways may have one nickname, and a series must be unique. So the value counts their
+    // links.
     let mut counts: BTreeMap<_, f64> = BTreeMap::new();
     for link in own {
         *counts.entry((&link.site, &link.to)).or_default() += 1.0;
@@ -280,23 +425,50 @@ fn bad_links(status: &Status) -> Vec<Sample> {
 }
 
 fn reachable(status: &Status) -> Vec<Sample> {
-    let count = |reachable| status.peers.iter().filter(|peer| peer.reachable == reachable).count() as f64;
-    [true, false].map(|each| (labels([("reachable", each.to_string())]), count(each))).into()
+    let count = |reachable| {
+        status
+            .peers
+            .iter()
+            .filter(|peer| peer.reachable == reachable)
+            .count() as f64
+    };
+    [true, false]
+        .map(|each| (labels([("reachable", each.to_string())]), count(each)))
+        .into()
 }
 
 fn datapaths(status: &Status) -> Vec<Sample> {
     let count = |datapath| {
-        status.peers.iter().filter(|peer| peer.reachable && peer.datapath == datapath).count() as f64
+        status
+            .peers
+            .iter()
+            .filter(|peer| peer.reachable && peer.datapath == datapath)
+            .count() as f64
     };
-    let all = [Some(Datapath::Native), Some(Datapath::Fastpath), Some(Datapath::Sleeve), None];
+    let all = [
+        Some(Datapath::Native),
+        Some(Datapath::Fastpath),
+        Some(Datapath::Sleeve),
+        None,
+    ];
     let name = |datapath: Option<Datapath>| datapath.map_or("none", Datapath::as_str).to_owned();
-    all.map(|datapath| (labels([("datapath", name(datapath))]), count(datapath))).into()
+    all.map(|datapath| (labels([("datapath", name(datapath))]), count(datapath)))
+        .into()
 }
 
 fn duplicates(status: &Status) -> Vec<Sample> {
-    let current = || status.ipam.duplicates.iter().filter(|duplicate| !duplicate.ended);
-    let count = |how: Settlement| number(current().filter(|one| one.settlement == how).count() as u64);
-    Settlement::ALL.map(|how| (labels([("settlement", how.to_string())]), count(how))).into()
+    let current = || {
+        status
+            .ipam
+            .duplicates
+            .iter()
+            .filter(|duplicate| !duplicate.ended)
+    };
+    let count =
+        |how: Settlement| number(current().filter(|one| one.settlement == how).count() as u64);
+    Settlement::ALL
+        .map(|how| (labels([("settlement", how.to_string())]), count(how)))
+        .into()
 }
 
 fn attachments(status: &Status) -> Vec<Sample> {
@@ -316,14 +488,18 @@ fn size(range: Option<ipnet::Ipv4Net>) -> f64 {
 }
 
 fn labels<const N: usize>(labels: [(&str, String); N]) -> Vec<(String, String)> {
-    labels.into_iter().map(|(name, value)| (name.to_owned(), label_value(&value))).collect()
+    labels
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), label_value(&value)))
+        .collect()
 }
 
 fn flag(value: bool) -> f64 {
     f64::from(u8::from(value))
 }
 
-/// Converts an integer to a sample value. This is exact up to 2^53, enough for address counts and microseconds.
+/// Converts an integer to a sample value. This is exact up to 2^53, enough for address counts and
+/// microseconds.
 fn number(value: u64) -> f64 {
     value as f64
 }

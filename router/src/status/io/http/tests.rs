@@ -54,16 +54,24 @@ fn sample() -> Metrics {
 
 #[tokio::test]
 async fn metrics_health_and_readiness_reflect_the_control_loop() {
-    let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default()).await.unwrap();
+    let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default())
+        .await
+        .unwrap();
     let address = server.address().unwrap();
     let (sender, mut calls) = mpsc::channel::<IncomingCall>(4);
     let server = tokio::spawn(server.serve(sender));
     let answers = tokio::spawn(async move {
         for (request, response) in [
             (Request::Metrics, Response::Metrics(Box::new(sample()))),
-            (Request::Health, Response::Done(vec!["2 of 3 peers".to_owned()])),
+            (
+                Request::Health,
+                Response::Done(vec!["2 of 3 peers".to_owned()]),
+            ),
             (Request::Health, Response::Done(Vec::new())),
-            (Request::Health, Response::Done(vec!["2 of 3 peers".to_owned()])),
+            (
+                Request::Health,
+                Response::Done(vec!["2 of 3 peers".to_owned()]),
+            ),
         ] {
             let call = calls.recv().await.unwrap();
             assert_eq!(call.request, request);
@@ -74,7 +82,10 @@ async fn metrics_health_and_readiness_reflect_the_control_loop() {
     });
     let get = async |path| get_over(TcpStream::connect(address).await.unwrap(), path).await;
     let text = get("/metrics").await;
-    assert!(text.contains("content-type: application/openmetrics-text"), "{text}");
+    assert!(
+        text.contains("content-type: application/openmetrics-text"),
+        "{text}"
+    );
     for line in [
         "weft_ready 1.0",
         "weft_info{version=\"0.1.0\",nickname=\"host1\",site=\"default\"} 1.0",
@@ -97,30 +108,49 @@ async fn metrics_health_and_readiness_reflect_the_control_loop() {
         "weft_docker_plugin_up 0.0",
         "# EOF",
     ] {
-        assert!(text.lines().any(|each| each == line), "{line} is missing in\n{text}");
+        assert!(
+            text.lines().any(|each| each == line),
+            "{line} is missing in\n{text}"
+        );
     }
     assert!(get("/healthz").await.starts_with("HTTP/1.1 200"));
     assert!(get("/readyz").await.starts_with("HTTP/1.1 200"));
     let text = get("/readyz").await;
     assert!(text.starts_with("HTTP/1.1 503"), "{text}");
     assert!(text.ends_with("not ready: 2 of 3 peers\n"), "{text}");
-    assert!(get("/healthz").await.starts_with("HTTP/1.1 503"), "alive is what answers");
-    assert!(get("/v1/status").await.starts_with("HTTP/1.1 404"), "nothing of the API listens on the network");
+    assert!(
+        get("/healthz").await.starts_with("HTTP/1.1 503"),
+        "alive is what answers"
+    );
+    assert!(
+        get("/v1/status").await.starts_with("HTTP/1.1 404"),
+        "nothing of the API listens on the network"
+    );
     drop(answers.await.unwrap());
     server.await.unwrap();
 }
 
 #[tokio::test]
 async fn an_address_in_use_is_named() {
-    let first = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default()).await.unwrap();
+    let first = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default())
+        .await
+        .unwrap();
     let address = first.address().unwrap();
-    let error = MetricsServer::bind(address, BridgeName::default()).await.unwrap_err().to_string();
-    assert!(error.starts_with(&format!("cannot listen on {address} for metrics: ")), "{error}");
+    let error = MetricsServer::bind(address, BridgeName::default())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with(&format!("cannot listen on {address} for metrics: ")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn idle_connections_do_not_block_a_health_check() {
-    let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default()).await.unwrap();
+    let server = MetricsServer::bind("127.0.0.1:0".parse().unwrap(), BridgeName::default())
+        .await
+        .unwrap();
     let address = server.address().unwrap();
     let (sender, mut calls) = mpsc::channel::<IncomingCall>(200);
     let _server = tokio::spawn(server.serve(sender));
@@ -128,7 +158,10 @@ async fn idle_connections_do_not_block_a_health_check() {
     for number in 0..100 {
         let mut stream = TcpStream::connect(address).await.unwrap();
         if number % 2 == 0 {
-            stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: weft\r\n").await.unwrap(); // and it never ends
+            stream
+                .write_all(b"GET /metrics HTTP/1.1\r\nHost: weft\r\n")
+                .await
+                .unwrap(); // and it never ends
         }
         held.push(stream);
     }
@@ -138,7 +171,9 @@ async fn idle_connections_do_not_block_a_health_check() {
         calls
     });
     let asked = get_over(TcpStream::connect(address).await.unwrap(), "/healthz");
-    let text = timeout(Duration::from_secs(2), asked).await.expect("it is answered at once");
+    let text = timeout(Duration::from_secs(2), asked)
+        .await
+        .expect("it is answered at once");
     assert!(text.starts_with("HTTP/1.1 200"), "{text}");
     drop(answers.await.unwrap());
 }
