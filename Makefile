@@ -26,7 +26,7 @@ SUITES := $(filter-out lints podman soak upgrade,$(ALL_SUITES))
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
 SLOW_ON_HOSTS := chaos cni e2e fault networks
 SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(SLOW_ON_HOSTS),$(SUITES))
-SLOW_UNITS := $(shell grep '^[a-z]' tests/slow.txt)
+SLOW_UNITS := $(shell grep '^[a-z]' tests/scripts/slow.txt)
 ALL_TESTS := --lib --bins $(addprefix --test=,$(sort $(QUICK_ON_HOSTS) $(SUITES)))
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
@@ -39,13 +39,13 @@ help-all:
 	@sed -n 's/^\([a-z0-9-]*\):.* ###* /\1\t/p' Makefile | expand -t 20
 
 demo: setup-demo demos ## the README's story, on three hosts on this machine
-	@tests/as-root.sh $(TARGET)/debug/hosts
+	@tests/scripts/as-root.sh $(TARGET)/debug/hosts
 
 playground: setup-demo demos ## those hosts, left running, with a shell on each and a live map
-	@tests/as-root.sh --keep-network $(TARGET)/debug/playground
+	@tests/scripts/as-root.sh --keep-network $(TARGET)/debug/playground
 
 demo-sites: setup-demo-sites demos ## two data centres on this machine, joined by gateways through NAT
-	@tests/as-root.sh $(TARGET)/debug/datacenters
+	@tests/scripts/as-root.sh $(TARGET)/debug/datacenters
 
 demos:
 	$(CARGO) build $(PLAIN) --bin weft --bin hosts --bin playground --bin datacenters
@@ -66,14 +66,14 @@ test: setup-test ## tier 1, minutes: unit tests, and each main feature on real h
 	@echo "Compiling, which takes a few minutes the first time"
 	@$(CARGO) build --quiet $(PLAIN) --bin weft --bin weft-net
 	@$(CARGO) test --quiet $(PLAIN) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS))
-	@tests/total.sh $(TARGET) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
+	@tests/scripts/total.sh $(TARGET) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
 
 test-all: setup-test-all test ## tier 2, before a merge: also every real-host test and the long simulations
 	@$(MAKE) --no-print-directory tested
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
 test-without-root: ### for root: `make test` as an ordinary user, with the same build
-	@WEFT_RUN_ALL= tests/without-root.sh $(MAKE) --no-print-directory test
+	@WEFT_RUN_ALL= tests/scripts/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
   e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance
@@ -100,7 +100,7 @@ reference: setup ### regenerates docs/reference from the source
 	$(call reference_in,docs/reference)
 
 docs: ## the guides and the reference as a searchable site, in target/site
-	@tests/setup.sh docs
+	@tests/scripts/setup.sh docs
 	docs/build.sh $(TARGET)/site
 
 picture: build-release ### takes the README's screenshot of `weft map` again; needs root and Chromium
@@ -176,7 +176,7 @@ e2e-networks: tested ### 200 generated networks, whose real packets must keep fi
 
 # DEBIAN=13: the kernel of that release.
 e2e-networks-kernel: tested ### 20 of them on Linux 6.1, in a virtual machine
-	@tests/setup.sh kernels
+	@tests/scripts/setup.sh kernels
 	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),20) $(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "$(or $(DEBIAN),12)"]' \
 	  test $(TESTED) --test=networks -- --nocapture $(NETWORKS_TEST)
 
@@ -199,7 +199,7 @@ e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolle
 # A runner for this triple takes precedence over that of .cargo/config.toml.
 HOST = $(shell rustc --print host-tuple)
 e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`
-	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun aardvark-dns"]' \
+	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/scripts/as-root.sh", "$(CURDIR)/tests/scripts/with-debian-13.sh", "podman crun aardvark-dns"]' \
 	  test $(TESTED) --test=podman
 
 # SEED=7: the first seed; by default, every run has new ones.
@@ -207,12 +207,12 @@ e2e-names: tested ### 100 random sets of containers, on Docker's bridge driver a
 	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SEEDS=100 $(RUN_TESTS) --test=e2e -- docker::differential
 
 e2e-docker-13: tested ### the tests of policies, names, restarts and saved rules, on the Docker and nft of Debian 13
-	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "docker.io docker-cli nftables"]' \
+	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/scripts/as-root.sh", "$(CURDIR)/tests/scripts/with-debian-13.sh", "docker.io docker-cli nftables"]' \
 	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker docker::differential docker::restarts saved_rules
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 e2e-kernel: tested ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine
-	@tests/setup.sh kernels
+	@tests/scripts/setup.sh kernels
 	@tests/kernels/e2e.sh $(DEBIAN)
 
 # BEFORE=weft.deb: upgrades from this package, and not from that of the baseline.
@@ -250,29 +250,29 @@ e2e-admission: tested ### what the token of weft-kube may change, on a real API 
 # The binaries under test are fully optimised. The benchmark driver is built like the tests.
 MEASURED := WEFT_BIN=$(TARGET)/release/weft WEFT_NET_BIN=$(TARGET)/release/weft-net
 measured: build-release
-	@tests/setup.sh bench
+	@tests/scripts/setup.sh bench
 	$(CARGO) build --quiet $(TESTED) --bin bench
 
 # ONLY=sleeve,cni: some rows. ROUNDS=12: how many samples of each.
 bench: measured ### throughput and latency against kernel VXLAN and WireGuard; docs/benchmarks.md
 	@tests/bench/peers.sh $(TARGET)/bench
-	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)
+	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)
 
 # ONLY=sleeve,native: some rows. WRITE=1: records the counts in tests/bench/instructions.txt.
 bench-instructions: measured ### the same as instruction counts, in a virtual machine; fails on a regression of over 3 %
-	@tests/setup.sh kernels
+	@tests/scripts/setup.sh kernels
 	@$(if $(findstring wireguard-go,$(or $(ONLY),wireguard-go)),tests/bench/peers.sh $(TARGET)/bench)
 	@$(MEASURED) $(TARGET)/debug/bench instructions only=$(ONLY) rounds=$(ROUNDS) write=$(WRITE)
 
 # MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams; ONLY=fifo: slow links. ROUNDS=3.
 bench-internet: measured ### lossy, high-latency links, against wireguard-go and the bare path
 	@tests/bench/peers.sh $(TARGET)/bench
-	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
+	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
 
 # HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/benchmarks.md has all variables.
 bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full and busy cluster; fails on a regression
 	$(if $(PROGRAMS),,$(CARGO) build --release -p weft-kube)
-	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(CARGO) --config 'target.$(HOST).runner = "$(CURDIR)/tests/as-root.sh"' \
+	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(CARGO) --config 'target.$(HOST).runner = "$(CURDIR)/tests/scripts/as-root.sh"' \
 	  test --quiet $(TESTED) --bench cluster -- \
 	  programs=$(abspath $(or $(PROGRAMS),$(TARGET)/release)) plot=$(abspath $(or $(PLOT),$(TARGET)/scalability.svg)) \
 	  hosts=$(HOSTS) containers=$(CONTAINERS) policies=$(POLICIES) mode=$(MODE) only=$(ONLY) seconds=$(SECONDS) write=$(WRITE)
@@ -299,7 +299,7 @@ check-features: setup ### the crates that a release builds alone, where no other
 	$(CARGO) check --quiet -p weft-connectivity
 
 check-workflows: ### the GitHub workflows; needs actionlint or micromamba
-	@tests/setup.sh workflows
+	@tests/scripts/setup.sh workflows
 	actionlint
 
 audit: setup-check ### known vulnerabilities; needs the network
@@ -308,4 +308,4 @@ audit: setup-check ### known vulnerabilities; needs the network
 setup: setup-build
 
 setup-%:
-	@tests/setup.sh $*
+	@tests/scripts/setup.sh $*

@@ -36,7 +36,7 @@ unpack() {
   mv "$work/download/tree" "$work/$1"
 }
 
-[ "$arch" = "$(uname -m)" ] || "$root/tests/setup.sh" cross
+[ "$arch" = "$(uname -m)" ] || "$root/tests/scripts/setup.sh" cross
 if ! has_target "$triple"; then
   if ! command -v micromamba >/dev/null; then
     echo "the Rust standard library for $triple is missing: run 'rustup target add $triple', or install micromamba" >&2

@@ -2,8 +2,8 @@
 # peers.sh DIR: unpacks Debian 13's wireguard-go into DIR, from the mirror in this machine's apt settings. Nothing is
 # installed. Debian 12's version has no segmentation offload and is several times slower.
 set -euo pipefail
-# shellcheck source=tests/debian-release.sh
-. "$(dirname "$0")/../debian-release.sh"
+# shellcheck source=tests/scripts/debian-release.sh
+. "$(dirname "$0")/../scripts/debian-release.sh"
 
 dir=$(mkdir -p "$1" && cd "$1" && pwd)
 [ ! -x "$dir/wireguard-go" ] || exit 0

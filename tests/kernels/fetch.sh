@@ -4,8 +4,8 @@
 #   WEFT_KERNELS=DIR    where kernels are kept; by default ~/.cache/weft-kernels. Delete it to get newer ones.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
-# shellcheck source=tests/debian-release.sh
-. "$(dirname "$0")/../debian-release.sh"
+# shellcheck source=tests/scripts/debian-release.sh
+. "$(dirname "$0")/../scripts/debian-release.sh"
 
 fail() {
   echo "fetch.sh: $*" >&2

@@ -12,7 +12,7 @@ if [ $# = 1 ]; then
     hash micromamba 2>/dev/null || { echo "install etcd, kube-apiserver and kubectl, or micromamba" >&2; exit 1; }
     micromamba create -q -y -p "$target/api-server" -c conda-forge etcd kubernetes-server kubernetes-client
   fi
-  exec "$here/../as-root.sh" unshare --net env "PATH=$PATH" "$0" "$target" inside
+  exec "$here/../scripts/as-root.sh" unshare --net env "PATH=$PATH" "$0" "$target" inside
 fi
 
 work=$(mktemp -d)

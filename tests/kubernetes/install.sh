@@ -90,11 +90,11 @@ upstream() ( # the suites, their CRD, and the stand-in for agnhost under the nam
   "$here/../../examples/daemonset/archive.sh" "$root" "$agnhost,mfenwick100/cyclonus-worker:latest" "$K/images/agnhost.tar" /agnhost pause
 )
 
-"$here/../setup.sh" kubernetes
+"$here/../scripts/setup.sh" kubernetes
 mkdir -p "$K/images"
 conda "$K/conda" kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=1.8.4 kubernetes-helm=4.2.0
 pause
 tools
 [[ $* != *neighbours* ]] || neighbours
-[[ $* != *ipvs* ]] || "$here/../setup.sh" kernels
+[[ $* != *ipvs* ]] || "$here/../scripts/setup.sh" kernels
 [[ $* != *upstream* ]] || upstream

@@ -222,12 +222,12 @@ fn check_prerequisites() -> Result<()> {
         let found = dirs.iter().any(|dir| Path::new(dir).join(tool).exists());
         ensure!(
             found,
-            "no {tool}: tests/setup.sh installs what the tests need"
+            "no {tool}: tests/scripts/setup.sh installs what the tests need"
         );
     }
     ensure!(
         Path::new(REFERENCE).join("portmap").exists(),
-        "no {REFERENCE}/portmap: run tests/setup.sh"
+        "no {REFERENCE}/portmap: run tests/scripts/setup.sh"
     );
     let map = std::fs::read_to_string("/proc/self/uid_map")?;
     ensure!(

@@ -63,7 +63,7 @@ impl System {
     pub fn boot(fabric: &Fabric, host: &Host) -> Result<Self> {
         ensure!(
             Path::new(UNPACKED).exists(),
-            "{UNPACKED} is missing: run `tests/setup.sh test`"
+            "{UNPACKED} is missing: run `tests/scripts/setup.sh test`"
         );
         let dir = bus_dir(host);
         let mut boot = Command::new("unshare");

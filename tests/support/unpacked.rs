@@ -18,7 +18,7 @@ const ROOT: &str = "/opt/weft-tests/lan";
 pub fn environment() -> Result<String> {
     ensure!(
         Path::new(ROOT).exists(),
-        "{ROOT} is missing: run `tests/setup.sh test-all`"
+        "{ROOT} is missing: run `tests/scripts/setup.sh test-all`"
     );
     let libraries = format!("{ROOT}/usr/lib/{}-linux-gnu", std::env::consts::ARCH);
     Ok(format!(

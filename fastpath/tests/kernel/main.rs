@@ -1,6 +1,6 @@
 //! Tests this crate against a real kernel. Each test runs in its own network namespaces.
 //!
-//! `tests/needs.txt` lists the privileges that they need.
+//! `tests/scripts/needs.txt` lists the privileges that they need.
 
 #![expect(
     clippy::unwrap_used,

@@ -66,7 +66,7 @@ fn the_alerts_are_valid_and_each_fires_when_it_should() -> Result<()> {
     ] {
         let mut promtool = Command::new("promtool");
         let output = promtool.args(words).current_dir(example("")).output();
-        let output = output.context("no promtool: tests/setup.sh installs it")?;
+        let output = output.context("no promtool: tests/scripts/setup.sh installs it")?;
         let said =
             String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         ensure!(

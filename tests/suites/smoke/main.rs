@@ -11,7 +11,7 @@
 //! | `user_namespace` | a router without the real root |
 //!
 //! They are a binary of their own, so that `make test` need not compile the other scenarios. They
-//! use only the packages of `tests/setup.sh test`.
+//! use only the packages of `tests/scripts/setup.sh test`.
 
 mod datapath_change;
 mod partition;

@@ -249,7 +249,7 @@ impl Runtime {
         found.ok_or_else(|| Failure::NotStarted {
             plugin: plugin.to_owned(),
             reason: anyhow!(
-                "not in {:?}: `tests/setup.sh` installs the reference plugins",
+                "not in {:?}: `tests/scripts/setup.sh` installs the reference plugins",
                 self.dirs
             )
             .to_string(),

@@ -63,7 +63,7 @@ pub(crate) fn box_dir(root: &Path) -> Result<()> {
         .into_iter()
         .find(|path| Path::new(path).exists());
     std::fs::copy(
-        busybox.context("no busybox: tests/setup.sh installs busybox-static")?,
+        busybox.context("no busybox: tests/scripts/setup.sh installs busybox-static")?,
         bin.join("busybox"),
     )?;
     let applets = [

@@ -75,7 +75,10 @@ impl Fabric {
     /// When this process may not create namespaces.
     pub fn private() -> Result<Self> {
         let none: Option<&str> = None;
-        unshare(CloneFlags::CLONE_NEWNS).context("namespaces need root: see tests/as-root.sh")?;
+        unshare(CloneFlags::CLONE_NEWNS).context(
+            "namespaces need root: see \
+                                                  tests/scripts/as-root.sh",
+        )?;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
         mount(
             Some("tmpfs"),

@@ -85,7 +85,7 @@ pub fn clean_up_when_interrupted(more: impl FnOnce() + Send + 'static) -> Result
 fn set_up() -> Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
-        "real namespaces need root, or `unshare -Urnm`: see tests/as-root.sh"
+        "real namespaces need root, or `unshare -Urnm`: see tests/scripts/as-root.sh"
     );
     SWEPT.call_once(|| {
         netns::sweep();

@@ -4,7 +4,7 @@
 # The packages and all that they depend on are unpacked once, into ~/.cache/weft-tests (WEFT_DEBIAN_13). Their /usr is laid over this
 # machine's in a mount namespace, so nothing is installed. Their /etc is not used, and WEFT_DEBIAN_13_ROOT tells the command where it is.
 set -euo pipefail
-# shellcheck source=tests/debian-release.sh
+# shellcheck source=tests/scripts/debian-release.sh
 . "$(dirname "$0")/debian-release.sh"
 
 read -ra packages <<<"$1"

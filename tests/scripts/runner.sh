@@ -21,7 +21,7 @@ wrapper=()
 while read -r _ need filter; do
   mapfile -t tests < <(list "$binary" "$filter")
   if [ ${#tests[@]} = 0 ]; then
-    echo "runner.sh: no test of $name has \`$filter\` in its name; correct tests/needs.txt" >&2
+    echo "runner.sh: no test of $name has \`$filter\` in its name; correct tests/scripts/needs.txt" >&2
     exit 1
   fi
   skips=("${tests[@]/#/--skip=}")

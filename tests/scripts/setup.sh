@@ -22,7 +22,7 @@ fail() { # MESSAGE
 # This comes first, because the Bash of macOS is too old for the rest.
 [ "$(uname -s)" = Linux ] || fail "Weft needs Linux, and this is $(uname -s): use the Dockerfile, as the README shows"
 
-oldest_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$here/../Cargo.toml")
+oldest_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$here/../../Cargo.toml")
 if ! command -v cargo >/dev/null || ! rust=$(rustc --version | cut -d' ' -f2); then
   [ -z "${SUDO_USER:-}" ] || echo "setup: if $SUDO_USER has Rust, run make without sudo; it calls sudo where needed" >&2
   fail "no cargo or rustc: install Rust $oldest_rust or later from https://rustup.rs"

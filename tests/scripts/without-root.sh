@@ -13,7 +13,7 @@ if [ "${1:-}" != --inside ]; then
 fi
 scratch=$2
 shift 2
-cd -P "$(dirname "$0")/.."
+cd -P "$(dirname "$0")/../.."
 umask 022
 user=65534
 as_user=(setpriv --reuid "$user" --regid "$user" --clear-groups)
