@@ -92,6 +92,7 @@ fn filter(host: &Host, of_containers: &BTreeSet<String>) -> Result<Vec<String>> 
         "local",
         "ports",
         "macs",
+        "pinned",
         "addresses4",
         "addresses6",
         "ndp_macs",
@@ -249,6 +250,11 @@ fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_not
         host.attach(&mut guests[0].container)?;
         host.expect(&["detach", guests[0].container.netns().name()])?;
         let bare = Bare::of(host)?;
+        // On a slow machine, no call of the churn completes before the kill.
+        for guest in guests.iter_mut().step_by(2) {
+            host.attach(&mut guest.container)?;
+            guest.known = Known::Attached;
+        }
         let mut moments = Noise::new(1);
         let (mut open, mut slowest) = (0, Duration::ZERO);
         for round in 0..kills {
