@@ -23,9 +23,7 @@ const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kernels/run.sh");
 
 /// The allowed ratio of a Weft row to its recorded value.
 const TOLERANCE: f64 = 1.03;
-/// How often a row is measured before it fails. TCP counts vary by about 1 % with thread
-/// scheduling.
-const ATTEMPTS: usize = 3;
+/// The samples of each count. TCP counts vary by about 1 % with thread scheduling.
 const ROUNDS: usize = 5;
 const STREAM: Duration = Duration::from_millis(150);
 const PINGS: u16 = 200;
@@ -66,32 +64,13 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
     );
     rows.retain(|row| settings.wants(row) || *row == System::Vxlan.name());
     let recorded = parse(&std::fs::read_to_string(RECORDED)?);
-    let mut counts = count_rows(&rows, settings)?;
-    for _ in (1..ATTEMPTS).filter(|_| !settings.write) {
-        let mut doubtful: Vec<&str> = regressions(&counts, &recorded)
-            .into_iter()
-            .map(|(row, _)| row)
-            .collect();
-        doubtful.dedup();
-        for (row, again) in count_rows(&doubtful, settings)? {
-            say(&format!("{row} was counted again."));
-            counts
-                .entry(row)
-                .or_default()
-                .iter_mut()
-                .zip(again)
-                .for_each(|(count, again)| *count = count.min(again));
-        }
-    }
+    let counts = count_rows(&rows, settings)?;
     let table = table(&rows, &counts);
     say(&table);
     if settings.write {
         return Ok(std::fs::write(RECORDED, table)?);
     }
-    let worse: Vec<String> = regressions(&counts, &recorded)
-        .into_iter()
-        .map(|(_, sentence)| sentence)
-        .collect();
+    let worse = regressions(&counts, &recorded);
     ensure!(
         worse.is_empty(),
         "{}\nIf that is intended, record it with `make bench-instructions WRITE=1`.",
@@ -225,8 +204,8 @@ fn table(rows: &[&str], counts: &Counts) -> String {
     text + "\n"
 }
 
-/// The row and a message for each Weft count that exceeds its recorded value or has none.
-fn regressions<'a>(counts: &'a Counts, recorded: &Counts) -> Vec<(&'a str, String)> {
+/// A message for each Weft count that exceeds its recorded value or has none.
+fn regressions(counts: &Counts, recorded: &Counts) -> Vec<String> {
     let mut found = Vec::new();
     for row in counts
         .keys()
@@ -240,7 +219,7 @@ fn regressions<'a>(counts: &'a Counts, recorded: &Counts) -> Vec<(&'a str, Strin
                     "{row}, {name}: {now:.3} times the instructions of vxlan, and it was \
                      {before:.3}"
                 );
-                found.push((row.as_str(), sentence));
+                found.push(sentence);
             }
         }
     }
@@ -261,11 +240,7 @@ mod tests {
             parse("vxlan 200 200 200 200\nwireguard 900 900 900 900\nsleeve 612 500 624 600");
         assert_eq!(
             regressions(&other_kernel, &recorded),
-            [(
-                "sleeve",
-                "sleeve, TCP on the wire: 3.120 times the instructions of vxlan, and it was 3.000"
-                    .to_owned()
-            )]
+            ["sleeve, TCP on the wire: 3.120 times the instructions of vxlan, and it was 3.000"]
         );
         assert_eq!(
             regressions(&parse("vxlan 1 1 1 1\npcap 1 1 1 1"), &recorded).len(),

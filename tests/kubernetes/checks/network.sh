@@ -1,30 +1,46 @@
 # Installs Weft from its manifest, checks pod and node traffic, and uninstalls it.
 
-with_dirs() { # FILE: as examples/daemonset/README.md says for a distribution with non-standard directories
+# As examples/daemonset/README.md says for a distribution with non-standard directories.
+with_dirs() { # FILE
   sed -e "s|path: /opt/cni/bin|path: $CNI_BIN|" -e "s|path: /etc/cni/net.d|path: $CNI_CONF|" "$1"
 }
 
-with_setting() { sed "s|^\( *\)env: &settings|&\n\1  - {name: $1, value: \"$2\"}|"; } # NAME VALUE: edits a manifest
-
-manifest() { # without the setting that names the secret's file, nothing is encrypted. There, all routers also have a list of peers
-  with_dirs "$chart/weft.yaml" | sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" | case $mode in
-    encrypted) with_setting WEFT_THREADS 4 ;; # as on a node with four CPUs
-    clear) with_setting WEFT_PEERS 172.31.7.11 | sed /WEFT_SECRET_FILE/d ;; # this is the first node itself
-    native) with_setting WEFT_PEERS 172.31.7.11 | with_setting WEFT_NATIVE_ROUTING eth0 | sed /WEFT_SECRET_FILE/d ;;
-    dual) with_setting WEFT_IPV6_PREFIX fd00:32::/96 ;;
-    ipvs) sed 's/periodSeconds: 5/periodSeconds: 60/' ;; # an exec probe takes an emulated node several seconds
-    *) cat ;;
-  esac
+with_setting() { # NAME VALUE: edits a manifest
+  sed "s|^\( *\)env: &settings|&\n\1  - {name: $1, value: \"$2\"}|"
 }
 
-create_secret() { ours create secret generic weft --from-literal=secret="$("$programs/weft" secret generate)"; }
+# Without the setting that names the secret's file, nothing is encrypted. There, all routers also
+# have a list of peers.
+manifest() {
+  with_dirs "$chart/weft.yaml" |
+    sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" |
+    case $mode in
+      encrypted) with_setting WEFT_THREADS 4 ;; # as on a node with four CPUs
+      # This is the first node itself.
+      clear) with_setting WEFT_PEERS 172.31.7.11 | sed /WEFT_SECRET_FILE/d ;;
+      native)
+        with_setting WEFT_PEERS 172.31.7.11 | with_setting WEFT_NATIVE_ROUTING eth0 |
+          sed /WEFT_SECRET_FILE/d
+        ;;
+      dual) with_setting WEFT_IPV6_PREFIX fd00:32::/96 ;;
+      # An exec probe takes an emulated node several seconds.
+      ipvs) sed 's/periodSeconds: 5/periodSeconds: 60/' ;;
+      *) cat ;;
+    esac
+}
+
+create_secret() {
+  ours create secret generic weft --from-literal=secret="$("$programs/weft" secret generate)"
+}
 
 one_node() { # as README says
-  manifest | kubectl apply -f - && create_secret && apply "$here/pods.yaml" && ready node/node1 pod/near
+  manifest | kubectl apply -f - && create_secret && apply "$here/pods.yaml" &&
+    ready node/node1 pod/near
 }
 
 new_node() {
-  cluster start node2 && apply "$here/far.yaml" && soon on node1 curl -sf -m 1 "http://$SERVICES.80/hostname" || return 1
+  cluster start node2 && apply "$here/far.yaml" &&
+    soon on node1 curl -sf -m 1 "http://$SERVICES.80/hostname" || return 1
   local started took
   started=$(sed -n '0,/^I/s/^I[0-9]* \([0-9:]*\).*/\1/p' "$K/now/log/node2-kubelet")
   took=$(($(date +%s) - $(date -d "$started" +%s)))
@@ -32,12 +48,17 @@ new_node() {
   in_time "$took <= 10"
 }
 
-resolves() { on "$1" dig +time=2 +tries=1 "@$SERVICES.10" far.default.svc.cluster.local | grep -F "$SERVICES.80"; }
+resolves() {
+  on "$1" dig +time=2 +tries=1 "@$SERVICES.10" far.default.svc.cluster.local |
+    grep -F "$SERVICES.80"
+}
 
 node_without_pods() {
   cluster start node3 --register-with-taints=nobody=here:NoSchedule && ready node/node3 &&
-    within 5 on node3 ping -c 1 -W 1 "$(address far)" && within 5 on node3 curl -fsS -m 2 "http://$SERVICES.80/hostname" &&
-    soon resolves node3 && within 5 on outside curl -fsS -m 2 http://172.31.7.13:30080/hostname && kubectl taint node node3 nobody-
+    within 5 on node3 ping -c 1 -W 1 "$(address far)" &&
+    within 5 on node3 curl -fsS -m 2 "http://$SERVICES.80/hostname" &&
+    soon resolves node3 && within 5 on outside curl -fsS -m 2 http://172.31.7.13:30080/hostname &&
+    kubectl taint node node3 nobody-
 }
 
 forwards_only_services() { # node3, from its NIC back to its NIC
@@ -77,7 +98,9 @@ unreadable() { # RP_FILTER: a node's traffic to a service whose pod is on anothe
   for node in node1 node2; do on $node sysctl -qw "net.ipv4.conf.all.rp_filter=$1"; done
   rm -f "$K/now/wire"
   cluster spawn outside tcpdump tcpdump -Z root -U -i node1 -w "$K/now/wire" not port 6443
-  soon is_recorded BEFORE-IT && soon on node1 curl -fsS -m 2 "http://$SERVICES.80/hostname?NOT-TO-BE-READ" && soon is_recorded AFTER-IT
+  soon is_recorded BEFORE-IT &&
+    soon on node1 curl -fsS -m 2 "http://$SERVICES.80/hostname?NOT-TO-BE-READ" &&
+    soon is_recorded AFTER-IT
   local recorded=$?
   cluster signal outside tcpdump KILL
   [ $recorded = 0 ] && ! grep -aq NOT-TO-BE-READ "$K/now/wire"
@@ -95,13 +118,17 @@ doctors() {
 
 all_on() { # DATAPATH: do all nodes use it?
   local node
-  for node in $(nodes); do weft "$node" status -o json | jq -e "all(.peers[]; .datapath == \"$1\")" || return 1; done
+  for node in $(nodes); do
+    weft "$node" status -o json | jq -e "all(.peers[]; .datapath == \"$1\")" || return 1
+  done
 }
 
 routed_machine() { # as docs/kubernetes.md says, with a next hop that has neither pod
   local name worked=0
   ours set env daemonset/weft WEFT_ROUTED_SUBNETS=172.31.7.0/24 &&
-    rolled_out && on outside ip route replace "$(weft node1 status ipam -o json | jq -r .range)" via 172.31.7.13 || return 1
+    rolled_out &&
+    on outside ip route replace "$(weft node1 status ipam -o json | jq -r .range)" \
+      via 172.31.7.13 || return 1
   for name in near far; do
     soon on outside curl -fsS -m 2 "http://$(address $name):8080/hostname" &&
       soon pod $name curl -sS -m 2 -o /dev/null http://172.31.7.1:8088/ || worked=1
@@ -112,7 +139,8 @@ routed_machine() { # as docs/kubernetes.md says, with a next hop that has neithe
 
 plain_host() { # as docs/kubernetes.md says
   local cli=$programs/weft container result=0
-  ours exec ds/weft -c weft -- weft token | on outside "$cli" join - && on outside ip netns add app &&
+  ours exec ds/weft -c weft -- weft token | on outside "$cli" join - &&
+    on outside ip netns add app &&
     container=$(on outside "$cli" attach app | grep -om1 '^[0-9.]*') &&
     soon on outside ip netns exec app curl -fsS -m 2 "http://$(address far):8080/hostname" &&
     soon pod near ping -c 1 -W 1 "$container" || result=1
@@ -120,27 +148,31 @@ plain_host() { # as docs/kubernetes.md says
 }
 
 connectivity_test() {
-  nsenter --net=/run/netns/k8s-node1 "$programs/weft" connectivity-test --outside=172.31.7.1:8088 --timeout="${TIMEOUT}s" \
-    --kubectl="$K/conda/bin/kubectl" --kubeconfig="$K/now/etc/admin.conf"
+  nsenter --net=/run/netns/k8s-node1 "$programs/weft" connectivity-test --outside=172.31.7.1:8088 \
+    --timeout="${TIMEOUT}s" --kubectl="$K/conda/bin/kubectl" --kubeconfig="$K/now/etc/admin.conf"
 }
 
-own_test() { # it has deadlines of its own, which a busy machine may miss once
+own_test() {
   local report
-  report=$(connectivity_test 2>&1) || { [ -z "${WEFT_TIMED:-}" ] && report=$(connectivity_test 2>&1); } || { grep -v '^ *ok ' <<<"$report"; return 1; }
+  report=$(connectivity_test 2>&1) || { grep -v '^ *ok ' <<<"$report"; return 1; }
   sed -n 's/^Connectivity test passed:/=/p' <<<"$report"
 }
 
 nothing_left() {
   local node
   for node in $(nodes); do
-    on "$node" sh -c "ip -brief link; nft list tables; ls /var/lib /run $CNI_CONF $CNI_BIN; [ ! -e /usr/lib/cni ] || ls /usr/lib/cni" >"$K/now/left" && ! grep weft "$K/now/left" || return 1
+    on "$node" sh -c "ip -brief link; nft list tables; ls /var/lib /run $CNI_CONF $CNI_BIN;
+      [ ! -e /usr/lib/cni ] || ls /usr/lib/cni" >"$K/now/left" &&
+      ! grep weft "$K/now/left" || return 1
   done
 }
 
 delete_all() {
-  manifest | kubectl delete --ignore-not-found -f - && ours delete --ignore-not-found configmap/weft-cluster configmap/weft-range secret/weft
+  manifest | kubectl delete --ignore-not-found -f - &&
+    ours delete --ignore-not-found configmap/weft-cluster configmap/weft-range secret/weft
 }
 
 uninstalled() { # as docs/kubernetes.md says
-  with_dirs "$chart/uninstall.yaml" | kubectl replace --force --cascade=foreground -f - && rolled_out && delete_all && nothing_left
+  with_dirs "$chart/uninstall.yaml" | kubectl replace --force --cascade=foreground -f - &&
+    rolled_out && delete_all && nothing_left
 }

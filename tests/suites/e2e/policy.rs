@@ -10,6 +10,7 @@ use weft_api::{Client, Request};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, labels};
 use weft_tests::policies::probe::Reached;
 use weft_tests::policies::{PORTS, Prober, Situation, allowed, cluster};
+use weft_tests::timing::median;
 use weft_tests::traffic::reaches;
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenario};
 
@@ -188,10 +189,6 @@ fn real_connections_are_what_the_policies_say_in_every_situation() -> Result<()>
 
 /// One policy selects a thousand of five thousand containers, and a thousand more select five each.
 /// (`fastpath/src/policy/tests.rs` checks that one more container costs only a few set elements.)
-#[expect(
-    clippy::print_stdout,
-    reason = "figures are read by people, with --nocapture"
-)]
 fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
     // On an idle machine it takes a tenth of this.
     const LIMIT: Duration = Duration::from_secs(1);
@@ -224,7 +221,10 @@ fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
     };
     let few =
         json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"kind": "few"}}}});
-    let among = json!([{"action": "Accept", "to": [few]}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
+    let among = json!([
+        {"action": "Accept", "to": [few]},
+        {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]},
+    ]);
     let all = json!({"tier": "Admin", "priority": 1, "subject": few, "egress": among});
     let own = json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]});
     let namespaces = || (0..1000).map(|at| format!("n{at}"));
@@ -240,17 +240,18 @@ fn thousands_of_containers(fabric: &Fabric) -> Result<()> {
         ..Objects::default()
     };
     let policies = objects.resolve();
-    // On a busy machine, the fastest of several runs is the best estimate.
-    let mut fastest = Duration::MAX;
+    let mut times = Vec::new();
     for _ in 0..5 {
         enforce(&hosts[0], &Policies::default())?;
         let begin = deadline::now();
         enforce(&hosts[0], &policies)?;
-        fastest = fastest.min(begin.elapsed());
+        times.push(begin.elapsed());
     }
-    println!("in force after {fastest:?}");
-    ensure!(!reaches(here.netns(), other.address())?, "{fastest:?}");
-    ensure_in_time!(fastest < LIMIT, "{fastest:?}");
+    ensure!(
+        !reaches(here.netns(), other.address())?,
+        "the policies are not in force"
+    );
+    ensure_in_time!(median(&times) < LIMIT, "in force after {times:?}");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use serde_json::Value;
 use weft_tests::policies::file::{WEB, apply, two_hosts};
 use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
 use weft_tests::process::Process;
-use weft_tests::timing::Mode;
+use weft_tests::timing::{Mode, median};
 use weft_tests::traffic::{ECHO_PORT, Echo, Flow, reaches, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, host, scenario};
 
@@ -50,7 +50,7 @@ fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
     deadline::until_true(&format!("{} has {names:?}", host.name()), SOON, has_them).map(drop)
 }
 
-/// The 31 routers need all CPUs of a small machine, so a timed run takes the best of five rounds.
+/// The 31 routers need all CPUs of a small machine, so a timed run takes the median of five rounds.
 pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
     // The CPUs are the limit: each router also verifies the signed acknowledgements of all 30
     // others.
@@ -75,7 +75,7 @@ pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
         .replace("name: front", "name: other")
         .replace("port: 80", "port: 7007, protocol: UDP");
     let mut times = Vec::new();
-    while times.len() < rounds && times.iter().all(|time| *time > limit) {
+    for _ in 0..rounds {
         apply(fabric, &hosts[0], &before)?;
         deadline::pause(2 * SECOND);
         let flows = webs
@@ -126,7 +126,7 @@ pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
         })
     })?;
     ensure_in_time!(
-        times.iter().any(|time| *time <= limit),
+        median(&times) <= limit,
         "in force everywhere after {times:?}"
     );
     Ok(())
@@ -221,7 +221,8 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
         for (host, backend) in hosts.iter().zip(["front", "web"]) {
             let file = fabric.home().join("policy.json");
             let policy = serde_json::json!({
-                "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": host.name()},
+                "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+                "metadata": {"name": host.name()},
             });
             std::fs::write(&file, policy.to_string())?;
             host.expect(&["policy", "apply", &file.display().to_string()])?;

@@ -13,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::attack::{ConnectionFlood, Noise, Relay, Slowloris, send_junk};
 use weft_tests::counters::Counters;
 use weft_tests::host::{attach_each, connection, mesh, reachable, wait_all_on};
+use weft_tests::timing::{Mode, median};
 use weft_tests::traffic::{Pinger, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
@@ -76,7 +77,7 @@ fn refusals_logged(host: &Host, of: Ipv4Addr) -> Result<usize> {
 }
 
 #[test]
-fn c1_a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_disturbs_no_traffic()
+fn a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_disturbs_no_traffic()
 -> Result<()> {
     const ATTEMPTS: f64 = 8.0;
     scenario(|fabric| {
@@ -115,10 +116,10 @@ fn c1_a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_disturb
         )?;
         let traffic = traffic.finish()?;
         // Each measurement includes a process start, which a busy machine sometimes delays.
-        let took = median(&mut times);
+        let took = median(&times);
         let logged = refusals_logged(&hosts[0], wrong.address())?;
         println!(
-            "C1: refused after {took:.0?}, {} times, logged {logged} times; {traffic}",
+            "refused after {took:.0?}, {} times, logged {logged} times; {traffic}",
             refused()?
         );
 
@@ -139,8 +140,7 @@ fn c1_a_wrong_secret_is_refused_within_a_second_logged_once_a_minute_and_disturb
 }
 
 #[test]
-fn c2_fifteen_hundred_half_open_connections_keep_no_peer_from_joining_within_two_seconds()
--> Result<()> {
+fn fifteen_hundred_half_open_connections_keep_no_peer_from_joining_in_two_seconds() -> Result<()> {
     scenario(|fabric| {
         let stranger = fabric.host("stranger")?;
         let mut hosts = fabric.hosts(2)?;
@@ -172,7 +172,7 @@ fn c2_fifteen_hundred_half_open_connections_keep_no_peer_from_joining_within_two
         let refused = Counters::of(&hosts[0])?.sum("weft_gossip_half_open_rejected");
         let toll = crowd.finish()?;
         println!(
-            "C2: joined after {took:.0?}; {toll:?}; {during} descriptors, {grown} bytes more; \
+            "joined after {took:.0?}; {toll:?}; {during} descriptors, {grown} bytes more; \
              {refused} refused"
         );
 
@@ -200,11 +200,6 @@ fn times_to_attach(fabric: &Fabric, host: &Host, round: &str) -> Result<Vec<Dura
     (0..7).map(attach).collect()
 }
 
-fn median(times: &mut [Duration]) -> Duration {
-    times.sort_unstable();
-    times[times.len() / 2]
-}
-
 #[expect(
     clippy::print_stdout,
     reason = "figures are read by people, with --nocapture"
@@ -225,6 +220,9 @@ pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
     let measure = |flooded: &Host, round: usize, times: &mut Vec<Duration>| {
         let flood = ConnectionFlood::start(stranger.netns(), mesh_port(flooded), words.clone())?;
         deadline::pause(Duration::from_millis(500));
+        deadline::until_true("the flood is under way", Duration::from_secs(15), || {
+            Ok(flood.connections() > 500)
+        })?;
         times.extend(times_to_attach(
             fabric,
             &host,
@@ -233,22 +231,23 @@ pub(super) fn attach_in_a_flood(fabric: &Fabric) -> Result<()> {
         flood.finish()
     };
     // The flood itself keeps a CPU busy, so the baseline rounds flood another router. The two kinds
-    // of round alternate, so that other load slows both alike. A noisy machine needs more rounds
-    // until the medians are steady.
-    for round in 1..=20 {
+    // of round alternate, so that other load slows both alike.
+    let rounds = if Mode::current() == Mode::Timed {
+        10
+    } else {
+        2
+    };
+    for round in 1..=rounds {
         measure(&decoy, round, &mut calm)?;
         attempts += measure(&host, round, &mut flooded)?;
-        if round >= 4 && attempts > 1_000 && median(&mut flooded) <= 2 * median(&mut calm) {
-            break;
-        }
     }
-    let (usual, flooded) = (median(&mut calm), median(&mut flooded));
+    let usual = median(&calm);
+    let flooded = median(&flooded);
     let refused = Counters::of(&host)?.since(&before);
     println!(
-        "C2: attached after {usual:.1?}, and after {flooded:.1?} in a flood of {attempts}; \
+        "attached after {usual:.1?}, and after {flooded:.1?} in a flood of {attempts}; \
          {refused:?}"
     );
-    ensure!(attempts > 1_000, "only {attempts} attempts are no flood");
     ensure!(
         refused
             .keys()
@@ -275,7 +274,7 @@ fn nonsense() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn c3_scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() -> Result<()> {
+fn scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() -> Result<()> {
     scenario(|fabric| {
         let stranger = fabric.host("stranger")?;
         let (hosts, containers) = stage(fabric)?;
@@ -315,7 +314,7 @@ fn c3_scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() 
         let counted = Counters::of(&hosts[0])?.since(&before);
         let logged = refusals_logged(&hosts[0], stranger.address())?;
         println!(
-            "C3: {said} connections, the slowest ended after {slowest:.0?}, {grown} bytes more, \
+            "{said} connections, the slowest ended after {slowest:.0?}, {grown} bytes more, \
              logged {logged} times; {traffic}; {counted:?}"
         );
 
@@ -339,7 +338,7 @@ fn c3_scans_http_tls_and_junk_at_the_mesh_port_cost_nothing_and_leave_nothing() 
 }
 
 #[test]
-fn c4_a_handshake_replayed_reflected_truncated_or_flipped_makes_no_session() -> Result<()> {
+fn a_handshake_replayed_reflected_truncated_or_flipped_makes_no_session() -> Result<()> {
     scenario(|fabric| {
         let stranger = fabric.host("stranger")?;
         let mut hosts = fabric.hosts(2)?;
@@ -382,7 +381,7 @@ fn c4_a_handshake_replayed_reflected_truncated_or_flipped_makes_no_session() -> 
             send_junk(from, port, &answer, usize::MAX)?;
         }
         let counted = Counters::of(&hosts[0])?.since(&before);
-        println!("C4: {} attacks; {counted:?}", attacks.len());
+        println!("{} attacks; {counted:?}", attacks.len());
 
         ensure!(
             !counted.contains_key("weft_gossip_sessions_established_total"),

@@ -2,8 +2,9 @@
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use anyhow::Result;
 
@@ -18,7 +19,10 @@ const LONGEST: Duration = Duration::from_secs(60);
 
 /// A running connection flood.
 #[derive(Debug)]
-pub struct ConnectionFlood(Background<u64>);
+pub struct ConnectionFlood {
+    thread: Background<u64>,
+    connections: Arc<AtomicU64>,
+}
 
 impl ConnectionFlood {
     /// Starts connecting from a namespace to `to`, sending `words` on each connection.
@@ -27,18 +31,29 @@ impl ConnectionFlood {
     /// When the namespace cannot be entered.
     pub fn start(from: &Netns, to: SocketAddr, words: Vec<u8>) -> Result<Self> {
         let from = from.clone();
-        Ok(Self(Background::start(|stop| {
+        let connections = Arc::new(AtomicU64::new(0));
+        let made = Arc::clone(&connections);
+        let thread = Background::start(|stop| {
             from.spawn(move || {
-                let (end, mut attempts): (Instant, u64) = (deadline::now() + LONGEST, 0);
+                let end = deadline::now() + LONGEST;
                 while !stop.load(Ordering::Relaxed) && deadline::now() < end {
                     if let Ok(mut stream) = TcpStream::connect_timeout(&to, CONNECT) {
                         let _ = stream.write_all(&words); // it may have been closed already
-                        attempts += 1;
+                        made.fetch_add(1, Ordering::Relaxed);
                     }
                 }
-                Ok(attempts)
+                Ok(made.load(Ordering::Relaxed))
             })
-        })))
+        });
+        Ok(Self {
+            thread,
+            connections,
+        })
+    }
+
+    /// The number of connections made so far.
+    pub fn connections(&self) -> u64 {
+        self.connections.load(Ordering::Relaxed)
     }
 
     /// Stops the flood and returns the number of connections made.
@@ -46,6 +61,6 @@ impl ConnectionFlood {
     /// # Errors
     /// When the namespace could not be entered.
     pub fn finish(self) -> Result<u64> {
-        self.0.finish()
+        self.thread.finish()
     }
 }

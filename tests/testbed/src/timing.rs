@@ -71,6 +71,16 @@ impl Mode {
     }
 }
 
+/// Returns the median of some times; of an even number, the longer of the middle two.
+///
+/// # Panics
+/// When there are none.
+pub fn median(times: &[Duration]) -> Duration {
+    let mut sorted = times.to_vec();
+    sorted.sort_unstable();
+    sorted[sorted.len() / 2]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
