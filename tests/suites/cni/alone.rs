@@ -20,11 +20,11 @@ fn a_restart_of_the_router_costs_pods_neither_address_nor_connection() -> Result
 }
 
 #[test]
-fn a8_two_hundred_pods_come_and_go_at_once_and_nothing_stays() -> Result<()> {
+fn two_hundred_pods_come_and_go_at_once_and_nothing_stays() -> Result<()> {
     scenario_alone(storm::two_hundred_pods)
 }
 
 #[test]
-fn a3_a_sandbox_made_anew_over_and_over_costs_nothing() -> Result<()> {
+fn a_sandbox_made_anew_over_and_over_costs_nothing() -> Result<()> {
     scenario_alone(storm::a_sandbox_made_anew)
 }

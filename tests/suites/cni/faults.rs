@@ -2,7 +2,8 @@
 //! in `docs/faults.md`.
 //!
 //! ```text
-//!   c1 … cN ── bridge "weft" ── router of host1        no resource leaks, whichever process is killed
+//!   c1 … cN ── bridge "weft" ── router of host1        no resource leaks, whichever process is
+//!                                                      killed
 //! ```
 
 use std::path::PathBuf;
@@ -82,7 +83,7 @@ impl Stage {
 }
 
 #[test]
-fn a1_a_plugin_killed_at_any_step_leaves_nothing() -> Result<()> {
+fn a_plugin_killed_at_any_step_leaves_nothing() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric)?;
         for step in STEPS {
@@ -131,7 +132,7 @@ fn a1_a_plugin_killed_at_any_step_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn a1_a_plugin_killed_while_it_leaves_a_note_leaves_a_whole_one_or_none() -> Result<()> {
+fn a_plugin_killed_while_it_leaves_a_note_leaves_a_whole_one_or_none() -> Result<()> {
     scenario(|fabric| {
         let mut stage = stage(fabric)?;
         for step in ["noting", "noted-aside", "noted"] {
@@ -162,7 +163,7 @@ fn a1_a_plugin_killed_while_it_leaves_a_note_leaves_a_whole_one_or_none() -> Res
 }
 
 #[test]
-fn a1_a_plugin_killed_at_any_moment_leaves_nothing() -> Result<()> {
+fn a_plugin_killed_at_any_moment_leaves_nothing() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric)?;
         let mut seeded = Seeded(41);
@@ -184,7 +185,7 @@ fn a1_a_plugin_killed_at_any_moment_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn a2_a_call_is_atomic_when_the_router_is_killed_at_any_moment() -> Result<()> {
+fn a_call_is_atomic_when_the_router_is_killed_at_any_moment() -> Result<()> {
     scenario(|fabric| {
         let mut stage = stage(fabric)?;
         let mut seeded = Seeded(42);
@@ -224,7 +225,7 @@ fn a2_a_call_is_atomic_when_the_router_is_killed_at_any_moment() -> Result<()> {
 }
 
 #[test]
-fn a3_pods_whose_del_was_lost_are_collected() -> Result<()> {
+fn pods_whose_del_was_lost_are_collected() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         host.launch(&["--range", "10.32.0.0/27"])?;
@@ -257,7 +258,7 @@ fn a3_pods_whose_del_was_lost_are_collected() -> Result<()> {
 }
 
 #[test]
-fn a4_a_reboot_frees_the_addresses_of_lost_pods() -> Result<()> {
+fn a_reboot_frees_the_addresses_of_lost_pods() -> Result<()> {
     scenario(|fabric| {
         let mut stage = stage(fabric)?;
         let survivor = Attachment::new("survivor", stage.container.netns());
@@ -287,7 +288,7 @@ fn a4_a_reboot_frees_the_addresses_of_lost_pods() -> Result<()> {
 }
 
 #[test]
-fn a5_add_while_the_router_starts_succeeds_or_says_try_again() -> Result<()> {
+fn add_while_the_router_starts_succeeds_or_says_try_again() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         let runtime = runtime(fabric, &host)?;
@@ -354,7 +355,7 @@ fn a5_add_while_the_router_starts_succeeds_or_says_try_again() -> Result<()> {
 }
 
 #[test]
-fn a6_an_invalid_or_vanishing_namespace_is_a_clean_error() -> Result<()> {
+fn an_invalid_or_vanishing_namespace_is_a_clean_error() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric)?;
         let home = fabric.home();
@@ -425,7 +426,7 @@ fn a6_an_invalid_or_vanishing_namespace_is_a_clean_error() -> Result<()> {
 }
 
 #[test]
-fn a9_an_installation_while_pods_come_and_go_disturbs_none_of_them() -> Result<()> {
+fn an_installation_while_pods_come_and_go_disturbs_none_of_them() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric)?;
         let (bin, conf) = (fabric.home().join("opt"), fabric.home().join("net.d"));
@@ -473,7 +474,7 @@ fn a9_an_installation_while_pods_come_and_go_disturbs_none_of_them() -> Result<(
 }
 
 #[test]
-fn a10_what_an_older_list_added_a_newer_one_checks_and_deletes() -> Result<()> {
+fn what_an_older_list_added_a_newer_one_checks_and_deletes() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric)?;
         for old in ["0.3.0", "0.3.1", "0.4.0", "1.0.0"] {

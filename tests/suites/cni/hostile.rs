@@ -40,7 +40,7 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a7_hostile_names_are_refused_and_reach_no_file_and_no_shell() -> Result<()> {
+fn hostile_names_are_refused_and_reach_no_file_and_no_shell() -> Result<()> {
     scenario(|fabric| {
         let (mut host, runtime) = serving(fabric)?;
         let container = fabric.container("c1")?;
@@ -128,7 +128,7 @@ fn a7_hostile_names_are_refused_and_reach_no_file_and_no_shell() -> Result<()> {
 }
 
 #[test]
-fn a7_pod_metadata_from_kubernetes_is_treated_as_data() -> Result<()> {
+fn pod_metadata_from_kubernetes_is_treated_as_data() -> Result<()> {
     scenario(|fabric| {
         let (host, runtime) = serving(fabric)?;
         let container = fabric.container("c1")?;

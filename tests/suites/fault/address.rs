@@ -85,7 +85,7 @@ impl Traffic {
             [self.outward.finish()?, self.inward.finish()?].map(|all| all.between(since, end));
         let others = self.others.finish()?;
         println!(
-            "E4 {what}: out of the host {outward}; into it {inward}; between the others {others}"
+            "{what}: out of the host {outward}; into it {inward}; between the others {others}"
         );
         for trail in [&outward, &inward] {
             ensure!(trail.sent() > 50, "hardly any traffic: {trail}");
@@ -141,19 +141,19 @@ fn renumbered(fabric: &Fabric, datapath: &str) -> Result<()> {
     // Include any loss caused by the change of session.
     deadline::pause(Duration::from_secs(1));
     println!(
-        "E4 another address, {datapath}: sessions with it after {took:.1?}, all on {datapath} \
+        "another address, {datapath}: sessions with it after {took:.1?}, all on {datapath} \
          after {settled:.1?}"
     );
     traffic.verify(&format!("another address, {datapath}"), since)
 }
 
 #[test]
-fn e4_a_host_that_gets_another_address_is_reached_again_by_sleeve() -> Result<()> {
+fn a_host_that_gets_another_address_is_reached_again_by_sleeve() -> Result<()> {
     scenario(|fabric| renumbered(fabric, "sleeve"))
 }
 
 #[test]
-fn e4_a_host_that_gets_another_address_is_reached_again_by_fastpath() -> Result<()> {
+fn a_host_that_gets_another_address_is_reached_again_by_fastpath() -> Result<()> {
     scenario(|fabric| renumbered(fabric, "fastpath"))
 }
 
@@ -173,7 +173,7 @@ fn unplugged(fabric: &Fabric, datapath: &str) -> Result<()> {
         stage.hosts[from].wait_datapath(&stage.hosts[to], datapath, ADVERTISED)?;
     }
     println!(
-        "E4 cable out for {OUT:?}, {datapath}: all on {datapath} after {:.1?}",
+        "cable out for {OUT:?}, {datapath}: all on {datapath} after {:.1?}",
         since.elapsed()
     );
     // Losses during the outage are detected only after a delay.
@@ -183,11 +183,11 @@ fn unplugged(fabric: &Fabric, datapath: &str) -> Result<()> {
 }
 
 #[test]
-fn e4_a_host_whose_cable_was_out_for_three_seconds_is_reached_again_by_sleeve() -> Result<()> {
+fn a_host_whose_cable_was_out_for_three_seconds_is_reached_again_by_sleeve() -> Result<()> {
     scenario(|fabric| unplugged(fabric, "sleeve"))
 }
 
 #[test]
-fn e4_a_host_whose_cable_was_out_for_three_seconds_is_reached_again_by_fastpath() -> Result<()> {
+fn a_host_whose_cable_was_out_for_three_seconds_is_reached_again_by_fastpath() -> Result<()> {
     scenario(|fabric| unplugged(fabric, "fastpath"))
 }

@@ -164,7 +164,7 @@ fn full(fabric: &Fabric, datapath: &str) -> Result<()> {
     wait_all_on(&hosts, datapath)?;
     let (traffic, given_up) = (traffic.finish()?, given_up(&host)?);
     println!(
-        "D6, {datapath}: {kept} of {most} records, {given_up} given up; {CONNECTIONS} connections \
+        "{datapath}: {kept} of {most} records, {given_up} given up; {CONNECTIONS} connections \
          in {took:.1?}; {traffic}"
     );
     ensure!(
@@ -175,11 +175,11 @@ fn full(fabric: &Fabric, datapath: &str) -> Result<()> {
 }
 
 #[test]
-fn d6_a_conntrack_table_full_of_udp_entries_drops_no_frame_by_fastpath() -> Result<()> {
+fn a_conntrack_table_full_of_udp_entries_drops_no_frame_by_fastpath() -> Result<()> {
     scenario(|fabric| full(fabric, "fastpath"))
 }
 
 #[test]
-fn d6_a_conntrack_table_full_of_udp_entries_drops_no_frame_by_sleeve() -> Result<()> {
+fn a_conntrack_table_full_of_udp_entries_drops_no_frame_by_sleeve() -> Result<()> {
     scenario(|fabric| full(fabric, "sleeve"))
 }

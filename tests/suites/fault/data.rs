@@ -112,7 +112,7 @@ fn flooded(fabric: &Fabric, secret: Option<&str>, datapath: &str, ports: &[u16])
         .filter(|(name, _)| name.contains("rejected_datagrams"))
         .collect();
     println!(
-        "D1 {datapath}: {FLOOD} datagrams each to {ports:?} in {took:.1?}, {arrived} read, \
+        "{datapath}: {FLOOD} datagrams each to {ports:?} in {took:.1?}, {arrived} read, \
          {refused} refused, {grown} bytes more, TCP carried {} bytes, longest gap {gap:.0?}; \
          {reasons:?}",
         carried.bytes
@@ -215,7 +215,7 @@ fn misuses(
 }
 
 #[test]
-fn d1_real_datagrams_replayed_flipped_truncated_or_reflected_reach_no_container_and_are_counted()
+fn real_datagrams_replayed_flipped_truncated_or_reflected_reach_no_container_and_are_counted()
 -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric, Some("a secret of some length"), "sleeve")?;
@@ -252,13 +252,13 @@ fn d1_real_datagrams_replayed_flipped_truncated_or_reflected_reach_no_container_
                 );
                 Ok(Some(refused))
             });
-            println!("D1: {} datagrams {what}: {counted:?}", misused.len());
+            println!("{} datagrams {what}: {counted:?}", misused.len());
             counted?;
             deadline::pause(Duration::from_millis(200));
         }
         let trail = traffic.finish()?;
         let during: PacketLog = trail.between(attacked, deadline::now());
-        println!("D1: under attack: {during}");
+        println!("under attack: {during}");
         ensure!(during.sent() > 50, "hardly any traffic: {during}");
         ensure!(
             during.lost() == 0 && during.doubled() == 0,

@@ -60,7 +60,7 @@ fn allocate_anew(hosts: &[&Host], given: &mut BTreeSet<Ipv4Addr>, round: &str) -
 }
 
 #[test]
-fn e1_a_frozen_router_costs_the_others_nothing_and_no_address_is_given_twice() -> Result<()> {
+fn a_frozen_router_costs_the_others_nothing_and_no_address_is_given_twice() -> Result<()> {
     let lasting = lasting()?;
     scenario(|fabric| {
         let (mut hosts, containers) = stage(fabric, 3, &[])?;
@@ -84,7 +84,7 @@ fn e1_a_frozen_router_costs_the_others_nothing_and_no_address_is_given_twice() -
         allocate_anew(&[&hosts[2], &hosts[0], &hosts[1]], &mut given, "thawed")?;
         let (others, frozen) = (others.finish()?, frozen.finish()?);
         println!(
-            "E1: still for {lasting:?}, whole again after {took:.1?}; others: {others}; to its \
+            "still for {lasting:?}, whole again after {took:.1?}; others: {others}; to its \
              container: {frozen}"
         );
         ensure!(
@@ -149,7 +149,7 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
     let trail = traffic.finish()?;
     let after = hosts.iter().map(lost).collect::<Result<Vec<_>>>()?;
     println!(
-        "E3: starved for {lasting:?}; lines of lost peers {before:?} → {after:?}; to its \
+        "starved for {lasting:?}; lines of lost peers {before:?} → {after:?}; to its \
          container: {trail}"
     );
     ensure!(
@@ -164,7 +164,7 @@ pub(crate) fn starved_router(fabric: &Fabric) -> Result<()> {
 }
 
 #[test]
-fn b7_a_host_whose_clock_jumps_by_ten_years_keeps_its_peers_its_containers_and_its_addresses()
+fn a_host_whose_clock_jumps_by_ten_years_keeps_its_peers_its_containers_and_its_addresses()
 -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, mut containers) = stage(fabric, 2, &[])?;
@@ -188,7 +188,7 @@ fn b7_a_host_whose_clock_jumps_by_ten_years_keeps_its_peers_its_containers_and_i
             hosts[0].wait_datapath(&hosts[1], "fastpath", Duration::from_secs(15))?;
         }
         let trail = traffic.finish()?;
-        println!("B7: {trail}");
+        println!("{trail}");
         ensure!(
             trail.lost() == 0 && trail.doubled() == 0,
             "traffic: {trail}"

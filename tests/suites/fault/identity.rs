@@ -32,8 +32,8 @@ fn clone(from: &Path, to: &Path) -> Result<()> {
 }
 
 #[test]
-fn b6_a_cloned_state_directory_is_refused_by_all_says_so_and_the_first_does_not_notice()
--> Result<()> {
+fn a_cloned_state_directory_is_refused_by_all_says_so_and_the_first_does_not_notice() -> Result<()>
+{
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         let mut twin = fabric.host("twin")?;
@@ -79,7 +79,7 @@ fn b6_a_cloned_state_directory_is_refused_by_all_says_so_and_the_first_does_not_
             },
         )?;
         let (traffic, back) = (traffic.finish()?, back.finish()?);
-        println!("B6: refused by all after {took:.0?}; the first: {traffic}; {back}");
+        println!("refused by all after {took:.0?}; the first: {traffic}; {back}");
         ensure!(
             traffic.lost() == 0 && traffic.doubled() == 0,
             "from the first: {traffic}"
@@ -106,7 +106,7 @@ fn b6_a_cloned_state_directory_is_refused_by_all_says_so_and_the_first_does_not_
 }
 
 #[test]
-fn b6_a_clone_gets_no_addresses_and_no_keys_even_when_the_original_restarts() -> Result<()> {
+fn a_clone_gets_no_addresses_and_no_keys_even_when_the_original_restarts() -> Result<()> {
     const SOON: Duration = Duration::from_secs(20);
     scenario(|fabric| {
         let (mut hosts, mut twin) = (fabric.hosts(2)?, fabric.host("twin")?);
@@ -179,7 +179,7 @@ fn sessions(host: &Host) -> Result<Vec<[String; 2]>> {
 }
 
 #[test]
-fn c6_two_that_dial_each_other_at_once_keep_one_session_the_same_at_both_ends() -> Result<()> {
+fn two_that_dial_each_other_at_once_keep_one_session_the_same_at_both_ends() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         let (mut met, mut dialled) = (Duration::ZERO, [0, 0]);
@@ -236,7 +236,7 @@ fn c6_two_that_dial_each_other_at_once_keep_one_session_the_same_at_both_ends() 
         };
         let begun = hosts.iter().map(begun).collect::<Result<Vec<_>>>()?;
         println!(
-            "C6: {ROUNDS} meetings, one session after {met:.1?} at most; begun {begun:?}, dialled \
+            "{ROUNDS} meetings, one session after {met:.1?} at most; begun {begun:?}, dialled \
              by {dialled:?}"
         );
         Ok(())

@@ -48,7 +48,7 @@ fn damages() -> [Damage; 3] {
 }
 
 #[test]
-fn e7_a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_delete_comes_back()
+fn a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_delete_comes_back()
 -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
@@ -92,9 +92,7 @@ fn e7_a_router_whose_netlink_calls_fail_now_and_then_converges_and_what_others_d
         }
         let traffic = traffic.finish()?;
         let failures = Flaky::failures(&hosts[0]);
-        println!(
-            "E7: {failures} netlink calls failed; back after {slowest:.1?} at most; {traffic}"
-        );
+        println!("{failures} netlink calls failed; back after {slowest:.1?} at most; {traffic}");
         ensure!(
             failures > 10,
             "only {failures} calls failed: this test proves nothing"

@@ -1,8 +1,9 @@
-//! A router killed at any moment while containers come and go: E1 and I8 of the catalogue
+//! A router killed at any moment while containers come and go: E1 of the catalogue
 //! (`docs/faults.md`).
 //!
 //! ```text
-//!   c1 … c6 ── host1 ──── host2       two workers attach and detach on host1, whose router is killed over and over
+//!   c1 … c6 ── host1 ──── host2       two workers attach and detach on host1, whose router is
+//!                                     killed over and over
 //! ```
 //!
 //! `WEFT_KILLS=200` makes it 200 moments instead of 15.
@@ -230,8 +231,7 @@ fn unexplained(host: &Host, bare: &Bare, attached: usize) -> Result<()> {
 }
 
 #[test]
-fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_nothing() -> Result<()>
-{
+fn a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_nothing() -> Result<()> {
     let kills = kills()?;
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
@@ -301,7 +301,7 @@ fn e1_a_router_killed_at_any_moment_of_a_churn_loses_no_container_and_leaves_not
             slowest = slowest.max(took);
         }
         println!(
-            "E1: {kills} kills, {open} calls were under way, accounted for at most {slowest:.0?} \
+            "{kills} kills, {open} calls were under way, accounted for at most {slowest:.0?} \
              after ready"
         );
         ensure!(

@@ -47,7 +47,7 @@ fn launched(host: &mut Host, under: &[&str], arguments: &[&str]) -> Result<Came>
 }
 
 #[test]
-fn e2_a_router_without_a_capability_refuses_names_it_and_leaves_nothing_behind() -> Result<()> {
+fn a_router_without_a_capability_refuses_names_it_and_leaves_nothing_behind() -> Result<()> {
     for (capability, arguments) in [
         ("net_admin", &[][..]),
         ("net_admin", &["--no-fastpath"]),
@@ -69,7 +69,7 @@ fn e2_a_router_without_a_capability_refuses_names_it_and_leaves_nothing_behind()
                 anyhow::bail!("without {capability} {arguments:?}: {came:?}")
             };
             let last = words.lines().last().unwrap_or_default();
-            println!("E2: without {capability} {arguments:?}: {last}");
+            println!("without {capability} {arguments:?}: {last}");
             let name = format!("CAP_{}", capability.to_uppercase());
             ensure!(
                 last.starts_with("weft: ") && last.contains(&name),
@@ -88,7 +88,7 @@ fn e2_a_router_without_a_capability_refuses_names_it_and_leaves_nothing_behind()
 }
 
 #[test]
-fn e2_a_router_that_cannot_prove_fastpath_and_has_no_sleeve_uses_it_unproven_and_says_why()
+fn a_router_that_cannot_prove_fastpath_and_has_no_sleeve_uses_it_unproven_and_says_why()
 -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
@@ -123,7 +123,7 @@ fn e2_a_router_that_cannot_prove_fastpath_and_has_no_sleeve_uses_it_unproven_and
                 one.is_some_and(|one| one["datapath"].is_null() && one["reason"].is_string())
             })?;
         let reason = &status["connections"][0]["reason"];
-        println!("E2: without net_raw and sleeve: said {said} times; the status: {reason}");
+        println!("without net_raw and sleeve: said {said} times; the status: {reason}");
         ensure!(said == 1, "said {said} times");
         // VXLAN nearly always works, and there is nothing else to try.
         wait_reaches(
@@ -136,7 +136,7 @@ fn e2_a_router_that_cannot_prove_fastpath_and_has_no_sleeve_uses_it_unproven_and
 }
 
 #[test]
-fn e2_a_router_with_too_little_memory_ends_at_once_and_says_so_or_serves() -> Result<()> {
+fn a_router_with_too_little_memory_ends_at_once_and_says_so_or_serves() -> Result<()> {
     let mut served = Vec::new();
     let mut ended = Vec::new();
     for (kind, kilobytes) in [
@@ -187,7 +187,7 @@ fn e2_a_router_with_too_little_memory_ends_at_once_and_says_so_or_serves() -> Re
             Ok(())
         })?;
     }
-    println!("E2: served with {served:?}; ended: {ended:#?}");
+    println!("served with {served:?}; ended: {ended:#?}");
     ensure!(
         served.contains(&format!("--data={}", 32 << 20)),
         "32 MB are not enough"
@@ -205,7 +205,7 @@ fn descriptors(host: &Host) -> Result<usize> {
 }
 
 #[test]
-fn e2_a_router_with_few_descriptors_outlives_more_connections_than_it_can_have_and_keeps_its_neighbours()
+fn a_router_with_few_descriptors_outlives_too_many_connections_and_keeps_its_neighbours()
 -> Result<()> {
     scenario(|fabric: &Fabric| {
         let strangers = (1..=STRANGERS)
@@ -260,7 +260,7 @@ fn e2_a_router_with_few_descriptors_outlives_more_connections_than_it_can_have_a
         settle(&mut hosts)?;
         let traffic = traffic.finish()?;
         println!(
-            "E2: {DESCRIPTORS} descriptors, {held} held before, {most} at most; {opened} \
+            "{DESCRIPTORS} descriptors, {held} held before, {most} at most; {opened} \
              connections of strangers; {spent:.2?} of CPU time in 6 s; status after \
              {answered:.1?}, a container after {attached:.1?}; {traffic}"
         );

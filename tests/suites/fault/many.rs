@@ -161,7 +161,7 @@ pub(super) fn many_routers(fabric: &Fabric) -> Result<()> {
         agree,
     )? - killed;
     println!(
-        "T15: {count} routers launched in {launched:.1?}, one mesh after {formed:.1?}, at most \
+        "{count} routers launched in {launched:.1?}, one mesh after {formed:.1?}, at most \
          {most} bytes resident, together {:.0} % of a core at rest; {half} killed within \
          {dying:.1?}, agreed after {agreed:.1?}",
         share * 100.0

@@ -89,7 +89,7 @@ fn followed(fabric: &Fabric, what: &str, udp: u8, rest: u8) -> Result<()> {
     let end = deadline::now();
     let [outward, inward] =
         [outward.finish()?, inward.finish()?].map(|trail| trail.between(begin, end));
-    println!("C7, {what}: out {outward}; in {inward}");
+    println!("{what}: out {outward}; in {inward}");
     for trail in [&outward, &inward] {
         ensure!(trail.sent() > 100, "hardly any traffic: {trail}");
         ensure!(trail.doubled() == 0, "not followed: {trail}");
@@ -105,11 +105,11 @@ fn followed(fabric: &Fabric, what: &str, udp: u8, rest: u8) -> Result<()> {
 }
 
 #[test]
-fn c7_sleeve_follows_a_peer_whose_datagrams_come_from_another_address() -> Result<()> {
+fn sleeve_follows_a_peer_whose_datagrams_come_from_another_address() -> Result<()> {
     scenario(|fabric| followed(fabric, "datagrams only", AFTER, BEFORE))
 }
 
 #[test]
-fn c7_sleeve_follows_a_peer_whose_whole_traffic_comes_from_another_address() -> Result<()> {
+fn sleeve_follows_a_peer_whose_whole_traffic_comes_from_another_address() -> Result<()> {
     scenario(|fabric| followed(fabric, "datagrams and session", AFTER, AFTER))
 }

@@ -1,8 +1,11 @@
 //! The underlay's MTU changes under running TCP: D3 of the catalogue (`docs/faults.md`).
 //!
 //! ```text
-//!   silent:  host1 (c1) ──┬── host2 (c2)   fastpath        ICMP:  host1 ── seg0 ── router ── seg1 ── host2, host3
-//!                         └── host3 (c3)   sleeve                 the router says "fragmentation needed"
+//!   silent:  host1 (c1) ──┬── host2 (c2)   fastpath
+//!                         └── host3 (c3)   sleeve
+//!
+//!   ICMP:    host1 ── seg0 ── router ── seg1 ── host2, host3
+//!            the router says "fragmentation needed"
 //! ```
 //!
 //! The links carry no GSO packets (see `fabric.rs`), so a packet of 1300 bytes has that size on the
@@ -130,12 +133,12 @@ impl Felt {
 }
 
 #[test]
-fn d3_an_mtu_black_hole_stalls_no_sleeve_stream_for_five_seconds() -> Result<()> {
+fn an_mtu_black_hole_stalls_no_sleeve_stream_for_five_seconds() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric, fabric.hosts(3)?)?;
         let felt = narrowed(&stage, &[(0, 2), (2, 0)], || fabric.limit_packet(NARROW))?;
         felt.verify()?;
-        println!("D3 silent: {felt:.1?}");
+        println!("silent: {felt:.1?}");
         stage.hosts[0].wait_datapath(&stage.hosts[1], "sleeve", RETURNS)?;
         fabric.heal()?;
         stage.hosts[0]
@@ -145,17 +148,17 @@ fn d3_an_mtu_black_hole_stalls_no_sleeve_stream_for_five_seconds() -> Result<()>
 }
 
 #[test]
-fn d3_an_mtu_black_hole_stalls_no_fastpath_stream_for_five_seconds() -> Result<()> {
+fn an_mtu_black_hole_stalls_no_fastpath_stream_for_five_seconds() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric, fabric.hosts(3)?)?;
         let felt = narrowed(&stage, &[(0, 1)], || fabric.limit_packet(NARROW))?;
-        println!("D3 silent, fastpath: {felt:.1?}");
+        println!("silent, fastpath: {felt:.1?}");
         felt.verify()
     })
 }
 
 #[test]
-fn d3_a_router_that_says_fragmentation_needed_holds_no_stream_for_five_seconds() -> Result<()> {
+fn a_router_that_says_fragmentation_needed_holds_no_stream_for_five_seconds() -> Result<()> {
     scenario(|fabric| {
         let hosts = vec![
             fabric.host_on("host1", &[0])?,
@@ -173,13 +176,13 @@ fn d3_a_router_that_says_fragmentation_needed_holds_no_stream_for_five_seconds()
             Ok(())
         };
         let felt = narrowed(&stage, &[(0, 1), (0, 2), (2, 0)], || mtu(NARROW))?;
-        println!("D3 told: {felt:.1?}");
+        println!("told: {felt:.1?}");
         felt.verify()
     })
 }
 
 #[test]
-fn d3_hosts_whose_own_interfaces_get_a_smaller_mtu_hold_no_stream_for_five_seconds() -> Result<()> {
+fn hosts_whose_own_interfaces_get_a_smaller_mtu_hold_no_stream_for_five_seconds() -> Result<()> {
     scenario(|fabric| {
         let stage = stage(fabric, fabric.hosts(3)?)?;
         let felt = narrowed(&stage, &[(0, 1), (0, 2), (2, 0)], || {
@@ -190,7 +193,7 @@ fn d3_hosts_whose_own_interfaces_get_a_smaller_mtu_hold_no_stream_for_five_secon
                     .map(drop)
             })
         })?;
-        println!("D3 own interfaces: {felt:.1?}");
+        println!("own interfaces: {felt:.1?}");
         felt.verify()
     })
 }

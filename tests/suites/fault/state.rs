@@ -87,13 +87,13 @@ fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
         let (host, late) = (&hosts[0], &mut containers[2 + number]);
         let (_, took) =
             deadline::until("it works again", RECOVERY, || host.attach(late).map(Some))?;
-        println!("B8 {datapath} {round}: works again after {took:.0?}");
+        println!("{datapath} {round}: works again after {took:.0?}");
         // The allocation that failed now succeeds, and can be released.
         host.allocated(REFUSED)?;
         host.expect(&["ipam", "release", "--id", REFUSED])?;
     }
     let trail = traffic.finish()?;
-    println!("B8 {datapath}: {trail}");
+    println!("{datapath}: {trail}");
     ensure!(
         trail.lost() == 0 && trail.doubled() == 0,
         "traffic: {trail}"
@@ -122,12 +122,12 @@ fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
 }
 
 #[test]
-fn b8_with_an_unwritable_disk_nothing_is_acknowledged_and_fastpath_goes_on() -> Result<()> {
+fn with_an_unwritable_disk_nothing_is_acknowledged_and_fastpath_goes_on() -> Result<()> {
     scenario(|fabric| broken(fabric, &[], "fastpath"))
 }
 
 #[test]
-fn b8_with_an_unwritable_disk_nothing_is_acknowledged_and_sleeve_goes_on() -> Result<()> {
+fn with_an_unwritable_disk_nothing_is_acknowledged_and_sleeve_goes_on() -> Result<()> {
     scenario(|fabric| broken(fabric, &["--no-fastpath"], "sleeve"))
 }
 
@@ -161,7 +161,7 @@ fn damages() -> Vec<(&'static str, Damage, &'static str)> {
 }
 
 #[test]
-fn b9_a_broken_state_of_any_kind_costs_no_running_container_its_address() -> Result<()> {
+fn a_broken_state_of_any_kind_costs_no_running_container_its_address() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         host.launch(&[])?;

@@ -239,11 +239,12 @@ fn inventing(evil: &Container, to: &Container) -> Result<impl FnMut(u64) -> Vec<
 )]
 fn shouted(stage: &Stage) -> Result<()> {
     let datapath = stage.datapath;
-    let passed = weathered("D8", stage, BROADCASTS, shouting(&stage.evil)?)?;
+    let passed = weathered("broadcasts", stage, BROADCASTS, shouting(&stage.evil)?)?;
     let (sent, dropped) = (passed.storm.sent, passed.dropped("broadcast-limit"));
     let flooded = passed.grown(0, "weft_sleeve_flooded_frames");
     println!(
-        "D8, {datapath}: {dropped} of {sent} dropped at the port, {flooded} passed on by the router"
+        "broadcasts, {datapath}: {dropped} of {sent} dropped at the port, {flooded} passed on by \
+         the router"
     );
     ensure!(
         dropped > sent * 9 / 10,
@@ -280,7 +281,7 @@ fn invented(fabric: &Fabric, stage: &Stage) -> Result<()> {
         .map(|host| known(host.netns()))
         .collect::<Result<Vec<_>>>()?;
     let passed = weathered(
-        "D7",
+        "spoofed addresses",
         stage,
         INVENTED,
         inventing(&stage.evil, &stage.containers[2])?,
@@ -292,7 +293,8 @@ fn invented(fabric: &Fabric, stage: &Stage) -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
     let (sent, dropped) = (passed.storm.sent, passed.dropped("mac-limit"));
     println!(
-        "D7, {datapath}: {dropped} of {sent} dropped at the port; tables {before:?} → {after:?}"
+        "spoofed addresses, {datapath}: {dropped} of {sent} dropped at the port; tables {before:?} \
+         → {after:?}"
     );
     ensure!(
         dropped > sent * 9 / 10,
@@ -343,14 +345,17 @@ pub(super) fn pod_that_invents_addresses(fabric: &Fabric) -> Result<()> {
         .map(|host| known(host.netns()))
         .collect::<Result<Vec<_>>>()?;
     let frame = inventing(&stage.evil, &stage.containers[2])?;
-    let passed = weathered("D7, a pod", &stage, INVENTED, frame)?;
+    let passed = weathered("spoofed addresses, a pod", &stage, INVENTED, frame)?;
     let after = stage
         .hosts
         .iter()
         .map(|host| known(host.netns()))
         .collect::<Result<Vec<_>>>()?;
     let (sent, dropped) = (passed.storm.sent, passed.dropped("spoofed-mac"));
-    println!("D7, a pod: {dropped} of {sent} dropped at the port; tables {before:?} → {after:?}");
+    println!(
+        "spoofed addresses, a pod: {dropped} of {sent} dropped at the port; tables {before:?} → \
+         {after:?}"
+    );
     ensure!(dropped >= sent, "{dropped} of {sent} dropped");
     ensure!(after == before, "tables {before:?} → {after:?}");
     Ok(())

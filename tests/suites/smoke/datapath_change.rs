@@ -299,13 +299,13 @@ fn around(secret: Option<&str>, datapath: &str) -> Result<()> {
 }
 
 #[test]
-fn d4_where_no_udp_passes_between_two_hosts_on_fastpath_a_third_relays_within_one_and_a_half_seconds()
+fn where_no_udp_passes_between_two_hosts_on_fastpath_a_third_relays_within_one_and_a_half_seconds()
 -> Result<()> {
     around(None, "fastpath")
 }
 
 #[test]
-fn d4_where_no_udp_passes_between_two_hosts_on_sleeve_a_third_relays_within_one_and_a_half_seconds()
+fn where_no_udp_passes_between_two_hosts_on_sleeve_a_third_relays_within_one_and_a_half_seconds()
 -> Result<()> {
     around(Some("a secret of some length"), "sleeve")
 }
