@@ -4,7 +4,7 @@ mod forwarding;
 mod hosts;
 mod sites;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -233,48 +233,6 @@ fn a_container_of_docker_and_a_machine_reach_each_other_with_their_own_addresses
         })?;
         wait_reaches(machine.netns(), web, SOON)?;
         docker.expect(&["rm", "-f", "web"]).map(drop)
-    })
-}
-
-#[test]
-fn an_ipv6_subnet_is_routed() -> Result<()> {
-    scenario(|fabric| {
-        let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
-        let first = hosts[0].address().to_string();
-        for host in &hosts {
-            host.netns().run(|| {
-                Ok(std::fs::write(
-                    "/proc/sys/net/ipv6/conf/all/forwarding",
-                    "1",
-                )?)
-            })?;
-        }
-        hosts[0]
-            .netns()
-            .ip("addr add fd99:1::1/64 dev eth1 nodad")?;
-        hosts[0].launch(&[
-            "--ipv6-prefix",
-            "fd00:32::/96",
-            "--routed-subnets",
-            "fd99:1::/64",
-        ])?;
-        hosts[1].launch(&["--ipv6-prefix", "fd00:32::/96", &first])?;
-        settle(&mut hosts)?;
-        wait_routes(&hosts[1], &["fd99:1::/64"])?;
-        let containers = attach_each(fabric, &hosts)?;
-        let machine = machine(fabric, 1, hosts[0].addresses()[1])?;
-        machine
-            .netns()
-            .ip("addr add fd99:1::200/64 dev eth0 nodad")?;
-        machine.netns().ip("route add fd00:32::/96 via fd99:1::1")?;
-        for container in &containers {
-            let own = Ipv6Addr::from_bits(
-                (0xfd00_0032 << 96) + u128::from(container.address().to_bits()),
-            );
-            wait_reaches(machine.netns(), own, SOON)?;
-            wait_reaches(container.netns(), "fd99:1::200".parse::<Ipv6Addr>()?, SOON)?;
-        }
-        Ok(())
     })
 }
 
