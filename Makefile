@@ -17,12 +17,14 @@ IN_PARALLEL := --no-print-directory --keep-going --jobs=2 --output-sync
 THREADS ?= 10
 
 # The names of the test binaries of the crates in these directories.
-tests_in = $(basename $(notdir $(patsubst %/main.rs,%,$(wildcard $(1:=tests/*.rs) $(1:=tests/*/main.rs)))))
+tests_in = $(basename $(notdir $(patsubst %/main.rs,%, \
+  $(wildcard $(1:=tests/*.rs) $(1:=tests/*/main.rs)))))
 PRODUCT := $(filter-out tests/%,$(dir $(wildcard */Cargo.toml */*/Cargo.toml)))
 ALL_SUITES := $(shell sed -n 's/^  { name = "\([a-z0-9_]*\)", path = .*/\1/p' tests/Cargo.toml)
 # These have targets of their own.
 SUITES := $(filter-out lints podman soak upgrade,$(ALL_SUITES))
-# The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly wait, then the CPU-bound ones.
+# The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly
+# wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
 SLOW_ON_HOSTS := chaos cni e2e fault networks
 SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(SLOW_ON_HOSTS),$(SUITES))
@@ -31,57 +33,77 @@ ALL_TESTS := --lib --bins $(addprefix --test=,$(sort $(QUICK_ON_HOSTS) $(SUITES)
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 
+# Prints each target whose description, in the lines above it, has this mark.
+described_by = awk -F: 'sub(/^$(1) /, " ") { text = text $$0; next } \
+  text { print $$1 "\t" substr(text, 2); text = "" }' Makefile
+
 help:
-	@sed -n 's/^\([a-z0-9-]*\):.* ## /\1\t/p' Makefile | expand -t 16
+	@$(call described_by,##) | expand -t 16
 	@printf '\nmake help-all lists every target. CONTRIBUTING.md explains the test tiers.\n'
 
 help-all:
-	@sed -n 's/^\([a-z0-9-]*\):.* ###* /\1\t/p' Makefile | expand -t 20
+	@$(call described_by,###?) | expand -t 20
 
-demo: setup-demo demos ## the README's story, on three hosts on this machine
+## the README's story, on three hosts on this machine
+demo: setup-demo demos
 	@tests/scripts/as-root.sh $(TARGET)/debug/hosts
 
-playground: setup-demo demos ## those hosts, left running, with a shell on each and a live map
+## those hosts, left running, with a shell on each and a live map
+playground: setup-demo demos
 	@tests/scripts/as-root.sh --keep-network $(TARGET)/debug/playground
 
-demo-sites: setup-demo-sites demos ## two data centres on this machine, joined by gateways through NAT
+## two data centres on this machine, joined by gateways through NAT
+demo-sites: setup-demo-sites demos
 	@tests/scripts/as-root.sh $(TARGET)/debug/datacenters
 
 demos:
 	$(CARGO) build $(PLAIN) --bin weft --bin hosts --bin playground --bin datacenters
 
-build: setup ## development binaries in target/debug: quick to build, not for installing or measuring
+## development binaries in target/debug: quick to build, not for installing or measuring
+build: setup
 	$(CARGO) build --workspace --bin weft --bin weft-net --bin weft-docker --bin weft-connectivity
 
-build-release: setup ## optimised binaries in target/release
+## optimised binaries in target/release
+build-release: setup
 	$(CARGO) build --release -p weft-cli -p weft-cni -p weft-docker -p weft-connectivity --bins
 
-# weft-bench, weft-cni and weft-docker have no library to test. Naming them gives dependencies the features that they have in the
-# whole workspace, so none is compiled again.
-UNIT := $(if $(CRATE),-p $(CRATE) -p weft-bench -p weft-cni -p weft-docker --lib,$(PLAIN) --lib --bins)
-unit: setup ## unit and property tests; CRATE=weft-ipam for one library, ONLY=ring for some of its tests
+# weft-bench, weft-cni and weft-docker have no library to test. Naming them gives dependencies the
+# features that they have in the whole workspace, so none is compiled again.
+UNIT := $(if $(CRATE),-p $(CRATE) -p weft-bench -p weft-cni -p weft-docker \
+  --lib,$(PLAIN) --lib --bins)
+## unit and property tests; CRATE=weft-ipam for one library, ONLY=ring for some of its tests
+unit: setup
 	$(CARGO) test $(UNIT) --no-fail-fast -- --quiet $(ONLY)
 
-test: setup-test ## tier 1, minutes: unit tests, and each main feature on real hosts
+## tier 1, minutes: unit tests, and each main feature on real hosts
+test: setup-test
 	@echo "Compiling, which takes a few minutes the first time"
 	@$(CARGO) build --quiet $(PLAIN) --bin weft --bin weft-net
 	@$(CARGO) test --quiet $(PLAIN) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS))
 	@tests/scripts/total.sh $(TARGET) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
 
-test-all: setup-test-all test ## tier 2, before a merge: also every real-host test and the long simulations
+## tier 2, before a merge: also every real-host test and the long simulations
+test-all: setup-test-all test
 	@$(MAKE) --no-print-directory tested
 	@$(MAKE) $(IN_PARALLEL) slow-on-hosts slow-others
 
-test-without-root: ### for root: `make test` as an ordinary user, with the same build
+### for root: `make test` as an ordinary user, with the same build
+test-without-root:
 	@WEFT_RUN_ALL= tests/scripts/without-root.sh $(MAKE) --no-print-directory test
 
-NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
-  e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance
-test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
+NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays \
+  e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features \
+  e2e-kernel e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-admission \
+  e2e-kubernetes-all e2e-rollout e2e-conformance
+## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all
+## Kubernetes modes
+test-nightly:
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
-SCRIPTS = $$(git ls-files '*.sh') .ci/run packages/postinst packages/postrm packages/prerm tests/kernels/init tests/stand-ins/*
-check: setup-check ## format, lints, documentation, licences and bans
+SCRIPTS = $$(git ls-files '*.sh') .ci/run packages/postinst packages/postrm packages/prerm \
+  tests/kernels/init tests/stand-ins/*
+## format, lints, documentation, licences and bans
+check: setup-check
 	$(CARGO) fmt --all --check
 	shellcheck --severity=warning $(SCRIPTS)
 	$(CARGO) deny --log-level error check bans licenses sources
@@ -90,26 +112,33 @@ check: setup-check ## format, lints, documentation, licences and bans
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
 	$(CARGO) test --quiet $(PLAIN) --test=lints
 	$(call reference_in,$(TARGET)/reference)
-	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
+	@diff -ru docs/reference $(TARGET)/reference || \
+	  { echo 'docs/reference is stale: run `make reference`'; exit 1; }
 
 # The tests need the same build, and reuse it.
-reference_in = $(CARGO) build --quiet $(PLAIN) --bin weft --bin weft-docker --bin weft-kube --bin weft-connectivity && rm -rf $(1) && \
+reference_in = $(CARGO) build --quiet $(PLAIN) \
+  --bin weft --bin weft-docker --bin weft-kube --bin weft-connectivity && rm -rf $(1) && \
   docs/reference.sh $(TARGET)/debug $(1)
 
-reference: setup ### regenerates docs/reference from the source
+### regenerates docs/reference from the source
+reference: setup
 	$(call reference_in,docs/reference)
 
-docs: ## the guides and the reference as a searchable site, in target/site
+## the guides and the reference as a searchable site, in target/site
+docs:
 	@tests/scripts/setup.sh docs
 	docs/build.sh $(TARGET)/site
 
-picture: build-release ### takes the README's screenshot of `weft map` again; needs root and Chromium
+### takes the README's screenshot of `weft map` again; needs root and Chromium
+picture: build-release
 	docs/map.sh $(TARGET)/release/weft $(CURDIR)/docs/map.png
 
-archive: setup-package ## static binaries for hosts of this architecture, as one archive in target/dist
+## static binaries for hosts of this architecture, as one archive in target/dist
+archive: setup-package
 	@ONLY_ARCHIVE=1 packages/release.sh $(or $(ARCHS),$$(uname -m))
 
-packages: setup-package build-release ## the Debian package, in target/packages
+## the Debian package, in target/packages
+packages: setup-package build-release
 	@packages/build.sh
 
 # Each tier has two halves that run in parallel.
@@ -129,122 +158,166 @@ slow-others:
 	$(CARGO_TEST) $(PLAIN) --doc -- --quiet
 
 tested: setup-test-all
-	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --bin weft-connectivity
+	$(CARGO) build $(TESTED) \
+	  --bin weft --bin weft-net --bin weft-kube --bin weft-docker --bin weft-connectivity
 	$(CARGO) test $(TESTED) --no-run $(addprefix --test=,$(SUITES))
 	@PROGRAMS=$(TARGET)/debug examples/daemonset/build.sh
 
-test-timed: tested ### every test, one at a time, with wall-clock limits enforced; needs an idle machine
+### every test, one at a time, with wall-clock limits enforced; needs an idle machine
+test-timed: tested
 	WEFT_TIMED=1 $(RUN_TESTS) $(ALL_TESTS) -- --test-threads=1 --show-output $(ONLY)
 
-image: setup-package ### the container image of the DaemonSet, and its SBOM: target/image/weft.tar and weft.cdx.json
+### the container image of the DaemonSet, and its SBOM: target/image/weft.tar and weft.cdx.json
+image: setup-package
 	@examples/daemonset/build.sh
 
 # ARCHS=x86_64: only for this architecture.
-release: setup-package ### archives, packages and images for x86-64 and ARM64, in target/dist; docs/releasing.md
+### archives, packages and images for x86-64 and ARM64, in target/dist; docs/releasing.md
+release: setup-package
 	@packages/release.sh $(ARCHS)
 
-reproducible: release ### rebuilds the release in another directory, and compares the two
+### rebuilds the release in another directory, and compares the two
+reproducible: release
 	@tests/release/reproducible.sh $(ARCHS)
 
-e2e-archive: release setup-release ### the archive on Debian 12, on Debian 13, and with nothing but busybox
+### the archive on Debian 12, on Debian 13, and with nothing but busybox
+e2e-archive: release setup-release
 	@tests/release/archive.sh
 
-e2e-arm64: release setup-release ### two hosts in an emulated ARM64 machine
+### two hosts in an emulated ARM64 machine
+e2e-arm64: release setup-release
 	@tests/release/arm64-hosts.sh
 
-unit-arm64: setup-package ### unit tests on an emulated ARM64 CPU
+### unit tests on an emulated ARM64 CPU
+unit-arm64: setup-package
 	@tests/release/arm64-unit.sh
 
 # ONLY=datapath: the tests with this in their names. THREADS=1: one after the other.
-e2e: tested ### end-to-end tests on real hosts: network namespaces joined by a real underlay
+### end-to-end tests on real hosts: network namespaces joined by a real underlay
+e2e: tested
 	$(RUN_TESTS) $(addprefix --test=,smoke $(SLOW_ON_HOSTS)) -- --test-threads=$(THREADS) $(ONLY)
 
 # SEED=1: selects the faults.
-e2e-internet: tested ### three sites for an hour on a WAN with random faults
-	WEFT_IN_FULL=1 WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 $(CARGO) test $(TESTED) --test e2e -- --nocapture ::lasting_
+### three sites for an hour on a WAN with random faults
+e2e-internet: tested
+	WEFT_IN_FULL=1 WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 \
+	  $(CARGO) test $(TESTED) --test e2e -- --nocapture ::lasting_
 
 # SEED=7: the first seed; by default, every run has new ones. MINUTES=0: only that seed.
-e2e-chaos: tested ### real routers under random faults and an operator's tasks, one seed after the other for an hour
-	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_TASKS=12 WEFT_MINUTES=$(or $(MINUTES),60) \
+### real routers under random faults and an operator's tasks, one seed after the other for an hour
+e2e-chaos: tested
+	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_TASKS=12 \
+	  WEFT_MINUTES=$(or $(MINUTES),60) \
 	  $(RUN_TESTS) --test=chaos -- --nocapture --test-threads=2 _random_
 
-# SEED=7: the first seed; by default, every run has new ones. SEEDS=1: how many. SCENARIO=FILE: a printed scenario instead.
-NETWORKS = WEFT_SEED=$(or $(SEED),$$(date +%s)) $(if $(SCENARIO),WEFT_SCENARIO=$(abspath $(SCENARIO)))
+# SEED=7: the first seed; by default, every run has new ones. SEEDS=1: how many. SCENARIO=FILE: a
+# printed scenario instead.
+NETWORKS = WEFT_SEED=$(or $(SEED),$$(date +%s)) \
+  $(if $(SCENARIO),WEFT_SCENARIO=$(abspath $(SCENARIO)))
 NETWORKS_TEST = $(if $(SCENARIO),recorded_,generated_)
-e2e-networks: tested ### 200 generated networks, whose real packets must keep five laws; docs/testing.md
-	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),200) $(RUN_TESTS) --test=networks -- --nocapture $(NETWORKS_TEST)
+### 200 generated networks, whose real packets must keep five laws; docs/testing.md
+e2e-networks: tested
+	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),200) \
+	  $(RUN_TESTS) --test=networks -- --nocapture $(NETWORKS_TEST)
 
 # DEBIAN=13: the kernel of that release.
-e2e-networks-kernel: tested ### 20 of them on Linux 6.1, in a virtual machine
+### 20 of them on Linux 6.1, in a virtual machine
+e2e-networks-kernel: tested
 	@tests/scripts/setup.sh kernels
-	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),20) $(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "$(or $(DEBIAN),12)"]' \
+	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),20) $(CARGO) \
+	  --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "$(or $(DEBIAN),12)"]' \
 	  test $(TESTED) --test=networks -- --nocapture $(NETWORKS_TEST)
 
 # SEED=7: the first seed on real hosts; by default, every run has new ones.
-e2e-underlays: tested ### NAT, second networks and VPNs: 500 simulated underlays and 50 real ones
+### NAT, second networks and VPNs: 500 simulated underlays and 50 real ones
+e2e-underlays: tested
 	WEFT_SEEDS=500 $(CARGO_TEST) $(PLAIN) --lib -- --nocapture sim::tests::underlays
-	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SEEDS=50 RAYON_NUM_THREADS=6 $(RUN_TESTS) --test=e2e -- underlays
+	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SEEDS=50 RAYON_NUM_THREADS=6 \
+	  $(RUN_TESTS) --test=e2e -- underlays
 
-# MINUTES=60: how long. SEED=7: draws how the cluster is founded; by default, every run has a new one.
-e2e-soak: build-release setup-test ### five routers for an hour under churn; memory, descriptors, state and kernel objects must stay flat
-	WEFT_BIN=$(TARGET)/release/weft WEFT_MINUTES=$(or $(MINUTES),60) WEFT_SEED=$(or $(SEED),$$(date +%s)) \
+# MINUTES=60: how long. SEED=7: draws how the cluster is founded; by default, every run has a new
+# one.
+### five routers for an hour under churn; memory, descriptors, state and kernel objects must stay
+### flat
+e2e-soak: build-release setup-test
+	WEFT_BIN=$(TARGET)/release/weft WEFT_MINUTES=$(or $(MINUTES),60) \
+	  WEFT_SEED=$(or $(SEED),$$(date +%s)) \
 	  $(RUN_TESTS) --test=soak -- --nocapture
 
 # WEFT_BASELINE=v0.1.0: another commit than that of tests/upgrade/baseline.
-e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/protocol.md
+### three hosts are upgraded from the baseline and rolled back, under traffic; docs/protocol.md
+e2e-upgrade: setup-test
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net --test upgrade
 	baseline=$$(tests/upgrade/baseline.sh) && \
 	  WEFT_BASELINE_BIN=$$baseline/bin $(RUN_TESTS) --test=upgrade -- --test-threads=1 $(ONLY)
 
 # A runner for this triple takes precedence over that of .cargo/config.toml.
 HOST = $(shell rustc --print host-tuple)
-e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`
-	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/scripts/as-root.sh", "$(CURDIR)/tests/scripts/with-debian-13.sh", "podman crun aardvark-dns"]' \
+with_debian_13 = --config 'target.$(HOST).runner = ["$(CURDIR)/tests/scripts/as-root.sh", \
+  "$(CURDIR)/tests/scripts/with-debian-13.sh", "$(1)"]'
+### Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`
+e2e-podman: tested
+	$(CARGO) $(call with_debian_13,podman crun aardvark-dns) \
 	  test $(TESTED) --test=podman
 
 # SEED=7: the first seed; by default, every run has new ones.
-e2e-names: tested ### 100 random sets of containers, on Docker's bridge driver and on Weft
+### 100 random sets of containers, on Docker's bridge driver and on Weft
+e2e-names: tested
 	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SEEDS=100 $(RUN_TESTS) --test=e2e -- docker::differential
 
-e2e-docker-13: tested ### the tests of policies, names, restarts and saved rules, on the Docker and nft of Debian 13
-	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/scripts/as-root.sh", "$(CURDIR)/tests/scripts/with-debian-13.sh", "docker.io docker-cli nftables"]' \
-	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker docker::differential docker::restarts saved_rules
+### the tests of policies, names, restarts and saved rules, on the Docker and nft of Debian 13
+e2e-docker-13: tested
+	$(CARGO) $(call with_debian_13,docker.io docker-cli nftables) \
+	  test $(TESTED) --test=e2e -- --test-threads=1 \
+	  policy_docker docker::differential docker::restarts saved_rules
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
-e2e-kernel: tested ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine
+### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine
+e2e-kernel: tested
 	@tests/scripts/setup.sh kernels
 	@tests/kernels/e2e.sh $(DEBIAN)
 
 # BEFORE=weft.deb: upgrades from this package, and not from that of the baseline.
-e2e-package: tested ### the Debian package and the archive, on a fresh Debian in a virtual machine
+### the Debian package and the archive, on a fresh Debian in a virtual machine
+e2e-package: tested
 	@tests/package/debian.sh $(BEFORE)
 	@tests/package/archive.sh
 
-# MODES="k3s helm": only these. Needs micromamba, which installs Kubernetes into ~/.cache/weft-kubernetes (WEFT_KUBERNETES).
-e2e-kubernetes: tested ### the DaemonSet on real clusters; docs/kubernetes-testing.md
+# MODES="k3s helm": only these. Needs micromamba, which installs Kubernetes into
+# ~/.cache/weft-kubernetes (WEFT_KUBERNETES).
+### the DaemonSet on real clusters; docs/kubernetes-testing.md
+e2e-kubernetes: tested
 	@tests/kubernetes/install.sh $(MODES)
 	@tests/kubernetes/e2e.sh $(MODES)
 
+ALL_MODES := encrypted clear native dual k3s rke2 microk8s ipvs helm rollout flannel weave overlap \
+  membership two-clusters crowd neighbours
 BASELINE_IMAGE := $(TARGET)/image/baseline.tar
-e2e-kubernetes-all: tested ### the same in every mode, with a rollback to the baseline and an upgrade from it
-	@baseline=$$(tests/upgrade/baseline.sh) && PROGRAMS=$$baseline/bin IMAGE=weft.invalid/weft:baseline \
+### the same in every mode, with a rollback to the baseline and an upgrade from it
+e2e-kubernetes-all: tested
+	@baseline=$$(tests/upgrade/baseline.sh) && \
+	  PROGRAMS=$$baseline/bin IMAGE=weft.invalid/weft:baseline \
 	  $$baseline/source/examples/daemonset/build.sh $(BASELINE_IMAGE) && \
 	  cp $$baseline/source/examples/daemonset/weft.yaml $(BASELINE_IMAGE:.tar=.yaml)
 	@BEFORE=$(or $(BEFORE),$(BASELINE_IMAGE)) $(MAKE) --no-print-directory e2e-kubernetes \
-	  MODES="encrypted clear native dual k3s rke2 microk8s ipvs helm rollout flannel weave overlap membership two-clusters crowd neighbours"
+	  MODES="$(ALL_MODES)"
 
 RELEASE_IMAGE := $(abspath $(TARGET))/image/release.tar
-e2e-rollout: setup-package build ### what rollouts and crashes cost a pod, with a release image; needs an idle machine
+### what rollouts and crashes cost a pod, with a release image; needs an idle machine
+e2e-rollout: setup-package build
 	@examples/daemonset/build.sh $(RELEASE_IMAGE)
 	@tests/kubernetes/install.sh
 	@WEFT_TIMED=1 WEFT_IMAGE=$(RELEASE_IMAGE) tests/kubernetes/e2e.sh rollout helm
 
 # CASES=Cyclonus/^1: only these. Needs Go 1.26, or micromamba installs it.
-e2e-conformance: ### upstream's suites for NetworkPolicy and ClusterNetworkPolicy on a real cluster
+### upstream's suites for NetworkPolicy and ClusterNetworkPolicy on a real cluster
+e2e-conformance:
 	@$(MAKE) --no-print-directory e2e-kubernetes MODES=upstream
 
-# Needs etcd, kube-apiserver and kubectl in the PATH, or micromamba, which installs them into the target directory.
-e2e-admission: tested ### what the token of weft-kube may change, on a real API server
+# Needs etcd, kube-apiserver and kubectl in the PATH, or micromamba, which installs them into the
+# target directory.
+### what the token of weft-kube may change, on a real API server
+e2e-admission: tested
 	@tests/kubernetes/admission.sh $(TARGET)
 
 # The binaries under test are fully optimised. The benchmark driver is built like the tests.
@@ -254,55 +327,74 @@ measured: build-release
 	$(CARGO) build --quiet $(TESTED) --bin bench
 
 # ONLY=sleeve,cni: some rows. ROUNDS=12: how many samples of each.
-bench: measured ### throughput and latency against kernel VXLAN and WireGuard; docs/benchmarks.md
+### throughput and latency against kernel VXLAN and WireGuard; docs/benchmarks.md
+bench: measured
 	@tests/bench/peers.sh $(TARGET)/bench
 	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)
 
 # ONLY=sleeve,native: some rows. WRITE=1: records the counts in tests/bench/instructions.txt.
-bench-instructions: measured ### the same as instruction counts, in a virtual machine; fails on a regression of over 3 %
+### the same as instruction counts, in a virtual machine; fails on a regression of over 3 %
+bench-instructions: measured
 	@tests/scripts/setup.sh kernels
 	@$(if $(findstring wireguard-go,$(or $(ONLY),wireguard-go)),tests/bench/peers.sh $(TARGET)/bench)
 	@$(MEASURED) $(TARGET)/debug/bench instructions only=$(ONLY) rounds=$(ROUNDS) write=$(WRITE)
 
-# MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams; ONLY=fifo: slow links. ROUNDS=3.
-bench-internet: measured ### lossy, high-latency links, against wireguard-go and the bare path
+# MBITS=100: the speed of the link. ONLY=100/0.2/16: the row of 100 ms, 0.2 % and 16 streams;
+# ONLY=fifo: slow links. ROUNDS=3.
+### lossy, high-latency links, against wireguard-go and the bare path
+bench-internet: measured
 	@tests/bench/peers.sh $(TARGET)/bench
-	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
+	@tests/scripts/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet \
+	  mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
 
-# HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/benchmarks.md has all variables.
-bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full and busy cluster; fails on a regression
+# HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/benchmarks.md has all
+# variables.
+### the cost of a full and busy cluster; fails on a regression
+bench-scale: setup-test $(if $(PROGRAMS),,build-release)
 	$(if $(PROGRAMS),,$(CARGO) build --release -p weft-kube)
-	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(CARGO) --config 'target.$(HOST).runner = "$(CURDIR)/tests/scripts/as-root.sh"' \
+	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 \
+	  $(CARGO) --config 'target.$(HOST).runner = "$(CURDIR)/tests/scripts/as-root.sh"' \
 	  test --quiet $(TESTED) --bench cluster -- \
-	  programs=$(abspath $(or $(PROGRAMS),$(TARGET)/release)) plot=$(abspath $(or $(PLOT),$(TARGET)/scalability.svg)) \
-	  hosts=$(HOSTS) containers=$(CONTAINERS) policies=$(POLICIES) mode=$(MODE) only=$(ONLY) seconds=$(SECONDS) write=$(WRITE)
+	  programs=$(abspath $(or $(PROGRAMS),$(TARGET)/release)) \
+	  plot=$(abspath $(or $(PLOT),$(TARGET)/scalability.svg)) \
+	  hosts=$(HOSTS) containers=$(CONTAINERS) policies=$(POLICIES) mode=$(MODE) only=$(ONLY) \
+	  seconds=$(SECONDS) write=$(WRITE)
 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
-sim: ### how a mesh behaves as it grows, in virtual time; docs/scalability.md
+### how a mesh behaves as it grows, in virtual time; docs/scalability.md
+sim:
 	$(CARGO) run --quiet --release -p weft-scale -- $(or $(SIZES),100 200)
 
-sim-membership: setup ### 1,000 histories with a hostile member, 10,000 joins and removals, and a fleet of 20,000
-	WEFT_SEEDS=1000 WEFT_JOINS=10000 WEFT_FLEET=20000 $(CARGO) test -p weft-gossip --lib -- --nocapture sim::tests::membership
+### 1,000 histories with a hostile member, 10,000 joins and removals, and a fleet of 20,000
+sim-membership: setup
+	WEFT_SEEDS=1000 WEFT_JOINS=10000 WEFT_FLEET=20000 \
+	  $(CARGO) test -p weft-gossip --lib -- --nocapture sim::tests::membership
 
 # SECONDS=300: how long for each target. TARGETS="node allocator": only these.
-fuzz: setup-fuzz ### coverage-guided fuzzing of every decoder and of a whole node
+### coverage-guided fuzzing of every decoder and of a whole node
+fuzz: setup-fuzz
 	@tests/fuzz/run.sh $(or $(SECONDS),300) $(TARGETS)
 
 # SECONDS=3600: how long. SEED=1: the first seed.
-fuzz-tenant: build-release tested ### a hostile tenant sends real routers policies, services, names and ports of any size
-	WEFT_BIN=$(TARGET)/release/weft WEFT_SECONDS=$(or $(SECONDS),3600) WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 \
+### a hostile tenant sends real routers policies, services, names and ports of any size
+fuzz-tenant: build-release tested
+	WEFT_BIN=$(TARGET)/release/weft WEFT_SECONDS=$(or $(SECONDS),3600) WEFT_SEED=$(SEED) \
+	  RUST_LIB_BACKTRACE=0 \
 	  $(CARGO) test $(TESTED) --test tenant -- --nocapture
 
-check-features: setup ### the crates that a release builds alone, where no other crate enables the features that they need
+### the crates that a release builds alone, where no other crate enables the features that they need
+check-features: setup
 	$(CARGO) check --quiet -p weft-kube
 	$(CARGO) check --quiet -p weft-cni
 	$(CARGO) check --quiet -p weft-connectivity
 
-check-workflows: ### the GitHub workflows; needs actionlint or micromamba
+### the GitHub workflows; needs actionlint or micromamba
+check-workflows:
 	@tests/scripts/setup.sh workflows
 	actionlint
 
-audit: setup-check ### known vulnerabilities; needs the network
+### known vulnerabilities; needs the network
+audit: setup-check
 	$(CARGO) deny check advisories
 
 setup: setup-build

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the pages of SUMMARY.md into a site in the given directory. Fails on a missing page, file or anchor.
-# The site mirrors the repository, so that the same relative links work in both.
+# Builds the pages of SUMMARY.md into a site in the given directory. Fails on a missing page, file
+# or anchor. The site mirrors the repository, so that the same relative links work in both.
 set -euo pipefail
 site=$(realpath -m "$1")
 cd "$(dirname "$0")/.."
@@ -15,7 +15,8 @@ sed 's|](|](docs/|; s|docs/\.\./||' docs/SUMMARY.md >"$book/src/SUMMARY.md"
 mapfile -t pages < <(sed -n 's/.*](\(.*\))$/\1/p' "$book/src/SUMMARY.md")
 cp --parents "${pages[@]}" "$book/src"
 for page in docs/*.md docs/reference/*.md; do
-  [ "$page" = docs/SUMMARY.md ] || [ -e "$book/src/$page" ] || fail "$page is missing in docs/SUMMARY.md"
+  [ "$page" = docs/SUMMARY.md ] || [ -e "$book/src/$page" ] ||
+    fail "$page is missing in docs/SUMMARY.md"
 done
 mdbook build --dest-dir "$site" "$book"
 
@@ -31,6 +32,7 @@ for page in "${pages[@]}"; do
     elif [ -n "$anchor" ] && ! grep -qF "id=\"$anchor\"" "$site/$target"; then
       fail "$page links to the missing heading $file#$anchor"
     fi
-  done < <(sed -n '/<main>/,/<\/main>/p' "$site/$html" | grep -oP '(href|src)="\K(?![a-z]+:)[^"]+' | sort -u)
+  done < <(sed -n '/<main>/,/<\/main>/p' "$site/$html" | grep -oP '(href|src)="\K(?![a-z]+:)[^"]+' |
+    sort -u)
 done
 exit $status

@@ -3,7 +3,8 @@
 set -euo pipefail
 programs=$1 pages=$2
 
-section() { # BINARY [SUBCOMMAND]: the help, which must not depend on the environment or on the width of a terminal
+# The help, which must not depend on the environment or on the width of a terminal.
+section() { # BINARY [SUBCOMMAND]
   printf '\n## %s\n\n```text\n' "$*"
   env -i "$programs/$1" "${@:2}" --help </dev/null 2>&1 | sed 's/ *$//'
   echo '```'

@@ -12,7 +12,11 @@ mkdir -p "${1:-$target/packages}"
 out=$(cd "${1:-$target/packages}" && pwd)
 arch=${ARCH:-$(uname -m)}
 weft() {
-  if [ "$arch" = "$(uname -m)" ]; then "$programs/weft" "$@"; else "qemu-$arch" "$programs/weft" "$@"; fi
+  if [ "$arch" = "$(uname -m)" ]; then
+    "$programs/weft" "$@"
+  else
+    "qemu-$arch" "$programs/weft" "$@"
+  fi
 }
 version=$(weft version | cut -d' ' -f2)
 architecture=$(dpkg-architecture ${ARCH:+-t "$ARCH-linux-gnu"} -q DEB_HOST_ARCH 2>/dev/null)
@@ -41,13 +45,15 @@ weft completions bash >"$share/bash-completion/completions/weft"
 weft completions zsh >"$share/zsh/vendor-completions/_weft"
 weft completions fish >"$share/fish/vendor_completions.d/weft.fish"
 {
-  echo "Weft may be used under the MIT licence, which follows, or under the Apache licence 2.0, which is in"
+  echo "Weft may be used under the MIT licence, which follows," \
+    "or under the Apache licence 2.0, which is in"
   echo "/usr/share/common-licenses/Apache-2.0."
   echo
   cat "$root/LICENSE-MIT"
 } >"$share/doc/weft/copyright"
 "$here/sbom.sh" weft-cli weft-cni weft-docker weft-connectivity >"$share/doc/weft/weft.cdx.json"
-[ ! -e "$programs/third-party-licences.gz" ] || install -m 644 "$programs/third-party-licences.gz" "$share/doc/weft/"
+[ ! -e "$programs/third-party-licences.gz" ] ||
+  install -m 644 "$programs/third-party-licences.gz" "$share/doc/weft/"
 
 # The guides and examples keep their relative paths, so that the links between them work.
 (cd "$root" && find ./*.md LICENSE-* docs examples -type f ! -name '*.sh' ! -name Cargo.toml \
@@ -67,7 +73,8 @@ Package: weft
 Version: $version
 Architecture: $architecture
 Maintainer: The authors of Weft <weft@weft.invalid>
-Installed-Size: $(find "$tree" -type f ! -path '*/DEBIAN/*' -printf '%s\n' | awk '{ kib += int($1 / 1024) + 1 } END { print kib }')
+Installed-Size: $(find "$tree" -type f ! -path '*/DEBIAN/*' -printf '%s\n' |
+  awk '{ kib += int($1 / 1024) + 1 } END { print kib }')
 Depends: $libraries
 Section: net
 Priority: optional

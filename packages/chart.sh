@@ -1,5 +1,6 @@
 #!/bin/sh
-# chart.sh FILE [REPOSITORY TAG DIGEST]: packs the Helm chart, with that image as its default. Needs no helm.
+# chart.sh FILE [REPOSITORY TAG DIGEST]: packs the Helm chart, with that image as its default. Needs
+# no helm.
 set -eu
 file=$(realpath "$1")
 cd "$(dirname "$0")/../examples/daemonset"
@@ -9,8 +10,8 @@ trap 'rm -rf "$work"' EXIT
 mkdir "$work/weft"
 cp -r Chart.yaml templates uninstall.yaml values.schema.json values.yaml weft.yaml "$work/weft/"
 if [ $# -gt 1 ]; then
-  sed -i -e "s#^  repository: .*#  repository: $2#" -e "s#^  tag: .*#  tag: \"$3\"#" -e "s#^  digest: .*#  digest: $4#" \
-    "$work/weft/values.yaml"
+  sed -i -e "s#^  repository: .*#  repository: $2#" -e "s#^  tag: .*#  tag: \"$3\"#" \
+    -e "s#^  digest: .*#  digest: $4#" "$work/weft/values.yaml"
 fi
-tar -C "$work" --sort=name --mtime="@${SOURCE_DATE_EPOCH:-$(date +%s)}" --owner=0 --group=0 --numeric-owner --mode=u+w,go=u-w \
-  -I 'gzip -9n' -cf "$file" weft
+tar -C "$work" --sort=name --mtime="@${SOURCE_DATE_EPOCH:-$(date +%s)}" --owner=0 --group=0 \
+  --numeric-owner --mode=u+w,go=u-w -I 'gzip -9n' -cf "$file" weft

@@ -1,6 +1,7 @@
 #!/bin/sh
-# publish-image.sh REPOSITORY: pushes the images of `make release` as the multi-arch image REPOSITORY:VERSION, then
-# writes Kubernetes manifests and a chart pinned to its digest into target/dist. Needs buildah, logged in to the registry.
+# publish-image.sh REPOSITORY: pushes the images of `make release` as the multi-arch image
+# REPOSITORY:VERSION, then writes Kubernetes manifests and a chart pinned to its digest into
+# target/dist. Needs buildah, logged in to the registry.
 set -eu
 cd "$(dirname "$0")/.."
 repository=${1:?name a repository of yours, such as registry.example.org/weft}

@@ -1,6 +1,6 @@
 #!/bin/sh
-# release.sh [ARCH...]: builds all release artifacts into target/dist, by default for x86_64 and aarch64.
-# docs/releasing.md lists them.
+# release.sh [ARCH...]: builds all release artifacts into target/dist, by default for x86_64 and
+# aarch64. docs/releasing.md lists them.
 #   ONLY_ARCHIVE=1   builds only the archive
 set -eu
 cd "$(dirname "$0")/.."
@@ -10,7 +10,8 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
 # Reproducible builds: the same commit always gives the same bytes.
-SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null ||
+  stat -c %Y Cargo.toml)}
 export SOURCE_DATE_EPOCH LC_ALL=C
 umask 022
 
@@ -23,7 +24,8 @@ rm -rf "$dist" && mkdir -p "$dist"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-awk -v version="$version" '/^## / { inside = $2 == version; next } inside' CHANGELOG.md >"$dist/NOTES.md"
+awk -v version="$version" '/^## / { inside = $2 == version; next } inside' CHANGELOG.md \
+  >"$dist/NOTES.md"
 if [ ! -s "$dist/NOTES.md" ]; then
   echo "release.sh: CHANGELOG.md has no section '## $version': add the release notes" >&2
   exit 1
@@ -42,8 +44,8 @@ for arch; do
   rmdir "$tree/usr/bin"
   cp -a "$tree/usr/." "$tree/" && rm -r "${tree:?}/usr"
   sed -i 's#/usr/bin/weft#/usr/local/bin/weft#' "$tree/lib/systemd/system/"*.service
-  tar -C "$work" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -I 'gzip -9n' \
-    -cf "$dist/$name.tar.gz" "$name"
+  tar -C "$work" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner \
+    -I 'gzip -9n' -cf "$dist/$name.tar.gz" "$name"
   [ -z "${ONLY_ARCHIVE:-}" ] || continue
 
   mv "$work/$arch/"*.deb "$dist/"

@@ -1,6 +1,6 @@
 #!/bin/sh
-# static.sh [ARCH]: builds all binaries, optimised and statically linked, into target/static/ARCH/bin.
-# ARCH is x86_64 or aarch64, and defaults to this machine's.
+# static.sh [ARCH]: builds all binaries, optimised and statically linked, into
+# target/static/ARCH/bin. ARCH is x86_64 or aarch64, and defaults to this machine's.
 #   ONLY_ARCHIVE=1   leaves out weft-kube, and downloads no second compiler to make weft-net smaller
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -12,21 +12,25 @@ rm -rf "${work:?}/bin" && mkdir "$work/bin"
 build() { # TARGET PROFILE "PROGRAM..." FLAG...
   target=$1 profile=$2 programs=$3
   shift 3
-  cargo build --quiet --locked --target "$target" --target-dir "$work/build" --profile "$profile" --bins "$@"
+  cargo build --quiet --locked --target "$target" --target-dir "$work/build" \
+    --profile "$profile" --bins "$@"
   for program in $programs; do
     "$arch-linux-gnu-strip" -o "$work/bin/$program" "$work/build/$target/$profile/$program"
   done
 }
 echo "static.sh: building for $arch"
-build "$triple" release "weft weft-docker weft-connectivity" -p weft-cli -p weft-docker -p weft-connectivity
+build "$triple" release "weft weft-docker weft-connectivity" \
+  -p weft-cli -p weft-docker -p weft-connectivity
 [ -n "${ONLY_ARCHIVE:-}" ] || build "$triple" cni weft-kube -p weft-kube
 
-# The plugin is started for every pod, so it is built for size and with musl: 0.5 MB; with glibc it is three times that.
+# The plugin is started for every pod, so it is built for size and with musl: 0.5 MB; with glibc it
+# is three times that.
 musl=$arch-unknown-linux-musl
 largest=1000
 if has_target "$musl"; then
   (export RUSTFLAGS="$flags" && build "$musl" cni weft-net -p weft-cni)
-elif [ -z "${ONLY_ARCHIVE:-}" ] && [ "$arch" = "$(uname -m)" ] && packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
+elif [ -z "${ONLY_ARCHIVE:-}" ] && [ "$arch" = "$(uname -m)" ] &&
+  packages/musl.sh "$work/musl" 2>"$work/musl.log"; then
   (
     export RUSTFLAGS="$flags" RUSTC="$work/musl/rustc" RUSTC_BOOTSTRAP=1
     build "$musl" cni weft-net -p weft-cni -Z build-std=std,panic_abort -Z build-std-features=
@@ -45,7 +49,8 @@ fi
 # Scanners cannot detect the C libraries in a static binary, so sbom.sh reads them from this list.
 libc=$(dpkg-query -S "$(realpath "$("$gcc" -print-file-name=libc.a)")" | sed 's/: .*//')
 {
-  echo "libpcap v$(sed -n 's/^Version: //p' "$work/libpcap0.8-dev/DEBIAN/control")|BSD-3-Clause|deb/debian"
+  echo "libpcap" \
+    "v$(sed -n 's/^Version: //p' "$work/libpcap0.8-dev/DEBIAN/control")|BSD-3-Clause|deb/debian"
   echo "glibc v$(dpkg-query -W -f '${Version}' "$libc")|LGPL-2.1-or-later|deb/debian"
   [ -z "$musl" ] || echo "musl v1.2|MIT|generic"
 } >"$work/bin/libraries"
@@ -58,8 +63,10 @@ notice() { printf '\n======== %s\n\n' "$1" && cat "$2"; }
   notice glibc /usr/share/doc/libc6/copyright
   notice glibc /usr/share/common-licenses/LGPL-2.1
   [ -z "$musl" ] || notice musl "$work/musl-dev/usr/share/doc/musl-dev/copyright"
-  cargo tree --locked -p weft-cli -p weft-cni -p weft-docker -p weft-kube -p weft-connectivity -e normal --target "$triple" --prefix none |
-    awk '/^[^ ]/ && !/^weft-/ { print $1 "-" substr($2, 2) }' | LC_ALL=C sort -u | while read -r crate; do
+  cargo tree --locked -p weft-cli -p weft-cni -p weft-docker -p weft-kube -p weft-connectivity \
+    -e normal --target "$triple" --prefix none |
+    awk '/^[^ ]/ && !/^weft-/ { print $1 "-" substr($2, 2) }' |
+    LC_ALL=C sort -u | while read -r crate; do
     set -- "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$crate"
     for file in "$1"/LICEN[CS]E* "$1"/COPYING* "$1"/NOTICE*; do
       [ ! -f "$file" ] || notice "$crate" "$file"
@@ -67,7 +74,8 @@ notice() { printf '\n======== %s\n\n' "$1" && cat "$2"; }
   done
 } | gzip -9n >"$work/bin/third-party-licences.gz"
 
-if [ -z "${ONLY_ARCHIVE:-}" ] && [ "$(du -k --apparent-size "$work/bin/weft-net" | cut -f1)" -gt "$largest" ]; then
+if [ -z "${ONLY_ARCHIVE:-}" ] &&
+  [ "$(du -k --apparent-size "$work/bin/weft-net" | cut -f1)" -gt "$largest" ]; then
   echo "static.sh: $work/bin/weft-net is larger than $largest KiB" >&2
   exit 1
 fi

@@ -1,6 +1,7 @@
 # shellcheck shell=sh disable=SC2154
-# Source this with $root (the repository) and $arch (x86_64 or aarch64) set. `cargo --target $triple` then builds static
-# binaries. A missing compiler, linker or libpcap is downloaded; files that are not installed are kept in $work.
+# Source this with $root (the repository) and $arch (x86_64 or aarch64) set.
+# `cargo --target $triple` then builds static binaries. A missing compiler, linker or libpcap is
+# downloaded; files that are not installed are kept in $work.
 case $arch in
   x86_64) debian_arch=amd64 ;;
   aarch64) debian_arch=arm64 ;;
@@ -14,13 +15,15 @@ mkdir -p "$work"
 
 has_target() { [ -d "$(rustc --print target-libdir --target "$1")" ]; }
 
-# in_apt COMMAND...: runs an apt command for the target architecture, with package lists separate from the system's.
+# in_apt COMMAND...: runs an apt command for the target architecture, with package lists separate
+# from the system's.
 in_apt() {
   if [ ! -e "$work/apt/updated" ]; then
     mkdir -p "$work/apt/lists/partial"
     cat >"$work/apt/apt.conf" <<CONF
 Dir::State::Lists "$work/apt/lists"; Dir::State::Status "/dev/null"; Dir::Cache "$work/apt";
-APT::Architecture "$debian_arch"; APT::Architectures { "$debian_arch"; }; APT::Sandbox::User "$(id -un)";
+APT::Architecture "$debian_arch"; APT::Architectures { "$debian_arch"; };
+APT::Sandbox::User "$(id -un)";
 CONF
     APT_CONFIG=$work/apt/apt.conf apt-get update -qq >&2
     touch "$work/apt/updated"
@@ -39,11 +42,13 @@ unpack() {
 [ "$arch" = "$(uname -m)" ] || "$root/tests/scripts/setup.sh" cross
 if ! has_target "$triple"; then
   if ! command -v micromamba >/dev/null; then
-    echo "the Rust standard library for $triple is missing: run 'rustup target add $triple', or install micromamba" >&2
+    echo "the Rust standard library for $triple is missing:" \
+      "run 'rustup target add $triple', or install micromamba" >&2
     exit 1
   fi
   echo "using Rust for $triple from conda-forge"
-  [ -d "$static/rust" ] || micromamba create -q -y -p "$static/rust" -c conda-forge rust=1.94.0 "rust-std-$triple=1.94.0"
+  [ -d "$static/rust" ] ||
+    micromamba create -q -y -p "$static/rust" -c conda-forge rust=1.94.0 "rust-std-$triple=1.94.0"
   PATH=$static/rust/bin:$PATH
 fi
 
@@ -55,7 +60,9 @@ cp "$work/libpcap0.8-dev/usr/lib/$arch-linux-gnu/libpcap.a" "$work/lib/"
 export LIBPCAP_LIBDIR="$work/lib"
 
 # Keep build paths out of the binaries. The last matching prefix wins.
-flags="-C linker=$gcc -C target-feature=+crt-static --remap-path-prefix=$root=/weft --remap-path-prefix=$static=/build"
+flags="-C linker=$gcc -C target-feature=+crt-static"
+flags="$flags --remap-path-prefix=$root=/weft --remap-path-prefix=$static=/build"
 flags="$flags --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
-# static.o comes after libc on the linker's command line, so -u pulls in the libc symbol that it needs.
+# static.o comes after libc on the linker's command line, so -u pulls in the libc symbol that it
+# needs.
 export RUSTFLAGS="$flags -C link-arg=$work/lib/static.o -C link-arg=-Wl,-u,__nss_configure_lookup"

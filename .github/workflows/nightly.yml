@@ -1,4 +1,5 @@
-# The parts of `make test-nightly`, each on a machine of its own, and the check for known vulnerabilities.
+# The parts of `make test-nightly`, each on a machine of its own, and the check for known
+# vulnerabilities.
 name: nightly
 
 on:
@@ -38,7 +39,8 @@ jobs:
           - e2e-conformance
     container:
       image: rust:1.95.0-bookworm
-      options: --privileged --volume /tmp # the tests make namespaces, and containerd cannot keep its layers on an overlay
+      # The tests make namespaces, and containerd cannot keep its layers on an overlay.
+      options: --privileged --volume /tmp
     steps:
       - uses: actions/checkout@v4
         with:

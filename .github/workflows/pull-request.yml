@@ -19,7 +19,8 @@ jobs:
     timeout-minutes: 75
     container:
       image: rust:1.95.0-bookworm
-      options: --privileged --volume /tmp # the tests make namespaces, and containerd cannot keep its layers on an overlay
+      # The tests make namespaces, and containerd cannot keep its layers on an overlay.
+      options: --privileged --volume /tmp
     steps:
       - uses: actions/checkout@v4
         with:

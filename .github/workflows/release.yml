@@ -1,5 +1,5 @@
-# A tag such as v0.1.0 makes a release, with the commands that docs/releasing.md describes. Started by hand on a branch, the
-# workflow builds and tests everything and publishes nothing.
+# A tag such as v0.1.0 makes a release, with the commands that docs/releasing.md describes. Started
+# by hand on a branch, the workflow builds and tests everything and publishes nothing.
 name: release
 
 on:
@@ -64,7 +64,8 @@ jobs:
           path: target/dist
       - name: Push the image under the name of this repository
         run: |
-          buildah login --username "$GITHUB_ACTOR" --password-stdin "${REGISTRY:?set the repository variable REGISTRY}" <<<"$GH_TOKEN"
+          buildah login --username "$GITHUB_ACTOR" --password-stdin \
+            "${REGISTRY:?set the repository variable REGISTRY}" <<<"$GH_TOKEN"
           packages/publish-image.sh "$REGISTRY/${GITHUB_REPOSITORY,,}"
       - name: Publish the files
         working-directory: target/dist

@@ -8,7 +8,8 @@
   vars:
     weft_directory: /opt/weft
     weft: "{{ weft_directory }}/weft -o json"
-    # A new admin dials the admins and the hosts that are set up, so a rebuilt one finds its cluster.
+    # A new admin dials the admins and the hosts that are set up, so a rebuilt one finds its
+    # cluster.
     weft_peers: >-
       {% for host in groups.admins | union(groups.members | default([]))
          if host in groups.admins or hostvars[host].weft_state.stat.exists | default(true) %}

@@ -1,6 +1,6 @@
 #!/bin/sh
 # build.sh [OUT.tar]: builds the DaemonSet image: four binaries in one layer, without a base image.
-#   PROGRAMS=target/debug   use these binaries and their shared libraries instead of building static ones
+#   PROGRAMS=target/debug   use these binaries and their shared libraries, and build no static ones
 #   ARCH=aarch64            the target architecture; defaults to this machine's
 #   IMAGE=weft.invalid/weft:latest
 set -eu
@@ -21,11 +21,15 @@ chmod 755 "$layer"
 mkdir -p "$(dirname "$out")"
 
 for program in weft weft-net weft-kube weft-connectivity; do
-  install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" -t "$layer/usr/local/bin" "$PROGRAMS/$program"
-  for library in $(ldd "$PROGRAMS/$program" 2>/dev/null | grep -o '/[^ ]*'); do install -D "$library" "$layer$library"; done
+  install -D -s --strip-program="${ARCH:+$ARCH-linux-gnu-}strip" \
+    -t "$layer/usr/local/bin" "$PROGRAMS/$program"
+  for library in $(ldd "$PROGRAMS/$program" 2>/dev/null | grep -o '/[^ ]*'); do
+    install -D "$library" "$layer$library"
+  done
 done
 licences=$PROGRAMS/third-party-licences.gz
-[ ! -e "$licences" ] || install -D -m 644 -t "$layer/usr/share/doc/weft" "$licences" "$root"/LICENSE-*
+[ ! -e "$licences" ] ||
+  install -D -m 644 -t "$layer/usr/share/doc/weft" "$licences" "$root"/LICENSE-*
 "$root/packages/sbom.sh" weft-cli weft-cni weft-kube weft-connectivity >"${out%.tar}.cdx.json"
 "$here/archive.sh" "$layer" "$image" "$out" /usr/local/bin/weft
 echo "$out: $image, $(du -k "$out" | cut -f1) KiB"

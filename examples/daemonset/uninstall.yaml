@@ -2,7 +2,8 @@
 #   kubectl replace --force --cascade=foreground -f uninstall.yaml
 #   kubectl -n kube-system rollout status daemonset weft
 #   kubectl delete --ignore-not-found -f weft.yaml
-#   kubectl -n kube-system delete --ignore-not-found configmap/weft-cluster configmap/weft-range secret/weft
+#   kubectl -n kube-system delete --ignore-not-found \
+#     configmap/weft-cluster configmap/weft-range secret/weft
 #
 # The account is repeated here, in case weft.yaml was deleted first.
 apiVersion: v1
@@ -109,7 +110,8 @@ spec:
           hostPath: {path: /run/dbus, type: DirectoryOrCreate}
         - name: cni-bin
           hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
-        # Not /usr/lib/cni itself, which the kubelet cannot create if /usr is read-only, as on Flatcar or Talos.
+        # Not /usr/lib/cni itself, which the kubelet cannot create if /usr is read-only, as on
+        # Flatcar or Talos.
         - name: usr-lib
           hostPath: {path: /usr/lib, type: DirectoryOrCreate}
         - name: cni-conf

@@ -8,17 +8,20 @@ image:
 # Pull secrets in the release namespace, as in a pod spec: [{name: registry}]
 imagePullSecrets: []
 
-# Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_RANGE, WEFT_TRUSTED_SUBNETS, …
-# `null` unsets one. Changing or rolling back a setting restarts the routers.
+# Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_RANGE,
+# WEFT_TRUSTED_SUBNETS, … `null` unsets one. Changing or rolling back a setting restarts the
+# routers.
 settings:
   WEFT_SECRET_FILE: /etc/weft/secret
-  # Machines in these subnets may connect to pod addresses through the nodes. Others reach only services and host ports.
+  # Machines in these subnets may connect to pod addresses through the nodes. Others reach only
+  # services and host ports.
   # WEFT_ROUTED_SUBNETS: 192.0.2.0/24
 
 # The host directories in which the container runtime looks for CNI plugins and their configuration.
 cni:
   binDir: /opt/cni/bin
-  # A second directory for the plugin, which Debian's runtimes use. Its parent is mounted, unless you set it to "".
+  # A second directory for the plugin, which Debian's runtimes use. Its parent is mounted, unless
+  # you set it to "".
   debianBinDir: /usr/lib/cni
   confDir: /etc/cni/net.d
 
@@ -43,7 +46,8 @@ updateStrategy:
   rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
 
 # Per container: the router, weft-kube (which may cache every pod), and the CNI plugin installer.
-# The memory requests suit 300 nodes of 100 pods, and the limits 1,000 nodes: see docs/scalability.md.
+# The memory requests suit 300 nodes of 100 pods, and the limits 1,000 nodes: see
+# docs/scalability.md.
 resources:
   weft:
     # On a busy node, the CPU request bounds encrypted throughput. A kill at a memory limit would
@@ -56,5 +60,6 @@ resources:
     requests: {cpu: 1m, memory: 8Mi}
     limits: {memory: 64Mi}
 
-# Replaces the routers with cleanup pods; running pods lose their network. Run `helm uninstall` afterwards.
+# Replaces the routers with cleanup pods; running pods lose their network. Run `helm uninstall`
+# afterwards.
 uninstall: false

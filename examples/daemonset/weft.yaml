@@ -1,9 +1,10 @@
 # Runs Weft on every node of a cluster. The secret encrypts all overlay traffic between nodes:
 #   kubectl apply -f weft.yaml
-#   kubectl -n kube-system create secret generic weft --from-literal=secret="$(weft secret generate)"
+#   kubectl -n kube-system create secret generic weft \
+#     --from-literal=secret="$(weft secret generate)"
 #
-# If your runtime uses other CNI directories, as k3s and MicroK8s do, README.md says which two lines to change.
-# `kustomization.yaml` and the Helm chart in this directory are both built on this file.
+# If your runtime uses other CNI directories, as k3s and MicroK8s do, README.md says which two lines
+# to change. `kustomization.yaml` and the Helm chart in this directory are both built on this file.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -11,9 +12,10 @@ metadata:
   namespace: kube-system
 automountServiceAccountToken: false
 ---
-# Only weft-kube talks to the API server. It watches nodes, network policies, and the pods and namespaces that they
-# select. On its own node it sets the peer name annotation and the NetworkUnavailable condition. Both need `patch` on
-# nodes/status, which the admission policy at the end of this file restricts.
+# Only weft-kube talks to the API server. It watches nodes, network policies, and the pods and
+# namespaces that they select. On its own node it sets the peer name annotation and the
+# NetworkUnavailable condition. Both need `patch` on nodes/status, which the admission policy at the
+# end of this file restricts.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -23,10 +25,12 @@ rules:
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
   - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
-  # The service CIDRs, which the pod range must avoid. Before Kubernetes 1.33, only the first service IP is known.
+  # The service CIDRs, which the pod range must avoid. Before Kubernetes 1.33, only the first
+  # service IP is known.
   - {apiGroups: [networking.k8s.io], resources: [servicecidrs], verbs: [list]}
   - {apiGroups: [""], resources: [services], resourceNames: [kubernetes], verbs: [get]}
-  # LoadBalancer services. The last admission policy limits weft-kube to addresses from WEFT_SERVICE_POOL.
+  # LoadBalancer services. The last admission policy limits weft-kube to addresses from
+  # WEFT_SERVICE_POOL.
   - {apiGroups: [""], resources: [services], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
@@ -39,7 +43,8 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weft}
 subjects:
   - {kind: ServiceAccount, name: weft, namespace: kube-system}
 ---
-# The first node chooses the cluster ID and the pod range, and records them for the others in immutable ConfigMaps.
+# The first node chooses the cluster ID and the pod range, and records them for the others in
+# immutable ConfigMaps.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -57,7 +62,8 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weft}
 subjects:
   - {kind: ServiceAccount, name: weft, namespace: kube-system}
 ---
-# The pool is here because an admission policy reads it too. The other settings are in the DaemonSet. After a change:
+# The pool is here because an admission policy reads it too. The other settings are in the
+# DaemonSet. After a change:
 #   kubectl -n kube-system rollout restart daemonset weft
 apiVersion: v1
 kind: ConfigMap
@@ -80,15 +86,18 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      # Encrypted traffic needs a router, so the old pod stays until the new one has taken over and works.
+      # Encrypted traffic needs a router, so the old pod stays until the new one has taken over and
+      # works.
       maxSurge: 10%
       maxUnavailable: 0
-  # The trial in the readiness probe replaces minReadySeconds, with which the controller may overlook the last old pod.
+  # The trial in the readiness probe replaces minReadySeconds, with which the controller may
+  # overlook the last old pod.
   template:
     metadata:
       labels: {app.kubernetes.io/name: weft}
     spec:
-      # No ports are declared: the scheduler would not put the new pod of a rollout beside the old one.
+      # No ports are declared: the scheduler would not put the new pod of a rollout beside the old
+      # one.
       serviceAccountName: weft
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -110,13 +119,15 @@ spec:
         - name: weft
           image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
-          # Runs `weft launch` with the settings that the `kube` container saves, and restarts it if it crashes or hangs.
+          # Runs `weft launch` with the settings that the `kube` container saves, and restarts it if
+          # it crashes or hangs.
           command: [/usr/local/bin/weft-kube, launch]
           terminationMessagePolicy: FallbackToLogsOnError
           envFrom:
             - configMapRef: {name: weft}
-          # Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_RANGE, WEFT_TRUSTED_SUBNETS, … All
-          # containers need them. `kubectl rollout undo` takes back a change such as this one:
+          # Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_RANGE,
+          # WEFT_TRUSTED_SUBNETS, … All containers need them. `kubectl rollout undo` takes back a
+          # change such as this one:
           #   kubectl -n kube-system set env daemonset/weft WEFT_MTU=1400
           env: &settings
             - {name: WEFT_SECRET_FILE, value: /etc/weft/secret}
@@ -153,10 +164,12 @@ spec:
             - {name: pod, mountPath: /run/pod}
             # The plugin finds the router's sockets here.
             - {name: run, mountPath: /run/weft}
-            # The router's identity and IPAM state, so that pods keep their addresses across a router restart.
+            # The router's identity and IPAM state, so that pods keep their addresses across a
+            # router restart.
             - {name: state, mountPath: /var/lib/weft}
             - {name: secret, mountPath: /etc/weft, readOnly: true}
-        # Saves the router's startup settings for this node, and notifies it when nodes are added or deleted.
+        # Saves the router's startup settings for this node, and notifies it when nodes are added or
+        # deleted.
         - name: kube
           image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
@@ -179,7 +192,8 @@ spec:
             # `weft status` reports the configuration of another network that sorts first.
             - {name: cni-conf, mountPath: /etc/cni/net.d, readOnly: true}
             - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
-        # Installs the CNI plugin and its configuration once the router works, and makes firewalld trust the bridge.
+        # Installs the CNI plugin and its configuration once the router works, and makes firewalld
+        # trust the bridge.
         - name: plugin
           image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
@@ -199,7 +213,8 @@ spec:
           volumeMounts:
             - {name: pod, mountPath: /run/pod, readOnly: true}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
-            # Debian's container runtimes look for plugins in /usr/lib/cni. It is used only if it exists.
+            # Debian's container runtimes look for plugins in /usr/lib/cni. It is used only if it
+            # exists.
             - {name: usr-lib, mountPath: /host/usr/lib}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
             # The installer leaves a marker file here, so the router prepares the host for pods.
@@ -213,7 +228,8 @@ spec:
           hostPath: {path: /run/dbus, type: DirectoryOrCreate}
         - name: cni-bin
           hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
-        # Not /usr/lib/cni itself, which the kubelet cannot create if /usr is read-only, as on Flatcar or Talos.
+        # Not /usr/lib/cni itself, which the kubelet cannot create if /usr is read-only, as on
+        # Flatcar or Talos.
         - name: usr-lib
           hostPath: {path: /usr/lib, type: DirectoryOrCreate}
         - name: cni-conf
@@ -234,9 +250,10 @@ spec:
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
 ---
-# The remaining objects need Kubernetes 1.30. Older clusters reject them, and Weft works without them.
-# RBAC cannot limit a token to its own node, and nodes/status also covers a node's labels and addresses. With this
-# policy, a token stolen from a node can change only the fields that weft-kube writes, and only on that node.
+# The remaining objects need Kubernetes 1.30. Older clusters reject them, and Weft works without
+# them. RBAC cannot limit a token to its own node, and nodes/status also covers a node's labels and
+# addresses. With this policy, a token stolen from a node can change only the fields that weft-kube
+# writes, and only on that node.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -279,8 +296,8 @@ spec:
   policyName: weft
   validationActions: [Deny]
 ---
-# This needs Kubernetes 1.31. kube-proxy redirects all pod traffic for a service's address to that service, so a stolen
-# token that could assign arbitrary addresses could hijack traffic.
+# This needs Kubernetes 1.31. kube-proxy redirects all pod traffic for a service's address to that
+# service, so a stolen token that could assign arbitrary addresses could hijack traffic.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -1,4 +1,5 @@
-# Two services on two hosts that find each other by DNS name. Copy this file to both hosts. On one, run
+# Two services on two hosts that find each other by DNS name. Copy this file to both hosts. On one,
+# run
 #   docker compose -p shop up web
 # and on the other
 #   docker compose -p shop up visitor

@@ -1,4 +1,5 @@
-# Tests that each alert fires, and that a healthy router raises none. Run: promtool test rules rules.test.yaml
+# Tests that each alert fires, and that a healthy router raises none. Run:
+#   promtool test rules rules.test.yaml
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:

@@ -1,5 +1,6 @@
-# Prometheus alerts for Weft: `critical` should page, `warning` can wait for working hours. The routers must be scraped
-# as the job `weft` (see README.md). Test the rules with `promtool test rules rules.test.yaml`.
+# Prometheus alerts for Weft: `critical` should page, `warning` can wait for working hours. The
+# routers must be scraped as the job `weft` (see README.md). Test the rules with
+# `promtool test rules rules.test.yaml`.
 groups:
   - name: weft
     rules:
@@ -14,7 +15,8 @@ groups:
             (`kubectl -n kube-system logs POD -c weft`, or `journalctl -u weft`) and start it again.
 
       - alert: WeftError
-        # Every error of `weft status`: a stopped Docker plugin, a VIP without an owner, a split cluster, and so on.
+        # Every error of `weft status`: a stopped Docker plugin, a VIP without an owner, a split
+        # cluster, and so on.
         expr: weft_problems{severity="error"} > 0
         for: 2m
         labels: {severity: critical}
@@ -111,7 +113,8 @@ groups:
             the disconnected containers. Recreate them, and they get other addresses.
 
       - alert: WeftAddressWasDuplicated
-        # Covers the duplicates that end before WeftAddressConflict fires, such as a replaced bridge address.
+        # Covers the duplicates that end before WeftAddressConflict fires, such as a replaced bridge
+        # address.
         expr: increase(weft_ipam_duplicates_total[1h]) > 0
         labels: {severity: warning}
         annotations:

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# peers.sh DIR: unpacks Debian 13's wireguard-go into DIR, from the mirror in this machine's apt settings. Nothing is
-# installed. Debian 12's version has no segmentation offload and is several times slower.
+# peers.sh DIR: unpacks Debian 13's wireguard-go into DIR, from the mirror in this machine's apt
+# settings. Nothing is installed. Debian 12's version has no segmentation offload and is several
+# times slower.
 set -euo pipefail
 # shellcheck source=tests/scripts/debian-release.sh
 . "$(dirname "$0")/../scripts/debian-release.sh"

@@ -1,5 +1,6 @@
 #!/bin/bash
-# e2e.sh [12] [13]: runs the tests that `tests.txt` names on the kernels of these Debian releases; by default on both.
+# e2e.sh [12] [13]: runs the tests that `tests.txt` names on the kernels of these Debian releases;
+# by default on both.
 #   QUICK=1    only the tests that are marked `quick`
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -14,7 +15,8 @@ while read -r program filter mark; do
   if [ -z "${path_of[$program]:-}" ]; then
     path_of[$program]=$("${CARGO:-cargo}" test --quiet --workspace --features weft-cni/faults \
       --config .cargo/optimised.toml --test "$program" --no-run \
-      --message-format json-render-diagnostics | sed -n "s|.*\"executable\":\"\([^\"]*/deps/$program-[0-9a-f]*\)\".*|\1|p")
+      --message-format json-render-diagnostics |
+      sed -n "s|.*\"executable\":\"\([^\"]*/deps/$program-[0-9a-f]*\)\".*|\1|p")
   fi
   if [ -z "$("${path_of[$program]}" --list --format terse "$filter")" ]; then
     echo "e2e.sh: no test of $program has \`$filter\` in its name; correct tests.txt" >&2

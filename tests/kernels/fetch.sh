@@ -1,7 +1,9 @@
 #!/bin/bash
-# fetch.sh 12|13: prints the directory that holds the kernel of this Debian release: `vmlinuz` and `lib/modules`.
-# The first call downloads it (100 MB) from the mirror in this machine's apt settings. Nothing is installed.
-#   WEFT_KERNELS=DIR    where kernels are kept; by default ~/.cache/weft-kernels. Delete it to get newer ones.
+# fetch.sh 12|13: prints the directory that holds the kernel of this Debian release: `vmlinuz` and
+# `lib/modules`. The first call downloads it (100 MB) from the mirror in this machine's apt
+# settings. Nothing is installed.
+#   WEFT_KERNELS=DIR    where kernels are kept; by default ~/.cache/weft-kernels. Delete it to get
+#                       newer ones.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 # shellcheck source=tests/scripts/debian-release.sh
@@ -27,7 +29,8 @@ flock 9
 download() {
   local package
   use_release "$suite"
-  package=$(apt-cache "${apt[@]}" depends linux-image-amd64 | sed -n 's/.*Depends: \(linux-image-.*\)/\1/p')
+  package=$(apt-cache "${apt[@]}" depends linux-image-amd64 |
+    sed -n 's/.*Depends: \(linux-image-.*\)/\1/p')
   apt-get "${apt[@]}" download "$package"
 }
 
@@ -35,7 +38,8 @@ download() {
 unpack() {
   mkdir -p tree kernel/lib
   dpkg-deb --fsys-tarfile linux-image-*.deb | tar -x -C tree --exclude='*/kernel/sound' \
-    --exclude='*/kernel/drivers/'{gpu,iio,infiniband,input,media,scsi,staging,usb,net/ethernet,net/wireless}
+    --exclude='*/kernel/drivers/'{gpu,iio,infiniband,input,media,scsi,staging,usb} \
+    --exclude='*/kernel/drivers/net/'{ethernet,wireless}
   cp -L tree/boot/vmlinuz-* kernel/vmlinuz
   mv "$(find tree -type d -path '*/lib/modules')" kernel/lib/
   depmod -b kernel "$(ls kernel/lib/modules)"

@@ -1,6 +1,7 @@
 #!/bin/bash
-# neighbours.sh WEFT: a container fills the kernel's neighbour table. The router must report it, and its advice must work.
-# All namespaces of a machine share that table, so this runs only in the virtual machine of run.sh.
+# neighbours.sh WEFT: a container fills the kernel's neighbour table. The router must report it, and
+# its advice must work. All namespaces of a machine share that table, so this runs only in the
+# virtual machine of run.sh.
 set -euo pipefail
 [ -e /run/command ] || { echo "neighbours.sh: start it through run.sh" >&2 && exit 2; }
 weft=$1
@@ -13,10 +14,13 @@ eventually() { # COMMAND...
     sleep 0.5
   done
 }
+
 # Prints the command for a full neighbour table, if the router has one.
 remedy() {
-  "$weft" status -o json | tr -d ' \n' | sed -n 's/.*"argv":\["sysctl","-w","\([^"]*gc_thresh3[^"]*\)"\].*/sysctl -w \1/p'
+  "$weft" status -o json | tr -d ' \n' |
+    sed -n 's/.*"argv":\["sysctl","-w","\([^"]*gc_thresh3[^"]*\)"\].*/sysctl -w \1/p'
 }
+
 says_full() { [ -n "$(remedy)" ]; }
 says_room() { "$weft" status -o json >/dev/null && [ -z "$(remedy)" ]; }
 refused() { awk 'NR == 2 { print $NF }' /proc/net/stat/arp_cache; }
@@ -29,8 +33,9 @@ done
 db=$(sed -n 's#^\(10\.[0-9.]*\)/.*#\1#p' /run/said)
 says_room
 
-# The kernel creates an entry before it sends the first frame, so even a port that drops every frame cannot stop a
-# container from filling the table. That is why docs/threat-model.md promises no fair share of it.
+# The kernel creates an entry before it sends the first frame, so even a port that drops every frame
+# cannot stop a container from filling the table. That is why docs/threat-model.md promises no fair
+# share of it.
 ip netns exec greedy tc qdisc add dev eth0 root pfifo limit 0
 # shellcheck disable=SC2016
 ip netns exec greedy setpriv --reuid 65534 perl -MSocket -e '
@@ -42,7 +47,8 @@ ip netns exec greedy setpriv --reuid 65534 perl -MSocket -e '
     select undef, undef, undef, 0.5;
   }' &
 eventually says_full
-echo "ok      a container without rights fills the neighbour table without sending a frame, and the router says so"
+echo "ok      a container without rights fills the neighbour table without sending a frame," \
+  "and the router says so"
 
 eval "$(remedy)"
 eventually says_room

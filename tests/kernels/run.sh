@@ -1,11 +1,13 @@
 #!/bin/bash
-# run.sh 12|13 COMMAND...: runs a command as root on the kernel of this Debian release, and exits with its code.
+# run.sh 12|13 COMMAND...: runs a command as root on the kernel of this Debian release, and exits
+# with its code.
 #
-# The virtual machine needs no KVM. It sees the files of this machine, and keeps what it writes in its own
-# memory. Its /run starts empty. The command gets the current directory, PATH, and
-# the variables WEFT_* and RUST_*.
-#   CLOCK=instructions   (default) One CPU, whose clock advances 1 ns per instruction, and in real time while
-#                        idle. The guest's apparent speed does not depend on this machine's speed or load.
+# The virtual machine needs no KVM. It sees the files of this machine, and keeps what it writes in
+# its own memory. Its /run starts empty. The command gets the current directory, PATH, and the
+# variables WEFT_* and RUST_*.
+#   CLOCK=instructions   (default) One CPU, whose clock advances 1 ns per instruction, and in real
+#                        time while idle. The guest's apparent speed does not depend on this
+#                        machine's speed or load.
 #   CLOCK=real           Two CPUs and the real clock.
 #   TAP=NAME             Adds a NIC that is backed by this tap device; by default there is none.
 #   MODULES=             Loads these modules first. By default br_netfilter, as on a host with
@@ -22,10 +24,12 @@ fail() {
 }
 
 [ $# -ge 2 ] || fail "usage: run.sh 12|13 COMMAND..."
-[ "$(uname -m)" = x86_64 ] || fail "the guest runs the binaries of this machine, which must be x86-64"
+[ "$(uname -m)" = x86_64 ] ||
+  fail "the guest runs the binaries of this machine, which must be x86-64"
 case ${CLOCK:-instructions} in
   instructions) cpus=(-accel tcg -icount shift=0 -rtc clock=vm -smp 1) clock= ;;
-  # The kernel distrusts the TSC of several emulated CPUs. With the HPET instead, reading the clock takes most of their time.
+  # The kernel distrusts the TSC of several emulated CPUs. With the HPET instead, reading the clock
+  # takes most of their time.
   real) cpus=(-accel 'tcg,thread=multi' -smp 2) clock=tsc=reliable ;;
   *) fail "CLOCK is \`instructions\` or \`real\`" ;;
 esac
@@ -39,12 +43,15 @@ trap 'rm -rf "$work"' EXIT
 # The initramfs holds busybox, the modules that mount this machine's files, and the command.
 mkdir -p "$work/tree/modules"
 cp "$(command -v busybox)" "$here/init" "$work/tree/"
-modprobe --dirname "$kernel" --set-version "$(ls "$kernel/lib/modules")" --show-depends --all virtio_pci 9pnet_virtio 9p overlay |
+modprobe --dirname "$kernel" --set-version "$(ls "$kernel/lib/modules")" --show-depends \
+  --all virtio_pci 9pnet_virtio 9p overlay |
   awk '$1 == "insmod" && !seen[$2]++ { print 100 + NR, $2 }' |
   while read -r order module; do xz -dcf "$module" >"$work/tree/modules/$order.ko"; done
 echo "$kernel/lib/modules" >"$work/tree/modules/dir"
 {
-  for name in PATH HOME "${!WEFT_@}" "${!RUST_@}"; do printf 'export %s=%q\n' "$name" "${!name}"; done
+  for name in PATH HOME "${!WEFT_@}" "${!RUST_@}"; do
+    printf 'export %s=%q\n' "$name" "${!name}"
+  done
   for module in ${MODULES-br_netfilter tun loop}; do echo "/sbin/modprobe $module || exit 125"; done
   echo "cd ${PWD@Q} && ${*@Q}"
 } >"$work/tree/command"
@@ -54,7 +61,8 @@ echo "$kernel/lib/modules" >"$work/tree/modules/dir"
 timeout --foreground "${LIMIT:-3600}" qemu-system-x86_64 "${cpus[@]}" -cpu max,-la57 \
   ${TAP:+-nic "tap,ifname=$TAP,script=no,downscript=no,model=virtio-net-pci"} \
   -m 3072 -nodefaults -display none -no-reboot -kernel "$kernel/vmlinuz" -initrd "$work/initrd" \
-  -append "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests norandmaps $clock $shortcuts" \
+  -append \
+    "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests norandmaps $clock $shortcuts" \
   -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap \
   -serial "file:$work/console" -serial stdio -serial "file:$work/code" </dev/null | cat || true
 code=$(tr -dc 0-9 <"$work/code")

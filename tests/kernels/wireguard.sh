@@ -12,6 +12,7 @@ mkdir /run/tunnel && cd /run/tunnel
 
 on() { ip netns exec "site$1" "${@:2}"; } # HOST COMMAND...
 cli() { on "$1" "$weft" --socket "$PWD/$1/socket" "${@:2}"; }
+
 eventually() { # COMMAND...
   local end=$((SECONDS + 120))
   until "$@" >said 2>&1; do
@@ -19,6 +20,7 @@ eventually() { # COMMAND...
     sleep 0.5
   done
 }
+
 tunnel() { # HOST PEER
   on "$1" ip link add wg0 type wireguard
   on "$1" wg set wg0 private-key "key$1" listen-port 51820 \
@@ -26,18 +28,25 @@ tunnel() { # HOST PEER
   on "$1" ip address add "10.9.0.$1/24" dev wg0
   on "$1" ip link set wg0 up
 }
+
 launch() { # HOST [PEER]
   ip netns exec "site$1" "$weft" launch --config weft.toml --secret-file secret \
     --socket "$PWD/$1/socket" --state-dir "$PWD/$1" --nickname "host$1" "${@:2}" 2>>"$1.log" &
   routers[$1]=$!
 }
+
 kill_routers() { kill -KILL "${routers[@]}" && ! wait "${routers[@]}" 2>/dev/null; }
-both_use() { [[ $(cli 1 status) == *"host2  $1"* && $(cli 2 status) == *"host1  $1"* ]]; } # DATAPATH
+
+both_use() { # DATAPATH
+  [[ $(cli 1 status) == *"host2  $1"* && $(cli 2 status) == *"host1  $1"* ]]
+}
+
 # Prints how many of ten pings of the containers' MTU are answered.
 answered() {
   { ip netns exec box1 ping -q -c 10 -i 0.2 -W 2 -M 'do' -s 1342 "$server" || true; } |
     sed -n 's/.* \([0-9]*\) received.*/\1/p'
 }
+
 # Prints how many VXLAN packets have left by the NICs.
 leaked() {
   for host in 1 2; do on $host nft list table ip tap; done |

@@ -1,5 +1,6 @@
 #!/bin/bash
-# Shows on a real API server what the token of weft-kube may change. It needs no nodes, and runs in a network namespace of its own.
+# Shows on a real API server what the token of weft-kube may change. It needs no nodes, and runs in
+# a network namespace of its own.
 #   admission.sh TARGET      cargo's target directory
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
@@ -9,8 +10,12 @@ manifests=$here/../../examples/daemonset
 if [ $# = 1 ]; then
   PATH=$PATH:$target/api-server/bin:/usr/sbin
   if ! hash etcd kube-apiserver kubectl 2>/dev/null; then
-    hash micromamba 2>/dev/null || { echo "install etcd, kube-apiserver and kubectl, or micromamba" >&2; exit 1; }
-    micromamba create -q -y -p "$target/api-server" -c conda-forge etcd kubernetes-server kubernetes-client
+    hash micromamba 2>/dev/null || {
+      echo "install etcd, kube-apiserver and kubectl, or micromamba" >&2
+      exit 1
+    }
+    micromamba create -q -y -p "$target/api-server" \
+      -c conda-forge etcd kubernetes-server kubernetes-client
   fi
   exec "$here/../scripts/as-root.sh" unshare --net env "PATH=$PATH" "$0" "$target" inside
 fi
@@ -36,7 +41,8 @@ account() {
   echo "Authorization: Bearer $2" >"$1.header"
   cat >"$1.conf" <<END
 {"apiVersion": "v1", "kind": "Config", "current-context": "test",
- "clusters": [{"name": "test", "cluster": {"server": "https://127.0.0.1:6443", "certificate-authority": "$work/apiserver.crt"}}],
+ "clusters": [{"name": "test", "cluster": {"server": "https://127.0.0.1:6443",
+   "certificate-authority": "$work/apiserver.crt"}}],
  "users": [{"name": "test", "user": {"token": "$2"}}],
  "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}]}
 END
@@ -44,9 +50,11 @@ END
 
 # These take: ACCOUNT NODE PATCH. (kubectl would read the node first, which weft-kube may not.)
 change() {
-  curl -sS --fail-with-body --max-time 60 --noproxy '*' --cacert apiserver.crt -H "@$1.header" -X PATCH --data "$3" \
-    -H 'Content-Type: application/strategic-merge-patch+json' "https://127.0.0.1:6443/api/v1/nodes/$2/status?${4:-}" 2>&1
+  curl -sS --fail-with-body --max-time 60 --noproxy '*' --cacert apiserver.crt -H "@$1.header" \
+    -X PATCH --data "$3" -H 'Content-Type: application/strategic-merge-patch+json' \
+    "https://127.0.0.1:6443/api/v1/nodes/$2/status?${4:-}" 2>&1
 }
+
 is_denied() { [[ $(change "$@" dryRun=All) == *"weft-kube may change only"* ]]; }
 allowed() { change "$@" >last || fail "$*: $(cat last)"; echo "allowed  $*"; }
 denied() { is_denied "$@" || fail "$*: $(change "$@")"; echo "denied   $*"; }
@@ -57,9 +65,12 @@ token=$(openssl rand -hex 16)
 echo "$token,admin,admin,system:masters" >tokens
 account admin "$token"
 etcd --data-dir etcd --unsafe-no-fsync >etcd.log 2>&1 &
-kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir . --bind-address 127.0.0.1 --advertise-address 192.0.2.1 \
-  --authorization-mode RBAC --token-auth-file tokens --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer test \
-  --service-account-key-file accounts.key --service-account-signing-key-file accounts.key >server.log 2>&1 &
+kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir . --bind-address 127.0.0.1 \
+  --advertise-address 192.0.2.1 \
+  --authorization-mode RBAC --token-auth-file tokens --service-cluster-ip-range 10.96.0.0/24 \
+  --service-account-issuer test \
+  --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
+  >server.log 2>&1 &
 eventually kubectl get --raw /readyz
 kube-apiserver --version
 
@@ -67,11 +78,14 @@ kubectl apply -f "$manifests/weft.yaml"
 for node in own other; do
   kubectl create -f - <<END
 {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "$node", "labels": {"zone": "a"}},
- "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}
+ "status": {"conditions": [{"type": "Ready", "status": "True"}],
+   "addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}
 END
 done
-kubectl -n kube-system run weft --image weft --overrides '{"spec": {"nodeName": "own", "serviceAccountName": "weft"}}'
-account pod "$(kubectl -n kube-system create token weft --bound-object-kind Pod --bound-object-name weft)"
+kubectl -n kube-system run weft --image weft \
+  --overrides '{"spec": {"nodeName": "own", "serviceAccountName": "weft"}}'
+account pod \
+  "$(kubectl -n kube-system create token weft --bound-object-kind Pod --bound-object-name weft)"
 account unbound "$(kubectl -n kube-system create token weft)"
 
 peer='{"metadata": {"annotations": {"weft.dev/peer": "a"}}}'
@@ -90,7 +104,8 @@ other_nodes_and_fields_are_denied() {
   denied pod own '{"metadata": {"annotations": {"note": "b"}}}'
   denied pod own '{"metadata": {"annotations": null}}'
   denied pod own '{"metadata": {"finalizers": ["example.com/stay"]}}'
-  denied pod own '{"metadata": {"ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "x", "uid": "1"}]}}'
+  denied pod own '{"metadata": {"ownerReferences":
+    [{"apiVersion": "v1", "kind": "Node", "name": "x", "uid": "1"}]}}'
   denied pod own '{"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.9"}]}}'
   denied pod own '{"status": {"capacity": {"cpu": "999"}}}'
   denied pod own '{"status": {"conditions": [{"type": "Ready", "status": "False"}]}}'
@@ -102,7 +117,8 @@ other_nodes_and_fields_are_denied
 kubectl replace -f "$manifests/uninstall.yaml"
 KUBECONFIG=pod.conf "$target/debug/weft-kube" --node own leave
 left=$(kubectl get node own -o json)
-[[ $left != *weft.dev/peer* && $left != *NetworkUnavailable* ]] || fail "weft-kube has not cleaned its node: $left"
+[[ $left != *weft.dev/peer* && $left != *NetworkUnavailable* ]] ||
+  fail "weft-kube has not cleaned its node: $left"
 kubectl delete --wait=false -f "$manifests/weft.yaml"
 left=$(kubectl get validatingadmissionpolicies,validatingadmissionpolicybindings -o name)
 [ -z "$left" ] || fail "not removed: $left"

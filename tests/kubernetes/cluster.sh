@@ -1,9 +1,11 @@
 #!/bin/bash
-# A Kubernetes cluster on this machine, after install.sh. Its nodes get their network from whatever you apply.
+# A Kubernetes cluster on this machine, after install.sh. Its nodes get their network from whatever
+# you apply.
 #
 #   cluster.sh up [NODE...]          the control plane on node1, and these nodes (node1 node2 node3)
-#   cluster.sh start NODE [FLAG...]  one more machine (node1 to node9), with these flags for its kubelet
-#   cluster.sh emulate NODE          one more, on Debian 13's kernel in a virtual machine, with kube-proxy in IPVS mode. `in` cannot reach it
+#   cluster.sh start NODE [FLAG...]  one more machine (node1 to node9), with these kubelet flags
+#   cluster.sh emulate NODE          one more, on Debian 13's kernel in a virtual machine, with
+#                                    kube-proxy in IPVS mode. `in` cannot reach it
 #   cluster.sh load IMAGE.tar        puts an image on every node, also on later ones
 #   cluster.sh kubectl ...           and likewise: helm
 #   cluster.sh in NODE COMMAND...    a command on a node; `outside` is a machine beside the cluster
@@ -11,19 +13,25 @@
 #   cluster.sh signal NODE SERVICE KILL|STOP|CONT   SERVICE: kubelet, containerd, apiserver, …
 #   cluster.sh apiserver             starts that one again, and `proxy NODE` kube-proxy
 #   cluster.sh spawn NODE SERVICE COMMAND...   a service of your own; its output is in now/log
-#   cluster.sh second NODE...        with CLUSTER=second: another cluster in 172.31.8.0/24, routed by `outside`, with its control plane
-#                                    on node8. The same variable directs `kubectl` and `start` to it
-#   cluster.sh down                  ends everything and removes it; logs stay in $WEFT_KUBERNETES/now/log
+#   cluster.sh second NODE...        with CLUSTER=second: another cluster in 172.31.8.0/24, routed
+#                                    by `outside`, with its control plane on node8. The same
+#                                    variable directs `kubectl` and `start` to it
+#   cluster.sh down                  ends everything and removes it; logs stay in
+#                                    $WEFT_KUBERNETES/now/log
 #
 # Settings for `up`:
-#   LIKE=kubeadm|flannel|k3s|rke2|microk8s   whose address ranges and directories it has; `flannel` is kubeadm with a range for pods
+#   LIKE=kubeadm|flannel|k3s|rke2|microk8s   whose address ranges and directories it has; `flannel`
+#                                            is kubeadm with a range for pods
 #   PROXY=iptables|nftables                  the mode of kube-proxy
 #   API=1.31                                 the API server behaves like this older version
 #   DUAL_STACK=1                             pods, services and nodes have IPv6 as well
 #
 #   outside ── switch ─┬─ node1: kubelet, kube-proxy, containerd, and the control plane
-#                      ├─ node2: kubelet, kube-proxy, containerd       each a network, mount, PID and UTS namespace
-#                      └─ node3: …                                     172.31.7.11, .12, .13, …; the switch is .1
+#                      ├─ node2: kubelet, kube-proxy, containerd
+#                      └─ node3: …
+#
+# Each node is a network, mount, PID and UTS namespace. Their addresses are 172.31.7.11, .12, .13,
+# and so on; the switch has .1.
 set -euo pipefail
 shopt -s nullglob
 here=$(cd "$(dirname "$0")" && pwd)
@@ -32,7 +40,8 @@ B=$K/conda/bin
 S=$K/now # all state of the running cluster
 C=$S/etc
 IPV4=172.31.7 IPV6=fd00:31:7: SWITCH=switch CONTROL=node1
-[ "${CLUSTER:-}" != second ] || C=$S/etc/second IPV4=172.31.8 IPV6=fd00:31:8: SWITCH=switch2 CONTROL=node8
+[ "${CLUSTER:-}" != second ] ||
+  C=$S/etc/second IPV4=172.31.8 IPV6=fd00:31:8: SWITCH=switch2 CONTROL=node8
 PATH=$PATH:/usr/sbin:/sbin
 unset {http,https}_proxy {HTTP,HTTPS}_PROXY
 
@@ -41,29 +50,39 @@ fail() {
   exit 1
 }
 
-settings() { # prints them, as each distribution's documentation has them. SERVICES: the first three octets of the service CIDR
-  local SERVICES=10.96.0 SERVICE_BITS=12 PODS='' CNI_BIN=/opt/cni/bin CNI_CONF=/etc/cni/net.d RUNTIME=/run/containerd/containerd.sock
+# Prints the settings, as each distribution's documentation has them. SERVICES is the first three
+# octets of the service CIDR.
+settings() {
+  local SERVICES=10.96.0 SERVICE_BITS=12 PODS='' CNI_BIN=/opt/cni/bin CNI_CONF=/etc/cni/net.d \
+    RUNTIME=/run/containerd/containerd.sock
   local PROXY=${PROXY:-iptables} API=${API:-} DUAL_STACK=${DUAL_STACK:-}
   case ${LIKE:-kubeadm} in
     kubeadm) ;;
     flannel) PODS=10.244.0.0/16 ;;
-    k3s | rke2) SERVICES=10.43.0 SERVICE_BITS=16 PODS=10.42.0.0/16 RUNTIME=/run/k3s/containerd/containerd.sock ;;&
+    k3s | rke2)
+      SERVICES=10.43.0 SERVICE_BITS=16 PODS=10.42.0.0/16 RUNTIME=/run/k3s/containerd/containerd.sock
+      ;;&
     k3s) CNI_BIN=/var/lib/rancher/k3s/data/cni CNI_CONF=/var/lib/rancher/k3s/agent/etc/cni/net.d ;;
     rke2) ;;
     microk8s)
-      SERVICES=10.152.183 SERVICE_BITS=24 PODS=10.1.0.0/16 RUNTIME=/var/snap/microk8s/common/run/containerd.sock
-      CNI_BIN=/var/snap/microk8s/current/opt/cni/bin CNI_CONF=/var/snap/microk8s/current/args/cni-network ;;
+      SERVICES=10.152.183 SERVICE_BITS=24 PODS=10.1.0.0/16 \
+        RUNTIME=/var/snap/microk8s/common/run/containerd.sock
+      CNI_BIN=/var/snap/microk8s/current/opt/cni/bin \
+        CNI_CONF=/var/snap/microk8s/current/args/cni-network ;;
     *) fail "LIKE is kubeadm, flannel, k3s, rke2 or microk8s" ;;
   esac
   local name
-  for name in SERVICES SERVICE_BITS PODS CNI_BIN CNI_CONF RUNTIME PROXY API DUAL_STACK; do echo "$name=${!name}"; done
+  for name in SERVICES SERVICE_BITS PODS CNI_BIN CNI_CONF RUNTIME PROXY API DUAL_STACK; do
+    echo "$name=${!name}"
+  done
 }
 
 address() { echo "$IPV4.1${1#node}"; }
 
 first_process() { # NODE: fails if the node does not run. Its pid may then belong to another process
   local pid
-  read -r pid 2>/dev/null <"$S/run/$1" && [ "/proc/$pid/ns/net" -ef "/run/netns/k8s-$1" ] && echo "$pid"
+  read -r pid 2>/dev/null <"$S/run/$1" && [ "/proc/$pid/ns/net" -ef "/run/netns/k8s-$1" ] &&
+    echo "$pid"
 }
 
 inside() { # NODE COMMAND...
@@ -73,14 +92,16 @@ inside() { # NODE COMMAND...
 }
 
 as_admin() { # COMMAND...: it is ended after DEADLINE seconds, if that is set
-  KUBECONFIG=$C/admin.conf KUBECACHEDIR=$S/cache timeout --foreground "${DEADLINE:-0}" nsenter --net="/run/netns/k8s-$CONTROL" "$@"
+  KUBECONFIG=$C/admin.conf KUBECACHEDIR=$S/cache timeout --foreground "${DEADLINE:-0}" \
+    nsenter --net="/run/netns/k8s-$CONTROL" "$@"
 }
 
 kubectl() { as_admin "$B/kubectl" "$@"; }
 helm() { as_admin "$B/helm" "$@"; }
 
 spawn() { # NODE SERVICE COMMAND...
-  inside "$1" setsid --fork sh -c 'echo $$ >"$0"; exec "$@"' "/run/$2.service" "${@:3}" >>"$S/log/$1-$2" 2>&1 </dev/null
+  inside "$1" setsid --fork sh -c 'echo $$ >"$0"; exec "$@"' "/run/$2.service" "${@:3}" \
+    >>"$S/log/$1-$2" 2>&1 </dev/null
 }
 
 signal() { # NODE SERVICE SIGNAL
@@ -97,23 +118,28 @@ wait_for() { # WHAT COMMAND...: tries for five minutes, times SLOW
 }
 
 certificate() { # NAME SUBJECT [NAMES]: a key pair, and a kubeconfig that uses it
-  openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout "$C/$1.key" -subj "$2" 2>/dev/null |
-    openssl x509 -req -CA "$C/ca.crt" -CAkey "$C/ca.key" -set_serial "0x$(openssl rand -hex 8)" -days 3650 \
-      -out "$C/$1.crt" 2>/dev/null -extfile <(printf 'extendedKeyUsage=serverAuth,clientAuth\nsubjectAltName=%s\n' "${3:-DNS:$1}")
+  openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout "$C/$1.key" \
+    -subj "$2" 2>/dev/null |
+    openssl x509 -req -CA "$C/ca.crt" -CAkey "$C/ca.key" -set_serial "0x$(openssl rand -hex 8)" \
+      -days 3650 -out "$C/$1.crt" 2>/dev/null \
+      -extfile <(printf 'extendedKeyUsage=serverAuth,clientAuth\nsubjectAltName=%s\n' \
+        "${3:-DNS:$1}")
   install -m 600 /dev/stdin "$C/$1.conf" <<YAML
 apiVersion: v1
 kind: Config
 current-context: weft
 contexts: [{name: weft, context: {cluster: weft, user: $1}}]
-clusters: [{name: weft, cluster: {server: "https://$(address $CONTROL):6443", certificate-authority: $C/ca.crt}}]
+clusters: [{name: weft,
+  cluster: {server: "https://$(address $CONTROL):6443", certificate-authority: $C/ca.crt}}]
 users: [{name: $1, user: {client-certificate: $C/$1.crt, client-key: $C/$1.key}}]
 YAML
 }
 
 configure() {
-  openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout "$C/ca.key" -out "$C/ca.crt" \
-    -subj /CN=kubernetes -days 3650 2>/dev/null
-  certificate apiserver /CN=apiserver "IP:$(address $CONTROL),IP:$SERVICES.1,DNS:kubernetes.default,DNS:kubernetes.default.svc"
+  openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout "$C/ca.key" \
+    -out "$C/ca.crt" -subj /CN=kubernetes -days 3650 2>/dev/null
+  certificate apiserver /CN=apiserver \
+    "IP:$(address $CONTROL),IP:$SERVICES.1,DNS:kubernetes.default,DNS:kubernetes.default.svc"
   certificate admin /O=system:masters/CN=admin
   for part in scheduler controller-manager proxy; do certificate $part /CN=system:kube-$part; done
   echo "nameserver $IPV4.1" >"$C/resolv.conf"
@@ -161,12 +187,14 @@ clusterDomain: cluster.local
 resolvConf: $C/resolv.conf
 tlsCertFile: $C/$1.crt
 tlsPrivateKeyFile: $C/$1.key
-authentication: {anonymous: {enabled: false}, webhook: {enabled: true}, x509: {clientCAFile: $C/ca.crt}}
+authentication: {anonymous: {enabled: false}, webhook: {enabled: true},
+  x509: {clientCAFile: $C/ca.crt}}
 authorization: {mode: Webhook}
 YAML
 }
 
-hold() { # NODE: its PID 1. Gives the node its own /run, /proc and /sys, and keeps its writes off this machine
+# A node's PID 1. Gives it its own /run, /proc and /sys, and keeps its writes off this machine.
+hold() { # NODE
   local pid own="$S/nodes/$1" dir setting
   read -r pid _ </proc/self/stat # in this machine's PID namespace
   hostname "$1"
@@ -178,7 +206,8 @@ hold() { # NODE: its PID 1. Gives the node its own /run, /proc and /sys, and kee
   mount --rbind /run/cgroup /sys/fs/cgroup
   umount -l /run/cgroup
   # The kubelet would change these for the whole machine.
-  for setting in vm/{overcommit_memory=1,panic_on_oom=0} kernel/{panic=10,panic_on_oops=1,keys/root_max{keys=1000000,bytes=25000000}}; do
+  for setting in vm/{overcommit_memory=1,panic_on_oom=0} \
+    kernel/{panic=10,panic_on_oops=1,keys/root_max{keys=1000000,bytes=25000000}}; do
     echo "${setting#*=}" >"/run/${setting##*/}"
     mount --bind "/run/${setting##*/}" "/proc/sys/${setting%=*}"
   done
@@ -188,7 +217,8 @@ hold() { # NODE: its PID 1. Gives the node its own /run, /proc and /sys, and kee
   done
   # The machine's own resolver cannot be reached, and each query would take seconds.
   cp --remove-destination "$C/resolv.conf" /etc/resolv.conf
-  # containerd's overlays cannot be stacked on an overlay. The other mounts hide this machine's files.
+  # containerd's overlays cannot be stacked on an overlay. The other mounts hide this machine's
+  # files.
   for dir in /var/lib/{containerd,kubelet} "$CNI_CONF"; do
     mkdir -p "$own/bound$dir" "$dir"
     mount --bind "$own/bound$dir" "$dir"
@@ -206,13 +236,17 @@ hold() { # NODE: its PID 1. Gives the node its own /run, /proc and /sys, and kee
 }
 
 boot() { # NODE
-  setsid --fork nsenter --net="/run/netns/k8s-$1" unshare --mount --pid --uts --fork "$here/cluster.sh" hold "$1" \
-    >"$S/log/$1" 2>&1 </dev/null
+  setsid --fork nsenter --net="/run/netns/k8s-$1" unshare --mount --pid --uts --fork \
+    "$here/cluster.sh" hold "$1" >"$S/log/$1" 2>&1 </dev/null
   wait_for "$1" first_process "$1"
 }
 
 cgroups() { # prints the root of each hierarchy
-  if [ -e /sys/fs/cgroup/cgroup.controllers ]; then echo /sys/fs/cgroup; else realpath /sys/fs/cgroup/*/ | sort -u; fi
+  if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
+    echo /sys/fs/cgroup
+  else
+    realpath /sys/fs/cgroup/*/ | sort -u
+  fi
 }
 
 machine() { # NODE: its namespaces and its link to the switch
@@ -236,7 +270,8 @@ machine() { # NODE: its namespaces and its link to the switch
   # docs/kubernetes.md asks for this one.
   [ -z "$DUAL_STACK" ] || nsenter --net="/run/netns/$net" sysctl -qw net.ipv6.conf.all.forwarding=1
   boot "$1"
-  [ ! -e /sys/fs/cgroup/cgroup.controllers ] || sed 's/[a-z_]\+/+&/g' /sys/fs/cgroup/cgroup.controllers >/sys/fs/cgroup/cgroup.subtree_control
+  [ ! -e /sys/fs/cgroup/cgroup.controllers ] ||
+    sed 's/[a-z_]\+/+&/g' /sys/fs/cgroup/cgroup.controllers >/sys/fs/cgroup/cgroup.subtree_control
   for group in $(cgroups); do
     mkdir -p "$group/k8s-$1"
     [ -e "$group/cpuset.cpus" ] || continue
@@ -246,7 +281,10 @@ machine() { # NODE: its namespaces and its link to the switch
 
 load() { # NODE IMAGE...
   local image
-  for image in "${@:2}"; do inside "$1" ctr -n k8s.io images import --digests --base-name weft.invalid/by-digest "$image" >/dev/null; done
+  for image in "${@:2}"; do
+    inside "$1" ctr -n k8s.io images import --digests \
+      --base-name weft.invalid/by-digest "$image" >/dev/null
+  done
 }
 
 start() { # NODE [FLAG...]: runtime, images, kubelet, kube-proxy
@@ -254,9 +292,10 @@ start() { # NODE [FLAG...]: runtime, images, kubelet, kube-proxy
   spawn "$1" containerd containerd -c "$C/$1.toml"
   wait_for "containerd of $1" inside "$1" ctr version
   load "$1" "$K"/images/{pause,tools}.tar "$S"/images/*.tar
-  spawn "$1" kubelet "$B/kubelet" --config="$C/$1.yaml" --kubeconfig="$C/$1.conf" --hostname-override="$1" \
-    --node-ip="$(address "$1")${DUAL_STACK:+,$IPV6:1${1#node}}" "${@:2}"
-  wait_for "$1" inside "$1" "$B/kubectl" --kubeconfig="$C/admin.conf" --cache-dir=/run/kubectl get node "$1"
+  spawn "$1" kubelet "$B/kubelet" --config="$C/$1.yaml" --kubeconfig="$C/$1.conf" \
+    --hostname-override="$1" --node-ip="$(address "$1")${DUAL_STACK:+,$IPV6:1${1#node}}" "${@:2}"
+  wait_for "$1" \
+    inside "$1" "$B/kubectl" --kubeconfig="$C/admin.conf" --cache-dir=/run/kubectl get node "$1"
   proxy "$1"
 }
 
@@ -269,7 +308,9 @@ emulate() { # NODE
   SLOW=5 wait_for "$1" kubectl get node "$1"
 }
 
-guest() { # NODE: runs in the virtual machine. Its NIC is connected to the switch, and the node starts as on a real machine
+# Runs in the virtual machine. Its NIC is connected to the switch, and the node starts as on a real
+# machine.
+guest() { # NODE
   modprobe virtio_net # as udev would
   [ ! -e /sys/module/br_netfilter ] || fail "br_netfilter is already loaded"
   [ -e /sys/fs/cgroup/cgroup.controllers ] || fail "the machine lacks cgroup v2"
@@ -280,18 +321,24 @@ guest() { # NODE: runs in the virtual machine. Its NIC is connected to the switc
   ip -n k8s-outside link set eth0 master switch up
   sed -i 's/^mode: .*/mode: ipvs/' "$C/proxy.yaml"
   SLOW=5 start "$1"
-  # The kubelet runs in the root cgroup, where each of its threads would weigh as much as all pods together.
+  # The kubelet runs in the root cgroup, where each of its threads would weigh as much as all pods
+  # together.
   echo 1000 >"/sys/fs/cgroup/k8s-$1/cpu.weight"
   tail -n +1 -f "$S/log/$1"-*
 }
 
-proxy() { spawn "$1" kube-proxy "$B/kube-proxy" --config="$C/proxy.yaml" --hostname-override="$1"; } # NODE
+proxy() { # NODE
+  spawn "$1" kube-proxy "$B/kube-proxy" --config="$C/proxy.yaml" --hostname-override="$1"
+}
 
 apiserver() {
-  spawn $CONTROL apiserver "$B/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 --advertise-address="$(address $CONTROL)" \
-    --client-ca-file="$C/ca.crt" --tls-cert-file="$C/apiserver.crt" --tls-private-key-file="$C/apiserver.key" \
+  spawn $CONTROL apiserver "$B/kube-apiserver" --etcd-servers=http://127.0.0.1:2379 \
+    --advertise-address="$(address $CONTROL)" \
+    --client-ca-file="$C/ca.crt" --tls-cert-file="$C/apiserver.crt" \
+    --tls-private-key-file="$C/apiserver.key" \
     --kubelet-client-certificate="$C/admin.crt" --kubelet-client-key="$C/admin.key" \
-    --kubelet-preferred-address-types=InternalIP --service-account-issuer=https://kubernetes.default.svc \
+    --kubelet-preferred-address-types=InternalIP \
+    --service-account-issuer=https://kubernetes.default.svc \
     --service-account-key-file="$C/ca.crt" --service-account-signing-key-file="$C/ca.key" \
     --allow-privileged=true --authorization-mode=Node,RBAC ${API:+"--emulated-version=$API"} \
     --service-cluster-ip-range="$SERVICES.0/$SERVICE_BITS${DUAL_STACK:+,fd00:96::/112}"
@@ -301,10 +348,12 @@ apiserver() {
 control() { # on node1, as kubeadm has it: the API server must reach pods
   spawn $CONTROL etcd "$B/etcd" --data-dir="$S/etcd/$CONTROL" --unsafe-no-fsync
   apiserver
-  spawn $CONTROL controller-manager "$B/kube-controller-manager" --kubeconfig="$C/controller-manager.conf" \
-    --use-service-account-credentials --service-account-private-key-file="$C/ca.key" --root-ca-file="$C/ca.crt" \
+  spawn $CONTROL controller-manager "$B/kube-controller-manager" \
+    --kubeconfig="$C/controller-manager.conf" \
+    --use-service-account-credentials --service-account-private-key-file="$C/ca.key" \
+    --root-ca-file="$C/ca.crt" --leader-elect=false ${API:+"--emulated-version=$API"}
+  spawn $CONTROL scheduler "$B/kube-scheduler" --kubeconfig="$C/scheduler.conf" \
     --leader-elect=false ${API:+"--emulated-version=$API"}
-  spawn $CONTROL scheduler "$B/kube-scheduler" --kubeconfig="$C/scheduler.conf" --leader-elect=false ${API:+"--emulated-version=$API"}
 }
 
 up() { # NODE...
@@ -330,7 +379,8 @@ second() { # NODE...
 }
 
 populate() { # NODE...: the switch, the control plane, these nodes, and DNS
-  # Fix the MAC address. The bridge would otherwise inherit a node's, and change it when another node joins.
+  # Fix the MAC address. The bridge would otherwise inherit a node's, and change it when another
+  # node joins.
   ip -n k8s-outside link add $SWITCH address "02:00:ac:1f:0${IPV4##*.}:01" type bridge
   ip -n k8s-outside address add $IPV4.1/24 dev $SWITCH
   ip -n k8s-outside address add $IPV6:1/64 dev $SWITCH nodad
@@ -380,6 +430,9 @@ case ${1:-help} in
     cp "$2" "$S/images/"
     for node in "$S"/run/node*; do load "${node##*/}" "$S/images/${2##*/}"; done ;;
   in) inside "${@:2}" ;;
-  kubectl | helm | second | start | gone | signal | spawn | apiserver | proxy | emulate | down | hold | guest) "$@" ;;
+  kubectl | helm | second | start | gone | signal | spawn | apiserver | proxy | emulate | \
+    down | hold | guest)
+    "$@"
+    ;;
   *) sed -n '2,/^set/{/^#/s/^# \?//p}' "$0" ;;
 esac

@@ -1,13 +1,16 @@
 #!/bin/bash
 # Tests Weft's DaemonSet on a real cluster. Prints a line for each check, and exits 1 if any fails.
 #
-#   e2e.sh [MODE...]                 for each mode a new cluster; docs/kubernetes-testing.md lists the modes
-#   e2e.sh up [MODE]                 three nodes with Weft and the pods near and far, which stay until `cluster.sh down`
+#   e2e.sh [MODE...]                 for each mode a new cluster; docs/kubernetes-testing.md lists
+#                                    the modes
+#   e2e.sh up [MODE]                 three nodes with Weft and the pods near and far, which stay
+#                                    until `cluster.sh down`
 #   e2e.sh check FUNCTION [WORD...]  one check on that cluster, with its full output
 #
 #   AWAY=600          this many seconds without an API server, in place of 15
 #   REPLACED=60       this many machines are replaced, in place of 3
-#   BEFORE=weft.tar   downgrades to this earlier image, which needs a tag of its own and its manifest in weft.yaml, and upgrades again
+#   BEFORE=weft.tar   downgrades to this earlier image, which needs a tag of its own and its
+#                     manifest in weft.yaml, and upgrades again
 #   CASES=Cyclonus/^1 in the mode upstream, only the cases that match this pattern of `go test -run`
 #   DEBIAN=12         in the mode ipvs, the kernel of this release, in place of 13
 #   WEFT_TIMED=1      enforces wall-clock limits; otherwise times are only printed
@@ -42,11 +45,23 @@ weft() { ours exec "$(router "$1")" -c weft -- weft "${@:2}"; } # NODE WORD...
 nodes() { kubectl get nodes -o 'jsonpath={.items[*].metadata.name}'; }
 apply() { sed "s/\$SERVICES/$SERVICES/" "$@" | kubectl apply -f -; } # [FILE]
 ready() { kubectl wait --for=condition=Ready --timeout="${TIMEOUT}s" "$@"; }
-has_no_old_pod() { jq -ne 'input | all(.items[]; .metadata.deletionTimestamp == null)' <<<"$(routers -o json)" >/dev/null; }
-rolled_out() { ours rollout status --timeout=$((2 * TIMEOUT))s daemonset/weft && soon has_no_old_pod; }
+
+has_no_old_pod() {
+  jq -ne 'input | all(.items[]; .metadata.deletionTimestamp == null)' \
+    <<<"$(routers -o json)" >/dev/null
+}
+
+rolled_out() {
+  ours rollout status --timeout=$((2 * TIMEOUT))s daemonset/weft && soon has_no_old_pod
+}
+
 encrypts() { [ "$mode" != clear ] && [ "$mode" != native ]; } # are frames between nodes encrypted?
 in_time() { [ -z "${WEFT_TIMED:-}" ] || jq -ne "$1" >/dev/null; } # CONDITION about measured times
-says() { grep -F -- "$1" <<<"$("${@:2}" 2>&1)"; }               # TEXT COMMAND...: whether it fails or not
+
+says() { # TEXT COMMAND...: whether it fails or not
+  grep -F -- "$1" <<<"$("${@:2}" 2>&1)"
+}
+
 soon() { within "$TIMEOUT" "$@"; }
 
 within() { # SECONDS COMMAND...: tries until it succeeds
@@ -58,11 +73,15 @@ within() { # SECONDS COMMAND...: tries until it succeeds
   done
 }
 
-# One line of the table: does COMMAND succeed? A last line that begins with = is shown as a measurement.
-# The full output is shown on failure.
+# One line of the table: does COMMAND succeed? A last line that begins with = is shown as a
+# measurement. The full output is shown on failure.
 holds() { # WHAT COMMAND...
   local output figure word=ok start=$SECONDS
-  if output=$("${@:2}" 2>&1); then passed=$((passed + 1)); else word=FAILED failed=$((failed + 1)); fi
+  if output=$("${@:2}" 2>&1); then
+    passed=$((passed + 1))
+  else
+    word=FAILED failed=$((failed + 1))
+  fi
   figure=$(sed -n '$s/^= \(.*\)/: \1/p' <<<"$output")
   echo "$mode $word: $1$figure ($((SECONDS - start)) s)"
   [ "$word" != ok ] || return 0
@@ -81,7 +100,8 @@ for file in "$here"/checks/*.sh; do . "$file"; done
 three_nodes() {
   holds "the manifest gives a cluster of one node its network" one_node &&
     holds "others reach the first pod of a new node within 10 s of its kubelet's start" new_node &&
-    holds "a node without pods reaches pods, services and names, and serves node ports" node_without_pods
+    holds "a node without pods reaches pods, services and names, and serves node ports" \
+      node_without_pods
 }
 
 basics() {
@@ -101,7 +121,8 @@ basics() {
   holds "a pod that comes with the first policy sends no forbidden packet" first_policy
   holds "weft connectivity-test finds nothing wrong" own_test
   holds "network policies hold, also through services" policies
-  holds "a policy admits a pod of another node in its postStart hook, and the API server by its node's address" webhook
+  holds "a policy admits a remote pod's postStart hook, and the API server by its node's address" \
+    webhook
   holds "services of the type LoadBalancer get addresses of the pool, and answer there" balancers
   holds "the pods of a StatefulSet keep their addresses while each node is drained" stateful_set
   holds "pods appear outside as the address that their namespace names" egress_address
@@ -123,20 +144,29 @@ faults() {
   fi
   if [ -n "${BEFORE:-}" ]; then
     # That manifest may stop the old router first.
-    holds "a change to the build before breaks no stream" exchanged "$BEFORE" "${BEFORE%.tar}.yaml" 5 1000
-    holds "the update from it pauses traffic for at most 0.5 s" exchanged "$image_file" "$chart/weft.yaml" 0.5 100
+    holds "a change to the build before breaks no stream" \
+      exchanged "$BEFORE" "${BEFORE%.tar}.yaml" 5 1000
+    holds "the update from it pauses traffic for at most 0.5 s" \
+      exchanged "$image_file" "$chart/weft.yaml" 0.5 100
   fi
-  holds "a pod with the annotation waits for the address of its predecessor, and gets it" annotated_pod
-  holds "the node that holds the address of a service loses its power: answers within 1 s" owner_dies
+  holds "a pod with the annotation waits for the address of its predecessor, and gets it" \
+    annotated_pod
+  holds "the node that holds the address of a service loses its power: answers within 1 s" \
+    owner_dies
   holds "pods start as fast as with the reference bridge plugin" started
   holds "pods go on without the API server, and a static pod starts" alone
   holds "a node is deleted and its machine is gone: within 10 s others have its addresses" deleted
   holds "the machine comes back under its old name and joins" returned
   holds "after ${REPLACED:-3} replaced machines nothing is lost" replaced "${REPLACED:-3}"
-  [ "$mode" != encrypted ] || holds "a routed machine and the pods of every node reach each other" routed_machine
-  [ "$mode" != encrypted ] || holds "all routers follow a replaced Secret, without a restart or a lost ping" replaced_secret
-  [ "$mode" != encrypted ] || holds "a plain host joins with a token, and its container and the pods reach each other" plain_host
-  [ "$mode" != clear ] || holds "an unencrypted cluster gets its first secret, and pods go on talking" first_secret
+  [ "$mode" != encrypted ] ||
+    holds "a routed machine and the pods of every node reach each other" routed_machine
+  [ "$mode" != encrypted ] ||
+    holds "all routers follow a replaced Secret, without a restart or a lost ping" replaced_secret
+  [ "$mode" != encrypted ] ||
+    holds "a plain host joins with a token, and its container and the pods reach each other" \
+      plain_host
+  [ "$mode" != clear ] ||
+    holds "an unencrypted cluster gets its first secret, and pods go on talking" first_secret
 }
 
 removal() { holds "uninstall.yaml leaves nothing behind" uninstalled; }
@@ -167,7 +197,11 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
   case $mode in
     encrypted | clear | dual | native | k3s) three_nodes && { basics; faults; removal; } ;;
     rke2 | microk8s) three_nodes && { basics; removal; } ;;
-    crowd) three_nodes && holds "no new pod sends a forbidden packet while the API server is slow and refuses" crowd "${CROWD:-500}" ;;
+    crowd)
+      three_nodes &&
+        holds "no new pod sends a forbidden packet while the API server is slow and refuses" \
+          crowd "${CROWD:-500}"
+      ;;
     ipvs) ipvs_checks ;;
     helm) chart_checks ;;
     rollout) three_nodes && rollout_checks ;;
@@ -176,8 +210,14 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
     overlap) range_checks ;;
     membership) three_nodes && membership_checks ;;
     neighbours) three_nodes && neighbour_checks ;;
-    flannel) holds "pods move from Flannel as the guide says" move flannel migrate-from-flannel.md "Migrate a running cluster" ;;
-    weave) holds "pods move from Weave as the guide says" move weave migrate-from-weave.md "Migrate Kubernetes" ;;
+    flannel)
+      holds "pods move from Flannel as the guide says" \
+        move flannel migrate-from-flannel.md "Migrate a running cluster"
+      ;;
+    weave)
+      holds "pods move from Weave as the guide says" \
+        move weave migrate-from-weave.md "Migrate Kubernetes"
+      ;;
   esac
   echo "$passed $failed" >"$K/now/result"
 )
@@ -195,7 +235,10 @@ case ${1:-} in
     exit ;;
 esac
 [ $# -gt 0 ] || set -- encrypted clear dual k3s
-! on outside true 2>/dev/null || { echo "e2e.sh: a cluster is up; end it with: $here/cluster.sh down" >&2; exit 1; }
+! on outside true 2>/dev/null || {
+  echo "e2e.sh: a cluster is up; end it with: $here/cluster.sh down" >&2
+  exit 1
+}
 trap 'cluster down' EXIT
 all_passed=0 all_failed=0
 for mode in "$@"; do

@@ -1,8 +1,9 @@
 #!/bin/bash
-# install.sh [MODE...]: installs what cluster.sh needs and is not there yet. Kubernetes, etcd, CoreDNS and Helm come from
-# conda-forge, all else from Debian. Images for pods are built from these binaries. The mode `neighbours` adds images with Traefik
-# and HAProxy, `ipvs` the virtual machine, and `upstream` two suites that are built from Go modules. The conda-forge packages and
-# the images go into one directory outside the repository, WEFT_KUBERNETES.
+# install.sh [MODE...]: installs what cluster.sh needs and is not there yet. Kubernetes, etcd,
+# CoreDNS and Helm come from conda-forge, all else from Debian. Images for pods are built from these
+# binaries. The mode `neighbours` adds images with Traefik and HAProxy, `ipvs` the virtual machine,
+# and `upstream` two suites that are built from Go modules. The conda-forge packages and the images
+# go into one directory outside the repository, WEFT_KUBERNETES.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 K=${WEFT_KUBERNETES:-$HOME/.cache/weft-kubernetes}
@@ -14,7 +15,8 @@ umask 022
 conda() { # DIR PACKAGE...
   [ "$(cat "$1/installed" 2>/dev/null)" != "${*:2}" ] || return 0
   if ! command -v micromamba >/dev/null; then
-    echo "install.sh: Kubernetes comes from conda-forge: install micromamba (https://mamba.readthedocs.io)" >&2
+    echo "install.sh: Kubernetes comes from conda-forge:" \
+      "install micromamba (https://mamba.readthedocs.io)" >&2
     exit 1
   fi
   echo "install.sh: installing from conda-forge: ${*:2}"
@@ -28,7 +30,9 @@ copy() { # ROOT BINARY...: copies binaries of this machine into an image, with t
   for program in "${@:2}"; do
     program=$(command -v "$program")
     install -D -t "$1/usr/bin" "$program"
-    for library in $(ldd "$program" 2>/dev/null | grep -o '/[^ ]*'); do install -D "$library" "$1$library"; done
+    for library in $(ldd "$program" 2>/dev/null | grep -o '/[^ ]*'); do
+      install -D "$library" "$1$library"
+    done
   done
 }
 
@@ -39,11 +43,13 @@ image() { # NAME [ENTRYPOINT]: makes local/NAME:1 from the directory NAME
 
 pause() { # the first process of every pod
   mkdir "$work/pause"
-  gcc -Os -static -x c -o "$work/pause/pause" - <<<'int pause(void); int main(void) { for (;;) pause(); }'
+  gcc -Os -static -x c -o "$work/pause/pause" - \
+    <<<'int pause(void); int main(void) { for (;;) pause(); }'
   image pause /pause
 }
 
-tools() { # its web server has the pod's name at /hostname, and the client's address at /cgi-bin/client
+# Its web server has the pod's name at /hostname, and the client's address at /cgi-bin/client.
+tools() {
   local root=$work/tools name
   mkdir -p "$root"/{bin,etc,tmp,www/cgi-bin}
   copy "$root" busybox bash curl nc.openbsd ping pkill "$K/conda/bin/coredns"
@@ -61,7 +67,8 @@ SH
 
 neighbours() {
   conda "$K/traefik" traefik=3.7.1
-  copy "$work/traefik" "$K/traefik/bin/traefik" bash # Traefik needs the loader that comes with bash, but ldd does not say so
+  # Traefik needs the loader that comes with bash, but ldd does not say so.
+  copy "$work/traefik" "$K/traefik/bin/traefik" bash
   image traefik /usr/bin/traefik
   [ ! -e "$K/images/sidecar.tar" ] || return 0
   mmdebstrap --quiet --variant=extract --include=dash,haproxy,iptables bookworm "$work/sidecar"
@@ -69,7 +76,9 @@ neighbours() {
   image sidecar
 }
 
-upstream() ( # the suites, their CRD, and the stand-in for agnhost under the names of the images that they ask for
+# The suites, their CRD, and the stand-in for agnhost under the names of the images that they ask
+# for.
+upstream() (
   local root=$work/agnhost module agnhost
   if ! command -v go >/dev/null; then
     conda "$K/go" go-nocgo=1.26
@@ -85,14 +94,17 @@ upstream() ( # the suites, their CRD, and the stand-in for agnhost under the nam
   copy "$root" bash
   ln -s usr/bin "$root/bin"
   module=$(go list -m -f '{{.Dir}}' sigs.k8s.io/network-policy-api)
-  install -m 644 "$module"/config/crd/experimental/*_clusternetworkpolicies.yaml "$K/upstream/crd.yaml"
+  install -m 644 "$module"/config/crd/experimental/*_clusternetworkpolicies.yaml \
+    "$K/upstream/crd.yaml"
   agnhost=$(awk '$1 == "image:" { print $2; exit }' "$module/conformance/base/manifests.yaml")
-  "$here/../../examples/daemonset/archive.sh" "$root" "$agnhost,mfenwick100/cyclonus-worker:latest" "$K/images/agnhost.tar" /agnhost pause
+  "$here/../../examples/daemonset/archive.sh" "$root" \
+    "$agnhost,mfenwick100/cyclonus-worker:latest" "$K/images/agnhost.tar" /agnhost pause
 )
 
 "$here/../scripts/setup.sh" kubernetes
 mkdir -p "$K/images"
-conda "$K/conda" kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=1.8.4 kubernetes-helm=4.2.0
+conda "$K/conda" kubernetes-{server,node,client}=1.34.3 etcd=3.4.16 coredns=1.8.4 \
+  kubernetes-helm=4.2.0
 pause
 tools
 [[ $* != *neighbours* ]] || neighbours

@@ -1,6 +1,7 @@
 #!/bin/bash
-# old-network.sh flannel|weave: stands in for that network on node1 or node2, since neither has a package. It has the same
-# interfaces, addresses, VXLAN port, masquerading and name of the CNI configuration.
+# old-network.sh flannel|weave: stands in for that network on node1 or node2, since neither has a
+# package. It has the same interfaces, addresses, VXLAN port, masquerading and name of the CNI
+# configuration.
 set -euo pipefail
 here=${HOSTNAME#node}
 there=$((3 - here))
@@ -15,7 +16,8 @@ case $1 in
     range=10.32.0.0/12 subnet=10.32.0.0/12 own=10.32.$here bridge=weave
     ip link add weave address "02:00:00:00:00:0$here" up type bridge
     ip address add "$own.1/12" dev weave
-    ip link add vxlan-6784 up master weave type vxlan id 1 dstport 6784 remote "172.31.7.1$there" dev eth0 ;;
+    ip link add vxlan-6784 up master weave type vxlan id 1 dstport 6784 \
+      remote "172.31.7.1$there" dev eth0 ;;
 esac
 sysctl -qw net.bridge.bridge-nf-call-iptables=1 # both need it for services
 iptables -t nat -A POSTROUTING -s $range ! -d $range -j MASQUERADE

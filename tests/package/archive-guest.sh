@@ -1,5 +1,6 @@
 #!/bin/bash
-# archive-guest.sh: runs at both boots of the virtual machine of archive.sh. Prints the result of each check.
+# archive-guest.sh: runs at both boots of the virtual machine of archive.sh. Prints the result of
+# each check.
 set -uo pipefail
 # shellcheck source=checks.sh
 . /srv/checks.sh
@@ -8,7 +9,8 @@ cd /srv || exit
 
 # All that Weft could leave behind. The tools for users keep backups, such as /etc/passwd-.
 host() {
-  files /srv /root /var/lib/{containerd,docker} /etc/{passwd,group,shadow,gshadow,subuid,subgid}- /etc/.pwd.lock
+  files /srv /root /var/lib/{containerd,docker} /etc/{passwd,group,shadow,gshadow,subuid,subgid}- \
+    /etc/.pwd.lock
   ip -brief link | cut -d' ' -f1 | sort
   docker network ls --format '{{.Name}}'
   find /run -name '*weft*'
@@ -17,41 +19,57 @@ host() {
   pgrep -l weft
   systemctl list-units --all --no-legend 'weft*'
 }
+
 image() { tar -C /bin -c busybox | docker import - busybox; }
 # shellcheck disable=SC2211 # as in the README
 init() { tar -xf weft.tar && weft-*/weft init; }
+
 services() {
   local unit
   for unit in weft weft-docker; do
     systemctl is-enabled "$unit" && systemctl is-active "$unit" || return
   done
 }
+
 unprivileged() { [ "$(stat -c %U "/proc/$(systemctl show -P MainPID weft)/task")" = weft ]; }
 identity() { cat /etc/weft/weft.toml /etc/weft/secret /var/lib/weft/identity | sha256sum; }
 unchanged() { identity | diff /srv/identity -; }
+
 repeated() {
   local pid
   pid=$(systemctl show -P MainPID weft)
   weft init && unchanged && [ "$(systemctl show -P MainPID weft)" = "$pid" ]
 }
+
 runs() { cmp "$1" "/proc/$(systemctl show -P MainPID "$(basename "$1")")/exe"; }
+
 upgraded() { # another build is the same programs with other bytes
   mkdir next && cp weft-*/weft{,-docker} next && echo next | tee -a next/* &&
     not next/weft init --listen 198.51.100.1 && runs weft-*/weft &&
     next/weft init && runs next/weft && runs next/weft-docker && unchanged
 }
+
 # shellcheck disable=SC2211
 rolled_back() { weft-*/weft init && runs weft-*/weft && runs weft-*/weft-docker && services; }
-web() { docker run --detach --name web --restart always --stop-timeout 1 --network weft busybox /busybox sleep 9999; }
+
+web() {
+  docker run --detach --name web --restart always --stop-timeout 1 \
+    --network weft busybox /busybox sleep 9999
+}
+
 reached() { docker run --rm --network weft busybox /busybox ping -c 1 -w 20 web; }
 is_running() { [ "$(docker inspect --format '{{.State.Running}}' web)" = true ]; }
+
 discreet() { # the journal has the router's lines, but not the digits of the secret
   journalctl --output=cat >/tmp/journal
-  journalctl --quiet --unit weft | grep -c . && not grep -c "$(cut -c13-44 /etc/weft/secret)" /tmp/journal
+  journalctl --quiet --unit weft | grep -c . &&
+    not grep -c "$(cut -c13-44 /etc/weft/secret)" /tmp/journal
 }
+
 undone() { # this range overlaps the host's own subnet, so the router refuses to start
   tar -xf weft.tar && not weft-*/weft init --range 192.0.2.0/24 && clean
 }
+
 clean() { host | diff /srv/before -; }
 
 if [ ! -e /srv/before ]; then
@@ -79,5 +97,6 @@ else
   docker rm --force web >/dev/null
   holds "nothing is left" within 10 clean
 fi
-[ "$failed" = 0 ] || journalctl --boot --no-pager --lines 40 --unit weft --unit weft-docker --unit docker
+[ "$failed" = 0 ] ||
+  journalctl --boot --no-pager --lines 40 --unit weft --unit weft-docker --unit docker
 summary

@@ -13,6 +13,7 @@ holds() { # WHAT COMMAND...
     sed 's/^/        /' /tmp/output
   fi
 }
+
 within() { # SECONDS COMMAND...: repeats a command until it succeeds
   local end=$((SECONDS + $1)) && shift
   until "$@"; do
@@ -20,9 +21,15 @@ within() { # SECONDS COMMAND...: repeats a command until it succeeds
     sleep 0.2
   done
 }
+
 not() { ! "$@"; }
+
 summary() {
-  if [ "$failed" = 0 ]; then echo "everything holds: $checks checks"; else echo "$failed of $checks do not hold"; fi
+  if [ "$failed" = 0 ]; then
+    echo "everything holds: $checks checks"
+  else
+    echo "$failed of $checks do not hold"
+  fi
 }
 
 files() { # [PATH...]: all files, without these and those that Debian itself writes every day

@@ -1,6 +1,7 @@
 #!/bin/bash
-# debian.sh [OLD.deb]: tries the package on a fresh Debian 12 in a virtual machine, beside a router on this host. It is installed as
-# docs/installation.md says, upgraded under traffic and purged; then nothing may be left. guest.sh does that inside.
+# debian.sh [OLD.deb]: tries the package on a fresh Debian 12 in a virtual machine, beside a router
+# on this host. It is installed as docs/installation.md says, upgraded under traffic and purged;
+# then nothing may be left. guest.sh does that inside.
 #   OLD.deb            the build to upgrade from; by default the baseline (tests/upgrade/baseline)
 #   PROGRAMS=DIR       the binaries to package; by default those of the tests
 # Needs root, and no KVM. The first time takes five minutes more, because Debian is unpacked.
@@ -25,7 +26,8 @@ stop() {
 }
 trap stop EXIT
 
-# with_version VERSION FROM.deb TO.deb: the same package with another version, so that apt sees an upgrade.
+# with_version VERSION FROM.deb TO.deb: the same package with another version, so that apt sees an
+# upgrade.
 with_version() {
   local tree
   tree=$(mktemp -d)
@@ -40,7 +42,8 @@ disk() { # OLD.deb NEW.deb: Debian with both packages, and their dependencies as
   mkdir -p "$work/tree/srv/apt"
   with_version 1:1 "$1" "$work/tree/srv/old.deb"
   with_version 1:2 "$2" "$work/tree/srv/new.deb"
-  (cd "$work/tree/srv/apt" && apt-get download -qq -o APT::Sandbox::User=root libpcap0.8 && dpkg-scanpackages . >Packages 2>/dev/null)
+  (cd "$work/tree/srv/apt" && apt-get download -qq -o APT::Sandbox::User=root libpcap0.8 &&
+    dpkg-scanpackages . >Packages 2>/dev/null)
   echo "deb [trusted=yes] file:/srv/apt ./" >"$work/tree/etc/apt/sources.list"
   install "$work/state/secret" "$work/tree/srv/"
   pack "$here/guest.sh"
@@ -53,18 +56,23 @@ neighbour() { # a router with a container that answers pings, and echoes on port
   ip -n "$peer" tuntap add dev tap0 mode tap
   ip -n "$peer" address add 192.0.2.1/24 dev tap0
   ip -n "$peer" link set tap0 up
-  ip netns exec "$peer" "$PROGRAMS/weft" launch --nickname here --state-dir "$work/state" --secret-file "$work/state/secret" \
+  ip netns exec "$peer" "$PROGRAMS/weft" launch --nickname here --state-dir "$work/state" \
+    --secret-file "$work/state/secret" \
     --trusted-subnets 192.0.2.0/24 192.0.2.2 >"$work/peer.log" 2>&1 &
   running+=($!)
   # shellcheck disable=SC2016
   ip netns exec "$container" perl -MIO::Socket -e '
     my $server = IO::Socket::INET->new(Listen => 5, LocalPort => 7000, ReuseAddr => 1) or die;
-    while (my $client = $server->accept) { while (sysread $client, my $bytes, 4096) { syswrite $client, $bytes } }' &
+    while (my $client = $server->accept) {
+      while (sysread $client, my $bytes, 4096) { syswrite $client, $bytes }
+    }' &
   running+=($!)
 }
 
 attach() { # waits until Debian has joined, because two routers are needed to bootstrap the ring
-  until "$PROGRAMS/weft" attach "/run/netns/$container" --address 10.32.0.200 >/dev/null 2>&1; do sleep 1; done
+  until "$PROGRAMS/weft" attach "/run/netns/$container" --address 10.32.0.200 >/dev/null 2>&1; do
+    sleep 1
+  done
 }
 
 rm -rf "$work/old" "$work/new" "$work/state"
@@ -81,4 +89,5 @@ neighbour
 attach &
 running+=($!)
 
-boot quiet ip netns exec "$peer" qemu-system-x86_64 -nic tap,ifname=tap0,script=no,downscript=no,model=virtio-net-pci
+boot quiet ip netns exec "$peer" qemu-system-x86_64 \
+  -nic tap,ifname=tap0,script=no,downscript=no,model=virtio-net-pci

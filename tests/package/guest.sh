@@ -1,5 +1,6 @@
 #!/bin/bash
-# guest.sh: runs on a fresh Debian, in the virtual machine of debian.sh. Prints the result of each check.
+# guest.sh: runs on a fresh Debian, in the virtual machine of debian.sh. Prints the result of each
+# check.
 set -uo pipefail
 other=10.32.0.200 # a container on the other host
 . /srv/checks.sh
@@ -17,32 +18,43 @@ host() {
 
 configure() { # as docs/installation.md says
   (umask 077 && cp /srv/secret /etc/weft/secret)
-  printf '%s\n' 'secret-file = "/etc/weft/secret"' 'peers = ["192.0.2.1"]' 'trusted-subnets = ["192.0.2.0/24"]' \
-    >>/etc/weft/weft.toml
+  printf '%s\n' 'secret-file = "/etc/weft/secret"' 'peers = ["192.0.2.1"]' \
+    'trusted-subnets = ["192.0.2.0/24"]' >>/etc/weft/weft.toml
   systemctl enable --now weft
 }
+
 unprivileged() { # its own user, three capabilities, and no write access to /run
   local pid
   pid=$(systemctl show -P MainPID weft)
-  [ "$(stat -c %U "/proc/$pid/task")" = weft ] && grep 'CapPrm:.0000000000003400' "/proc/$pid/status" &&
+  [ "$(stat -c %U "/proc/$pid/task")" = weft ] &&
+    grep 'CapPrm:.0000000000003400' "/proc/$pid/status" &&
     not nsenter -t "$pid" -m -S "$(id -u weft)" -G "$(id -g weft)" touch /run/probe
 }
+
 by_kernel() { weft status | grep -q 'here.*fastpath'; }
+
 container() {
   ip netns add c1
   weft attach /run/netns/c1
 }
+
 exposed() { weft expose && [ "$(sysctl -n net.ipv4.conf.weft.forwarding)" = 1 ]; }
 has_legacy_rule() { iptables-legacy -S FORWARD | grep weft; }
-legacy() { iptables-legacy -P FORWARD DROP && within 90 has_legacy_rule && iptables-legacy -P FORWARD ACCEPT; }
+
+legacy() {
+  iptables-legacy -P FORWARD DROP && within 90 has_legacy_rule && iptables-legacy -P FORWARD ACCEPT
+}
+
 reached() { ip netns exec c1 ping -c 1 -W 1 "$other"; }
 
-# Pings and numbers over TCP, until upgraded. The container on the other host sends the numbers back.
+# Pings and numbers over TCP, until upgraded. The container on the other host sends the numbers
+# back.
 traffic() {
   ip netns exec c1 ping -D -i 0.05 "$other" >/tmp/pings &
   pings=$!
   ip netns exec c1 perl -MIO::Socket -e '
-    my $stream = IO::Socket::INET->new(PeerAddr => shift, PeerPort => 7000, Timeout => 10) or die "no connection: $!";
+    my $stream = IO::Socket::INET->new(PeerAddr => shift, PeerPort => 7000, Timeout => 10)
+      or die "no connection: $!";
     for (my $number = 1; !-e "/tmp/enough"; $number++) {
       print $stream "$number\n";
       my $back = <$stream>;
@@ -54,12 +66,14 @@ traffic() {
   numbers=$!
   sleep 2
 }
+
 upgrade() { # PACKAGE: and the router must be another process afterwards
   local before
   before=$(systemctl show -P MainPID weft)
   apt install "/srv/$1"
   [ "$(systemctl show -P MainPID weft)" != "$before" ] && systemctl is-active weft
 }
+
 unharmed() {
   sleep 2
   touch /tmp/enough
@@ -69,34 +83,50 @@ unharmed() {
   tail -3 /tmp/pings
   grep -q ' 0% packet loss' /tmp/pings
 }
+
 by_sleeve() { weft status | grep -q 'here.*sleeve'; }
-encrypted() { sed -i '/^trusted-subnets/d' /etc/weft/weft.toml && systemctl restart weft && within 30 by_sleeve && within 30 reached; }
-longest_gap() { # COMMAND...: the longest time without a reply to a ping after the command, in milliseconds
+
+encrypted() {
+  sed -i '/^trusted-subnets/d' /etc/weft/weft.toml && systemctl restart weft &&
+    within 30 by_sleeve && within 30 reached
+}
+
+# The longest time without a reply to a ping after the command, in milliseconds.
+longest_gap() { # COMMAND...
   ip netns exec c1 ping -D -i 0.01 "$other" >/tmp/pings &
   local pings=$!
   sleep 1
   "$@" >&2 && within 30 reached >&2 && sleep 1 && kill -INT "$pings" || { kill "$pings"; return 1; }
   wait "$pings"
-  awk -F'[][]' '/bytes from/ { if (last && $2 - last > gap) gap = $2 - last; last = $2 } END { printf "%d\n", gap * 1000 }' /tmp/pings
+  awk -F'[][]' '/bytes from/ { if (last && $2 - last > gap) gap = $2 - last; last = $2 }
+    END { printf "%d\n", gap * 1000 }' /tmp/pings
 }
+
 killed() { kill -9 "$(systemctl show -P MainPID weft)"; }
-recovers() { # An emulated CPU starts the router slowly, so the 0.5 s are on top of an orderly restart.
+# An emulated CPU starts the router slowly, so the 0.5 s are on top of an orderly restart.
+recovers() {
   local restart crash
   restart=$(longest_gap systemctl restart weft) && crash=$(longest_gap killed) || return
   echo "gap after a restart: $restart ms, after kill -9: $crash ms" | tee /tmp/gaps
   [ "$crash" -lt $((restart + 500)) ]
 }
+
 hangs() { # the watchdog ends a router that is stopped
   local pid
   pid=$(systemctl show -P MainPID weft)
   [ "$pid" != 0 ] && kill -STOP "$pid" && within 10 not kill -0 "$pid" && within 30 reached
 }
-slow_disk() { # an allocation and then a restart for a freed port wait for a frozen disk, each for longer than the watchdog
+
+# An allocation and then a restart for a freed port wait for a frozen disk, each for longer than the
+# watchdog.
+slow_disk() {
   local pid squatter allocated
   systemctl stop weft
-  perl -MIO::Socket -e '$port = IO::Socket::INET->new(Listen => 1, LocalPort => 6782) or die; sleep 300' &
+  perl -MIO::Socket \
+    -e '$port = IO::Socket::INET->new(Listen => 1, LocalPort => 6782) or die; sleep 300' &
   squatter=$!
-  within 10 grep ':1A7E ' /proc/net/tcp && systemctl start weft && pid=$(systemctl show -P MainPID weft) || return
+  within 10 grep ':1A7E ' /proc/net/tcp && systemctl start weft &&
+    pid=$(systemctl show -P MainPID weft) || return
   {
     fsfreeze --freeze /
     weft ipam allocate --id slow
@@ -105,50 +135,69 @@ slow_disk() { # an allocation and then a restart for a freed port wait for a fro
     sleep 15
     fsfreeze --unfreeze /
   } &>/dev/null # any output would wait for the disk too
-  [ "$allocated" = 4 ] && within 30 weft ipam release --id slow && [ "$(systemctl show -P MainPID weft)" = "$pid" ]
+  [ "$allocated" = 4 ] && within 30 weft ipam release --id slow &&
+    [ "$(systemctl show -P MainPID weft)" = "$pid" ]
 }
+
 explained() { grep "$1" <(weft status 2>&1) && grep "$1" <(weft doctor); }
-unreadable() { # root can read the config file, but the service cannot; once that is corrected, the journal has the cause
+# Root can read the config file, but the service cannot; once that is corrected, the journal has the
+# cause.
+unreadable() {
   chmod 600 /etc/weft/weft.toml
-  not weft launch --check && not systemctl restart weft && explained 'cannot read /etc/weft/weft.toml' &&
+  not weft launch --check && not systemctl restart weft &&
+    explained 'cannot read /etc/weft/weft.toml' &&
     chmod 644 /etc/weft/weft.toml && within 10 explained 'Permission denied' && systemctl start weft
 }
+
 refuses() { # a wrong cluster ID ends the service with code 2, without a restart
   cp /etc/weft/weft.toml /tmp/weft.toml
   echo 'cluster-id = "6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6e"' >>/etc/weft/weft.toml
-  not systemctl restart weft && within 10 systemctl is-failed weft && [ "$(systemctl show -P ExecMainStatus weft)" = 2 ] &&
-    explained 'belongs to the cluster' && cp /tmp/weft.toml /etc/weft/weft.toml && systemctl start weft && within 30 reached
+  not systemctl restart weft && within 10 systemctl is-failed weft &&
+    [ "$(systemctl show -P ExecMainStatus weft)" = 2 ] &&
+    explained 'belongs to the cluster' && cp /tmp/weft.toml /etc/weft/weft.toml &&
+    systemctl start weft && within 30 reached
 }
+
 trusted() {
   echo 'trusted-subnets = ["192.0.2.0/24"]' >>/etc/weft/weft.toml
   systemctl restart weft && within 30 by_kernel && within 30 reached
 }
+
 removed() {
   apt remove weft
   not systemctl is-active weft && reached
 }
+
 runs() { # BINARY: it is the router now and after a boot, and the first in the PATH
-  [ "$(readlink "/proc/$(systemctl show -P MainPID weft)/exe")" = "$1" ] && systemctl is-enabled weft &&
-    [ -e /etc/systemd/system/multi-user.target.wants/weft.service ] && [ "$(sh -c 'command -v weft')" = "$1" ]
+  [ "$(readlink "/proc/$(systemctl show -P MainPID weft)/exe")" = "$1" ] &&
+    systemctl is-enabled weft && [ -e /etc/systemd/system/multi-user.target.wants/weft.service ] &&
+    [ "$(sh -c 'command -v weft')" = "$1" ]
 }
+
 reinstalled() {
-  not test -e /opt/cni/bin/weft-net && apt install /srv/new.deb && runs /usr/bin/weft && within 30 by_kernel &&
-    test -e /opt/cni/bin/weft-net && not systemctl is-active weft-docker
+  not test -e /opt/cni/bin/weft-net && apt install /srv/new.deb && runs /usr/bin/weft &&
+    within 30 by_kernel && test -e /opt/cni/bin/weft-net && not systemctl is-active weft-docker
 }
+
 config_first() { # the order of cloud-init
-  mkdir /etc/weft && echo 'mtu = 1400' >/etc/weft/weft.toml && apt install /srv/new.deb && weft init &&
+  mkdir /etc/weft && echo 'mtu = 1400' >/etc/weft/weft.toml && apt install /srv/new.deb &&
+    weft init &&
     grep -x 'mtu = 1400' /etc/weft/weft.toml && [ -z "$(dpkg --verify weft)" ] && container
 }
+
 to_archive() { # an archive of another build is the same programs with other bytes
   mkdir /tmp/archive && cp /usr/bin/weft* /tmp/archive && echo other | tee -a /tmp/archive/* &&
     apt remove weft && /tmp/archive/weft init && apt purge weft && runs /usr/local/bin/weft &&
     systemctl enable --now weft-docker
 }
+
 from_archive() {
   apt install /srv/new.deb && runs /usr/bin/weft && weft status attachments | grep c1 &&
     cmp /usr/bin/weft-docker "/proc/$(systemctl show -P MainPID weft-docker)/exe" &&
-    [ -z "$(find /usr/local /etc -type f -name '*weft*' ! -path '/etc/weft/*')" ] && weft init | grep 'nothing was changed'
+    [ -z "$(find /usr/local /etc -type f -name '*weft*' ! -path '/etc/weft/*')" ] &&
+    weft init | grep 'nothing was changed'
 }
+
 purged() {
   apt purge weft
   apt autoremove --purge
@@ -188,7 +237,8 @@ holds "the CNI plugin is installed" weft cni install
 holds "after a removal the router is gone, and containers still reach each other" removed
 holds "a reinstall brings the router and the CNI plugin back" reinstalled
 holds "a purge leaves nothing behind" purged
-holds "the package installs after its config file, and weft init edits none of its files" config_first
+holds "the package installs after its config file, and weft init edits none of its files" \
+  config_first
 holds "the host moves to an archive, which a purge of the package spares" to_archive
 holds "the package takes over from the archive" from_archive
 holds "a purge also removes what weft init has written" purged

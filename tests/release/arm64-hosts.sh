@@ -1,12 +1,14 @@
 #!/bin/sh
-# arm64-hosts.sh: two hosts talk in an emulated ARM64 machine that has Debian's kernel, busybox and the archive of `make release`.
+# arm64-hosts.sh: two hosts talk in an emulated ARM64 machine that has Debian's kernel, busybox and
+# the archive of `make release`.
 set -eu
 root=$(cd "$(dirname "$0")/../.." && pwd)
 arch=aarch64
 cd "$root"
 . packages/toolchain.sh
 PATH=$PATH:/usr/sbin:/sbin
-kernel=$(in_apt apt-cache depends linux-image-cloud-arm64 | sed -n 's/.*Depends: \(linux-image-.*\)/\1/p')
+kernel=$(in_apt apt-cache depends linux-image-cloud-arm64 |
+  sed -n 's/.*Depends: \(linux-image-.*\)/\1/p')
 unpack "$kernel"
 unpack busybox-static
 tree=$(mktemp -d)
@@ -30,6 +32,9 @@ poweroff -f
 INIT
 chmod +x init
 find . | busybox cpio -o -H newc >"$tree.cpio"
-timeout 1200 qemu-system-aarch64 -machine virt -cpu cortex-a72 -smp 2 -m 1536 -nodefaults -display none -no-reboot -serial stdio \
-  -kernel "$work/$kernel"/boot/vmlinuz-* -initrd "$tree.cpio" -append "console=ttyAMA0 loglevel=1 panic=-1" </dev/null | tee console
+timeout 1200 qemu-system-aarch64 -machine virt -cpu cortex-a72 -smp 2 -m 1536 -nodefaults \
+  -display none -no-reboot -serial stdio \
+  -kernel "$work/$kernel"/boot/vmlinuz-* -initrd "$tree.cpio" \
+  -append "console=ttyAMA0 loglevel=1 panic=-1" </dev/null |
+  tee console
 grep -q "^everything holds" console

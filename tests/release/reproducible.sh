@@ -1,6 +1,7 @@
 #!/bin/sh
-# reproducible.sh [ARCH...]: rebuilds the release from a copy of the source in another directory and with another umask and time
-# zone, and compares it with the one in target/dist. Takes as long as `make release` does the first time.
+# reproducible.sh [ARCH...]: rebuilds the release from a copy of the source in another directory and
+# with another umask and time zone, and compares it with the one in target/dist. Takes as long as
+# `make release` does the first time.
 set -eu
 cd "$(dirname "$0")/../.."
 work=$(mktemp -d)

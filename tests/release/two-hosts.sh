@@ -1,6 +1,7 @@
 #!/bin/sh
-# two-hosts.sh DIR: two hosts with a container each, which ping each other over every datapath. Needs only busybox and
-# the binaries in DIR. The caller provides a disposable root file system and namespaces.
+# two-hosts.sh DIR: two hosts with a container each, which ping each other over every datapath.
+# Needs only busybox and the binaries in DIR. The caller provides a disposable root file system and
+# namespaces.
 set -eu
 PATH=$1:$PATH
 
@@ -15,18 +16,22 @@ eventually() { # COMMAND...
     sleep 1
   done
 }
+
 namespace() { # prints the pid of a process in a new network namespace
   unshare -n sh -c 'ip link set lo up; echo $$; exec sleep 3600 >/dev/null 2>&1' &
 }
+
 on() { # PID COMMAND...
   pid=$1 && shift
   WEFT_SOCKET=$dir/$pid/socket nsenter -t "$pid" -n -- "$@"
 }
+
 launch() { # PID FLAG...
   pid=$1 && shift
   on "$pid" weft launch --nickname "host$pid" --state-dir "$dir/$pid" "$@" >"$dir/$pid.log" 2>&1 &
   eventually on "$pid" weft status
 }
+
 uses_datapath() { on "$host1" weft ping "$address" | grep "over $1"; }
 
 talk() { # DATAPATH FLAG...

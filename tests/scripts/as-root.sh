@@ -29,5 +29,6 @@ if unshare --map-root-user --net --mount mount -t tmpfs tmpfs /run 2>/dev/null; 
     if command -v ip >/dev/null; then ip link set lo up; fi
     exec "$@"' sh "$@"
 fi
-echo "network namespaces need root, sudo or unprivileged user namespaces; a container needs --privileged" >&2
+echo "network namespaces need root, sudo or unprivileged user namespaces;" \
+  "a container needs --privileged" >&2
 exit 1

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# runner.sh BINARY ARGUMENT...: Cargo's runner. It leaves out the tests whose needs (needs.txt) this machine does not meet,
-# and reports them as not run. Only a binary with needs runs under as-root.sh.
+# runner.sh BINARY ARGUMENT...: Cargo's runner. It leaves out the tests whose needs (needs.txt) this
+# machine does not meet, and reports them as not run. Only a binary with needs runs under
+# as-root.sh.
 #   WEFT_SUDO=yes       may use sudo, as `make` does
 #   WEFT_RUN_ALL=1      fails instead of leaving a test out
-#   WEFT_NOT_RUN=FILE   gets a line for each test that is left out: binary, test and reason, separated by tabs
+#   WEFT_NOT_RUN=FILE   gets a line for each test that is left out: binary, test and reason,
+#                       separated by tabs
 set -euo pipefail
 here=$(dirname "$0")
 export WEFT_SUDO=${WEFT_SUDO:-no}
@@ -21,7 +23,7 @@ wrapper=()
 while read -r _ need filter; do
   mapfile -t tests < <(list "$binary" "$filter")
   if [ ${#tests[@]} = 0 ]; then
-    echo "runner.sh: no test of $name has \`$filter\` in its name; correct tests/scripts/needs.txt" >&2
+    echo "runner.sh: no test of $name has \`$filter\` in its name; correct $here/needs.txt" >&2
     exit 1
   fi
   skips=("${tests[@]/#/--skip=}")
@@ -42,5 +44,6 @@ while read -r _ need filter; do
   set -- "$@" "${skips[@]}"
 done < <(grep "^$name " "$here/needs.txt")
 
-# With a terminal as its input, sudo would switch that to raw mode under the tests that run beside it.
+# With a terminal as its input, sudo would switch that to raw mode under the tests that run beside
+# it.
 exec "${wrapper[@]}" "$@" </dev/null

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# setup.sh [PART]: checks what a part of the project needs, before anything is compiled: Linux, Rust, privileges and
-# programs. With apt it installs the missing packages, and reports each. Elsewhere it names them.
+# setup.sh [PART]: checks what a part of the project needs, before anything is compiled: Linux,
+# Rust, privileges and programs. With apt it installs the missing packages, and reports each.
+# Elsewhere it names them.
 #   demo         `make demo`; the default         build        only the compiler and libpcap
 #   demo-sites   `make demo-sites`                package      Debian packages and static binaries
 #   test         `make test`                      kernels      the virtual machine
@@ -14,21 +15,24 @@ here=$(dirname "$0")
 part=${1:-demo}
 PATH="$PATH:/usr/sbin:/sbin"
 
-fail() { # MESSAGE
-  echo "setup: $1" >&2
+fail() { # MESSAGE...
+  echo "setup: $*" >&2
   exit 1
 }
 
 # This comes first, because the Bash of macOS is too old for the rest.
-[ "$(uname -s)" = Linux ] || fail "Weft needs Linux, and this is $(uname -s): use the Dockerfile, as the README shows"
+[ "$(uname -s)" = Linux ] ||
+  fail "Weft needs Linux, and this is $(uname -s): use the Dockerfile, as the README shows"
 
 oldest_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$here/../../Cargo.toml")
 if ! command -v cargo >/dev/null || ! rust=$(rustc --version | cut -d' ' -f2); then
-  [ -z "${SUDO_USER:-}" ] || echo "setup: if $SUDO_USER has Rust, run make without sudo; it calls sudo where needed" >&2
+  [ -z "${SUDO_USER:-}" ] ||
+    echo "setup: if $SUDO_USER has Rust, run make without sudo; it calls sudo where needed" >&2
   fail "no cargo or rustc: install Rust $oldest_rust or later from https://rustup.rs"
 fi
 printf '%s\n' "$oldest_rust" "$rust" | sort -c -V 2>/dev/null ||
-  fail "Rust $rust is too old: get $oldest_rust or later with \`rustup update\`, or from https://rustup.rs"
+  fail "Rust $rust is too old: get $oldest_rust or later with \`rustup update\`," \
+    "or from https://rustup.rs"
 
 as_root=()
 [ "$EUID" = 0 ] || as_root=(sudo)
@@ -41,7 +45,8 @@ can_be_root() {
   ! sudo -n true 2>/dev/null || return 0
   [ -t 0 ] && [ "$may_ask" ] || return 1
   may_ask=
-  echo "setup: sudo is for missing packages and network namespaces; press Ctrl-D to go on without it"
+  echo \
+    "setup: sudo is for missing packages and network namespaces; press Ctrl-D to go on without it"
   sudo -v
 }
 
@@ -69,9 +74,11 @@ missing=()
 want() { # PROGRAM-OR-FILE=DEBIAN-PACKAGE...
   local pair
   for pair; do
-    [[ $pair == /* && -e ${pair%=*} ]] || command -v "${pair%=*}" >/dev/null || missing+=("${pair#*=}")
+    [[ $pair == /* && -e ${pair%=*} ]] || command -v "${pair%=*}" >/dev/null ||
+      missing+=("${pair#*=}")
   done
 }
+
 want_header() { # HEADER DEBIAN-PACKAGE
   [ -e "/usr/include/$1" ] || cc -E - <<<"#include <$1>" &>/dev/null || missing+=("$2")
 }
@@ -89,14 +96,18 @@ case $part in
   fuzz) want g++=g++ ;;
   test) [ -z "$has_hosts" ] || want iptables-nft=iptables iptables-legacy=iptables ;;
   test-all)
-    # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image from busybox.
-    want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/portmap=containernetworking-plugins
-    want conntrack=conntrack dpkg-shlibdeps=dpkg-dev prlimit=util-linux ethtool=ethtool dockerd=docker.io docker-compose=docker-compose
+    # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image
+    # from busybox.
+    want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables \
+      /usr/lib/cni/portmap=containernetworking-plugins
+    want conntrack=conntrack dpkg-shlibdeps=dpkg-dev prlimit=util-linux ethtool=ethtool \
+      dockerd=docker.io docker-compose=docker-compose
     want ansible-playbook=ansible-core faketime=faketime curl=curl
     ;;
   package)
     command -v apt-get >/dev/null ||
-      fail "packages and static binaries are built with apt: use the Dockerfile, as the README shows"
+      fail \
+        "packages and static binaries are built with apt: use the Dockerfile, as the README shows"
     want dpkg-shlibdeps=dpkg-dev
     ;;
   kernels)
@@ -104,16 +115,25 @@ case $part in
     want ipvsadm=ipvsadm nc.openbsd=netcat-openbsd wg=wireguard-tools
     ;;
   kubernetes)
-    want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/loopback=containernetworking-plugins
-    want conntrack=conntrack ipset=ipset curl=curl pkill=procps nc.openbsd=netcat-openbsd openssl=openssl tcpdump=tcpdump
+    want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables \
+      /usr/lib/cni/loopback=containernetworking-plugins
+    want conntrack=conntrack ipset=ipset curl=curl pkill=procps nc.openbsd=netcat-openbsd \
+      openssl=openssl tcpdump=tcpdump
     want dig=bind9-dnsutils mmdebstrap=mmdebstrap socat=socat
     ;;
   bench) want ethtool=ethtool wg=wireguard-tools /usr/lib/cni/portmap=containernetworking-plugins ;;
-  cross) want aarch64-linux-gnu-gcc=gcc-aarch64-linux-gnu qemu-aarch64=qemu-user /usr/aarch64-linux-gnu/lib/libc.a=libc6-dev-arm64-cross ;;
-  release) want busybox=busybox-static mmdebstrap=mmdebstrap qemu-system-aarch64=qemu-system-arm depmod=kmod ;;
+  cross)
+    want aarch64-linux-gnu-gcc=gcc-aarch64-linux-gnu qemu-aarch64=qemu-user \
+      /usr/aarch64-linux-gnu/lib/libc.a=libc6-dev-arm64-cross
+    ;;
+  release)
+    want busybox=busybox-static mmdebstrap=mmdebstrap \
+      qemu-system-aarch64=qemu-system-arm depmod=kmod
+    ;;
 esac
 
-# The names that differ from Debian's, for the build, the demos, `make test` and `make check`. The rest needs Debian.
+# The names that differ from Debian's, for the build, the demos, `make test` and `make check`. The
+# rest needs Debian.
 declare -A renamed=(
   [dnf/libc6-dev]=glibc-devel [pacman/libc6-dev]=glibc
   [dnf/libpcap-dev]=libpcap-devel [pacman/libpcap-dev]=libpcap
@@ -125,14 +145,17 @@ declare -A renamed=(
 )
 missing_in() { # PACKAGE-MANAGER
   local package
-  for package in "${missing[@]}"; do echo "${renamed[$1/$package]:-$package}"; done | sort -u | paste -s -d' '
+  for package in "${missing[@]}"; do
+    echo "${renamed[$1/$package]:-$package}"
+  done | sort -u | paste -s -d' '
 }
 
 install_missing() {
   command -v apt-get >/dev/null && can_be_root || return 1
   echo "setup: installing Debian packages: $(missing_in apt)"
   "${as_root[@]}" apt-get update -qq
-  "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+  "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq \
+    --no-install-recommends "${missing[@]}" >/dev/null
 }
 
 if [ ${#missing[@]} != 0 ] && ! install_missing; then
@@ -152,7 +175,9 @@ case $part in
   demo) require namespaces ;;
   demo-sites) require namespaces tun ;;
   test-all) require namespaces root ;;
-  test) reason=$("$here/has.sh" namespaces) || echo "setup: only unit tests will run: $reason" >&2 ;;
+  test)
+    reason=$("$here/has.sh" namespaces) || echo "setup: only unit tests will run: $reason" >&2
+    ;;
 esac
 
 # Takes programs out of a package that would start a server if it were installed.
@@ -184,7 +209,8 @@ unpack() { # DIRECTORY FILE PACKAGE...
   (
     cd "$dir"
     "${as_root[@]}" apt-get update -qq
-    mapfile -t needed < <(apt-get install -s --no-install-recommends "${wanted[@]}" | awk '/^Inst/ { print $2 }')
+    mapfile -t needed < <(apt-get install -s --no-install-recommends "${wanted[@]}" |
+      awk '/^Inst/ { print $2 }')
     apt-get download -qq -o APT::Sandbox::User="$(id -un)" "${wanted[@]}" "${needed[@]}"
     mkdir -p tree/usr/{bin,sbin,lib}
     ln -s usr/bin usr/sbin usr/lib tree/
@@ -198,20 +224,24 @@ unpack() { # DIRECTORY FILE PACKAGE...
   rm -r "$dir"
 }
 
-# Firewalls, network managers and servers would take over this machine if they were installed. So they are only unpacked,
-# and tests run them in namespaces of their own (support/system.rs, support/unpacked.rs).
+# Firewalls, network managers and servers would take over this machine if they were installed. So
+# they are only unpacked, and tests run them in namespaces of their own (support/system.rs,
+# support/unpacked.rs).
 if [ "$part" = test-all ] && command -v apt-get >/dev/null; then
-  unpack /opt/weft-tests/system usr/sbin/firewalld firewalld ufw network-manager systemd udev dbus-daemon
-  unpack /opt/weft-tests/lan usr/sbin/sshd openssh-server openssh-client keepalived dnsmasq-base avahi-daemon mdns-scan cyclonedds-tools
+  unpack /opt/weft-tests/system usr/sbin/firewalld \
+    firewalld ufw network-manager systemd udev dbus-daemon
+  unpack /opt/weft-tests/lan usr/sbin/sshd openssh-server openssh-client keepalived dnsmasq-base \
+    avahi-daemon mdns-scan cyclonedds-tools
 fi
 
-# Installs a tool from conda-forge, and links it into Cargo's directory of binaries. Fails without micromamba.
+# Installs a tool from conda-forge, and links it into Cargo's directory of binaries. Fails without
+# micromamba.
 from_conda() { # TOOL
   local prefix=$HOME/.cache/weft-tools/$1 bin=${CARGO_HOME:-$HOME/.cargo}/bin
   command -v micromamba >/dev/null || return 1
   echo "setup: installing $1 from conda-forge"
-  micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$1" &&
-    mkdir -p "$bin" && ln -sf "$prefix/bin/$1" "$bin/"
+  micromamba create --quiet --yes --prefix "$prefix" --override-channels \
+    --channel conda-forge "$1" && mkdir -p "$bin" && ln -sf "$prefix/bin/$1" "$bin/"
 }
 
 if [ "$part" = workflows ] && ! command -v actionlint >/dev/null && ! from_conda actionlint; then

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# without-root.sh COMMAND...: for root. Runs a command as the user nobody, in this checkout and with its build.
+# without-root.sh COMMAND...: for root. Runs a command as the user nobody, in this checkout and with
+# its build.
 #
-# Cargo reuses a build only if the paths of sources and toolchain stay the same, and those may lie in root's home. So a
-# private mount namespace replaces each closed parent with an empty directory, and mounts what Cargo needs into it. An
-# overlay gives checkout and build to the user. Nothing changes outside the namespace.
+# Cargo reuses a build only if the paths of sources and toolchain stay the same, and those may lie
+# in root's home. So a private mount namespace replaces each closed parent with an empty directory,
+# and mounts what Cargo needs into it. An overlay gives checkout and build to the user. Nothing
+# changes outside the namespace.
 set -euo pipefail
 if [ "${1:-}" != --inside ]; then
   scratch=$(mktemp -d -p /dev/shm)
@@ -30,14 +32,18 @@ share() { # DIRECTORY
   mount --rbind "$1" "$scratch/${#paths[@]}"
   paths+=("$1")
 }
+
 give() { # DIRECTORY
   local view=$scratch/${#paths[@]}
   mkdir "$view"{,.upper,.work}
   # With metacopy, chown copies no data.
-  (cd "$1" && mount -t overlay -o "metacopy=on,lowerdir=.,upperdir=$view.upper,workdir=$view.work" overlay "$view")
+  (cd "$1" &&
+    mount -t overlay -o "metacopy=on,lowerdir=.,upperdir=$view.upper,workdir=$view.work" \
+      overlay "$view")
   chown -R "$user:$user" "$view"
   paths+=("$1")
 }
+
 make_reachable() { # DIRECTORY
   [ "$1" != / ] || return 0
   make_reachable "$(dirname "$1")"

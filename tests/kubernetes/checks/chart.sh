@@ -4,7 +4,8 @@ helm() { cluster helm -n "$namespace" "$@"; }
 
 objects() { # prints the objects on stdin in normal form, without the fields that only the chart has
   kubectl create --dry-run=client -o json -f - |
-    jq -sS 'map(del(.spec.template.metadata.annotations, .data)) | sort_by(.kind, .metadata.name) | if length < 8 then error else . end'
+    jq -sS 'map(del(.spec.template.metadata.annotations, .data)) | sort_by(.kind, .metadata.name) |
+      if length < 8 then error else . end'
 }
 
 renders_the_manifest() {
@@ -12,45 +13,60 @@ renders_the_manifest() {
   manifest=$(objects <"$chart/weft.yaml") && helm lint --strict "$chart" &&
     diff <(echo "$manifest") <(helm template weft "$chart" --kube-version=1.31.0 | objects) &&
     diff <(echo "$manifest") <(kubectl kustomize "$chart" | objects) &&
-    helm template weft "$chart" --kube-version=1.29.0 >"$K/now/old" && ! grep ValidatingAdmissionPolicy "$K/now/old" &&
+    helm template weft "$chart" --kube-version=1.29.0 >"$K/now/old" &&
+    ! grep ValidatingAdmissionPolicy "$K/now/old" &&
     says "'imagePullSecret' not allowed" helm template weft "$chart" --set imagePullSecret=typo
 }
 
 helm_install() { # the tag does not exist, so only the digest can find the image
-  local digest
+  local digest preferred=preferredDuringSchedulingIgnoredDuringExecution
   digest=$(on node1 ctr -n k8s.io images list | awk '$1 == "weft.invalid/weft:latest" { print $3 }')
-  kubectl label nodes --all network=weft && "$root/packages/chart.sh" "$K/now/chart.tgz" weft.invalid/by-digest 1 "$digest" &&
+  kubectl label nodes --all network=weft &&
+    "$root/packages/chart.sh" "$K/now/chart.tgz" weft.invalid/by-digest 1 "$digest" &&
     helm install weft "$K/now/chart.tgz" --create-namespace \
       --set "cni.binDir=$CNI_BIN,cni.confDir=$CNI_CONF,imagePullSecrets[0].name=registry" \
-      --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi,podAnnotations.team=network,podLabels.team=network \
+      --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi \
+      --set podAnnotations.team=network,podLabels.team=network \
       --set "tolerations[0].operator=Exists,updateStrategy.rollingUpdate.maxSurge=1" \
-      --set-json 'affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution=[{"weight": 1, "preference": {}}]' &&
-    create_secret && rolled_out && apply "$here/pods.yaml" && apply "$here/far.yaml" && ready pod/near pod/far &&
-    soon pod near curl -fsS -m 2 http://far/hostname &&
-    soon has_range "$PODS" && ours get "$(router node1)" -o json | jq -e '.spec | .imagePullSecrets == [{name: "registry"}] and .nodeSelector.network == "weft"
+      --set-json "affinity.nodeAffinity.$preferred"='[{"weight": 1, "preference": {}}]' &&
+    create_secret && rolled_out && apply "$here/pods.yaml" && apply "$here/far.yaml" &&
+    ready pod/near pod/far && soon pod near curl -fsS -m 2 http://far/hostname &&
+    soon has_range "$PODS" &&
+    ours get "$(router node1)" -o json |
+      jq -e '.spec | .imagePullSecrets == [{name: "registry"}] and .nodeSelector.network == "weft"
       and .containers[1].resources.limits.memory == "200Mi"' &&
-    ours get daemonset weft -o json | jq -e '.spec | .updateStrategy.rollingUpdate.maxSurge == 1 and (.template |
-      .metadata.annotations.team == "network" and .metadata.labels.team == "network" and .spec.tolerations == [{operator: "Exists"}] and .spec.affinity.nodeAffinity != null)'
+    ours get daemonset weft -o json |
+      jq -e '.spec | .updateStrategy.rollingUpdate.maxSurge == 1 and (.template |
+      .metadata.annotations.team == "network" and .metadata.labels.team == "network"
+      and .spec.tolerations == [{operator: "Exists"}] and .spec.affinity.nodeAffinity != null)'
 }
 
-is_limited() { # the admission policy must know the account in this namespace. (kubectl reads a node first, so it needs a group.)
+# The admission policy must know the account in this namespace. (kubectl reads a node first, so it
+# needs a group.)
+is_limited() {
   local account=--as=system:serviceaccount:$namespace:weft
-  says 'weft-kube may change only' kubectl "$account" --as-group=system:masters patch node node1 --subresource=status \
-    --dry-run=server -p '{"metadata": {"labels": {"a": "b"}}}' &&
-    says immutable ours "$account" patch configmap weft-range -p '{"data": {"range": "10.1.0.0/16"}}' &&
+  says 'weft-kube may change only' kubectl "$account" --as-group=system:masters patch node node1 \
+    --subresource=status --dry-run=server -p '{"metadata": {"labels": {"a": "b"}}}' &&
+    says immutable ours "$account" patch configmap weft-range \
+      -p '{"data": {"range": "10.1.0.0/16"}}' &&
     says forbidden ours "$account" create configmap other
 }
 
-metrics_at() { on node1 curl -fsS -m 2 "http://127.0.0.1:$1/readyz" && on node2 curl -fsS -m 2 "http://127.0.0.1:$1/readyz"; } # PORT
+metrics_at() { # PORT
+  on node1 curl -fsS -m 2 "http://127.0.0.1:$1/readyz" &&
+    on node2 curl -fsS -m 2 "http://127.0.0.1:$1/readyz"
+}
 
 helm_upgrade() { # a setting changes, and changes back
   traffic
-  helm upgrade weft "$chart" --reuse-values --set settings.WEFT_METRICS=127.0.0.1:6792 && rolled_out && soon metrics_at 6792 &&
+  helm upgrade weft "$chart" --reuse-values --set settings.WEFT_METRICS=127.0.0.1:6792 &&
+    rolled_out && soon metrics_at 6792 &&
     helm rollback weft && rolled_out && soon metrics_at 6782 && arrived 0.5 200
 }
 
 is_stuck() { # one node has a new pod, which crashes
-  ours get pods -o json | jq -e 'any(.items[].status.containerStatuses[]?; .restartCount > 1)' >/dev/null &&
+  ours get pods -o json |
+    jq -e 'any(.items[].status.containerStatuses[]?; .restartCount > 1)' >/dev/null &&
     has_one_new_pod
 }
 
@@ -60,29 +76,39 @@ helm_bad_upgrade() { # no router starts with this setting
     helm rollback weft && rolled_out && arrived 0.5 0
 }
 
-has_router_pending() { routers -o json | jq -e 'any(.items[].status.conditions[]?; .reason == "Unschedulable")'; }
+has_router_pending() {
+  routers -o json | jq -e 'any(.items[].status.conditions[]?; .reason == "Unschedulable")'
+}
 
-full_node() { # as docs/upgrading.md says. With the router, the pod requests all but 50m of the CPUs of node2
+# As docs/upgrading.md says. With the router, the pod requests all but 50m of the CPUs of node2.
+full_node() {
   local used free old
   kubectl create priorityclass weft --value=1000000000 --preemption-policy=Never &&
     helm upgrade weft "$chart" --reuse-values --set priorityClassName=weft && rolled_out || return 1
-  used=$(kubectl describe node node2 | awk '$1 == "cpu" { print $2 + 0 }') free=$(($(nproc) * 1000 - used - 50)) old=$(router node2)
-  kubectl run large --image=local/tools:1 --override-type=strategic --overrides="{\"spec\": {\"nodeName\": \"node2\",
-    \"terminationGracePeriodSeconds\": 0, \"containers\": [{\"name\": \"large\", \"resources\": {\"requests\": {\"cpu\": \"${free}m\"}}}]}}" &&
-    ready pod/large && ours rollout restart daemonset/weft && soon has_router_pending && sleep 5 && ours delete "$old" && rolled_out &&
-    ready pod/large && kubectl delete pod large
+  used=$(kubectl describe node node2 | awk '$1 == "cpu" { print $2 + 0 }') \
+    free=$(($(nproc) * 1000 - used - 50)) old=$(router node2)
+  kubectl run large --image=local/tools:1 --override-type=strategic \
+    --overrides="{\"spec\": {\"nodeName\": \"node2\",
+    \"terminationGracePeriodSeconds\": 0, \"containers\": [{\"name\": \"large\",
+    \"resources\": {\"requests\": {\"cpu\": \"${free}m\"}}}]}}" &&
+    ready pod/large && ours rollout restart daemonset/weft && soon has_router_pending && sleep 5 &&
+    ours delete "$old" && rolled_out && ready pod/large && kubectl delete pod large
 }
 
 helm_uninstall() { # as README says
-  helm upgrade --install weft "$chart" --reuse-values --set uninstall=true && rolled_out && helm uninstall weft && nothing_left
+  helm upgrade --install weft "$chart" --reuse-values --set uninstall=true && rolled_out &&
+    helm uninstall weft && nothing_left
 }
 
 chart_checks() {
   local namespace=network
-  holds "helm lint finds nothing, and the chart and the kustomize base render the manifest" renders_the_manifest
-  holds "helm installs an image by its digest into a new namespace, with other values" helm_install || return
+  holds "helm lint finds nothing, and the chart and the kustomize base render the manifest" \
+    renders_the_manifest
+  holds "helm installs an image by its digest into a new namespace, with other values" \
+    helm_install || return
   holds "the token of weft-kube is limited there, too" soon is_limited
-  holds "an upgrade and its rollback reach every router, and pause traffic for at most 0.5 s" helm_upgrade
+  holds "an upgrade and its rollback reach every router, and pause traffic for at most 0.5 s" \
+    helm_upgrade
   holds "a bad upgrade stops at the first node, and costs nothing" helm_bad_upgrade
   holds "with a class that never preempts, a rollout spares the pods of a full node" full_node
   holds "the chart leaves nothing behind" helm_uninstall

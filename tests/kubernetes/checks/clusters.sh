@@ -1,6 +1,7 @@
 # Two clusters share one pod network, as docs/kubernetes-multi-cluster.md says.
 #
-#   paris: node1 (gateway), node2 ── outside, which forwards only UDP 6783 ── tokyo: node8 (gateway), node9
+#   paris: node1 (gateway), node2 ── outside ── tokyo: node8 (gateway), node9
+#                            (forwards only UDP 6783)
 
 second() { CLUSTER=second "$@"; } # COMMAND...: in the second cluster
 
@@ -29,10 +30,13 @@ is_denied_to() { ! second fetches remote "$(address "$1")"; }    # POD
 
 clusters_are_joined() {
   local commands
-  commands=$(steps kubernetes-multi-cluster.md "Connect a new cluster" | sed -e 's/^\$ kubectl/in_context/; s/^\$ //; s/kubectl/in_context/g' \
+  commands=$(steps kubernetes-multi-cluster.md "Connect a new cluster" |
+    sed -e 's/^\$ kubectl/in_context/; s/^\$ //; s/kubectl/in_context/g' \
     -e 's/paris1/node1/; s/tokyo1/node8/; s/203.0.113.1/172.31.7.11/')
-  second cluster second node8 node9 && open_link && (cd "$root" && eval "${commands//$'\n'/ && }") &&
-    second run_on node9 remote && second ready pod/remote && [ "$(second recorded_id)" = "$(recorded_id)" ] &&
+  second cluster second node8 node9 && open_link &&
+    (cd "$root" && eval "${commands//$'\n'/ && }") &&
+    second run_on node9 remote && second ready pod/remote &&
+    [ "$(second recorded_id)" = "$(recorded_id)" ] &&
     soon second fetches remote "$(address far)" && soon fetches far "$(second address remote)"
 }
 
@@ -45,7 +49,8 @@ starts_without_link() {
 denies_other_cluster() { # POLICY: it applies to the pod far
   local to
   to=$(address far)
-  soon second fetches remote "$to" && apply <<<"$1" && soon is_denied_to far && second fetches remote "$(address near)" &&
+  soon second fetches remote "$to" && apply <<<"$1" && soon is_denied_to far &&
+    second fetches remote "$(address near)" &&
     kubectl delete -f - <<<"$1" && soon second fetches remote "$to"
 }
 
@@ -53,12 +58,18 @@ two_clusters_checks() {
   local far='podSelector: {matchLabels: {name: far}}'
   holds "the manifest gives a cluster of one node its network" one_node &&
     holds "others reach the first pod of a new node" new_node &&
-    holds "a second cluster joins as the guide says, and pods talk both ways" clusters_are_joined || return
+    holds "a second cluster joins as the guide says, and pods talk both ways" clusters_are_joined ||
+    return
   holds "a NetworkPolicy that admits all namespaces denies the other cluster" denies_other_cluster \
-    "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: ours}, spec: {$far, ingress: [{from: [{namespaceSelector: {}}]}]}}"
-  kubectl apply -f "$here/cluster-network-policy.yaml" >/dev/null && kubectl wait --for=condition=Established crd --all >/dev/null
-  holds "a ClusterNetworkPolicy that denies all pods denies the other cluster" denies_other_cluster \
-    "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy, metadata: {name: none}, spec: {tier: Admin, priority: 1,
-      subject: {pods: {namespaceSelector: {}, $far}}, ingress: [{action: Deny, from: [{namespaces: {}}]}]}}"
+    "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: ours},
+      spec: {$far, ingress: [{from: [{namespaceSelector: {}}]}]}}"
+  kubectl apply -f "$here/cluster-network-policy.yaml" >/dev/null &&
+    kubectl wait --for=condition=Established crd --all >/dev/null
+  holds "a ClusterNetworkPolicy that denies all pods denies the other cluster" \
+    denies_other_cluster \
+    "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy,
+      metadata: {name: none}, spec: {tier: Admin, priority: 1,
+      subject: {pods: {namespaceSelector: {}, $far}},
+      ingress: [{action: Deny, from: [{namespaces: {}}]}]}}"
   holds "the second cluster starts pods while the link is down" starts_without_link
 }

@@ -1,9 +1,10 @@
-# kube-proxy in IPVS mode. This machine's kernel may lack IPVS, so node2 runs on Debian's, in a virtual machine. The server and two
-# clients of the policy check run on it.
+# kube-proxy in IPVS mode. This machine's kernel may lack IPVS, so node2 runs on Debian's, in a
+# virtual machine. The server and two clients of the policy check run on it.
 
 emulated_node() {
   cluster emulate node2 && apply "$here/far.yaml" && ready node/node2 pod/far &&
-    soon grep -a 'Using ipvs Proxier' "$K/now/log/outside-node2" && soon pod far curl -fsS -m 5 http://far.default/hostname &&
+    soon grep -a 'Using ipvs Proxier' "$K/now/log/outside-node2" &&
+    soon pod far curl -fsS -m 5 http://far.default/hostname &&
     echo "= Linux $(kubectl get node node2 -o 'jsonpath={.status.nodeInfo.kernelVersion}')"
 }
 
@@ -14,7 +15,8 @@ has_loaded_module() {
 ipvs_checks() {
   local WEFT_TIMED='' TIMEOUT=900
   holds "the manifest gives a cluster of one node its network" one_node &&
-    holds "a node with IPVS joins, and its pod reaches a service by its name" emulated_node || return
+    holds "a node with IPVS joins, and its pod reaches a service by its name" emulated_node ||
+    return
   holds "its router has loaded br_netfilter" has_loaded_module
   holds "pods have the range that suits this cluster" has_range "$PODS"
   holds "weft doctor finds nothing on any node" soon doctors

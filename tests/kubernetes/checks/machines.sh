@@ -1,9 +1,12 @@
 # Machines leave the cluster, come back, and are replaced.
 
-has_joined() { kubectl wait --for=condition=NetworkUnavailable=false --timeout="${TIMEOUT}s" node "$@"; } # NODE...
+has_joined() { # NODE...
+  kubectl wait --for=condition=NetworkUnavailable=false --timeout="${TIMEOUT}s" node "$@"
+}
 
 remove_node() { # NODE: powers it off and deletes its objects
-  cluster gone "$1" && kubectl delete node "$1" && ours delete pod -l app.kubernetes.io/name=weft --force --field-selector "spec.nodeName=$1"
+  cluster gone "$1" && kubectl delete node "$1" &&
+    ours delete pod -l app.kubernetes.io/name=weft --force --field-selector "spec.nodeName=$1"
 }
 
 has_nothing() { # NODE: do the routers of both other nodes say that it owns no addresses?
@@ -22,8 +25,10 @@ has_router() { # NODE: has Kubernetes created one for it?
   router "$1" | grep .
 }
 
-returned() { # the same machine again, under the same name and with its old disk. Kubernetes' controllers may create its router more
-  # than a minute late: after a long time without the API server, they back off for that long
+# The same machine again, under the same name and with its old disk. Kubernetes' controllers may
+# create its router more than a minute late: after a long time without the API server, they back off
+# for that long.
+returned() {
   cluster start node3 && soon has_router node3 && ready node/node3 &&
     soon on node3 ping -c 1 -W 1 "$(address far)"
 }
@@ -39,7 +44,8 @@ replaced() { # MACHINES: three at a time join, get addresses, and are destroyed 
   done
   local status owned bits
   status=$(weft node1 status ipam -o json)
-  owned=$(jq '[.owners[].addresses] | add' <<<"$status") bits=$(jq -r '.range | split("/")[1]' <<<"$status")
+  owned=$(jq '[.owners[].addresses] | add' <<<"$status") \
+    bits=$(jq -r '.range | split("/")[1]' <<<"$status")
   echo "= the three nodes that are left own $owned addresses"
   [ "$owned" = $((1 << (32 - bits))) ]
 }

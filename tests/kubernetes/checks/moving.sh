@@ -1,5 +1,6 @@
-# The migration guides for Flannel and Weave, on two nodes, under a policy and with requests running. Every command runs
-# once. After each, all pods must reach each other and a service, by address and by name, so that a reader can stop at any step.
+# The migration guides for Flannel and Weave, on two nodes, under a policy and with requests
+# running. Every command runs once. After each, all pods must reach each other and a service, by
+# address and by name, so that a reader can stop at any step.
 
 old_daemonset() { # NAMESPACE NAME COMMAND
   cat <<YAML
@@ -21,10 +22,15 @@ YAML
 
 old_network() { # flannel|weave, with three pods, their service and a client
   local daemonset=(kube-flannel kube-flannel-ds "sleep infinity")
-  [ "$1" = flannel ] || daemonset=(kube-system weave-net "nc -kl 6782 & nc -kl 6783 & nc -ukl 6783") # the ports of its router
-  on node1 "$here/old-network.sh" "$1" && on node2 "$here/old-network.sh" "$1" && old_daemonset "${daemonset[@]}" | apply &&
-    ready node --all && kubectl -n "${daemonset[0]}" rollout status --timeout="${TIMEOUT}s" "daemonset/${daemonset[1]}" && apply <<'YAML'
-{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {name: web}, ports: [{port: 80, targetPort: 8080}]}}
+  # Weave's stand-in listens on the ports of its router.
+  [ "$1" = flannel ] || daemonset=(kube-system weave-net "nc -kl 6782 & nc -kl 6783 & nc -ukl 6783")
+  on node1 "$here/old-network.sh" "$1" && on node2 "$here/old-network.sh" "$1" &&
+    old_daemonset "${daemonset[@]}" | apply && ready node --all &&
+    kubectl -n "${daemonset[0]}" rollout status --timeout="${TIMEOUT}s" \
+      "daemonset/${daemonset[1]}" &&
+    apply <<'YAML'
+{apiVersion: v1, kind: Service, metadata: {name: web},
+  spec: {selector: {name: web}, ports: [{port: 80, targetPort: 8080}]}}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -36,11 +42,14 @@ spec:
     metadata: {labels: {name: web}}
     spec:
       terminationGracePeriodSeconds: 3
-      containers: [{name: server, image: "local/tools:1", lifecycle: {preStop: {exec: {command: [sleep, "2"]}}}}]
+      containers: [{name: server, image: "local/tools:1",
+        lifecycle: {preStop: {exec: {command: [sleep, "2"]}}}}]
 ---
-{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 1, selector: {matchLabels: {name: web}}}}
+{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web},
+  spec: {minAvailable: 1, selector: {matchLabels: {name: web}}}}
 ---
-{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: ours}, spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: ours},
+  spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -54,7 +63,8 @@ spec:
       containers:
         - name: client
           image: local/tools:1
-          command: [bash, -c, 'curl -fs -m 2 --rate 10/s -w "%{stderr}%{exitcode}\n" "http://$WEB_SERVICE_HOST/hostname?[1-100000]" >/dev/null 2>>/log/requests']
+          command: [bash, -c, 'curl -fs -m 2 --rate 10/s -w "%{stderr}%{exitcode}\n"
+            "http://$WEB_SERVICE_HOST/hostname?[1-100000]" >/dev/null 2>>/log/requests']
           volumeMounts: [{name: log, mountPath: /log}]
       volumes: [{name: log, hostPath: {path: /run/client, type: DirectoryOrCreate}}]
 YAML
@@ -62,7 +72,8 @@ YAML
 
 web_pods() { # prints the name and the address of each, if all three run
   kubectl get pods -l name=web -o json |
-    jq -er '.items | select(length == 3 and all(.status.phase == "Running"))[] | "\(.metadata.name) \(.status.podIP)"'
+    jq -er '.items | select(length == 3 and all(.status.phase == "Running"))[] |
+      "\(.metadata.name) \(.status.podIP)"'
 }
 
 all_talk() { # the service is asked several times, because each connection gets one of its pods
@@ -70,8 +81,9 @@ all_talk() { # the service is asked several times, because each connection gets 
   pods=$(web_pods) || return 1
   for name in $(cut -d' ' -f1 <<<"$pods"); do
     # shellcheck disable=SC2046 # one argument for each pod
-    pod "$name" bash -c 'for to; do curl -fsS -m 3 -o /dev/null "http://$to/hostname" || exit 1; done' - web{,,,,,} $(sed 's/.* //; s/$/:8080/' <<<"$pods") ||
-      return 1
+    pod "$name" bash -c \
+      'for to; do curl -fsS -m 3 -o /dev/null "http://$to/hostname" || exit 1; done' \
+      - web{,,,,,} $(sed 's/.* //; s/$/:8080/' <<<"$pods") || return 1
   done
 }
 
@@ -80,11 +92,13 @@ is_mixed() { # does one of the pods have the old network, and one Weft?
 }
 
 mix() { # a drain has moved all pods to the old node. One of them now goes to the new one
-  kubectl cordon node2 && kubectl delete pod "$(web_pods | sed -n '1s/ .*//p')" && soon is_mixed && kubectl uncordon node2 && soon all_talk
+  kubectl cordon node2 && kubectl delete pod "$(web_pods | sed -n '1s/ .*//p')" && soon is_mixed &&
+    kubectl uncordon node2 && soon all_talk
 }
 
 steps() { # PAGE HEADING: prints each command of that section on one line, with its prompt
-  sed -n "/^## $2/,/^## /s/^ *//p" "$root/docs/$1" | sed -n '/^```console/,/^```$/{/^```/!p}' | sed -z 's/\\\?\n> / /g; s/host\([12]\)/node\1/g'
+  sed -n "/^## $2/,/^## /s/^ *//p" "$root/docs/$1" | sed -n '/^```console/,/^```$/{/^```/!p}' |
+    sed -z 's/\\\?\n> / /g; s/host\([12]\)/node\1/g'
 }
 
 typed() { # LINE
@@ -111,7 +125,8 @@ clear_cluster_cidr() { # of kube-proxy, as the guide says
 
 reports_old_network() { # no node has switched yet
   local node name
-  read -r node name < <(kubectl get pods -l name=web -o 'jsonpath={.items[0].spec.nodeName} {.items[0].metadata.name}{"\n"}')
+  read -r node name < <(kubectl get pods -l name=web \
+    -o 'jsonpath={.items[0].spec.nodeName} {.items[0].metadata.name}{"\n"}')
   soon problem "$node" cni-config-shadowed && soon problem "$node" pod-on-other-network &&
     soon says "no verdict" weft "$node" policy test "default/$name" "default/$name" 8080
 }
@@ -127,14 +142,22 @@ follow() { # LINE...
 
 has_no_test_pod() { ! says weft-test- kubectl get pods --all-namespaces >/dev/null; }
 
-there_and_back() { # LINE...: these lines switch node1. It returns to the old network, and then switches again
+# These lines switch node1. It returns to the old network, and then switches again.
+there_and_back() { # LINE...
   local back
   mapfile -t back < <(steps migrate-from-flannel.md "Go back")
-  follow "$@" && mix && soon lacks_problem node1 cni-config-shadowed && ! connectivity_test >"$K/now/early" 2>&1 &&
-    grep "on another network" "$K/now/early" && soon has_no_test_pod && follow "${back[@]}" && soon problem node1 cni-config-shadowed && follow "$@" && mix
+  follow "$@" && mix && soon lacks_problem node1 cni-config-shadowed &&
+    ! connectivity_test >"$K/now/early" 2>&1 &&
+    grep "on another network" "$K/now/early" && soon has_no_test_pod && follow "${back[@]}" &&
+    soon problem node1 cni-config-shadowed && follow "$@" && mix
 }
 
-requests() { for node in $(nodes); do on "$node" sh -c 'cat /run/client/requests 2>/dev/null; [ -z "$0" ] || : >/run/client/requests' "${1:-}"; done; } # [forget]
+requests() { # [forget]
+  for node in $(nodes); do
+    on "$node" sh -c \
+      'cat /run/client/requests 2>/dev/null; [ -z "$0" ] || : >/run/client/requests' "${1:-}"
+  done
+}
 
 move() { # NETWORK PAGE HEADING
   local at lines attached name all failures
@@ -143,13 +166,18 @@ move() { # NETWORK PAGE HEADING
   mapfile -t lines < <(steps "$2" "$3")
   for ((at = 0; at < ${#lines[@]}; at++)); do
     case ${lines[at]} in
-      *"table ip migration"*) reports_old_network && { [ -z "$PODS" ] || clear_cluster_cidr; } && follow "${lines[at]}" ;;
+      *"table ip migration"*)
+        reports_old_network && { [ -z "$PODS" ] || clear_cluster_cidr; } && follow "${lines[at]}"
+        ;;
       *"drain node1"*) there_and_back "${lines[@]:at:3}" && at=$((at + 2)) ;;
       *) follow "${lines[at]}" ;;
     esac || return 1
   done
   attached=$(local_status node1 && local_status node2) || return 1
-  for name in $(kubectl get pods -A -o json | jq -r '.items[] | select(.spec.hostNetwork != true and .metadata.deletionTimestamp == null) | .metadata.name'); do
+  for name in $(kubectl get pods -A -o json |
+    jq -r '.items[] |
+      select(.spec.hostNetwork != true and .metadata.deletionTimestamp == null) |
+      .metadata.name'); do
     grep -q "$name" <<<"$attached" || { echo "$name has not moved"; return 1; }
   done
   read -r all failures < <(requests | awk '$1 { failed++ } END { print NR, failed + 0 }')

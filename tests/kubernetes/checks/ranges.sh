@@ -13,7 +13,8 @@ kube_log() { ours logs daemonset/weft -c kube; }
 
 bad_range_is_refused() { # on a new cluster
   manifest | with_setting WEFT_RANGE 10.96.0.0/16 | kubectl apply -f - && create_secret &&
-    soon says "overlaps the service CIDR (10.96.0.0/12)" kube_log && ! on node1 ip link show weft && delete_all && soon says "No resources" routers
+    soon says "overlaps the service CIDR (10.96.0.0/12)" kube_log && ! on node1 ip link show weft &&
+    delete_all && soon says "No resources" routers
 }
 
 service_inside() {
@@ -22,9 +23,10 @@ service_inside() {
 }
 
 collision_is_reported() { # the cluster gets another service CIDR, inside its pod CIDR
-  apply <<<'{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {name: more}, spec: {cidrs: [10.43.0.0/16]}}' &&
-    soon service_inside && soon says service-cidr-overlap weft node2 doctor -o json && ! weft node2 doctor &&
-    ! pod near curl -sS -m 2 http://10.43.0.80/hostname
+  apply <<<'{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {name: more},
+    spec: {cidrs: [10.43.0.0/16]}}' &&
+    soon service_inside && soon says service-cidr-overlap weft node2 doctor -o json &&
+    ! weft node2 doctor && ! pod near curl -sS -m 2 http://10.43.0.80/hostname
 }
 
 reaches_all() { # POD: the old and the new pod of node2, both kinds of service, and an external host
@@ -38,7 +40,8 @@ range_is_changed() { # as docs/kubernetes.md says
   traffic
   for line in "${lines[@]}"; do typed "$line" || return 1; done
   for node in node1 node2; do
-    kubectl run "new-$node" --image=local/tools:1 --overrides="{\"spec\": {\"nodeName\": \"$node\"}}" && ready "pod/new-$node" || return 1
+    kubectl run "new-$node" --image=local/tools:1 \
+      --overrides="{\"spec\": {\"nodeName\": \"$node\"}}" && ready "pod/new-$node" || return 1
   done
   has_range 10.48.0.0/12 && soon reaches_all near && soon reaches_all new-node1 && soon doctors &&
     soon on node3 curl -fsS -m 2 "http://$(address new-node2):8080/hostname" && arrived 5 1000

@@ -1,6 +1,9 @@
-# Routers and the API server restart, while pings, requests and TCP streams run from the pod near to the pod far.
+# Routers and the API server restart, while pings, requests and TCP streams run from the pod near to
+# the pod far.
 
-traffic() { # starts 20 streams of numbered lines, HTTP requests, and a ping each 10 ms. The pod third gets pings too, if it exists
+# Starts 20 streams of numbered lines, HTTP requests, and a ping each 10 ms. The pod third gets
+# pings too, if it exists.
+traffic() {
   local rate=10
   [ -z "${WEFT_TIMED:-}" ] || rate=50
   pod far bash -c 'pkill -x nc; rm -f /tmp/in.*
@@ -13,9 +16,12 @@ traffic() { # starts 20 streams of numbered lines, HTTP requests, and a ping eac
     : >/tmp/lines
     for line in {1..50000}; do echo $line; sleep 0.05; done >/tmp/lines </dev/null 2>&1 &
     echo $! >/tmp/writer
-    for port in {9001..9020}; do tail -f -n +1 /tmp/lines </dev/null 2>&1 | nc "$1" $port >/dev/null 2>&1 & done
+    for port in {9001..9020}; do
+      tail -f -n +1 /tmp/lines </dev/null 2>&1 | nc "$1" $port >/dev/null 2>&1 &
+    done
     for to in $1 $2; do ping -D -i 0.01 "$to" >"/tmp/pings.$to" </dev/null 2>&1 & done
-    curl -fs -m 2 --rate "$3/s" -w '%{stderr}%{exitcode}\n' "http://$1:8080/hostname?[1-100000]" 2>/tmp/requests >/dev/null </dev/null &
+    curl -fs -m 2 --rate "$3/s" -w '%{stderr}%{exitcode}\n' "http://$1:8080/hostname?[1-100000]" \
+      2>/tmp/requests >/dev/null </dev/null &
 SH
 }
 
@@ -28,22 +34,28 @@ all_whole() { # has each stream carried all lines?
   [ "$whole" = 20 ]
 }
 
-arrived() { # SILENCE LOST: stops the traffic. No stream may break, and the pings to each pod must be within these limits.
-# With a limit of 0.5 s or less, no request may fail. Even a busy machine may add only 10 s
+# Stops the traffic. No stream may break, and the pings to each pod must be within these limits.
+# With a limit of 0.5 s or less, no request may fail. Even a busy machine may add only 10 s.
+arrived() { # SILENCE LOST
   local whole silence lost requests failures
   soon has_enough_requests || return 1
-  pod near bash -c 'kill "$(cat /tmp/writer)"; rm /tmp/writer; pkill -INT ping; pkill -x curl; sleep 0.5'
+  pod near bash -c \
+    'kill "$(cat /tmp/writer)"; rm /tmp/writer; pkill -INT ping; pkill -x curl; sleep 0.5'
   soon all_whole # after a long outage, TCP's backoff is longer still
   read -r silence lost < <(pod near sh -c 'cat /tmp/pings.*' | awk -F '[][ =]' '
     function note(silent) { if (silent > most) most = silent }
     /^PING/ { last = answered = 0 }
-    # From the first ping without a reply to the next reply. While ping itself was starved of CPU, it sent nothing.
-    /bytes from/ { took = $13 / 1000; note(!last ? ($9 - 1) * 0.01 + took : $9 > last + 1 ? $2 - sent - 0.01 : took)
+    # From the first ping without a reply to the next reply. While ping itself was starved of CPU,
+    # it sent nothing.
+    /bytes from/ { took = $13 / 1000
+      note(!last ? ($9 - 1) * 0.01 + took : $9 > last + 1 ? $2 - sent - 0.01 : took)
       sent = $2 - took; last = $9; answered++ }
     /transmitted/ { note(($1 - last) * 0.01); if (last - answered > lost) lost = last - answered }
     END { print most, lost + 0 }')
-  read -r requests failures < <(pod near awk '$1 { failed++ } END { print NR, failed + 0 }' /tmp/requests)
-  echo "= $whole of 20 streams whole, $lost pings lost, longest silence $silence s, $failures of $requests requests failed"
+  read -r requests failures \
+    < <(pod near awk '$1 { failed++ } END { print NR, failed + 0 }' /tmp/requests)
+  echo "= $whole of 20 streams whole, $lost pings lost, longest silence $silence s," \
+    "$failures of $requests requests failed"
   [ "$whole" = 20 ] && jq -ne "$silence <= $1 + 10 and $failures < $requests" >/dev/null &&
     in_time "$silence <= $1 and $lost <= $2 and ($failures == 0 or $1 > 0.5)"
 }
@@ -75,14 +87,18 @@ NFT
   [ "$started$joined$before" = "00$after" ] && [[ $after = *True* ]]
 }
 
-kill_router() { on "$1" kill -KILL "$(on "$1" ss -Hlntp 'sport 6783' | sed -n '1s/.*pid=\([0-9]*\).*/\1/p')"; } # NODE
+kill_router() { # NODE
+  on "$1" kill -KILL "$(on "$1" ss -Hlntp 'sport 6783' | sed -n '1s/.*pid=\([0-9]*\).*/\1/p')"
+}
 
 killed() { # SILENCE LOST
   local crash
   traffic
   for crash in {1..5}; do
     sleep 2
-    kill_router node1 && soon says "weft_router_crashes_total $crash" on node1 curl -sS -m 2 http://127.0.0.1:6782/metrics &&
+    kill_router node1 &&
+      soon says "weft_router_crashes_total $crash" \
+        on node1 curl -sS -m 2 http://127.0.0.1:6782/metrics &&
       soon pod near ping -c 1 -W 1 "$(address far)" || return 1
   done
   soon says "SIGKILL)), which is crash" ours describe "$(router node1)" && arrived "$@"
@@ -109,25 +125,37 @@ exchanged() { # IMAGE.tar MANIFEST SILENCE LOST: replaces the running build with
   name=$(tar -xOf "$1" manifest.json | jq -r '.[0].RepoTags[0]')
   cluster load "$1" && traffic
   # An earlier manifest expects this setting in the ConfigMap.
-  ! encrypts || ours patch configmap weft --patch '{"data": {"WEFT_SECRET_FILE": "/etc/weft/secret"}}'
-  if [ "$2" = "$chart/weft.yaml" ]; then manifest; else with_dirs "$2"; fi | sed "s|image: .*|image: $name|" | kubectl create --dry-run=client -o json -f - |
-    jq 'select(.kind == "DaemonSet") | del(.metadata.namespace)' | ours apply -f - && rolled_out && arrived "${@:3}"
+  ! encrypts ||
+    ours patch configmap weft --patch '{"data": {"WEFT_SECRET_FILE": "/etc/weft/secret"}}'
+  if [ "$2" = "$chart/weft.yaml" ]; then
+    manifest
+  else
+    with_dirs "$2"
+  fi | sed "s|image: .*|image: $name|" | kubectl create --dry-run=client -o json -f - |
+    jq 'select(.kind == "DaemonSet") | del(.metadata.namespace)' | ours apply -f - && rolled_out &&
+    arrived "${@:3}"
 }
 
 secret() { # LINE...: replaces the Secret
-  ours create secret generic weft --from-literal=secret="$(printf '%s\n' "$@")" --dry-run=client -o yaml | kubectl apply -f -
+  ours create secret generic weft --from-literal=secret="$(printf '%s\n' "$@")" \
+    --dry-run=client -o yaml |
+    kubectl apply -f -
 }
 
-all_use() { # SECRET: does every router use it, and no other? --key-file takes only the current secret
+# Does every router use this secret, and no other? --key-file takes only the current secret.
+all_use() { # SECRET
   local node
   for node in $(nodes); do
     ours exec -i "$(router "$node")" -c weft -- weft peer authorize --key-file - <<<"$1" &&
-      jq -ne 'input | all(.problems[]; .code != "rotation-unfinished" and .code != "secret-mismatch")' \
+      jq -ne \
+        'input | all(.problems[]; .code != "rotation-unfinished" and .code != "secret-mismatch")' \
         <<<"$(weft "$node" status -o json)" || return 1
   done
 }
 
-router_ids() { routers -o 'jsonpath={.items[*].status.containerStatuses[?(@.name=="weft")].containerID}'; }
+router_ids() {
+  routers -o 'jsonpath={.items[*].status.containerStatuses[?(@.name=="weft")].containerID}'
+}
 
 replaced_secret() { # each kubelet delivers it at a time of its own
   local new before figure followed=0
@@ -135,14 +163,17 @@ replaced_secret() { # each kubelet delivers it at a time of its own
   before=$(incarnations)
   traffic
   secret "$new" && soon all_use "$new" || followed=1
-  figure=$(arrived 1 0) && [ $followed = 0 ] && [[ $figure = *", 0 pings lost"* ]] && [ "$(incarnations)" = "$before" ] &&
-    ours delete "$(router node2)" && rolled_out && soon all_use "$new" && soon pod near ping -c 1 -W 1 "$(address far)"
+  figure=$(arrived 1 0) && [ $followed = 0 ] && [[ $figure = *", 0 pings lost"* ]] &&
+    [ "$(incarnations)" = "$before" ] &&
+    ours delete "$(router node2)" && rolled_out && soon all_use "$new" &&
+    soon pod near ping -c 1 -W 1 "$(address far)"
   local result=$?
   echo "$figure"
   return $result
 }
 
-first_secret() { # the rollout is for the setting that names the file. From then on, pods need their routers
+# The rollout is for the setting that names the file. From then on, pods need their routers.
+first_secret() {
   local mode=encrypted new
   new=$("$programs/weft" secret generate)
   traffic

@@ -4,7 +4,8 @@ bridge() { # the network of the reference plugins, with an address range of its 
   cat <<'JSON'
 {"cniVersion": "0.4.0", "name": "bridge", "plugins": [
   {"type": "bridge", "bridge": "reference0", "isGateway": true, "ipMasq": true, "hairpinMode": true,
-   "ipam": {"type": "host-local", "ranges": [[{"subnet": "10.200.0.0/24"}]], "routes": [{"dst": "0.0.0.0/0"}]}},
+   "ipam": {"type": "host-local", "ranges": [[{"subnet": "10.200.0.0/24"}]],
+     "routes": [{"dst": "0.0.0.0/0"}]}},
   {"type": "portmap", "capabilities": {"portMappings": true}}]}
 JSON
 }
@@ -12,13 +13,16 @@ JSON
 pods() { # COUNT: as many pods on node2
   local number
   for ((number = 1; number <= $1; number++)); do
-    printf '%s\n' --- 'apiVersion: v1' 'kind: Pod' "metadata: {name: quick$number, labels: {is: quick}}" 'spec:' \
+    printf '%s\n' --- 'apiVersion: v1' 'kind: Pod' \
+      "metadata: {name: quick$number, labels: {is: quick}}" 'spec:' \
       '  nodeName: node2' '  terminationGracePeriodSeconds: 0' \
       '  containers: [{name: pause, image: "local/tools:1", command: [sleep, infinity]}]'
   done
 }
 
-started() { # five pods at once on one node, nine times, alternating between Weft and the reference bridge plugin
+# Five pods at once on one node, nine times, alternating between Weft and the reference bridge
+# plugin.
+started() {
   local file=$CNI_CONF/00-bridge.conflist way begin took ours=() theirs=() our their
   for way in {weft,bridge}{1..9}; do echo "${way: -1} ${way%?}"; done | sort >"$K/now/turns"
   while read -r _ way <&3; do
