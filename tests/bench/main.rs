@@ -4,12 +4,11 @@
 //! Each [`system`] connects two containers on a [`stage`], and [`traffic`] takes samples there.
 //! Four commands use them:
 //!
-//! | command | what it does | file |
-//! |---|---|---|
-//! | `clock` | compares samples that were taken one after the other | `clock.rs`, `pods.rs`, `threads.rs` |
-//! | `instructions` | runs `count` in emulated machines, and compares with the repository | `instructions.rs` |
-//! | `count` | takes samples where the clock counts instructions | `instructions.rs` |
-//! | `internet` | measures over lossy, high-latency links | `internet.rs` |
+//! - `clock` compares samples that were taken one after the other: `clock.rs`, `pods.rs`,
+//!   `threads.rs`.
+//! - `instructions` runs `count` in emulated machines, and compares with the repository.
+//! - `count` takes samples where the clock counts instructions. Both are in `instructions.rs`.
+//! - `internet` measures over lossy, high-latency links: `internet.rs`.
 
 mod clock;
 mod instructions;

@@ -42,8 +42,9 @@ spec:
     - host: far.example
       http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: far, port: {number: 80}}}}]}
 ---
-# A sidecar as Istio and Linkerd insert it: rules in the pod redirect all TCP to a proxy, which asks the kernel where each connection
-# was meant to go. The proxy is HAProxy, and it writes into each answer that it has passed.
+# A sidecar as Istio and Linkerd insert it: rules in the pod redirect all TCP to a proxy, which asks
+# the kernel where each connection was meant to go. The proxy is HAProxy, and it writes into each
+# answer that it has passed.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: sidecar}

@@ -1,5 +1,5 @@
-# What the checks talk to: a web server on node1, the service of another one on node2 (far.yaml), which every node also
-# serves on port 30080, and a service without any pod.
+# What the checks talk to: a web server on node1, the service of another one on node2 (far.yaml),
+# which every node also serves on port 30080, and a service without any pod.
 apiVersion: v1
 kind: Pod
 metadata: {name: near, labels: {name: near}}

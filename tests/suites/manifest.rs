@@ -48,19 +48,45 @@ fn pod(file: &str) -> Result<(Value, Vec<Value>)> {
 fn the_api_server_is_asked_only_for_what_nodes_policies_and_services_need() -> Result<()> {
     let documents = documents(&text("weft.yaml")?)?;
     let rules = json!([
-        {"apiGroups": [""], "resources": ["nodes", "pods", "namespaces"], "verbs": ["list", "watch"]},
-        {"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]},
-        {"apiGroups": ["policy.networking.k8s.io"], "resources": ["clusternetworkpolicies"], "verbs": ["list", "watch"]},
+        {
+            "apiGroups": [""],
+            "resources": ["nodes", "pods", "namespaces"],
+            "verbs": ["list", "watch"],
+        },
+        {
+            "apiGroups": ["networking.k8s.io"],
+            "resources": ["networkpolicies"],
+            "verbs": ["list", "watch"],
+        },
+        {
+            "apiGroups": ["policy.networking.k8s.io"],
+            "resources": ["clusternetworkpolicies"],
+            "verbs": ["list", "watch"],
+        },
         {"apiGroups": [""], "resources": ["nodes/status"], "verbs": ["patch"]},
         {"apiGroups": ["networking.k8s.io"], "resources": ["servicecidrs"], "verbs": ["list"]},
-        {"apiGroups": [""], "resources": ["services"], "resourceNames": ["kubernetes"], "verbs": ["get"]},
+        {
+            "apiGroups": [""],
+            "resources": ["services"],
+            "resourceNames": ["kubernetes"],
+            "verbs": ["get"],
+        },
         {"apiGroups": [""], "resources": ["services"], "verbs": ["list", "watch"]},
-        {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch"]},
+        {
+            "apiGroups": ["discovery.k8s.io"],
+            "resources": ["endpointslices"],
+            "verbs": ["list", "watch"],
+        },
         {"apiGroups": [""], "resources": ["services/status"], "verbs": ["patch"]},
     ]);
     ensure!(find(&documents, "ClusterRole")?["rules"] == rules);
     let rules = json!([
-        {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["weft-cluster", "weft-range"], "verbs": ["get", "create", "patch"]},
+        {
+            "apiGroups": [""],
+            "resources": ["configmaps"],
+            "resourceNames": ["weft-cluster", "weft-range"],
+            "verbs": ["get", "create", "patch"],
+        },
     ]);
     ensure!(find(&documents, "Role")?["rules"] == rules);
     let (pod, containers) = pod("weft.yaml")?;

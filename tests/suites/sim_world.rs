@@ -243,8 +243,7 @@ fn a_disk_that_lies_is_detected() -> Result<()> {
 }
 
 #[test]
-fn traffic_takes_another_path_soon_when_udp_is_blocked_between_two_of_a_hundred_hosts() -> Result<()>
-{
+fn traffic_takes_another_path_soon_when_udp_is_blocked_between_two_of_100_hosts() -> Result<()> {
     // Among 100 hosts, the next probe of fastpath is due in up to 0.8 s. Three retries and the
     // relay take another second.
     for (secret, limit) in [(false, 1800), (true, 1500)] {

@@ -2,7 +2,7 @@
 //! inspect every step.
 //!
 //! ```text
-//!   Conflist ──derive──▶ one document per plugin ──stdin──▶ Call ──▶ Answer ──▶ result, or a typed Failure
+//!   Conflist ──derive──▶ one document per plugin ──stdin──▶ Call ──▶ Answer ──▶ result or Failure
 //!                 ▲ name, cniVersion, prevResult, runtimeConfig, valid attachments
 //! ```
 //!

@@ -3,8 +3,11 @@
 //!
 //! ```text
 //!   host1 (namespace)                     host2
-//!   containerd ── CRI ── test ── CRI ── containerd      root, state, socket, images, CNI directories: per host
-//!     pod  pod                             pod          started by runc, connected by what /cni/net.d says
+//!   containerd ── CRI ── test ── CRI ── containerd
+//!     pod  pod                             pod
+//!
+//!   Each host has its own root, state, socket, images and CNI directories.
+//!   Pods are started by runc, and connected by what /cni/net.d says.
 //! ```
 //!
 //! Each instance acts as one node. Dropping a [`Containerd`] removes its shims, mounts and cgroups.

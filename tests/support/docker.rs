@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   host1 (namespace)                         host2
-//!   dockerd ── weft-docker ── weft            weft ── weft-docker ── dockerd       each with a /run of its own
-//!     containers                                                       containers
+//!   dockerd ── weft-docker ── weft            weft ── weft-docker ── dockerd       each with a
+//!     containers                                                       containers  /run of its own
 //! ```
 //!
 //! All its files are in the test's directory. Dropping the [`Docker`] removes its shims, mounts and

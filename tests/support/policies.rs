@@ -4,8 +4,9 @@
 //! ```text
 //!  seed ──► Situation ──► reference: who may reach whom?
 //!              │                     ║ the same
-//!              ├──► Connection::evaluate, the rules of nftables run by `firewall`      `suites/policies`, thousands of seeds
-//!              └──► real connections between containers                           `suites/e2e/policy.rs`
+//!              ├──► Connection::evaluate, the rules of nftables run by `firewall`
+//!              │    (`suites/policies`, thousands of seeds)
+//!              └──► real connections between containers (`suites/e2e/policy.rs`)
 //! ```
 //!
 //! There are three pods in each of three namespaces, as in Cyclonus, which inspired this design.

@@ -26,7 +26,8 @@ for dir in /run /var/lib /var/log; do mount -n -t tmpfs -o mode=755 tmpfs $dir; 
 mount -n -t sysfs -o ro sysfs /sys
 for dir in usr etc; do
   mkdir -p /run/upper/$dir /run/work/$dir
-  mount -n -t overlay -o "lowerdir=$1/$dir:/$dir,upperdir=/run/upper/$dir,workdir=/run/work/$dir" overlay /$dir
+  mount -n -t overlay -o "lowerdir=$1/$dir:/$dir,upperdir=/run/upper/$dir,workdir=/run/work/$dir" \
+    overlay /$dir
 done
 mkdir -p /run/dbus /run/systemd /var/lib/NetworkManager "$2"
 mount -n --bind "$2" /run/dbus

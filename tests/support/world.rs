@@ -6,19 +6,25 @@
 //! One seed determines the whole run, so every failure is reproducible.
 //!
 //! ```text
-//!  workload.rs ── calls ──► host.rs: router.rs, kernel.rs, disk.rs ── packets ──► network.rs ──► other hosts
+//!                                                                                other hosts
+//!                                                                                     ▲
+//!  workload.rs ── calls ──► host.rs: router.rs, kernel.rs, disk.rs ── packets ──► network.rs
 //!                               │   ▲                                                 ▲
 //!  container.rs ◄── frames ─────┘   └──────────────── faults.rs ─────────────────────┘
 //!
 //!  rules.rs, traffic.rs    invariants that must always hold
 //!  policies.rs             network policies, and the invariant that they fail closed
 //!  vips.rs                 VIPs, in the worlds with policies
-//!  availability.rs         the invariant that containers are open;  alone.rs: a host boots without its peers
+//!  availability.rs         the invariant that containers are open
+//!  alone.rs                a host boots without its peers
 //!  recovery.rs             convergence after the last fault
-//!  scenario.rs             generates and runs a world from a seed;  figures.rs: measures healthy worlds
+//!  scenario.rs             generates and runs a world from a seed
+//!  figures.rs              measures healthy worlds
 //!  secrecy.rs              forward secrecy: records traffic, then compromises a host
-//!  features.rs             draws sites, members (administrator.rs), native routing (native.rs) and container IPv6
-//!  sites.rs                gateways and addresses;  nat.rs, quic.rs, wan.rs: what lies between the sites
+//!  features.rs             draws sites, members (administrator.rs), native routing (native.rs) and
+//!                          container IPv6
+//!  sites.rs                gateways and addresses
+//!  nat.rs, quic.rs, wan.rs what lies between the sites
 //!  duplicates.rs           a host is removed while it runs, and its addresses are used twice
 //!  fleet.rs                hosts and Kubernetes nodes that are replaced
 //! ```

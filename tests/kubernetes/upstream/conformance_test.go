@@ -41,7 +41,8 @@ func TestConformance(t *testing.T) {
 	}
 }
 
-// settlingTransport gives each change a second to reach the nodes, as cyclonus does. The suite itself relies on retries.
+// settlingTransport gives each change a second to reach the nodes, as cyclonus does. The suite
+// itself relies on retries.
 type settlingTransport struct{ next http.RoundTripper }
 
 func (s settlingTransport) RoundTrip(request *http.Request) (*http.Response, error) {

@@ -19,7 +19,8 @@ import (
 // Kubernetes does not let a policy block a pod's access to itself, but the model of cyclonus does.
 const ignoreLoopback = true
 
-// TestCyclonus runs every case that cyclonus generates for NetworkPolicy, also those that it excludes by default.
+// TestCyclonus runs every case that cyclonus generates for NetworkPolicy, also those that it
+// excludes by default.
 func TestCyclonus(t *testing.T) {
 	t.Parallel()
 	settings, clients := connect(t)
@@ -60,7 +61,8 @@ func TestCyclonus(t *testing.T) {
 	}
 }
 
-// checkTries prints the retries of a step. They excuse a late answer, but no connection that was wrongly allowed.
+// checkTries prints the retries of a step. They excuse a late answer, but no connection that was
+// wrongly allowed.
 func checkTries(t *testing.T, step *connectivity.StepResult) {
 	for try, table := range step.KubeProbes {
 		if try > 0 {
@@ -87,8 +89,9 @@ type waitingCluster struct {
 	timeouts sync.Map
 }
 
-// ExecuteRemoteCommand runs a batch of probes. Every denied probe takes the whole timeout, so a case starts with a
-// short one. It doubles with each batch, because cyclonus repeats the probes if an answer came too late.
+// ExecuteRemoteCommand runs a batch of probes. Every denied probe takes the whole timeout, so a
+// case starts with a short one. It doubles with each batch, because cyclonus repeats the probes if
+// an answer came too late.
 func (c *waitingCluster) ExecuteRemoteCommand(namespace, pod, container string, command []string) (string, string, error, error) {
 	key := namespace + "/" + pod
 	stored, _ := c.timeouts.LoadOrStore(key, 500*time.Millisecond)
@@ -97,7 +100,8 @@ func (c *waitingCluster) ExecuteRemoteCommand(namespace, pod, container string, 
 	return c.Kubernetes.ExecuteRemoteCommand(namespace, pod, container, append(command, "--timeout", timeout.String()))
 }
 
-// CreateNamespace waits for the service account, without which no pod can be created in the namespace.
+// CreateNamespace waits for the service account, without which no pod can be created in the
+// namespace.
 func (c *waitingCluster) CreateNamespace(namespace *core.Namespace) (*core.Namespace, error) {
 	created, err := c.Kubernetes.CreateNamespace(namespace)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package upstream runs two policy suites of other projects against the cluster that KUBECONFIG names. They use
-// different namespaces and mostly wait, so they run side by side.
+// Package upstream runs two policy suites of other projects against the cluster that KUBECONFIG
+// names. They use different namespaces and mostly wait, so they run side by side.
 package upstream
 
 import (
@@ -29,7 +29,8 @@ func connect(t *testing.T) (*rest.Config, *kubernetes.Clientset) {
 	return settings, clients
 }
 
-// runCase runs a subtest and prints its result at once, which the testing package does only at the end of a suite.
+// runCase runs a subtest and prints its result at once, which the testing package does only at the
+// end of a suite.
 func runCase(t *testing.T, name string, body func(*testing.T)) {
 	t.Run(name, func(t *testing.T) {
 		t.Cleanup(func() {

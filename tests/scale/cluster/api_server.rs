@@ -75,7 +75,9 @@ impl ApiServer {
     pub(crate) fn put_node(&self, name: &str, address: Ipv4Addr, peer: &str) {
         let status = json!({
             "addresses": [{"type": "InternalIP", "address": address}],
-            "conditions": [{"type": "NetworkUnavailable", "status": "False", "reason": "WeftIsReady"}],
+            "conditions": [
+                {"type": "NetworkUnavailable", "status": "False", "reason": "WeftIsReady"},
+            ],
         });
         let metadata = json!({"name": name, "uid": peer, "annotations": {"weft.dev/peer": peer}});
         self.put(
@@ -229,9 +231,14 @@ fn running_status(pod: &Replica, address: Ipv4Addr) -> Value {
         "ContainersReady",
         "PodScheduled",
     ];
-    let conditions = kinds.map(
-        |kind| json!({"type": kind, "status": "True", "lastProbeTime": null, "lastTransitionTime": TIME}),
-    );
+    let conditions = kinds.map(|kind| {
+        json!({
+            "type": kind,
+            "status": "True",
+            "lastProbeTime": null,
+            "lastTransitionTime": TIME,
+        })
+    });
     let container = json!({
         "name": app, "ready": true, "started": true, "restartCount": 0,
         "state": {"running": {"startedAt": TIME}}, "image": format!("example/{app}:1.0"),

@@ -231,13 +231,16 @@ impl<'a> Cluster<'a> {
         let mut request = if let Some(api) = &self.api {
             api.put_pod(&replica, self.router.name(), None);
             json!({
-                "verb": "cni_add", "name": cni_name(&replica), "network": "weft", "hairpin": true, "ip_masq": true,
-                "pod": {"namespace": workload::group(app), "name": replica.name}, "pod_uid": replica.id,
+                "verb": "cni_add", "name": cni_name(&replica), "network": "weft",
+                "hairpin": true, "ip_masq": true,
+                "pod": {"namespace": workload::group(app), "name": replica.name},
+                "pod_uid": replica.id,
             })
         } else {
             json!({
                 "verb": "attach", "id": replica.id, "ifname": "eth0", "default_route": true,
-                "netns_inode": namespace.inode(), "names": replica.names(), "labels": replica.labels(),
+                "netns_inode": namespace.inode(), "names": replica.names(),
+                "labels": replica.labels(),
             })
         };
         request["netns"] = json!(namespace.path());

@@ -225,7 +225,9 @@ impl Link {
         let mut input = Vec::with_capacity(64 << 10);
         tokio::select! {
             changed = self.record.changed() => return Ok(changed?),
-            length = self.stream.read_buf(&mut input) => ensure!(length? > 0, "the router has closed the session"),
+            length = self.stream.read_buf(&mut input) => {
+                ensure!(length? > 0, "the router has closed the session");
+            }
         }
         self.host.change(|record| {
             self.session.receive(&input, |owner, entry| {

@@ -20,7 +20,8 @@ const COLOURS: [&str; 2] = ["#0072b2", "#d55e00"];
 /// `tables` has the columns of each mode.
 pub(crate) fn draw(tables: &[Vec<Column>], settings: &Settings) -> Result<String, fmt::Error> {
     let mut svg = String::from(
-        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 500" font-family="sans-serif" font-size="12">
+        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 500"
+          font-family="sans-serif" font-size="12">
 <rect width="800" height="500" fill="white"/>
 <text x="400" y="488" text-anchor="middle">Containers in the cluster (logarithmic)</text>
 "#,

@@ -124,8 +124,12 @@ impl Sleeve {
                     let (length, from) = received?;
                     self.receive(from, &mut buffer[..length], &mut outputs);
                 }
-                Some(frame) = self.frames.recv() => self.data.handle_captured(&frame, None, deadline::now()),
-                () = tokio::time::sleep_until(due.into()) => self.data.handle_timeout(deadline::now()),
+                Some(frame) = self.frames.recv() => {
+                    self.data.handle_captured(&frame, None, deadline::now());
+                }
+                () = tokio::time::sleep_until(due.into()) => {
+                    self.data.handle_timeout(deadline::now());
+                }
             }
             self.advance_handshakes(deadline::now());
             self.data.end_batch(&mut outputs);

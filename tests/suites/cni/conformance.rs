@@ -1,7 +1,8 @@
 //! The CNI specification 1.1.0, row by row, in every version.
 //!
 //! ```text
-//!   c1 … cN ── bridge "weft" ── router of host1        one host; each call is one process of the plugin
+//!   c1 … cN ── bridge "weft" ── router of host1        one host; each call is one process of the
+//!                                                      plugin
 //! ```
 
 use std::time::Duration;
@@ -100,7 +101,14 @@ fn a_result_has_the_shape_of_the_version_it_was_asked_for_in() -> Result<()> {
         let (host, runtime) = serving(fabric)?;
         for version in ALL {
             let container = fabric.container("c1")?;
-            let dns = json!({"dns": {"nameservers": ["10.32.0.53"], "domain": "d", "search": ["s"], "options": ["o"]}});
+            let dns = json!({
+                "dns": {
+                    "nameservers": ["10.32.0.53"],
+                    "domain": "d",
+                    "search": ["s"],
+                    "options": ["o"],
+                },
+            });
             let list = network_with(&host, version, dns.clone())?;
             let attachment = Attachment::new("c1", container.netns());
             let added = runtime
@@ -263,8 +271,13 @@ fn input_that_is_no_configuration_is_refused_with_one_error_object_in_little_mem
         let before = Holdings::of(&host)?;
         let container = fabric.container("c1")?;
         let attachment = Attachment::new("c1", container.netns());
-        let good = json!({"cniVersion": "1.0.0", "name": "n", "type": "weft-net", "socket": host.socket()})
-            .to_string();
+        let good = json!({
+            "cniVersion": "1.0.0",
+            "name": "n",
+            "type": "weft-net",
+            "socket": host.socket(),
+        })
+        .to_string();
         let mut inputs: Vec<Vec<u8>> = (0..good.len())
             .map(|length| good.as_bytes()[..length].to_vec())
             .collect();
@@ -321,7 +334,11 @@ fn unknown_configuration_fields_pass_through() -> Result<()> {
         let attachment = Attachment::new("c1", container.netns())
             .arg("IgnoreUnknown", "1")
             .arg("K8S_NEW", "x");
-        let future = json!({"future": {"deep": [1, {"x": null}]}, "cni.dev/tomorrow": true, "ipam": {"new": 1}});
+        let future = json!({
+            "future": {"deep": [1, {"x": null}]},
+            "cni.dev/tomorrow": true,
+            "ipam": {"new": 1},
+        });
         let list = network_with(&host, "1.1.0", future)?;
         runtime.add(&list, &attachment)?;
         runtime.check(&list, &attachment)?;
@@ -364,8 +381,11 @@ fn a_previous_result_is_kept_and_extended() -> Result<()> {
                 ip["version"] = "4".into();
             }
             let previous = json!({
-                "cniVersion": version, "interfaces": [{"name": "other0", "mac": "02:00:00:00:00:01"}], "ips": [ip],
-                "routes": [{"dst": "198.51.100.0/24", "gw": "192.0.2.1"}], "dns": {"domain": "before"},
+                "cniVersion": version,
+                "interfaces": [{"name": "other0", "mac": "02:00:00:00:00:01"}],
+                "ips": [ip],
+                "routes": [{"dst": "198.51.100.0/24", "gw": "192.0.2.1"}],
+                "dns": {"domain": "before"},
             });
             let list = network_with(&host, version, json!({"prevResult": previous.clone()}))?;
             let result = runtime.add(&list, &attachment)?.result;
@@ -433,7 +453,8 @@ fn an_address_of_another_ipam_plugin_is_given_back_when_add_fails() -> Result<()
         let (host, runtime) = serving(fabric)?;
         let container = fabric.container("c1")?;
         let dir = fabric.home().join("host-local");
-        let ipam = json!({"type": "host-local", "dataDir": dir, "ranges": [[{"subnet": "10.32.200.0/24"}]],
+        let ipam = json!({"type": "host-local", "dataDir": dir,
+                          "ranges": [[{"subnet": "10.32.200.0/24"}]],
                           "routes": [{"dst": "0.0.0.0/0"}]});
         let list = network_with(&host, "1.0.0", json!({"ipam": ipam}))?;
         let leases = || {

@@ -2,8 +2,9 @@
 //! grants and no others.
 //!
 //! ```text
-//!   node (namespace): containerd ── weft pod on the host's network: install, then launch   NET_ADMIN, NET_RAW, no more
-//!                         └─────── pods, connected by what install has put into cni/bin and cni/net.d
+//!   node: containerd ─┬─ weft pod on the host's network: install, then launch,
+//!                     │  with only NET_ADMIN and NET_RAW
+//!                     └─ pods, connected by what install has put into cni/bin and cni/net.d
 //! ```
 //!
 //! The two nodes share one file system, so each has its own directories in place of `/run/weft`,

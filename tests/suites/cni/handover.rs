@@ -2,7 +2,8 @@
 //! `kube`.
 //!
 //! ```text
-//!   host1: a router ── encrypted ── host2: an old pod and a new pod, which share the socket and the state
+//!   host1: a router ── encrypted ── host2: an old pod and a new pod,
+//!                                          which share the socket and the state
 //! ```
 
 use std::fs;

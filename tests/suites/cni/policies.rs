@@ -149,7 +149,12 @@ fn a_pod_is_known_by_gossip_but_only_on_the_node_that_it_is_scheduled_on() -> Re
         );
 
         let ingress = json!([{"action": "Deny", "from": [{"namespaces": {}}]}]);
-        let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": ingress});
+        let spec = json!({
+            "tier": "Admin",
+            "priority": 1,
+            "subject": {"namespaces": {}},
+            "ingress": ingress,
+        });
         enforce(&hosts, Kind::ClusterNetworkPolicy, spec)?;
         wait_reaches(hosts[2].netns(), server[0], SOON)?;
         for pod in [&client, &foreign] {

@@ -29,7 +29,12 @@ fn a_reboot_frees_the_addresses_that_other_plugins_took_and_a_restart_does_not()
         let by_hand = host.allocated("printer")?;
         let containers = [fabric.container("bridge")?, fabric.container("macvlan")?];
         for container in &containers {
-            let plugin = json!({"type": container.name(), "master": "eth0", "ipam": {"type": "weft-ipam"}, "socket": host.socket()});
+            let plugin = json!({
+                "type": container.name(),
+                "master": "eth0",
+                "ipam": {"type": "weft-ipam"},
+                "socket": host.socket(),
+            });
             let list = Conflist::of("1.0.0", container.name(), json!([plugin]))?;
             runtime(fabric, &host)?
                 .add(&list, &Attachment::new(container.name(), container.netns()))?;

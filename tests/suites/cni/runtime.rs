@@ -2,7 +2,8 @@
 //! plugin can be trusted.
 //!
 //! ```text
-//!   c1 ── bridge "ref0" ── c2        one host; addresses from host-local; portmap behind it in the list
+//!   c1 ── bridge "ref0" ── c2        one host; addresses from host-local; portmap behind it in the
+//!                                    list
 //! ```
 
 use std::time::Duration;

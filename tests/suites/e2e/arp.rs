@@ -3,7 +3,8 @@
 //!
 //! ```text
 //!   10 containers ── weft ─┬─ weft-vx ──┐
-//!                   host1  └─ weft-sl   ├── host2, host3: the same       captured at the tunnel ports
+//!                   host1  └─ weft-sl   ├── host2, host3: the same       captured at the tunnel
+//!                                                                        ports
 //! ```
 
 use std::collections::BTreeMap;

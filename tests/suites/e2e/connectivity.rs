@@ -3,8 +3,9 @@
 //! verify that the checks detect faults.
 //!
 //! ```text
-//!   weft connectivity-test ── kubectl (script) ──┬─ exec pods-1 ── namespace of c1 ─┐
-//!                                                └─ exec pods-2 ── namespace of c2 ─┴─ weft on two hosts
+//!   weft connectivity-test
+//!     └─ kubectl (script) ──┬─ exec pods-1 ── namespace of c1 ─┐
+//!                           └─ exec pods-2 ── namespace of c2 ─┴─ weft on two hosts
 //! ```
 
 use std::os::unix::fs::PermissionsExt;
@@ -28,7 +29,9 @@ case "$*" in
   "get -o json nodes"*) cat "$dir/nodes" ;;
   "get -o json pods -A"*) cat "$dir/routers" ;;
   "get -o json pods"*) cat "$dir/pods" ;;
-  "get -o json service "*) echo '{"metadata": {"name": "kubernetes"}, "spec": {"clusterIP": "10.96.0.1", "ports": []}}' ;;
+  "get -o json service "*)
+    echo '{"metadata": {"name": "kubernetes"},
+    "spec": {"clusterIP": "10.96.0.1", "ports": []}}' ;;
   "get -o json"*) echo '{"items": []}' ;;
   exec*)
     pod=$4
@@ -88,7 +91,9 @@ fn cluster(fabric: &Fabric, hosts: &[Host]) -> Result<Cluster> {
         nodes.push(json!({
             "metadata": {"name": host.name()},
             "status": {"conditions": [{"type": "Ready", "status": "True"}],
-                       "addresses": [{"type": "InternalIP", "address": host.address().to_string()}]},
+                       "addresses": [
+                           {"type": "InternalIP", "address": host.address().to_string()},
+                       ]},
         }));
         containers.push(container);
     }

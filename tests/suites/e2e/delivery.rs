@@ -1,7 +1,8 @@
 //! An unknown-unicast frame reaches only the container that has the destination address.
 //!
 //! ```text
-//!   sender ── host1 ────── host2 ── target       Each host also has two listeners, one without a spoof check.
+//!   sender ── host1 ────── host2 ── target       Each host also has two listeners, one without a
+//!                                                spoof check.
 //! ```
 
 use std::net::SocketAddrV4;
@@ -154,8 +155,7 @@ fn only_the_idle_container_gets_its_frames_after_a_long_router_outage() -> Resul
 }
 
 #[test]
-fn a_container_without_a_spoof_check_gets_the_frames_for_addresses_that_it_takes_over() -> Result<()>
-{
+fn a_container_without_a_spoof_check_gets_frames_for_addresses_that_it_takes_over() -> Result<()> {
     const OF_WEFT: &str = "0a:58:0a:2f:00:07";
     const OF_VRRP: &str = "00:00:5e:00:01:07";
     scenario(|fabric| {

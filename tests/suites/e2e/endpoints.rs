@@ -78,7 +78,8 @@ fn mesh(fabric: &Fabric, third: Third) -> Result<Mesh> {
     let mut containers = Vec::new();
     for (host, name) in [(&a, "ca"), (&a, "da"), (&b, "cb"), (&c, "cc")] {
         let mut container = fabric.container(name)?;
-        host.attach_with(&mut container, &["--no-spoof-check"])?; // the frames made by hand are neither IP nor ARP
+        // The frames made by hand are neither IP nor ARP.
+        host.attach_with(&mut container, &["--no-spoof-check"])?;
         containers.push(container);
     }
     for from in &containers {

@@ -250,7 +250,8 @@ const DOCKER_AND_KUBE_PROXY: &str = "*filter
 -A FORWARD -j DOCKER
 -A DOCKER-USER -j RETURN
 -A DOCKER ! -i docker0 -o docker0 -j DROP
--A KUBE-FIREWALL ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP
+-A KUBE-FIREWALL ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m conntrack \
+  ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP
 -A KUBE-FIREWALL -m mark --mark 0x8000/0x8000 -j DROP
 -A KUBE-SERVICES -d 10.96.0.1 -p tcp --dport 443 -j REJECT
 COMMIT";

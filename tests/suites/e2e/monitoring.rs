@@ -202,7 +202,10 @@ fn prometheus_raises_the_alert_while_the_docker_plugin_is_stopped() -> Result<()
         wait_series(&hosts[0], r#"ALERTS{severity="critical"}"#, 0)?;
 
         docker.kill_plugin();
-        let alert = r#"ALERTS{alertname="WeftError",alertstate="firing",code="docker-plugin-down",severity="critical"}"#;
+        let alert = concat!(
+            r#"ALERTS{alertname="WeftError",alertstate="firing","#,
+            r#"code="docker-plugin-down",severity="critical"}"#
+        );
         wait_series(&hosts[0], alert, 1)?;
         wait_series(&hosts[0], "weft_docker_plugin_up==0", 1)?;
         restart_plugin_as_advised(&hosts[1], &mut docker)?;

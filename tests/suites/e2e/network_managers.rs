@@ -40,7 +40,8 @@ fn leaves_us_alone(manage: impl Fn(&System) -> Result<()>) -> Result<()> {
 fn networkd_leaves_our_interfaces_alone() -> Result<()> {
     leaves_us_alone(|system| {
         system.run(
-            r"printf '[Match]\nName=*\n[Network]\nAddress=192.0.2.7/32\n' > /etc/systemd/network/10-all.network
+            r"printf '[Match]\nName=*\n[Network]\nAddress=192.0.2.7/32\n' \
+              > /etc/systemd/network/10-all.network
               id systemd-network || systemd-sysusers systemd-network.conf",
         )?;
         let _networkd = system.start("/usr/lib/systemd/systemd-networkd")?;

@@ -155,7 +155,8 @@ impl Way<'_> {
         self.client.run(|| {
             if protocol == "udp" {
                 let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-                let _ = UdpSocket::bind(any)?.send_to(message.as_bytes(), to); // A local drop is an error.
+                // A local drop is an error.
+                let _ = UdpSocket::bind(any)?.send_to(message.as_bytes(), to);
             } else if let Ok(mut stream) = TcpStream::connect_timeout(&to, SILENCE) {
                 let _ = stream.write_all(message.as_bytes());
             }
@@ -222,7 +223,8 @@ fn admitting(client: Ipv4Addr) -> String {
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{name: web}}
-spec: {{podSelector: {{matchLabels: {{name: web}}}}, ingress: [{{from: [{{ipBlock: {{cidr: {client}/32}}}}]}}]}}
+spec: {{podSelector: {{matchLabels: {{name: web}}}},
+  ingress: [{{from: [{{ipBlock: {{cidr: {client}/32}}}}]}}]}}
 "
     )
 }

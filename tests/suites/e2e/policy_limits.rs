@@ -33,7 +33,13 @@ pub(super) fn launch(fabric: &Fabric, host: &mut Host) -> Result<[Container; 3]>
 
 fn file(ingress: &[Value]) -> String {
     let spec = json!({"podSelector": {"matchLabels": {"name": "web"}}, "ingress": ingress});
-    json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "big"}, "spec": spec}).to_string()
+    json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "big"},
+        "spec": spec,
+    })
+    .to_string()
 }
 
 fn udp(port: u32) -> Value {
@@ -122,7 +128,19 @@ fn thousands_of_policies_in_one_namespace_cost_only_that_namespace() -> Result<(
         pods.extend((0..1000).map(|at| pod("greedy", Ipv4Addr::from_bits(0x0a2f_0000 + at))));
         let shapes: [fn(u32) -> Value; 3] = [
             |at| json!({"ports": [udp(at), udp(at + 2)]}),
-            |at| json!({"from": [{"podSelector": {"matchExpressions": [{"key": format!("k{at}"), "operator": "DoesNotExist"}]}}]}),
+            |at| {
+                json!({
+                    "from": [
+                        {
+                            "podSelector": {
+                                "matchExpressions": [
+                                    {"key": format!("k{at}"), "operator": "DoesNotExist"},
+                                ],
+                            },
+                        },
+                    ],
+                })
+            },
             |at| {
                 let except: Vec<String> = (0..50)
                     .map(|hole| format!("fd00:{at}:{}::/48", 2 * hole))

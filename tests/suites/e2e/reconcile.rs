@@ -207,7 +207,8 @@ fn a_change_without_a_notification_is_undone_by_the_next_resync() -> Result<()> 
         let mut hosts = fabric.hosts(1)?;
         mesh(&mut hosts, &[])?;
         let host = hosts[0].netns();
-        deadline::pause(2 * REPAIRED); // The notifications of the router's own start would repair it, too.
+        // The notifications of the router's own start would repair it, too.
+        deadline::pause(2 * REPAIRED);
         host.run(|| Ok(std::fs::write(SILENT, "1")?))?;
         let is_off = || host.run(|| Ok(std::fs::read_to_string(SILENT)?.trim() == "0"));
         deadline::until_true("the setting is back", RESYNC + REPAIRED, is_off).map(drop)

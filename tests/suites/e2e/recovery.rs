@@ -92,7 +92,8 @@ fn recovery_takes_no_name_from_a_strangers_record() -> Result<()> {
         std::fs::remove_file(stranger.state_dir().join("directory"))?;
         shell(stranger, CUT)?;
         let forge = format!(
-            "set -e; ip link add {name} address {mac} group {group} type veth peer name eth0 address {inner_mac} netns {netns}
+            "set -e; ip link add {name} address {mac} group {group} \
+              type veth peer name eth0 address {inner_mac} netns {netns}
             ip link set {name} alias {alias} master weft up
             ip -n {netns} addr add {address}/12 dev eth0; ip -n {netns} link set eth0 up"
         );

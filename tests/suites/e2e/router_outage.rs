@@ -1,7 +1,8 @@
 //! Fastpath keeps forwarding while a router is down.
 //!
 //! ```text
-//!   c1 ── host1 ─────── host2 ── c2      the kernels forward; only the routers are killed, frozen and replaced
+//!   c1 ── host1 ─────── host2 ── c2      the kernels forward; only the routers are killed, frozen
+//!                                        and replaced
 //! ```
 //!
 //! An outage lasts eight seconds, or `WEFT_LONG` seconds.
@@ -130,7 +131,7 @@ fn all_routers_killed_and_started_again_cost_fastpath_no_packet() -> Result<()> 
 /// While a router is dead, its host's containers go on, and one that leaves that host is found
 /// where it has gone.
 #[test]
-fn a_container_that_leaves_the_host_of_a_dead_router_is_reached_at_its_new_place_within_two_seconds()
+fn a_container_that_leaves_the_host_of_a_dead_router_is_reached_again_within_two_seconds()
 -> Result<()> {
     let absence = absence()?;
     scenario(|fabric| {

@@ -14,8 +14,8 @@ use weft_tests::{Fabric, Host, deadline, scenario};
 use super::policy_gaps::shell;
 
 const SOON: Duration = Duration::from_secs(30);
-const MORE_RULES: &str =
-    "    - from: [{ipBlock: {cidr: 192.0.2.0/24, except: [192.0.2.8/30]}}, {ipBlock: {cidr: '::/0'}}]
+const MORE_RULES: &str = "    - from: [{ipBlock: {cidr: 192.0.2.0/24, except: [192.0.2.8/30]}}, \
+      {ipBlock: {cidr: '::/0'}}]
       ports: [{port: 80}, {port: 443}, {port: 5000, endPort: 5009, protocol: UDP}, {protocol: SCTP}]
   egress:
     - ports: [{port: 53, protocol: UDP}]

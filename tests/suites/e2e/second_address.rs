@@ -84,7 +84,8 @@ fn fastpath_follows_a_new_ipv6_source_address() -> Result<()> {
         hosts[1]
             .netns()
             .ip("addr change fd99::2/64 dev eth0 nodad preferred_lft 0")?;
-        hosts[1].netns().ip("route add fd99::1/128 dev eth0")?; // VXLAN caches the source until a route changes.
+        // VXLAN caches the source until a route changes.
+        hosts[1].netns().ip("route add fd99::1/128 dev eth0")?;
         deadline::until_true("the peer accepts the new source", SOON, || {
             Ok(nft(hosts[0].netns(), "list ruleset")?.contains("fd99::22"))
         })?;

@@ -433,8 +433,10 @@ fn a_router_that_does_not_start_or_hangs_is_explained() -> Result<()> {
 /// Binds a TCP or UDP port in a process with this name, and returns its pid.
 fn hold_port(machine: &Machine, name: &str, protocol: &str, port: u16) -> Result<String> {
     let program = format!(
-        "$0 = q({name}); $port = IO::Socket::INET->new(Proto => q({protocol}), LocalPort => {port}) or die;
-         $port->listen; if ($pid = fork) {{ print $pid }} else {{ close STDOUT; close STDERR; sleep 300 }}"
+        "$0 = q({name});
+         $port = IO::Socket::INET->new(Proto => q({protocol}), LocalPort => {port}) or die;
+         $port->listen;
+         if ($pid = fork) {{ print $pid }} else {{ close STDOUT; close STDERR; sleep 300 }}"
     );
     machine
         .run("perl -MIO::Socket", &program)?

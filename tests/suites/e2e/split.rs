@@ -136,8 +136,7 @@ fn a_router_launched_with_a_peer_of_another_cluster_names_it_and_joins_once_that
 }
 
 #[test]
-fn routers_that_know_each_other_and_found_two_clusters_say_split_and_no_frame_crosses() -> Result<()>
-{
+fn routers_that_know_each_other_and_found_two_clusters_say_split_and_pass_no_frame() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &[])?;

@@ -173,7 +173,8 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         fabric.block_udp(&[6783, 6784])?;
         transcript.shows(host, "weft status", "no working datapath")?;
         transcript.shows(host, "weft doctor", "no working datapath")?;
-        transcript.shows(host, "weft status -o json | grep '\"ready\"'", "true")?; // addresses can still be given out
+        // Addresses can still be given out.
+        transcript.shows(host, "weft status -o json | grep '\"ready\"'", "true")?;
         transcript.shows(host, "weft ping host3", "")?;
         fabric.heal()?;
         transcript.shows(host, "weft status", ON_FASTPATH)?;

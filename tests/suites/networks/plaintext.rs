@@ -64,7 +64,10 @@ impl Sighting {
             ),
             LaxNetSlice::Arp(_) => return None,
         };
-        let is_vxlan = matches!(packet.transport, Some(TransportSlice::Udp(udp)) if udp.destination_port() == VXLAN_PORT);
+        let is_vxlan = matches!(
+            packet.transport,
+            Some(TransportSlice::Udp(udp)) if udp.destination_port() == VXLAN_PORT
+        );
         Some(Self {
             attempt,
             lan,
@@ -125,7 +128,10 @@ impl Sighting {
 
     /// Whether the host that boots in this step has sent it.
     pub(crate) fn is_from_booting_host(&self, step: &Step) -> bool {
-        matches!(step, Step::Disrupt(host, Disruption::Reboot | Disruption::Reinstall) if *host == self.sender)
+        matches!(
+            step,
+            Step::Disrupt(host, Disruption::Reboot | Disruption::Reinstall) if *host == self.sender
+        )
     }
 
     fn is_for(&self, block: Block) -> bool {

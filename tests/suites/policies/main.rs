@@ -280,7 +280,11 @@ fn a_connection_picked_up_mid_stream_continues_only_if_it_is_certainly_allowed()
         (&["Ingress"], [50_000, 40_000], false),
         (&["Egress"], [80, 40_000], false),
     ] {
-        let spec = serde_json::json!({"podSelector": {"matchLabels": {"pod": "a"}}, "policyTypes": types, "ingress": [{"ports": [{"port": 80}]}]});
+        let spec = serde_json::json!({
+            "podSelector": {"matchLabels": {"pod": "a"}},
+            "policyTypes": types,
+            "ingress": [{"ports": [{"port": 80}]}],
+        });
         let policy = Object {
             kind: Kind::NetworkPolicy,
             namespace: "x".to_owned(),
@@ -334,7 +338,12 @@ fn link_local_addresses_do_not_bypass_a_rule_that_denies() {
     ] {
         for (ipv4, action) in [(true, "Deny"), (false, "Deny"), (true, "Accept")] {
             let all = serde_json::json!({"namespaces": {}});
-            let spec = serde_json::json!({"tier": tier, "priority": 1, "subject": all, direction: [{"action": action, other_end: [all]}]});
+            let spec = serde_json::json!({
+                "tier": tier,
+                "priority": 1,
+                "subject": all,
+                direction: [{"action": action, other_end: [all]}],
+            });
             let policy = Object {
                 kind: Kind::ClusterNetworkPolicy,
                 namespace: String::new(),

@@ -30,8 +30,7 @@ fn pairs(containers: &[Container]) -> impl Iterator<Item = (&Container, &Contain
 }
 
 #[test]
-fn three_hosts_with_a_secret_are_ready_and_give_the_first_address_within_five_seconds() -> Result<()>
-{
+fn three_hosts_with_a_secret_are_ready_and_give_an_address_within_five_seconds() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         let addresses: Vec<String> = hosts

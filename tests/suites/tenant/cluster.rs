@@ -174,7 +174,8 @@ impl<'a> Cluster<'a> {
             "table ip proxy
              delete table ip proxy
              table ip proxy {{
-               chain services {{ ip daddr {{ {nodes} }} meta l4proto . th dport {{ {ports} }} dnat to 10.36.0.1; }}
+               chain services {{ ip daddr {{ {nodes} }} meta l4proto . th dport {{ {ports} }} \
+                 dnat to 10.36.0.1; }}
                chain arriving {{ type nat hook prerouting priority -100; jump services; }}
                chain sent {{ type nat hook output priority -100; jump services; }}
              }}\n"

@@ -143,7 +143,12 @@ impl Tenant {
                 "::",
             ]);
             let protocol = self.pick(&["tcp", "udp", "sctp"]);
-            json!({"hostPort": port, "containerPort": self.port(), "protocol": protocol, "hostIP": address})
+            json!({
+                "hostPort": port,
+                "containerPort": self.port(),
+                "protocol": protocol,
+                "hostIP": address,
+            })
         };
         (0..count).map(mapping).collect()
     }
@@ -234,11 +239,16 @@ impl Tenant {
         match self.below(6) {
             0 => json!({"ipBlock": {"cidr": four(self, 1)}}),
             1 => {
-                json!({"ipBlock": {"cidr": "0.0.0.0/0", "except": self.several(parts, parts, four)}})
+                json!({
+                    "ipBlock": {"cidr": "0.0.0.0/0", "except": self.several(parts, parts, four)},
+                })
             }
             2 => json!({"ipBlock": {"cidr": "::/0", "except": self.several(parts, parts, six)}}),
             3 => {
-                json!({"namespaceSelector": self.selector(parts / 2), "podSelector": self.selector(parts / 2)})
+                json!({
+                    "namespaceSelector": self.selector(parts / 2),
+                    "podSelector": self.selector(parts / 2),
+                })
             }
             _ => json!({"podSelector": self.selector(parts)}),
         }

@@ -412,7 +412,12 @@ impl Cluster<'_> {
 
     /// Runs `weft policy apply` for one policy.
     pub(super) fn apply(&self, machine: &Machine, policy: &str, spec: &Value) -> Result<String> {
-        let object = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": policy}, "spec": spec});
+        let object = json!({
+            "apiVersion": "networking.k8s.io/v1",
+            "kind": "NetworkPolicy",
+            "metadata": {"name": policy},
+            "spec": spec,
+        });
         let file = self.fabric.home().join("policy.json");
         std::fs::write(&file, object.to_string())?;
         weft(machine, &["policy", "apply", &file.to_string_lossy()])

@@ -1,7 +1,8 @@
 //! The machines of a run, and what runs on them.
 //!
 //! ```text
-//!  east:  host0 (gateway), host2, host4, host6  ◄── QUIC through NAT ──  west:  host1 (gateway), host3, host5
+//!  east:  host0 (gateway)  ◄── QUIC through NAT ──  west:  host1 (gateway)
+//!         host2, host4, host6                              host3, host5
 //! ```
 //!
 //! Without sites, all are on one segment. The first five start together, and the others may join

@@ -1,9 +1,11 @@
 /*
- * Netlink calls that fail now and then, as they do on a machine under pressure: preloaded into a router (flaky.rs).
+ * Netlink calls that fail now and then, as they do on a machine under pressure: preloaded into a
+ * router (flaky.rs).
  *
- * Of all calls that send to or receive from a netlink socket, one in FLAKY_ONE_IN fails before it reaches the kernel, with
- * an error that such a call may have. Which ones follows from FLAKY_SEED and from how the calls of all threads come
- * after each other. Other sockets are not touched. Each failure is one byte appended to the file FLAKY_TALLY.
+ * Of all calls that send to or receive from a netlink socket, one in FLAKY_ONE_IN fails before it
+ * reaches the kernel, with an error that such a call may have. Which ones follows from FLAKY_SEED
+ * and from how the calls of all threads come after each other. Other sockets are not touched. Each
+ * failure is one byte appended to the file FLAKY_TALLY.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -68,9 +70,11 @@ static int fails(int fd)
 		return fails(fd) ? -1 : real arguments;             \
 	}
 
-FLAKY(ssize_t, send, (int fd, const void *buffer, size_t length, int flags), (fd, buffer, length, flags))
+FLAKY(ssize_t, send, (int fd, const void *buffer, size_t length, int flags),
+      (fd, buffer, length, flags))
 FLAKY(ssize_t, sendto,
-      (int fd, const void *buffer, size_t length, int flags, const struct sockaddr *to, socklen_t size),
+      (int fd, const void *buffer, size_t length, int flags, const struct sockaddr *to,
+        socklen_t size),
       (fd, buffer, length, flags, to, size))
 FLAKY(ssize_t, sendmsg, (int fd, const struct msghdr *message, int flags), (fd, message, flags))
 FLAKY(ssize_t, recv, (int fd, void *buffer, size_t length, int flags), (fd, buffer, length, flags))

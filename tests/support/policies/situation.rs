@@ -222,12 +222,17 @@ impl Maker<'_> {
         match self.random.random_range(0..8) {
             0 => json!({}),
             1 => {
-                json!({"matchExpressions": [{"key": key, "operator": "In", "values": [one, another]}]})
+                json!({
+                    "matchExpressions": [{"key": key, "operator": "In", "values": [one, another]}],
+                })
             }
             2 => json!({"matchExpressions": [{"key": key, "operator": "NotIn", "values": [one]}]}),
             3 => json!({"matchExpressions": [{"key": other, "operator": "Exists"}]}),
             4 => {
-                json!({"matchExpressions": [{"key": "nothing", "operator": "DoesNotExist"}], "matchLabels": {key: one}})
+                json!({
+                    "matchExpressions": [{"key": "nothing", "operator": "DoesNotExist"}],
+                    "matchLabels": {key: one},
+                })
             }
             5 => json!({"matchLabels": {other: self.one(&["red", "blue", "x"])}}),
             _ => json!({"matchLabels": {key: one}}),
@@ -275,7 +280,9 @@ impl Maker<'_> {
         match self.chance(50) {
             true => json!({"namespaces": self.namespaces()}),
             false => {
-                json!({"pods": {"namespaceSelector": self.namespaces(), "podSelector": self.pods()}})
+                json!({
+                    "pods": {"namespaceSelector": self.namespaces(), "podSelector": self.pods()},
+                })
             }
         }
     }

@@ -1,8 +1,8 @@
 /*
  * Threads that hang on request: preloaded into a router (stall.rs).
  *
- * While the directory STALL_DIRECTORY has a file with the name of a thread, that thread does not return from reading the
- * clock. While it has the file "disk", no thread returns from a sync.
+ * While the directory STALL_DIRECTORY has a file with the name of a thread, that thread does not
+ * return from reading the clock. While it has the file "disk", no thread returns from a sync.
  */
 #define _GNU_SOURCE
 #include <errno.h>

@@ -1,10 +1,13 @@
 //! The invariant that a router causes no outage of its own, whatever its peers do.
 //!
-//! | rule | checked |
-//! |---|---|
-//! | an attach that has succeeded leaves the container open, unless Docker has yet to send its names | at every response |
-//! | on a host that has policies, a container whose identity is known is open within [`BOUND`] | whenever a host has acted |
-//! | a host that has had policies for [`BOUND`] and owns free addresses answers no attach with "not now" | at every response |
+//! The rules, each with when or where it is checked:
+//!
+//! - An attach that has succeeded leaves the container open, unless Docker has yet to send its
+//!   names (at every response).
+//! - On a host that has policies, a container whose identity is known is open within [`BOUND`]
+//!   (whenever a host has acted).
+//! - A host that has had policies for [`BOUND`] and owns free addresses answers no attach with "not
+//!   now" (at every response).
 //!
 //! The router is asked nothing. A host *has policies* from the moment at which its kernel has a
 //! container open and its disk is up to date, until it loses its state. A container's *identity is

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! 0         6         12     14
-//! to (MAC)  from (MAC) 0806  Ethernet, IPv4, request or reply, sender (MAC, IP), target (MAC, IP)      ARP (RFC 826)
-//! to (MAC)  from (MAC) 9000  number, from, to (containers), 1 for a request, padding                   message
+//! to (MAC)  from (MAC) 0806  ARP (RFC 826): Ethernet, IPv4, request or reply,
+//!                            sender (MAC, IP), target (MAC, IP)
+//! to (MAC)  from (MAC) 9000  message: number, from, to (containers), 1 for a request, padding
 //! ```
 //!
 //! A message over IPv6 has the type 9001. ARP with the protocol type of IPv6 stands for neighbour

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  containers ──┐          ┌── sleeve port ───► router
-//!               ├─ bridge ─┤                                  the two uplinks exchange no frames with each other
+//!               ├─ bridge ─┤   (the two uplinks exchange no frames with each other)
 //!  the host ────┘          └── VXLAN device ──► other kernels
 //! ```
 //!

@@ -309,7 +309,9 @@ impl World {
 /// that the rules have address sets: one with all containers, and one with the selected ones.
 fn isolate(name: String, containers: &BTreeSet<usize>) -> AppliedPolicy {
     let names: Vec<String> = containers.iter().copied().map(id).collect();
-    let selector = serde_json::json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
+    let selector = serde_json::json!({
+        "matchExpressions": [{"key": "name", "operator": "In", "values": names}],
+    });
     let ingress = serde_json::json!([
         {"from": [{"namespaceSelector": {}}], "ports": [{"port": 81}]},
         {"from": [{"podSelector": selector}], "ports": [{"port": 82}]},

@@ -1,16 +1,21 @@
 //! Invariants that must hold at all times, under any fault.
 //!
-//! | rule | checked |
-//! |---|---|
-//! | no address is used by two containers, unless one's host was removed while it ran | whenever a container link was made or switched |
-//! | no two routers claim the same address, and a container uses only addresses that its router owns | whenever a router writes its state |
-//! | an address is persisted before it is returned, and stays persisted | at every response, and whenever a router writes its state |
-//! | no counter is used twice with the same key, and nothing is sent unencrypted that must not be | at every packet |
-//! | the control plane settles in a bounded number of passes, no deadline stays due, and no incarnation is used twice | `host.rs` |
-//! | only gateways send to other sites, and never unencrypted | at every dial and packet |
-//! | no router admits a peer that has neither the secret nor a token | `administrator.rs` |
-//! | a router keeps no container closed that it could open | `availability.rs` |
-//! | no frame is duplicated, loops, or reaches the wrong container | `traffic.rs` |
+//! The rules, each with when or where it is checked:
+//!
+//! - No address is used by two containers, unless one's host was removed while it ran (whenever a
+//!   container link was made or switched).
+//! - No two routers claim the same address, and a container uses only addresses that its router
+//!   owns (whenever a router writes its state).
+//! - An address is persisted before it is returned, and stays persisted (at every response, and
+//!   whenever a router writes its state).
+//! - No counter is used twice with the same key, and nothing is sent unencrypted that must not be
+//!   (at every packet).
+//! - The control plane settles in a bounded number of passes, no deadline stays due, and no
+//!   incarnation is used twice (`host.rs`).
+//! - Only gateways send to other sites, and never unencrypted (at every dial and packet).
+//! - No router admits a peer that has neither the secret nor a token (`administrator.rs`).
+//! - A router keeps no container closed that it could open (`availability.rs`).
+//! - No frame is duplicated, loops, or reaches the wrong container (`traffic.rs`).
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,8 +1,8 @@
 //! The sites of a world: their hosts, gateways and addresses, and which site dials which.
 //!
 //! ```text
-//!  site 1 ── QUIC ──► site 0 ◄── QUIC ── site 2       the first one or two hosts of a site are its gateways
-//!     ▲                                    │
+//!  site 1 ── QUIC ──► site 0 ◄── QUIC ── site 2       the first one or two hosts of a site
+//!     ▲                                    │          are its gateways
 //!     └────────── in some worlds ──────────┘
 //! ```
 

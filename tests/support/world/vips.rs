@@ -87,7 +87,12 @@ impl World {
     /// Draws a policy for the replicas. With more than eight rules, containers share their chains.
     fn draw_policy(&mut self) -> AppliedPolicy {
         let selector = serde_json::json!({"matchLabels": {"name": SERVICE}});
-        let rule = |port| serde_json::json!({"from": [{"podSelector": selector}], "ports": [{"port": port}]});
+        let rule = |port| {
+            serde_json::json!({
+                "from": [{"podSelector": selector}],
+                "ports": [{"port": port}],
+            })
+        };
         let ingress: Vec<_> = (100..self.rng.random_range(100..116)).map(rule).collect();
         AppliedPolicy::from(&Object {
             kind: Kind::NetworkPolicy,

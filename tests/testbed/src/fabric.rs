@@ -1,8 +1,8 @@
 //! The underlay network between hosts, with fault injection.
 //!
 //! ```text
-//!   host1            host2            host3          hosts: namespaces, eth<S> = 10.99.<S>.<N>/24, MTU 1500
-//!     │ eth0           │ eth0           │ eth0
+//!   host1            host2            host3          hosts: namespaces, MTU 1500,
+//!     │ eth0           │ eth0           │ eth0              eth<S> = 10.99.<S>.<N>/24
 //!   ──┴────────────────┴────────────────┴──────      seg0: a bridge in the fabric's own namespace
 //!        every fault is an nftables rule here
 //! ```
@@ -75,10 +75,8 @@ impl Fabric {
     /// When this process may not create namespaces.
     pub fn private() -> Result<Self> {
         let none: Option<&str> = None;
-        unshare(CloneFlags::CLONE_NEWNS).context(
-            "namespaces need root: see \
-                                                  tests/scripts/as-root.sh",
-        )?;
+        unshare(CloneFlags::CLONE_NEWNS)
+            .context("namespaces need root: see tests/scripts/as-root.sh")?;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
         mount(
             Some("tmpfs"),

@@ -33,8 +33,12 @@ const FOREIGN_VARIABLES: [&str; 7] = [
 /// A VIP is the only /32 on the NIC.
 const POWER_OFF: &str = "lock=/var/lib/weft/lock; flock -n $lock true || kill -KILL $(cat $lock)
     flock $lock true; nft flush ruleset; rm -r /run/weft
-    for link in $(ip -brief link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx 'lo\\|eth0'); do ip link del $link; done
-    for vip in $(ip -brief address show eth0 | grep -o '[0-9.]*/32'); do ip address del $vip dev eth0; done";
+    for link in $(ip -brief link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx 'lo\\|eth0'); do
+        ip link del $link
+    done
+    for vip in $(ip -brief address show eth0 | grep -o '[0-9.]*/32'); do
+        ip address del $vip dev eth0
+    done";
 
 /// A host on which commands are typed.
 #[derive(Debug)]

@@ -2,9 +2,10 @@
 //! perhaps NAT at its edge.
 //!
 //! ```text
-//!   site 0: 10.99.0.0/24 ── .254 ─┤        ├─ .254 ── site 1: 10.99.1.0/24, seen from outside as 198.18.1.254
-//!                                 │ fabric │
-//!                                  internet       a TUN device: a thread reinjects its packets, with delay and loss
+//!   site 0: 10.99.0.0/24 ── .254 ─┤        ├─ .254 ── site 1: 10.99.1.0/24,
+//!                                 │ fabric │          seen from outside as 198.18.1.254
+//!                                  internet       a TUN device: a thread reinjects its packets,
+//!                                                 with delay and loss
 //! ```
 
 mod edge;

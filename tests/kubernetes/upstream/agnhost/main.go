@@ -1,5 +1,5 @@
-// Command agnhost stands in for the test image of Kubernetes, and for the worker of cyclonus if it is called as
-// /worker. It has only the commands and flags that the two suites use, and only IPv4.
+// Command agnhost stands in for the test image of Kubernetes, and for the worker of cyclonus if it
+// is called as /worker. It has only the commands and flags that the two suites use, and only IPv4.
 package main
 
 import (

@@ -13,13 +13,15 @@ import (
 	"time"
 )
 
-// TCP and the resolver would repeat a lost packet only after a probe has timed out, so a probe makes several attempts.
+// TCP and the resolver would repeat a lost packet only after a probe has timed out, so a probe
+// makes several attempts.
 const attempts = 2
 
 // The conformance suite tells a drop from a refusal by this word.
 var errTimeout = errors.New("TIMEOUT")
 
-// firstResult starts attempts at even intervals until one has a result, or else fails with errTimeout.
+// firstResult starts attempts at even intervals until one has a result, or else fails with
+// errTimeout.
 func firstResult[T any](timeout time.Duration, attempt func(deadline time.Time) (T, error)) (T, error) {
 	type result struct {
 		value T

@@ -1,7 +1,8 @@
 package main
 
-// Many kernels track and filter SCTP, but have no sockets for it. So a probe is the first half of the handshake
-// (RFC 9260, section 5.1) over raw sockets: an INIT chunk, and the INIT ACK that answers it.
+// Many kernels track and filter SCTP, but have no sockets for it. So a probe is the first half of
+// the handshake (RFC 9260, section 5.1) over raw sockets: an INIT chunk, and the INIT ACK that
+// answers it.
 
 import (
 	"encoding/binary"

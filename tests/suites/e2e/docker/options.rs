@@ -1,7 +1,8 @@
 //! Every row of the table of options in `docs/docker.md`, on two hosts.
 //!
 //! ```text
-//!   host1: server, and the Compose service `api`        host2: client, odd, and one container on each other network
+//!   host1: server, and the Compose service `api`
+//!   host2: client, odd, and one container on each other network
 //! ```
 
 use std::collections::BTreeSet;
@@ -20,7 +21,10 @@ const GUIDE: &str = include_str!("../../../../docs/docker.md");
 /// What every script can use.
 const PRELUDE: &str = r#"exec 2>&1
 create() { docker network create -d weft --ipam-driver weft "$@"; }
-start() { docker run -d --stop-timeout 0 "$@" box:1 sh -c 'hostname > /tmp/index.html; exec httpd -f -h /tmp'; }
+start() {
+  docker run -d --stop-timeout 0 "$@" box:1 \
+    sh -c 'hostname > /tmp/index.html; exec httpd -f -h /tmp'
+}
 inside() { name=$1; shift; docker exec "$name" busybox timeout 5 busybox "$@"; }
 page() { inside "$1" wget -q -O - "http://$2"; }
 local_page() { busybox timeout 5 busybox wget -Y off -q -O - "http://$1"; }
@@ -29,23 +33,29 @@ up() { echo "{version: '2.4', $1}" | docker-compose --project-name shop --file -
 
 /// The scripts that start the containers of each host.
 const SETUP: [&str; 2] = [
-    r#"start --name server --network weft --network-alias www.example --hostname front --domainname lab.example \
-         --ip 10.32.0.7 -p 8080:80
-       up "services: {api: {image: 'box:1', command: [sh, -c, 'hostname > /tmp/index.html; exec httpd -f -h /tmp'],
-             container_name: first.api, hostname: back, dns: 169.254.32.53, ports: ['8081:80'], stop_grace_period: 0s,
+    r#"start --name server --network weft --network-alias www.example \
+         --hostname front --domainname lab.example --ip 10.32.0.7 -p 8080:80
+       up "services: {api: {image: 'box:1',
+             command: [sh, -c, 'hostname > /tmp/index.html; exec httpd -f -h /tmp'],
+             container_name: first.api, hostname: back, dns: 169.254.32.53, ports: ['8081:80'],
+             stop_grace_period: 0s,
              mac_address: '02:00:00:00:00:08',
              networks: {net: {aliases: [api.example], ipv4_address: 10.32.0.8, priority: 5}}}},
            networks: {net: {external: true, name: weft}}""#,
     "create --subnet 10.32.5.0/24 --attachable --scope local --label owner=ops part
-     docker network create --config-only --ipam-driver weft --subnet 10.32.0.0/12 --ip-range 10.32.6.0/24 template
+     docker network create --config-only --ipam-driver weft --subnet 10.32.0.0/12 \
+       --ip-range 10.32.6.0/24 template
      docker network create -d weft --config-from template ranged
      create --internal inner
-     start --name client --network weft --dns 169.254.32.53 --dns-search example --dns-option attempts:3 \
-       --add-host printer:192.0.2.9 --sysctl net.ipv4.ip_default_ttl=33 --expose 80 -P -p 127.0.0.1:53:53/udp
+     start --name client --network weft --dns 169.254.32.53 --dns-search example \
+       --dns-option attempts:3 \
+       --add-host printer:192.0.2.9 --sysctl net.ipv4.ip_default_ttl=33 \
+       --expose 80 -P -p 127.0.0.1:53:53/udp
      start --name left-out --label com.docker.compose.project=shop --dns 169.254.32.53
      start --name in-part --network part
      start --name in-range --network ranged
-     start --name odd --network name=inner,driver-opt=speed=9 --link server:sql --link-local-ip 169.254.7.7 \
+     start --name odd --network name=inner,driver-opt=speed=9 --link server:sql \
+       --link-local-ip 169.254.7.7 \
        --dns 192.0.2.9 --dns 169.254.32.53 -p 8082:80",
 ];
 

@@ -25,14 +25,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const POLICY: &str = "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: vault}
-spec: {podSelector: {matchLabels: {name: vault}}, ingress: [{from: [{podSelector: {matchLabels: {name: one}}}]}]}
+spec: {podSelector: {matchLabels: {name: vault}},
+  ingress: [{from: [{podSelector: {matchLabels: {name: one}}}]}]}
 ";
 
 const NGINX: &str = "daemon off; master_process off; user root root; pid /tmp/pid; events {}
 http {
   access_log off;
   upstream backends { server one; server two; }
-  server { location / { proxy_pass http://backends; proxy_next_upstream off; proxy_connect_timeout 4s; } }
+  server { location / { proxy_pass http://backends; proxy_next_upstream off;
+    proxy_connect_timeout 4s; } }
 }";
 
 /// Returns the host name of the web server at this address, or of its upstream.

@@ -26,7 +26,8 @@ weft() { "$programs/weft" -o json "$@"; }
 text() { "$programs/weft" "$@"; }
 first() { exec 3< <(exec "$programs/weft" -o json "$@"); sed '/}$/q' <&3; kill $!; }
 "#;
-const POLICY: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "db"},
+const POLICY: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+  "metadata": {"name": "db"},
   "spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"],
     "ingress": [{"ports": [{"port": 80}]}], "egress": [{"ports": [{"port": 80}]}]}}"#;
 

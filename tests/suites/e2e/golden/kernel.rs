@@ -11,7 +11,8 @@ use weft_tests::kernel::nft;
 use weft_tests::{Fabric, Host, deadline, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
-const POLICY: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "all"},
+const POLICY: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+  "metadata": {"name": "all"},
   "spec": {"podSelector": {}}}"#;
 const FAMILIES: [&str; 6] = ["inet", "ip", "ip6", "bridge", "netdev", "arp"];
 /// Tables of other programs, and of the routers of other bridges.
@@ -120,7 +121,8 @@ fn add_later_objects(host: &Host) -> Result<()> {
              add chain {table} later-target
              add rule {table} later-target meta mark @later-set counter
              add rule {table} later-target meta mark {{ 2, 3 }} counter
-             add map {table} later-map {{ type mark : verdict; elements = {{ 1 : jump later-target }}; }}
+             add map {table} later-map {{ type mark : verdict;
+               elements = {{ 1 : jump later-target }}; }}
              add chain {table} later-chain
              add rule {table} later-chain meta mark vmap @later-map\n"
         );

@@ -16,10 +16,12 @@ use super::page::{self, shell};
 /// Installs Weft and the programs of the page. Avahi runs as root and without D-Bus.
 const INSTALL: &str = r#"set -e; ln -s $PWD/weft /usr/local/bin/
 for program in mdns-scan ddsperf 'avahi-daemon --no-drop-root --no-chroot --no-rlimits'; do
-  printf '#!/bin/sh\n%s\nexec %s "$@"\n' "$environment" "$program" | install /dev/stdin /usr/local/bin/${program%% *}
+  printf '#!/bin/sh\n%s\nexec %s "$@"\n' "$environment" "$program" |
+    install /dev/stdin /usr/local/bin/${program%% *}
 done
 mkdir -p /etc/avahi
-printf '[server]\nenable-dbus=no\n[publish]\npublish-workstation=yes\n' > /etc/avahi/avahi-daemon.conf
+printf '[server]\nenable-dbus=no\n[publish]\npublish-workstation=yes\n' \
+  > /etc/avahi/avahi-daemon.conf
 echo avahi:x:0:0::/:/bin/false >> /etc/passwd; echo avahi:x:0: >> /etc/group"#;
 
 #[test]

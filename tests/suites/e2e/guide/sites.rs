@@ -86,7 +86,8 @@ fn log_in(client: &Machine, server: &Machine) -> Result<()> {
     server.shell(&format!(
         "{programs}; cd /run/fabric; ssh-keygen -q -t ed25519 -N '' -f key
          mkdir -p /run/sshd; echo sshd:x:65534:65534::/run/sshd: >> /etc/passwd
-         $(command -v sshd) -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no"
+         $(command -v sshd) -f /dev/null -h $PWD/key \
+           -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no"
     ))?;
     let (address, _) = deadline::until("the address is listed", Duration::from_secs(20), || {
         let column = client.shell(&format!(

@@ -27,7 +27,8 @@ fn compose_file(version: &str, startup: u32) -> String {
 services:
   web:
     image: {IMAGE}
-    command: ["/bin/sh", "-c", "trap 'sleep 3; exit' TERM; sleep {startup}; echo {version} > /tmp/index.html; httpd -f -h /tmp & wait"]
+    command: ["/bin/sh", "-c", "trap 'sleep 3; exit' TERM; sleep {startup};
+      echo {version} > /tmp/index.html; httpd -f -h /tmp & wait"]
     healthcheck: {{test: "wget -q -O /dev/null http://127.0.0.1", interval: 1s, start_period: 30s}}
     stop_grace_period: 30s
 networks:

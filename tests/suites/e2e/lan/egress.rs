@@ -76,7 +76,12 @@ fn the_containers_of_a_name_use_the_egress_vip_and_others_their_host_address() -
                 serde_json::from_str(&site.hosts[2].expect(&["egress", "-o", "json"])?)?;
             ensure!(
                 listed["egress"][0]
-                    == json!({"name": "web", "address": VIP, "host": site.hosts[owner].name(), "peer": site.hosts[owner].peer_name()?}),
+                    == json!({
+                        "name": "web",
+                        "address": VIP,
+                        "host": site.hosts[owner].name(),
+                        "peer": site.hosts[owner].peer_name()?,
+                    }),
                 "{listed:#}"
             );
             ensure!(

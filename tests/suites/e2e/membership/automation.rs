@@ -81,7 +81,8 @@ fn init_and_join_converge_on_hosts_that_were_set_up_from_files_or_flags() -> Res
 /// Makes the files for the playbook: the secret, an archive, and an `ssh` whose first argument is a
 /// machine's pid.
 const PREPARE: &str = r#"set -e; weft=$PWD/weft; cd "$home"; $weft secret generate > secret
-mkdir weft-0; printf '#!/bin/sh\nexec %s "$@"' $weft | install /dev/stdin weft-0/weft; tar -czf weft.tar.gz weft-0
+mkdir weft-0; printf '#!/bin/sh\nexec %s "$@"' $weft | install /dev/stdin weft-0/weft
+tar -czf weft.tar.gz weft-0
 cat > ssh <<'END'
 #!/bin/bash
 exec nsenter --target "$1" --mount --uts --pid --net sh -c "${@: -1}"
@@ -96,7 +97,14 @@ fn the_playbook_sets_up_a_cluster_is_idempotent_and_brings_a_rebuilt_admin_back(
         admin.shell(&format!("home={}; {PREPARE}", home.display()))?;
         let group = |server: &Server<'_>| {
             let host = server.host();
-            json!({"hosts": {host.name(): {"ansible_host": host.address(), "ansible_ssh_args": server.machine.pid().to_string()}}})
+            json!({
+                "hosts": {
+                    host.name(): {
+                        "ansible_host": host.address(),
+                        "ansible_ssh_args": server.machine.pid().to_string(),
+                    },
+                },
+            })
         };
         let variables = json!({
             "ansible_become": false,

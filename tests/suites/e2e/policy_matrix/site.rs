@@ -6,7 +6,8 @@
 //!                  host1             host2             host3, the holder
 //!   segment 0 ───────┴─────────────────┴──────┬─────────┘ │      VIPs for web and other2
 //!                                            lan          │
-//!   segment 1 ───────────────────────────────── outer ────┘      a VIP for web, and the egress VIP of jail1
+//!   segment 1 ───────────────────────────────── outer ────┘      a VIP for web, and the egress VIP
+//!                                                                of jail1
 //! ```
 //!
 //! The policies isolate the ingress of `web` and `twin`, and the egress of the jails. They allow
@@ -200,7 +201,11 @@ impl<'a> Site<'a> {
     /// Applies the policies as `NetworkPolicy`, and returns everything that the command has
     /// printed.
     fn try_apply(&self) -> Result<String> {
-        let named = |names: &[&str]| json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
+        let named = |names: &[&str]| {
+            json!({
+                "matchExpressions": [{"key": "name", "operator": "In", "values": names}],
+            })
+        };
         let mut peers = vec![json!({"podSelector": named(&["front1", "front2", "front3"])})];
         peers.extend(FRIENDS.map(|address| json!({"ipBlock": {"cidr": single(address)}})));
         let ports = json!([{"port": 80}, {"port": 80, "protocol": "UDP"}]);
@@ -208,7 +213,10 @@ impl<'a> Site<'a> {
             let header = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy";
             format!("{header}\nmetadata: {{name: {name}}}\nspec: {spec}\n")
         };
-        let ingress = json!({"podSelector": named(&["web", "twin"]), "ingress": [{"from": peers, "ports": ports}]});
+        let ingress = json!({
+            "podSelector": named(&["web", "twin"]),
+            "ingress": [{"from": peers, "ports": ports}],
+        });
         let egress = json!({
             "podSelector": named(&["jail1", "jail2"]),
             "policyTypes": ["Egress"],
@@ -269,8 +277,11 @@ impl<'a> Site<'a> {
         let policy = |direction: &str, end: &str, subject: Value| {
             let holder = format!("{}/32", self.gateways[HOLDER]);
             let strangers = [&STRANGERS.map(single)[..], &[holder]].concat();
-            let closed = ["tcp", "udp"]
-                .map(|protocol| json!({protocol: {"destinationPort": {"range": {"start": 81, "end": 82}}}}));
+            let closed = ["tcp", "udp"].map(|protocol| {
+                json!({
+                    protocol: {"destinationPort": {"range": {"start": 81, "end": 82}}},
+                })
+            });
             let rules = json!([
                 {"action": "Deny", end: [pods(&["other"]), {"networks": strangers}]},
                 {"action": "Deny", end: [{"networks": ["0.0.0.0/0", "::/0"]}], "protocols": closed},

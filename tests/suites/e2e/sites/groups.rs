@@ -260,7 +260,8 @@ fn the_host_and_a_source_specific_member_with_isolated_egress_get_their_streams(
         pair.wait_crosses(GROUP, true)?;
 
         let policy = serde_json::json!({
-            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "quiet"},
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": {"name": "quiet"},
             "spec": {"podSelector": {"matchLabels": {"name": "quiet"}}, "policyTypes": ["Egress"]},
         });
         let file = fabric.home().join("policy.json");

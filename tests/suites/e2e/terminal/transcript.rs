@@ -139,7 +139,8 @@ fn read(machine: &Machine, command: &str, answer: &str, width: usize) -> Result<
     let typed = format!("stty -echo cols {width} rows 50; PATH=$PWD:$PATH; {quoted}");
     let script = format!("TERM=xterm exec script --quiet --return --command '{typed}' /dev/null");
     let shown = machine.run(&script, answer)?.stdout.replace("\r\n", "\n");
-    let shown = shown.strip_prefix(answer).unwrap_or(&shown); // what was typed before the prompt appeared
+    // What was typed before the prompt appeared.
+    let shown = shown.strip_prefix(answer).unwrap_or(&shown);
     let shown = shown.replace("[y/N] ", &format!("[y/N] {answer}"));
     let end = if shown.is_empty() || shown.ends_with('\n') {
         "\n"
@@ -171,7 +172,8 @@ fn steady(text: &str) -> String {
             (r"(fastpath.* ms +)  -( +)  -  ", "${1}1 B${2}1 B  "),
             (r"\bnetns-\d{10}\b", "netns-4026532251"),
             (r"\b(wv|ping-)[0-9a-f]+\b", "${1}1"),
-            (r"(?m)^.*Dropped.* frames: not-from-peer \d+\n", ""), // a probe that overtook its record
+            // A probe that overtook its record.
+            (r"(?m)^.*Dropped.* frames: not-from-peer \d+\n", ""),
             (r"\b\d+ frames\b", "3 frames"),
             (r"(:|-L )[3-6]\d{4}\b", "${1}40000"), // the other end of a connection
         ];

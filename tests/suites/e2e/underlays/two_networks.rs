@@ -113,8 +113,7 @@ fn a_path_that_carries_the_session_but_no_frames_is_left() -> Result<()> {
 }
 
 #[test]
-fn the_operator_keeps_traffic_on_the_vpn_by_listen_by_trusting_it_or_without_a_secret() -> Result<()>
-{
+fn the_operator_keeps_traffic_on_the_vpn_by_listen_by_trust_or_without_a_secret() -> Result<()> {
     scenario(|fabric| {
         let mut all = hosts(fabric, 6)?;
         let [bound, trusting, open] = all.get_disjoint_mut([0..2, 2..4, 4..6])?;

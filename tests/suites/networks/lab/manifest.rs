@@ -38,7 +38,12 @@ pub(super) fn policy(policy: &Policy) -> Value {
     }
     spec["policyTypes"] = types.into();
     let metadata = json!({"name": format!("p{}", policy.id), "namespace": word(policy.namespace)});
-    json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec})
+    json!({
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": metadata,
+        "spec": spec,
+    })
 }
 
 fn ports(port: Option<u16>) -> Value {
@@ -54,7 +59,13 @@ fn peers(peer: Peer) -> Value {
         Peer::Any => json!([]),
         Peer::Named(name) => json!([{"podSelector": {"matchLabels": {"name": word(name)}}}]),
         Peer::Namespace(namespace) => {
-            json!([{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": word(namespace)}}}])
+            json!([
+                {
+                    "namespaceSelector": {
+                        "matchLabels": {"kubernetes.io/metadata.name": word(namespace)},
+                    },
+                },
+            ])
         }
         Peer::Inside(block) => both
             .map(|(version, _)| json!({"ipBlock": {"cidr": subnet(block, version)}}))

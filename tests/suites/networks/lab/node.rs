@@ -324,7 +324,13 @@ fn docker_name(container: Container) -> String {
 }
 
 fn attachment(container: Container, netns: &Netns) -> Attachment {
-    let mapping = |protocol| json!({"hostPort": host_port(container.id), "containerPort": PORTS[0], "protocol": protocol});
+    let mapping = |protocol| {
+        json!({
+            "hostPort": host_port(container.id),
+            "containerPort": PORTS[0],
+            "protocol": protocol,
+        })
+    };
     let mappings = if container.published {
         json!(["tcp", "udp"].map(mapping))
     } else {

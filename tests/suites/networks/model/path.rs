@@ -172,7 +172,10 @@ fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
     {
         if flow.to.is_overlay() {
             // Docker gives its containers no IPv6 default route.
-            let is_docker = matches!(flow.to, Address::Container(id) if network.container(id).runtime == Runtime::Docker);
+            let is_docker = matches!(
+                flow.to,
+                Address::Container(id) if network.container(id).runtime == Runtime::Docker
+            );
             return Some(Path::from(own).certain_if(!is_docker || flow.version == Version::V4));
         }
         if let Some(mut routed) = by_announcer(network, own, flow.to) {

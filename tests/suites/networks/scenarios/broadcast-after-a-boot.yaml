@@ -1,4 +1,5 @@
-# An isolated container gets no broadcast. The order of the bridge hooks differs on Linux 6.1, and can after a boot.
+# An isolated container gets no broadcast. The order of the bridge hooks differs on Linux 6.1, and
+# can after a boot.
 settings: {salt: 1, datapath: Fastpath, secret: false, ipv6: true}
 steps:
 - {Join: {id: 1, site: East, second_nic: false, exposed: true, forwards: false, docker: false}}

@@ -1,4 +1,5 @@
-# An egress IP must not close a port that Docker publishes. A project reaches its VIP, and an isolated backend itself.
+# An egress IP must not close a port that Docker publishes. A project reaches its VIP, and an
+# isolated backend itself.
 settings: {salt: 1, datapath: Fastpath, secret: false, ipv6: false}
 steps:
 - {Join: {id: 1, site: East, second_nic: false, exposed: true, forwards: false, docker: true}}

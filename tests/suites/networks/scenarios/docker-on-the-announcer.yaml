@@ -1,4 +1,5 @@
-# Without route masquerade, a machine sees the overlay address of a Docker container on the announcer too.
+# Without route masquerade, a machine sees the overlay address of a Docker container on the
+# announcer too.
 settings: {salt: 6072, datapath: Fastpath, secret: false, ipv6: false}
 steps:
 - {Join: {id: 1, site: East, second_nic: true, exposed: true, forwards: false, docker: true}}

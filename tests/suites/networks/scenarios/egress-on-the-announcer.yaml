@@ -1,4 +1,5 @@
-# On an announcer, its own route takes precedence over an egress IP. `weft policy test` must allow for that.
+# On an announcer, its own route takes precedence over an egress IP. `weft policy test` must allow
+# for that.
 settings: {salt: 1798624101, datapath: Fastpath, secret: false, ipv6: false}
 steps:
 - {Join: {id: 1, site: East, second_nic: true, exposed: true, forwards: false, docker: false}}

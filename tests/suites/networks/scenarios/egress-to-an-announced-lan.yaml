@@ -1,4 +1,5 @@
-# The owner of an egress IP takes a subnet route, so a policy on the announcer sees the container's own address.
+# The owner of an egress IP takes a subnet route, so a policy on the announcer sees the container's
+# own address.
 settings: {salt: 1798687958, datapath: Fastpath, secret: true, ipv6: false}
 steps:
 - {Join: {id: 1, site: East, second_nic: true, exposed: true, forwards: true, docker: false}}

@@ -1,5 +1,5 @@
-# A host without a bridge address must not forward packets for containers by its default route. After the first route,
-# the remedy in its status connects the older namespaces.
+# A host without a bridge address must not forward packets for containers by its default route.
+# After the first route, the remedy in its status connects the older namespaces.
 settings: {salt: 5050, datapath: Sleeve, secret: true, ipv6: true}
 steps:
 - {Join: {id: 1, site: West, second_nic: true, exposed: false, forwards: false, docker: false}}

@@ -1,5 +1,5 @@
-# A saved ruleset that predates a route must send neither the clients of an egress IP nor the replies of a bridge address
-# to the default route.
+# A saved ruleset that predates a route must send neither the clients of an egress IP nor the
+# replies of a bridge address to the default route.
 settings: {salt: 5071, datapath: Fastpath, secret: true, ipv6: true}
 steps:
 - {Join: {id: 1, site: West, second_nic: true, exposed: true, forwards: false, docker: false}}

@@ -1,5 +1,6 @@
-# A VIP must not open its backend to other hosts, neither with `--local` nor at a host port. Each way to the backend
-# evaluates the real client, and a host without a backend reaches a `--local` VIP through its owner.
+# A VIP must not open its backend to other hosts, neither with `--local` nor at a host port. Each
+# way to the backend evaluates the real client, and a host without a backend reaches a `--local` VIP
+# through its owner.
 settings: {salt: 1, datapath: Native, secret: false, ipv6: false}
 steps:
 - {Join: {id: 1, site: East, second_nic: false, exposed: true, forwards: false, docker: false}}
