@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use cargo_metadata::{CargoOpt, Metadata, MetadataCommand};
 use regex::Regex;
 
-fn root() -> Result<&'static Path> {
+pub(crate) fn root() -> Result<&'static Path> {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .context("the crate stands in the workspace")
@@ -71,7 +71,7 @@ impl Source {
     }
 }
 
-fn collect(dir: &Path, wanted: &str, found: &mut Vec<PathBuf>) -> Result<()> {
+pub(crate) fn collect(dir: &Path, wanted: &str, found: &mut Vec<PathBuf>) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path
@@ -149,8 +149,10 @@ fn product_sources() -> Result<Vec<Source>> {
 fn only_the_items_marked_as_tests_are_exempt_from_the_rules() {
     let text = "\
         #[cfg(test)]\nmod tests;\nuse first;\n\
-        impl Second {\n    #[cfg(test)]\n    fn probe() {\n        hidden();\n    }\n    fn third() {}\n}\n\
-        // A comment.\n#[cfg(test)]\n#[expect(lint)]\nmod more {\n    fn hidden() {}\n}\nfn fourth() {}\n";
+        impl Second {\n    #[cfg(test)]\n    fn probe() {\n        hidden();\n    }\
+        \n    fn third() {}\n}\n\
+        // A comment.\n#[cfg(test)]\n#[expect(lint)]\nmod more {\n    fn hidden() {}\n}\n\
+        fn fourth() {}\n";
     let source = Source {
         path: String::new(),
         text: text.to_owned(),
@@ -165,7 +167,7 @@ fn only_the_items_marked_as_tests_are_exempt_from_the_rules() {
     assert_eq!(source.product_lines(), expected);
 }
 
-fn none(what: &str, offenders: &[String]) -> Result<()> {
+pub(crate) fn none(what: &str, offenders: &[String]) -> Result<()> {
     ensure!(
         offenders.is_empty(),
         "{what}:\n  {}",
@@ -440,7 +442,8 @@ fn the_docker_plugin_is_confined_like_the_router() -> Result<()> {
 
 /// The names of all `#[test]` functions, and of the shell functions in `tests/kubernetes`.
 fn test_functions() -> Result<Vec<String>> {
-    let rust = Regex::new(r"#\[(?:tokio::)?test\b.*\n(?:\s*#\[.*\n)*\s*(?:async )?fn (\w+)\(")?;
+    let rust =
+        Regex::new(r"#\[(?:tokio::)?test\b.*\n(?:\s*#\[[^\]]*\]\n)*\s*(?:async )?fn (\w+)\(")?;
     let shell = Regex::new(r"(?m)^(\w+)\(\) \{")?;
     let mut names = Vec::new();
     for source in sources()? {
