@@ -4,3 +4,4 @@
 mod architecture;
 mod layers;
 mod problems;
+mod width;
