@@ -5,8 +5,8 @@
 //! ```text
 //!  accept tasks ─┐ bounded                       ┌── execute(Output::Dial | Send | Close)
 //!  dial tasks  ──┼──────────► Transport::next ───┤
-//!  readers     ──┤            (TransportEvent)   └─► the socket, or a writer task if it would block
-//!  writers     ──┘
+//!  readers     ──┤            (TransportEvent)   └─► the socket, or a writer task
+//!  writers     ──┘                                   if the socket would block
 //! ```
 //!
 //! The report channel is bounded, so tasks block while the control loop is busy, and TCP or QUIC

@@ -46,7 +46,9 @@ impl WriteHalf {
             let result = match self {
                 Self::Tcp(half) => half.try_write(rest),
                 Self::Quic(half) => {
-                    match Pin::new(half).poll_write(&mut Context::from_waker(Waker::noop()), rest) {
+                    // quinn has no `try_write`, so poll once, without asking to be woken.
+                    let mut context = Context::from_waker(Waker::noop());
+                    match Pin::new(half).poll_write(&mut context, rest) {
                         Poll::Ready(result) => result.map_err(io::Error::from),
                         Poll::Pending => break,
                     }
@@ -72,6 +74,7 @@ impl WriteHalf {
     /// would discard it. For TCP, the kernel sends any remaining data after the close.
     pub(super) async fn finish(self) {
         if let Self::Quic(mut half) = self {
+            // An error means that the stream or the connection has already ended.
             let _ = half.finish();
             let _ = half.stopped().await;
         }
@@ -100,6 +103,7 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     if ip.is_ipv4() {
         SocketAddr::new(ip, address.port())
     } else {
+        // Rebuilding the address would lose its IPv6 scope ID.
         address
-    } // keeps the IPv6 scope ID
+    }
 }

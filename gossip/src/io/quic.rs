@@ -96,7 +96,7 @@ impl Quic {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let endpoint = {
-            let _there = handle.enter(); // quinn spawns the endpoint's tasks on the current runtime
+            let _guard = handle.enter(); // quinn spawns the endpoint's tasks on the current runtime
             endpoint(port, restartable(identity), Some(server))?
         };
         let accepting = accept(endpoint.clone(), local.port(), reports);
@@ -106,6 +106,7 @@ impl Quic {
             local,
             open_port,
         };
+
         let (end, ended) = oneshot::channel::<()>();
         let serve = async move {
             let supervised = Supervised::task("the QUIC endpoint", Duration::ZERO);
@@ -148,12 +149,9 @@ impl Drop for Quic {
 /// (section 21.11).
 fn restartable(identity: &Identity) -> EndpointConfig {
     let reset_key = hmac::Key::new(hmac::HMAC_SHA256, &identity.subkey(b"weft quic reset key"));
-    let id_key = u64::from_le_bytes(
-        identity
-            .subkey(b"weft quic connection id key")
-            .as_chunks()
-            .0[0],
-    );
+    let id_secret = identity.subkey(b"weft quic connection id key");
+    let id_key = u64::from_le_bytes(id_secret.as_chunks().0[0]);
+
     let mut config = EndpointConfig::new(Arc::new(reset_key));
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)));
     // All peers need their reset at the same moment. A reset is smaller than the packet that causes
@@ -186,6 +184,7 @@ fn transport_config() -> Result<TransportConfig, quinn::VarIntBoundsExceeded> {
         .initial_rtt(INITIAL_RTT)
         .keep_alive_interval(Some(KEEP_ALIVE))
         .datagram_receive_buffer_size(None)
+        // Datagrams never exceed `LARGEST_DATAGRAM`, so there is nothing to discover.
         .mtu_discovery_config(None);
     Ok(config)
 }
@@ -208,6 +207,8 @@ impl QuicDialer {
         try_addresses(&target, limit, |address| self.connect(address)).await
     }
 
+    /// Dials from the router's port and, after a while, from a spare one. A failure of the spare
+    /// port or of the diagnosis leaves the first attempt running.
     async fn connect(&self, address: SocketAddr) -> Result<NewConnection, ConnectionError> {
         tokio::select! {
             result = self.connect_from(&self.endpoint, address) => Ok(result?),
@@ -220,17 +221,18 @@ impl QuicDialer {
     async fn diagnose(&self, address: SocketAddr) -> Option<ConnectionError> {
         sleep(SPARE_PORT_AFTER).await;
         let local = source_towards(address, self.local.ip())?;
-        let needs = LARGEST_DATAGRAM + if address.is_ipv4() { 28 } else { 48 }; // the IP and UDP headers
+        let ip_and_udp_headers = if address.is_ipv4() { 28 } else { 48 };
+        let needs = LARGEST_DATAGRAM + ip_and_udp_headers;
         let is_too_small = echo::is_path_too_small(local, address).await.ok()?;
         is_too_small.then_some(ConnectionError::PathTooSmall(needs))
     }
 
     async fn connect_from_spare_port(&self, address: SocketAddr) -> Result<NewConnection, String> {
         sleep(SPARE_PORT_AFTER).await;
-        let spare = Port::spare(&self.open_port, address)
-            .and_then(|port| endpoint(port, EndpointConfig::default(), None));
-        self.connect_from(&spare.map_err(|error| error.to_string())?, address)
-            .await
+        let port = Port::spare(&self.open_port, address).map_err(to_text)?;
+        // Random keys: only one endpoint may use those of `restartable`.
+        let spare = endpoint(port, EndpointConfig::default(), None).map_err(to_text)?;
+        self.connect_from(&spare, address).await
     }
 
     async fn connect_from(
@@ -238,21 +240,18 @@ impl QuicDialer {
         endpoint: &Endpoint,
         address: SocketAddr,
     ) -> Result<NewConnection, String> {
-        let port = endpoint
-            .local_addr()
-            .map_err(|error| error.to_string())?
-            .port();
+        let port = endpoint.local_addr().map_err(to_text)?.port();
         let connecting = endpoint.connect_with(self.client.clone(), address, NAME);
-        let connection = connecting.map_err(|error| error.to_string())?.await;
-        let connection = QuicConnection::new(connection.map_err(|error| error.to_string())?);
-        let stream = connection
-            .connection
-            .open_bi()
-            .await
-            .map_err(|error| error.to_string())?;
+        let connection = connecting.map_err(to_text)?.await;
+        let connection = QuicConnection::new(connection.map_err(to_text)?);
+        let stream = connection.connection.open_bi().await.map_err(to_text)?;
         let local = source_towards(address, self.local.ip());
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
     }
+}
+
+fn to_text(error: impl std::error::Error) -> String {
+    error.to_string()
 }
 
 /// The source address that the kernel would choose for `remote`. Connecting a UDP socket sends no
@@ -278,7 +277,7 @@ async fn accept(endpoint: Endpoint, port: u16, reports: Sender<Report>) {
         let source = source_key(incoming.remote_address().ip());
         match handshakes.decide(source, incoming.remote_address_validated()) {
             Decision::Begin(permit) => {
-                tokio::spawn(greet(incoming, port, permit, reports.clone()));
+                tokio::spawn(complete_handshake(incoming, port, permit, reports.clone()));
             }
             Decision::Retry => drop(incoming.retry()), // Cannot fail for an unvalidated address.
             Decision::Ignore => incoming.ignore(),
@@ -288,25 +287,27 @@ async fn accept(endpoint: Endpoint, port: u16, reports: Sender<Report>) {
 
 /// Completes an inbound handshake, and reports the connection once the client has opened its
 /// stream.
-async fn greet(incoming: Incoming, port: u16, permit: Permit, reports: Sender<Report>) {
+async fn complete_handshake(
+    incoming: Incoming,
+    port: u16,
+    permit: Permit,
+    reports: Sender<Report>,
+) {
     let remote = incoming.remote_address();
-    let greeting = async {
-        let connection = QuicConnection::new(incoming.await.map_err(|error| error.to_string())?);
-        let stream = connection
-            .connection
-            .accept_bi()
-            .await
-            .map_err(|error| error.to_string())?;
+    let handshake = async {
+        let connection = QuicConnection::new(incoming.await.map_err(to_text)?);
+        let stream = connection.connection.accept_bi().await.map_err(to_text)?;
         let local = connection.connection.local_ip();
         connection.opened(stream, local.map(|ip| SocketAddr::new(ip, port)))
     };
-    match timeout(HANDSHAKE_TIMEOUT, greeting).await {
+    match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(connection)) => {
             let _ = reports.send(Report::Accepted(connection)).await;
         }
         Ok(Err(error)) => tracing::debug!(%remote, error, "QUIC handshake failed"),
         Err(_) => tracing::debug!(%remote, "QUIC handshake timed out"),
     }
+    // The permit also covers the wait for the control loop, which limits the queued connections.
     drop(permit);
 }
 
@@ -330,7 +331,11 @@ impl QuicConnection {
     /// this.
     pub(super) fn take_migration(&mut self) -> Option<SocketAddr> {
         let current = canonical(self.connection.remote_address());
-        (std::mem::replace(&mut self.remote, current) != current).then_some(current)
+        if current == self.remote {
+            return None;
+        }
+        self.remote = current;
+        Some(current)
     }
 
     /// Combines the opened stream, the addresses and the channel binding into a [`NewConnection`].
@@ -349,11 +354,10 @@ impl QuicConnection {
             local: local.map(canonical),
             binding: Some(binding),
         };
-        let (reader, writer) = (Box::new(reader), WriteHalf::Quic(writer));
         Ok(NewConnection {
             connected,
-            reader,
-            writer,
+            reader: Box::new(reader),
+            writer: WriteHalf::Quic(writer),
             quic: Some(self),
         })
     }

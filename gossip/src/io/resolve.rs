@@ -29,16 +29,17 @@ where
     } else {
         ""
     };
-    let mut last = None;
+
+    let mut last_error = None;
     for address in addresses {
         match timeout(share, connect(address)).await {
             Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(error)) => last = Some(error),
-            Err(_) if last.is_some() => {} // A timeout says no more than an earlier error.
-            Err(_) => last = Some(format!("connection to {address}{over} timed out").into()),
+            Ok(Err(error)) => last_error = Some(error),
+            Err(_) if last_error.is_some() => {} // A timeout says no more than an earlier error.
+            Err(_) => last_error = Some(format!("connection to {address}{over} timed out").into()),
         }
     }
-    Err(last.expect("a resolved target has an address"))
+    Err(last_error.expect("a resolved target has an address"))
 }
 
 /// Resolves a target. IPv4 addresses come first: frames use the same underlay as the session, and
@@ -48,16 +49,14 @@ where
 /// A message that includes the host name.
 async fn resolve(target: &Target) -> Result<Vec<SocketAddr>, String> {
     let name = target.host();
-    let answer = timeout(
-        RESOLVE_TIMEOUT,
-        tokio::net::lookup_host((name, target.port())),
-    )
-    .await;
-    let answer = answer
+    let lookup = tokio::net::lookup_host((name, target.port()));
+    let answer = timeout(RESOLVE_TIMEOUT, lookup)
+        .await
         .map_err(|_| format!("the name {name} cannot be resolved: the DNS query timed out"))?;
     let mut addresses: Vec<SocketAddr> = answer
         .map_err(|error| format!("the name {name} cannot be resolved ({error})"))?
         .collect();
+
     addresses.sort_by_key(SocketAddr::is_ipv6);
     if addresses.is_empty() {
         Err(format!("host name {name} has no IP address"))

@@ -1,5 +1,5 @@
-//! Finds the threads of this process that have died or hang. It is in this crate because all that
-//! have threads import it.
+//! Finds the threads of this process that have died or hang. It is in this crate because the
+//! router, sleeve and DNS crates all depend on it.
 //!
 //! A long-lived thread or task holds a [`Supervised`]. If it panics, [`died`] completes. The main
 //! loop may also [`ping`] the threads, and each answers from its own loop. Without pings, an idle
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
+/// The supervised threads. One leaves the list by dropping its [`Supervised`].
 static THREADS: Mutex<Vec<Weak<Thread>>> = Mutex::new(Vec::new());
 /// The name of a thread that has died.
 static DEAD: LazyLock<watch::Sender<Option<&'static str>>> = LazyLock::new(watch::Sender::default);
@@ -70,7 +71,7 @@ impl Supervised {
     }
 
     /// Reports the death of a thread whose work has ended without a panic.
-    pub fn report_death(&self) {
+    pub(super) fn report_death(&self) {
         DEAD.send_replace(Some(self.thread.name));
     }
 }

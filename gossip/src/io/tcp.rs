@@ -31,13 +31,13 @@ pub(super) async fn dial(
     let attempt = |address| async move {
         connect(address, source)
             .await
-            .map_err(|error| in_words(&error).into())
+            .map_err(|error| without_errno(&error).into())
     };
     try_addresses(&target, limit, attempt).await
 }
 
 /// Formats an OS error without its "(os error N)" suffix.
-fn in_words(error: &io::Error) -> String {
+fn without_errno(error: &io::Error) -> String {
     let text = error.to_string();
     text.split_once(" (os error")
         .map_or(text.as_str(), |(words, _)| words)

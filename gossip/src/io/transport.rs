@@ -46,7 +46,8 @@ const LINGER: Duration = Duration::from_secs(1);
 /// How often `flush` checks whether everything is written.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A message from a task to the transport.
+/// A message from a task to the transport. Sending one fails only after the transport is dropped,
+/// so the tasks ignore that error.
 #[derive(Debug)]
 pub(super) enum Report {
     Accepted(NewConnection),
@@ -54,6 +55,7 @@ pub(super) enum Report {
         connection: ConnectionId,
         new: NewConnection,
     },
+    /// A writer task has written another [`WRITE_REPORT_BYTES`].
     Written {
         connection: ConnectionId,
     },
@@ -142,19 +144,14 @@ impl Transport {
     /// # Errors
     /// If the address is in use or not local. The error includes the address.
     pub async fn bind(listen: SocketAddr) -> io::Result<Self> {
-        let named = |error: io::Error| {
-            io::Error::new(
-                error.kind(),
-                format!("TCP {listen} cannot be bound: {error}"),
-            )
-        };
-        let listener = TcpListener::bind(listen).await.map_err(named)?;
+        let listener = TcpListener::bind(listen).await.map_err(|error| {
+            let text = format!("TCP {listen} cannot be bound: {error}");
+            io::Error::new(error.kind(), text)
+        })?;
         let local = listener.local_addr()?;
         let (reporter, reports) = mpsc::channel(REPORTS);
-        let accepting = Task(tokio::spawn(supervise(
-            "the TCP listener",
-            tcp::accept(listener, reporter.clone()),
-        )));
+        let accept = tcp::accept(listener, reporter.clone());
+        let accepting = Task(tokio::spawn(supervise("the TCP listener", accept)));
         Ok(Self {
             local,
             accepting,
@@ -181,12 +178,8 @@ impl Transport {
         open_port: OpenPort,
     ) -> io::Result<QuicInbox> {
         let (port, inbox) = Port::new(sockets)?;
-        self.quic = Some(Quic::start(
-            port,
-            identity,
-            open_port,
-            self.reporter.clone(),
-        )?);
+        let quic = Quic::start(port, identity, open_port, self.reporter.clone())?;
+        self.quic = Some(quic);
         Ok(inbox)
     }
 
@@ -201,7 +194,8 @@ impl Transport {
     }
 
     /// The address of the QUIC port; only gateways have one.
-    pub fn quic_addr(&self) -> Option<SocketAddr> {
+    #[cfg(test)]
+    fn quic_addr(&self) -> Option<SocketAddr> {
         self.quic.as_ref().map(|quic| quic.dialer.local)
     }
 
@@ -211,12 +205,8 @@ impl Transport {
             if let Some(input) = self.own.pop_front() {
                 return TransportEvent::Input(input);
             }
-            match self
-                .reports
-                .recv()
-                .await
-                .expect("the transport holds a sender itself")
-            {
+            let report = self.reports.recv().await;
+            match report.expect("the transport holds a sender itself") {
                 Report::Input(input @ Input::Received { connection, .. }) => {
                     self.check_migration(connection);
                     return TransportEvent::Input(input);
@@ -277,10 +267,7 @@ impl Transport {
 
     /// Starts I/O on a dialled connection, unless the dial was cancelled.
     fn dialed(&mut self, connection: ConnectionId, new: NewConnection) {
-        if matches!(
-            self.connections.get(&connection),
-            Some(Connection::Dialing { .. })
-        ) {
+        if let Some(Connection::Dialing { .. }) = self.connections.get(&connection) {
             self.own.push_back(Input::Dialed {
                 connection,
                 connected: new.connected,
@@ -290,14 +277,12 @@ impl Transport {
     }
 
     fn check_migration(&mut self, connection: ConnectionId) {
-        if let Some(Connection::Open {
-            quic: Some(quic), ..
-        }) = self.connections.get_mut(&connection)
-        {
-            self.own.extend(
-                quic.take_migration()
-                    .map(|remote| Input::Migrated { connection, remote }),
-            );
+        let Some(Connection::Open { quic, .. }) = self.connections.get_mut(&connection) else {
+            return;
+        };
+        let Some(quic) = quic else { return };
+        if let Some(remote) = quic.take_migration() {
+            self.own.push_back(Input::Migrated { connection, remote });
         }
     }
 
@@ -323,16 +308,14 @@ impl Transport {
     fn dial(&mut self, connection: ConnectionId, target: Target) {
         let reports = self.reporter.clone();
         let task = match (target.transport(), &self.quic) {
-            (TransportKind::Tcp, _) => tokio::spawn(dial(
-                connection,
-                tcp::dial(target, self.local.ip(), DIAL_TIMEOUT),
-                reports,
-            )),
-            (TransportKind::Quic, Some(quic)) => quic.runtime.spawn(dial(
-                connection,
-                quic.dialer.clone().dial(target, DIAL_TIMEOUT),
-                reports,
-            )),
+            (TransportKind::Tcp, _) => {
+                let dialling = tcp::dial(target, self.local.ip(), DIAL_TIMEOUT);
+                tokio::spawn(dial(connection, dialling, reports))
+            }
+            (TransportKind::Quic, Some(quic)) => {
+                let dialling = quic.dialer.clone().dial(target, DIAL_TIMEOUT);
+                quic.runtime.spawn(dial(connection, dialling, reports))
+            }
             (TransportKind::Quic, None) => {
                 let error = ConnectionError::NotGateway;
                 return self.own.push_back(Input::DialFailed { connection, error });
@@ -343,32 +326,19 @@ impl Transport {
     }
 
     fn open(&mut self, connection: ConnectionId, new: NewConnection) {
-        let NewConnection {
-            reader,
-            writer,
-            quic,
-            ..
-        } = new;
-        if let Some(quic) = &quic {
+        if let Some(quic) = &new.quic {
             quic.widen();
         }
-        let reader = Task(tokio::spawn(read(
-            connection,
-            reader,
-            self.reporter.clone(),
-        )));
-        let writer = Writer::Direct {
-            half: writer,
-            unreported: 0,
-        };
-        self.connections.insert(
-            connection,
-            Connection::Open {
-                reader,
-                writer,
-                quic,
+        let reading = read(connection, new.reader, self.reporter.clone());
+        let open = Connection::Open {
+            reader: Task(tokio::spawn(reading)),
+            writer: Writer::Direct {
+                half: new.writer,
+                unreported: 0,
             },
-        );
+            quic: new.quic,
+        };
+        self.connections.insert(connection, open);
     }
 
     fn send(&mut self, connection: ConnectionId, bytes: Vec<u8>) {
@@ -393,14 +363,13 @@ impl Transport {
                 }
             }
             Writer::Queued { queue, queued, .. } => {
-                let length = bytes.len();
-                if queued.fetch_add(length, Ordering::Relaxed) + length > QUEUE_BYTES
-                    || queue.send(bytes).is_err()
-                {
-                    self.fail(
-                        connection,
-                        "the send queue is full: the peer is not reading".to_owned(),
-                    );
+                const FULL: &str = "the send queue is full: the peer is not reading";
+                let before = queued.fetch_add(bytes.len(), Ordering::Relaxed);
+                if before + bytes.len() > QUEUE_BYTES {
+                    return self.fail(connection, FULL.to_owned());
+                }
+                if queue.send(bytes).is_err() {
+                    self.fail(connection, FULL.to_owned());
                 }
             }
         }
@@ -419,28 +388,21 @@ impl Transport {
         };
         let (queue, receiver) = mpsc::unbounded_channel(); // `send` limits the queued bytes.
         let queued = Arc::new(AtomicUsize::new(bytes.len()));
-        let _ = queue.send(bytes);
-        let writing = write(
-            connection,
-            half,
-            receiver,
-            Arc::clone(&queued),
-            self.reporter.clone(),
-        );
-        let task = Task(tokio::spawn(writing));
+        let _ = queue.send(bytes); // Cannot fail: the receiver is still here.
+
+        let reports = self.reporter.clone();
+        let writing = write(connection, half, receiver, Arc::clone(&queued), reports);
         let writer = Writer::Queued {
             queue,
             queued,
-            task,
+            task: Task(tokio::spawn(writing)),
         };
-        self.connections.insert(
-            connection,
-            Connection::Open {
-                reader,
-                writer,
-                quic,
-            },
-        );
+        let open = Connection::Open {
+            reader,
+            writer,
+            quic,
+        };
+        self.connections.insert(connection, open);
     }
 
     /// Resumes inline writes after a writer task has emptied its queue.
@@ -453,13 +415,8 @@ impl Transport {
         let Some(Connection::Open { writer, .. }) = self.connections.get_mut(&connection) else {
             // The connection was closed in the meantime. Flush any remaining bytes in the
             // background.
-            let writing = write(
-                connection,
-                half,
-                queue,
-                Arc::default(),
-                self.reporter.clone(),
-            );
+            let reports = self.reporter.clone();
+            let writing = write(connection, half, queue, Arc::default(), reports);
             tokio::spawn(timeout(LINGER, writing));
             return;
         };
@@ -467,6 +424,7 @@ impl Transport {
             half,
             unreported: 0,
         };
+        // These were queued while the task's report was on its way.
         while let Ok(bytes) = queue.try_recv() {
             self.send(connection, bytes);
         }
@@ -497,20 +455,24 @@ impl Transport {
         };
         let token = Arc::clone(&self.closing);
         tokio::spawn(async move {
-            let (_token, _quic) = (token, quic);
-            let last = async {
+            // Both must live until the end: `flush` waits for the token, and dropping the QUIC
+            // connection would discard what is still unsent.
+            let _token = token;
+            let _quic = quic;
+            let shutdown = async {
                 match writer {
                     Writer::Direct { half, .. } => half.finish().await,
                     Writer::Queued {
                         queue, mut task, ..
                     } => {
+                        // The task writes the rest of a closed queue, and then ends the stream.
                         drop(queue);
                         let _ = (&mut task.0).await;
                     }
                 }
                 let _ = (&mut reader.0).await;
             };
-            let _ = timeout(LINGER, last).await;
+            let _ = timeout(LINGER, shutdown).await;
         });
     }
 }
@@ -521,9 +483,8 @@ async fn read(connection: ConnectionId, mut half: Box<dyn ReadHalf>, reports: Se
         match poll_fn(|context| poll_bytes(&mut *half, context)).await {
             Ok(bytes) if bytes.is_empty() => break None,
             Ok(bytes) => {
-                _ = reports
-                    .send(Report::Input(Input::Received { connection, bytes }))
-                    .await
+                let input = Input::Received { connection, bytes };
+                let _ = reports.send(Report::Input(input)).await;
             }
             Err(error) => break read_failure(&error),
         }
@@ -589,8 +550,10 @@ async fn dial(
     dialling: impl Future<Output = Result<NewConnection, ConnectionError>>,
     reports: Sender<Report>,
 ) {
-    let late = |_| Err(format!("connection timed out after {} s", DIAL_TIMEOUT.as_secs()).into());
-    let report = match timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(late) {
+    let result = timeout(DIAL_TIMEOUT, dialling).await.unwrap_or_else(|_| {
+        Err(format!("connection timed out after {} s", DIAL_TIMEOUT.as_secs()).into())
+    });
+    let report = match result {
         Ok(new) => Report::Dialed { connection, new },
         Err(error) => Report::Input(Input::DialFailed { connection, error }),
     };

@@ -4,7 +4,10 @@
 //! echo request at its own size, which tests both directions and amplifies nothing.
 //!
 //! ```text
-//! 0xc0 (request) or 0xc1 (reply) │ a reserved QUIC version (RFC 9000, section 15) │ 8 random bytes │ padding
+//! 1 byte    0xc0 (request) or 0xc1 (reply)
+//! 4 bytes   a reserved QUIC version (RFC 9000, section 15)
+//! 8 bytes   a random nonce
+//! the rest  padding
 //! ```
 
 use std::io;
@@ -44,7 +47,8 @@ pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::
     let mut large = small.clone();
     large.resize(LARGEST_DATAGRAM.into(), 0);
 
-    let (mut buffer, mut small_replies) = (vec![0; large.len()], 0);
+    let mut buffer = vec![0; large.len()];
+    let mut small_replies = 0;
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while small_replies < CONCLUSIVE {

@@ -28,7 +28,10 @@ pub(super) enum Decision {
 }
 
 /// A slot for one inbound handshake. Dropping the permit frees the slot.
-pub(super) struct Permit(Handshakes, IpAddr);
+pub(super) struct Permit {
+    handshakes: Handshakes,
+    source: IpAddr,
+}
 
 impl Handshakes {
     /// Decides how to respond to a client. `is_validated` means that its source address is
@@ -43,7 +46,10 @@ impl Handshakes {
             return Decision::Ignore;
         }
         sources.push(source);
-        Decision::Begin(Permit(self.clone(), source))
+        Decision::Begin(Permit {
+            handshakes: self.clone(),
+            source,
+        })
     }
 
     fn sources(&self) -> MutexGuard<'_, Vec<IpAddr>> {
@@ -53,8 +59,8 @@ impl Handshakes {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut sources = self.0.sources();
-        if let Some(at) = sources.iter().position(|source| *source == self.1) {
+        let mut sources = self.handshakes.sources();
+        if let Some(at) = sources.iter().position(|source| *source == self.source) {
             sources.swap_remove(at);
         }
     }

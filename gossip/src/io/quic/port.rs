@@ -21,7 +21,7 @@ use crate::io::connection::canonical;
 pub(super) const LARGEST_DATAGRAM: u16 = 1200;
 /// Capacity of the inbox, in datagrams (2.4 MB). When it is full, datagrams are dropped and QUIC
 /// retransmits.
-const WAITING: usize = 2048;
+const INBOX_CAPACITY: usize = 2048;
 
 /// Whether a datagram is QUIC, which always sets the fixed bit (0x40) of its first byte (RFC 9000,
 /// section 17).
@@ -83,14 +83,14 @@ pub(crate) struct Port {
 impl Port {
     /// Creates the port and its inbox from bound UDP sockets, one per address family.
     pub(crate) fn new(bound: Vec<UdpSocket>) -> io::Result<(Self, QuicInbox)> {
-        let (inbox, arrived) = mpsc::channel(WAITING);
+        let (inbox, arrived) = mpsc::channel(INBOX_CAPACITY);
         Ok((Self::with(bound, arrived)?, QuicInbox(inbox)))
     }
 
     /// Binds a new UDP source port for one connection to `remote`, so that the connection gets a
     /// fresh NAT mapping.
     pub(super) fn spare(open: &OpenPort, remote: SocketAddr) -> io::Result<Self> {
-        let (inbox, arrived) = mpsc::channel(WAITING);
+        let (inbox, arrived) = mpsc::channel(INBOX_CAPACITY);
         Self::with(vec![open(remote, QuicInbox(inbox))?], arrived)
     }
 
@@ -124,19 +124,14 @@ impl AsyncUdpSocket for Port {
     /// Sends a datagram. Send errors are treated as packet loss.
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let destination = canonical(transmit.destination);
-        if let Some(own) = self
-            .sockets
-            .iter()
-            .find(|own| own.is_ipv4 == destination.is_ipv4())
-        {
-            let _ = own.state.try_send(
-                (&own.socket).into(),
-                &Transmit {
-                    destination,
-                    ecn: None,
-                    ..*transmit
-                },
-            );
+        let is_ipv4 = destination.is_ipv4();
+        if let Some(own) = self.sockets.iter().find(|own| own.is_ipv4 == is_ipv4) {
+            let transmit = Transmit {
+                destination,
+                ecn: None,
+                ..*transmit
+            };
+            let _ = own.state.try_send((&own.socket).into(), &transmit);
         }
         Ok(())
     }
@@ -161,6 +156,8 @@ impl AsyncUdpSocket for Port {
         else {
             return Poll::Pending;
         };
+
+        // Echo requests are answered here, and quinn never sees them.
         if let Some(contents) = &echo::reply(&bytes) {
             self.try_send(&Transmit {
                 destination: from,
@@ -171,6 +168,8 @@ impl AsyncUdpSocket for Port {
             })?;
             return Poll::Ready(Ok(0));
         }
+
+        // quinn takes this for an IPv6 socket, on which IPv4 peers have mapped addresses.
         if let IpAddr::V4(address) = from.ip() {
             from.set_ip(address.to_ipv6_mapped().into());
         }
@@ -190,6 +189,7 @@ impl AsyncUdpSocket for Port {
     }
 }
 
+/// The port never blocks: `try_send` drops what the socket does not take.
 #[derive(Debug)]
 struct AlwaysWritable;
 

@@ -40,12 +40,14 @@ impl Configs {
         let key = provider.key_provider.load_private_key(key.into())?;
         let public = key.public_key().ok_or("cannot derive the TLS public key")?;
         let certified = Arc::new(CertifiedKey::new(vec![public.to_vec().into()], key));
+
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])?
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(certified)));
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
         server.send_tls13_tickets = 0; // connections last for days, so resumption gains nothing
+
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -53,6 +55,7 @@ impl Configs {
             .with_no_client_auth();
         client.alpn_protocols = vec![PROTOCOL.to_vec()];
         client.resumption = Resumption::disabled();
+
         Ok(Self {
             server: Arc::new(QuicServerConfig::try_from(server)?),
             client: Arc::new(QuicClientConfig::try_from(client)?),
