@@ -61,9 +61,11 @@ pub fn session(bytes: &[u8]) {
     });
     for role in [Role::Initiator, Role::Responder] {
         let mut session = Session::new(role, Arc::clone(&config), None, [3; 32]);
-        let _ = rest
-            .chunks(usize::from(*step).max(1))
-            .try_for_each(|chunk| session.handle_bytes(chunk));
+        for chunk in rest.chunks(usize::from(*step).max(1)) {
+            if session.handle_bytes(chunk).is_err() {
+                break;
+            }
+        }
         while session.poll_received().is_some() {}
     }
 }
@@ -85,7 +87,8 @@ pub fn insider(bytes: &[u8], start: Instant) {
 /// Returns the encoded messages that a mesh sends to a joining peer, as seeds for the corpora.
 pub fn sample_messages(start: Instant) -> Vec<Vec<u8>> {
     let mut harness = Harness::new(start);
-    let (peer, now) = (Identity::simulated([1; 32]).name(), harness.now);
+    let peer = Identity::simulated([1; 32]).name();
+    let now = harness.now;
     let _ = harness.mesh.set_cluster_entry(
         crate::ClusterEntry::new(&1, Some(&crate::SampleEntry(0))),
         now,
@@ -256,7 +259,10 @@ mod tests {
 
         #[test]
         fn a_mesh_survives_whatever_a_peer_says(
-            choices in proptest::collection::vec((any::<usize>(), any::<usize>(), any::<u8>()), 1..40),
+            choices in proptest::collection::vec(
+                (any::<usize>(), any::<usize>(), any::<u8>()),
+                1..40,
+            ),
         ) {
             let heard = sample_messages(origin());
             let altered = choices.into_iter().map(|(which, at, byte)| {

@@ -16,6 +16,7 @@ pub const UNKNOWN_FIELD: [u8; 6] = [0xc2, 0x3e, 3, b'n', b'e', b'w'];
 #[derive(Debug)]
 pub struct Golden {
     lines: BTreeMap<String, Vec<Vec<u8>>>,
+    /// The lines that the file lacks, ready to be added.
     missing: Vec<String>,
 }
 
@@ -61,10 +62,8 @@ impl Golden {
                     hex::encode(field)
                 }
             };
-            self.missing.push(format!(
-                "{name} {}",
-                Vec::from_iter(current.iter().map(word)).join(" ")
-            ));
+            let words: Vec<_> = current.iter().map(word).collect();
+            self.missing.push(format!("{name} {}", words.join(" ")));
         }
         fields
     }

@@ -38,10 +38,8 @@ pub(crate) fn record(identity: &Identity) -> Record {
 /// Adds the proofs of these secrets to a record, and returns their pre-shared keys.
 pub(crate) fn make_admin(record: &mut Record, identity: &Identity, keyring: Keyring) -> Psk {
     let authorities = keyring.authorities(identity.scheme());
-    record.entries.set(
-        &(),
-        Some(&Credentials::new(identity.signing_key(), &authorities, &[])),
-    );
+    let credentials = Credentials::new(identity.signing_key(), &authorities, &[]);
+    record.entries.set(&(), Some(&credentials));
     keyring::psk(&authorities)
 }
 
@@ -88,11 +86,13 @@ impl ScriptedPeer {
 
     /// Handles received bytes and queues the replies.
     pub fn receive(&mut self, bytes: &[u8]) {
+        // A failed session simply stays silent.
         let _ = self.session.handle_bytes(bytes);
         while let Some(received) = self.session.poll_received() {
             match received {
                 Received::Introduced(_) => {
                     self.session.accept();
+                    // Decrypts the bytes that were buffered before the accept.
                     let _ = self.session.handle_bytes(&[]);
                     self.say(&Message::Gossip(Gossip::Entries(vec![self.entry.clone()])));
                 }

@@ -100,7 +100,8 @@ pub struct Sim {
     liar: Option<(NodeId, IpAddr)>,
     /// The event queue, ordered by time and then by insertion.
     events: BinaryHeap<Reverse<(Instant, u64, Event)>>,
-    planned: u64,
+    /// The number of events scheduled so far.
+    scheduled: u64,
     timers: BTreeSet<(Instant, NodeId)>,
     /// Mesh events that `step` has not returned yet.
     reports: VecDeque<(NodeId, Output)>,
@@ -122,7 +123,7 @@ impl Sim {
             underlay: None,
             liar: None,
             events: BinaryHeap::new(),
-            planned: 0,
+            scheduled: 0,
             timers: BTreeSet::new(),
             reports: VecDeque::new(),
             delivered_bytes: 0,
@@ -141,7 +142,8 @@ impl Sim {
 
     /// Adds a node and starts it.
     pub fn add(&mut self, options: NodeOptions) -> NodeId {
-        let (node, incarnation) = (self.nodes.len(), Incarnation(1));
+        let node = self.nodes.len();
+        let incarnation = Incarnation(1);
         self.nodes.push(Node {
             options,
             incarnation,
@@ -224,6 +226,7 @@ impl Sim {
         }
     }
 
+    /// Gives a node's mesh the addresses that the underlay has for it.
     fn show_nics(&mut self, node: NodeId) {
         if let Some((underlay, mesh)) = self.underlay.as_ref().zip(self.nodes[node].mesh.as_mut()) {
             let nic = |(interface, address)| Nic {
@@ -290,10 +293,8 @@ impl Sim {
     /// # Panics
     /// If the node does not run.
     pub fn act<T>(&mut self, node: NodeId, act: impl FnOnce(&mut Mesh, Instant) -> T) -> T {
-        let result = act(
-            self.nodes[node].mesh.as_mut().expect("the node runs"),
-            self.now,
-        );
+        let mesh = self.nodes[node].mesh.as_mut().expect("the node runs");
+        let result = act(mesh, self.now);
         self.drain(node);
         result
     }
@@ -309,7 +310,7 @@ impl Sim {
             self.nodes[node].cluster_entries = mesh.cluster_entries().snapshot();
             self.nodes[node].membership = mesh.saved_membership();
         }
-        self.plan_timer(node);
+        self.reschedule_timer(node);
         for (wire, end) in self.network.wires_of(node) {
             self.close(wire, end, "connection reset");
         }
@@ -318,21 +319,22 @@ impl Sim {
     /// Restarts a node. `with_memory` keeps its directory and increments its incarnation; otherwise
     /// both are lost.
     pub fn restart(&mut self, node: NodeId, with_memory: bool) {
-        let before = self.nodes[node]
-            .mesh
-            .as_ref()
-            .map(|mesh| (mesh.own_record().incarnation, mesh.directory()));
-        let known = self.nodes[node]
-            .mesh
-            .as_ref()
-            .filter(|_| with_memory)
-            .map(Mesh::known_addresses);
-        self.kill(node);
         let state = &mut self.nodes[node];
-        state.known_addresses = known.unwrap_or_default();
-        let (incarnation, directory) = before.unwrap_or((state.incarnation, Vec::new()));
-        state.incarnation = Incarnation(if with_memory { incarnation.0 + 1 } else { 1 });
-        state.directory = if with_memory { directory } else { Vec::new() };
+        match &state.mesh {
+            Some(mesh) if with_memory => {
+                state.incarnation = mesh.own_record().incarnation;
+                state.directory = mesh.directory();
+                state.known_addresses = mesh.known_addresses();
+            }
+            Some(_) | None => {
+                state.directory.clear();
+                state.known_addresses.clear();
+            }
+        }
+        let previous = if with_memory { state.incarnation.0 } else { 0 };
+        state.incarnation = Incarnation(previous + 1);
+
+        self.kill(node);
         self.boot(node);
     }
 
@@ -350,14 +352,17 @@ impl Sim {
 
     /// Cuts all paths between the nodes of two groups.
     pub fn partition(&mut self, left: &[NodeId], right: &[NodeId]) {
-        left.iter()
-            .for_each(|one| right.iter().for_each(|two| self.cut(*one, *two)));
+        for one in left {
+            for two in right {
+                self.cut(*one, *two);
+            }
+        }
     }
 
     /// Restores all paths and delivers the stalled data.
     pub fn heal(&mut self) {
         for (wire, end) in self.network.heal() {
-            self.plan(Duration::ZERO, Event::Deliver { wire, end });
+            self.schedule(Duration::ZERO, Event::Deliver { wire, end });
         }
     }
 
@@ -378,7 +383,7 @@ impl Sim {
                         continue;
                     };
                     self.now = self.now.max(at);
-                    self.happen(event);
+                    self.handle_event(event);
                 }
                 _ => {
                     self.now = self.now.max(until);
@@ -414,18 +419,23 @@ impl Sim {
         Some(self.now - start)
     }
 
-    fn plan(&mut self, wait: Duration, event: Event) {
-        self.planned += 1;
+    fn schedule(&mut self, wait: Duration, event: Event) {
+        self.scheduled += 1;
         self.events
-            .push(Reverse((self.now + wait, self.planned, event)));
+            .push(Reverse((self.now + wait, self.scheduled, event)));
     }
 
-    fn plan_timer(&mut self, node: NodeId) {
+    fn reschedule_timer(&mut self, node: NodeId) {
         let next = self.nodes[node].mesh.as_ref().and_then(Mesh::poll_timeout);
         let before = std::mem::replace(&mut self.nodes[node].timer, next);
-        if before != next {
-            before.map(|due| self.timers.remove(&(due, node)));
-            self.timers.extend(next.map(|due| (due, node)));
+        if before == next {
+            return;
+        }
+        if let Some(due) = before {
+            self.timers.remove(&(due, node));
+        }
+        if let Some(due) = next {
+            self.timers.insert((due, node));
         }
     }
 
@@ -453,7 +463,7 @@ impl Sim {
                 | Output::TargetUnreachable { .. }) => self.reports.push_back((node, report)),
             }
         }
-        self.plan_timer(node);
+        self.reschedule_timer(node);
     }
 }
 

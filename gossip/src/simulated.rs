@@ -41,9 +41,9 @@ impl Mixer {
 
     pub(crate) fn with(mut self, bytes: &[u8]) -> Self {
         let (words, rest) = bytes.as_chunks::<8>();
-        words
-            .iter()
-            .for_each(|word| self.word(u64::from_le_bytes(*word)));
+        for word in words {
+            self.word(u64::from_le_bytes(*word));
+        }
         let mut last = [0; 8];
         last[..rest.len()].copy_from_slice(rest);
         self.word(u64::from_le_bytes(last));
@@ -52,7 +52,9 @@ impl Mixer {
     }
 
     pub(crate) fn finish(mut self) -> [u8; 32] {
-        (0..4).for_each(|round| self.word(round));
+        for round in 0..4 {
+            self.word(round);
+        }
         let mut out = [0; 32];
         for (chunk, word) in out.as_chunks_mut::<8>().0.iter_mut().zip(self.0) {
             *chunk = word.to_le_bytes();
@@ -109,7 +111,8 @@ impl Dh for Exchange {
     }
 
     fn dh(&self, theirs: &[u8], out: &mut [u8]) -> Result<(), snow::Error> {
-        let (theirs, ours) = (theirs.get(..32).ok_or(snow::Error::Dh)?, &self.public[..]);
+        let theirs = theirs.get(..32).ok_or(snow::Error::Dh)?;
+        let ours = &self.public[..];
         let (low, high) = if theirs < ours {
             (theirs, ours)
         } else {

@@ -87,6 +87,7 @@ impl ScriptedHost {
         if record == *self.record() {
             return false;
         }
+
         record.version += 1;
         let Record {
             name: owner,
@@ -136,11 +137,13 @@ impl ScriptedSession {
     /// Handles received bytes and queues the replies. `observe` gets each record entry in them,
     /// with its owner.
     pub fn receive(&mut self, bytes: &[u8], mut observe: impl FnMut(PeerName, RawEntry<'_>)) {
+        // A failure shows in `is_established`.
         let _ = self.session.handle_bytes(bytes);
         while let Some(received) = self.session.poll_received() {
             match received {
                 Received::Introduced(_) => {
                     self.session.accept();
+                    // Decrypts the bytes that were buffered before the accept.
                     let _ = self.session.handle_bytes(&[]);
                 }
                 Received::Message(Message::Ping(nonce)) => self.say(&Message::Pong(nonce)),
@@ -148,17 +151,16 @@ impl ScriptedSession {
                 Received::Message(Message::Want(_)) => self.sent = None,
                 Received::Message(Message::Gossip(Gossip::Entries(entries))) => {
                     if let [Entry::Record(Signed { record, .. })] = &entries[..] {
-                        record
-                            .entries
-                            .iter()
-                            .for_each(|entry| observe(record.name, entry));
+                        for entry in record.entries.iter() {
+                            observe(record.name, entry);
+                        }
                     }
                 }
                 Received::Message(Message::Gossip(Gossip::Update(update))) => {
                     for (key, value) in &update.changes {
-                        value
-                            .iter()
-                            .for_each(|value| observe(update.owner, RawEntry::new(key, value)));
+                        if let Some(value) = value {
+                            observe(update.owner, RawEntry::new(key, value));
+                        }
                     }
                 }
                 Received::Message(_) | Received::Unreadable => {}
@@ -175,12 +177,17 @@ impl ScriptedSession {
     pub fn take_output(&mut self, host: &ScriptedHost) -> Option<Vec<u8>> {
         let version = host.record().version;
         if self.is_established() {
-            match self.sent.replace(version).map(|sent| version - sent) {
+            let versions_behind = self.sent.map(|sent| version - sent);
+            self.sent = Some(version);
+            match versions_behind {
                 Some(0) => {}
-                Some(1) => _ = self.session.send(&host.delta),
-                _ => self.say(&Message::Gossip(Gossip::Entries(vec![Entry::Record(
-                    host.signed.clone(),
-                )]))),
+                Some(1) => {
+                    self.session.send(&host.delta);
+                }
+                _ => {
+                    let whole = Entry::Record(host.signed.clone());
+                    self.say(&Message::Gossip(Gossip::Entries(vec![whole])));
+                }
             }
         }
         self.session.take_output()

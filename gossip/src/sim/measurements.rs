@@ -39,14 +39,16 @@ pub fn form(sim: &mut Sim, peers: usize) -> Option<Duration> {
 /// Returns the time until every node has every record; `None` if that takes more than a minute.
 pub fn form_sites(sim: &mut Sim, sites: usize, peers: usize) -> Option<Duration> {
     for node in 0..sites * peers {
-        let (site, index) = (node / peers, node % peers);
+        let site = node / peers;
+        let index = node % peers;
         let gateway = index < GATEWAYS;
-        let first = if index == 0 { None } else { Some(site * peers) };
-        let targets = if gateway && site > 0 {
-            first.into_iter().chain(0..GATEWAYS).collect()
-        } else {
-            Vec::from_iter(first)
-        };
+        let mut targets = Vec::new();
+        if index > 0 {
+            targets.push(site * peers);
+        }
+        if gateway && site > 0 {
+            targets.extend(0..GATEWAYS);
+        }
         sim.add(NodeOptions {
             targets,
             site: format!("site{site}"),
@@ -77,16 +79,20 @@ pub fn change(sim: &mut Sim, peers: usize, limit: Duration) -> Change {
         .entropy
         .pick(&(0..peers).collect::<Vec<_>>())
         .unwrap_or_default();
-    let (name, start) = (sim.name(owner), sim.now());
+    let name = sim.name(owner);
+    let start = sim.now();
     let changes = |sim: &Sim| {
         (0..peers)
             .map(|node| sim.mesh(node).counters().changes)
             .sum::<u64>()
     };
     let before = changes(sim);
+
     let id = u64::from_le_bytes(sim.entropy.bytes());
     sim.act(owner, |mesh, now| mesh.set(&id, Some(&SampleEntry(0)), now));
-    let (mut heard, mut slowest, until) = (1, Duration::ZERO, start + limit);
+    let mut heard = 1;
+    let mut slowest = Duration::ZERO;
+    let until = start + limit;
     while heard < peers
         && let Some((_, output)) = sim.step(until)
     {

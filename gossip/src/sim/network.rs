@@ -15,6 +15,8 @@ const RESEND: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
 const LAST_WAIT: Duration = Duration::from_secs(2);
 /// TCP and QUIC retransmit a lost packet after this time plus one RTT.
 const RESEND_AT_LEAST: Duration = Duration::from_millis(200);
+/// How often in a row one segment can be lost.
+const LOSS_LIMIT: usize = 5;
 
 /// A scheduled network event.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,6 +60,7 @@ pub(super) struct Network {
     routes: BTreeMap<u64, Route>,
     by_connection: BTreeMap<(NodeId, ConnectionId), (u64, usize)>,
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// The ID of the latest wire. IDs count the dials.
     last: u64,
 }
 
@@ -73,14 +76,15 @@ impl Network {
     /// Restores all paths. Returns the ends that have stalled data.
     pub(super) fn heal(&mut self) -> Vec<(u64, usize)> {
         self.cut.clear();
-        let waiting = |wire: &Wire, end: usize| !wire.0[end].inbound.is_empty();
-        let ends = self
-            .wires
-            .iter()
-            .flat_map(|(id, wire)| [(*id, wire, 0), (*id, wire, 1)]);
-        ends.filter(|(_, wire, end)| waiting(wire, *end))
-            .map(|(id, _, end)| (id, end))
-            .collect()
+        let mut stalled = Vec::new();
+        for (id, Wire(ends)) in &self.wires {
+            for (index, end) in ends.iter().enumerate() {
+                if !end.inbound.is_empty() {
+                    stalled.push((*id, index));
+                }
+            }
+        }
+        stalled
     }
 
     pub(super) fn find(&self, node: NodeId, connection: ConnectionId) -> Option<(u64, usize)> {
@@ -108,7 +112,7 @@ impl Network {
 }
 
 impl Sim {
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn handle_event(&mut self, event: Event) {
         match event {
             Event::Arrive { wire, resent } => self.arrive(wire, resent),
             Event::Unanswered { wire } => self.fail(wire, "timed out"),
@@ -116,18 +120,24 @@ impl Sim {
         }
     }
 
+    /// Draws the latency of one segment.
     fn one_way(&mut self, from: NodeId, to: NodeId) -> Duration {
-        let (shortest, longest) = (*self.latency.start(), *self.latency.end());
+        let shortest = *self.latency.start();
+        let longest = *self.latency.end();
         let near = shortest + (longest - shortest).mul_f64(self.entropy.fraction());
         if self.nodes[from].options.site == self.nodes[to].options.site {
             return near;
         }
         let (distance, loss) = self.distance;
         // Each loss costs one retransmission timeout, and the retransmission may be lost too.
-        let lost = std::iter::from_fn(|| (self.entropy.fraction() < loss).then_some(()))
-            .take(5)
-            .count();
-        near + distance + (2 * distance + RESEND_AT_LEAST) * u32::try_from(lost).unwrap_or(u32::MAX)
+        let mut latency = near + distance;
+        for _ in 0..LOSS_LIMIT {
+            if self.entropy.fraction() >= loss {
+                break;
+            }
+            latency += 2 * distance + RESEND_AT_LEAST;
+        }
+        latency
     }
 
     pub(super) fn dial(&mut self, node: NodeId, connection: ConnectionId, target: &Target) {
@@ -143,6 +153,7 @@ impl Sim {
         };
         self.network.last += 1;
         let wire = self.network.last;
+        // Without a route, the far end is a placeholder and the dial times out.
         let ends = [end(node, Some(connection)), end(to.unwrap_or(node), None)];
         self.network.wires.insert(wire, Wire(ends));
         self.network
@@ -150,7 +161,7 @@ impl Sim {
             .insert((node, connection), (wire, 0));
         let latency = self.one_way(node, to.unwrap_or(node));
         self.network.routes.extend(route.map(|route| (wire, route)));
-        self.plan(latency, Event::Arrive { wire, resent: 0 });
+        self.schedule(latency, Event::Arrive { wire, resent: 0 });
     }
 
     /// Returns what one end of a wire sees of it; `None` if the underlay has no such route any
@@ -162,8 +173,11 @@ impl Sim {
             .wires
             .get(&wire)
             .zip(self.network.routes.get(&wire))?;
-        self.route(ends[0].node, (route.remote[0], DEFAULT_PORT).into())
-            .filter(|current| current == route)?;
+        let dialled = SocketAddr::new(route.remote[0], DEFAULT_PORT);
+        if self.route(ends[0].node, dialled) != Some(*route) {
+            return None;
+        }
+
         let lie = self
             .liar
             .filter(|(liar, _)| *liar == ends[end].node)
@@ -179,7 +193,8 @@ impl Sim {
         let Some(Wire([dialler, _])) = self.network.wires.get(&wire) else {
             return;
         };
-        let (node, connection) = (dialler.node, dialler.connection);
+        let node = dialler.node;
+        let connection = dialler.connection;
         self.network.forget_end(wire, 0);
         if let Some(connection) = connection {
             let input = Input::DialFailed {
@@ -195,24 +210,27 @@ impl Sim {
         let Some(Wire([from, to])) = self.network.wires.get(&id) else {
             return;
         };
-        let (from, to, now) = (from.node, to.node, self.now);
+        let from = from.node;
+        let to = to.node;
+        let now = self.now;
         let is_cut =
             self.network.cut.contains(&(from, to)) || self.network.cut.contains(&(to, from));
         let Some(connected) = self.connected(id, 1).filter(|_| !is_cut) else {
             return match RESEND.get(resent) {
-                Some(wait) => self.plan(
+                Some(wait) => self.schedule(
                     *wait,
                     Event::Arrive {
                         wire: id,
                         resent: resent + 1,
                     },
                 ),
-                None => self.plan(LAST_WAIT, Event::Unanswered { wire: id }),
+                None => self.schedule(LAST_WAIT, Event::Unanswered { wire: id }),
             };
         };
         let Some(mesh) = &mut self.nodes[to].mesh else {
             return self.fail(id, "connection refused");
         };
+
         let accepted = mesh.accept(connected, now);
         if let Some(connection) = accepted {
             self.network.by_connection.insert((to, connection), (id, 1));
@@ -240,14 +258,12 @@ impl Sim {
             ends[end].unreported = 0;
         }
         self.put(id, 1 - end, Segment::Bytes(bytes));
-        if let Some(mesh) = self.nodes[node].mesh.as_mut().filter(|_| report) {
-            mesh.handle_input(
-                Input::Writable {
-                    connection,
-                    queued: 0,
-                },
-                self.now,
-            );
+        if report && let Some(mesh) = &mut self.nodes[node].mesh {
+            let input = Input::Writable {
+                connection,
+                queued: 0,
+            };
+            mesh.handle_input(input, self.now);
         }
     }
 
@@ -257,6 +273,7 @@ impl Sim {
         self.put(wire, 1 - end, Segment::End(reason));
     }
 
+    /// Sends a segment towards one end of a wire. It never overtakes an earlier one.
     fn put(&mut self, id: u64, end: usize, segment: Segment) {
         let Some(Wire(ends)) = self.network.wires.get(&id) else {
             return;
@@ -270,7 +287,7 @@ impl Sim {
             .back()
             .map_or(at, |(last, _)| at.max(*last));
         ends[end].inbound.push_back((at, segment));
-        self.plan(at - self.now, Event::Deliver { wire: id, end });
+        self.schedule(at - self.now, Event::Deliver { wire: id, end });
     }
 
     /// Delivers the items that have arrived at one end, unless the path to it is cut.
@@ -279,7 +296,8 @@ impl Sim {
             return;
         };
         while let Some(Wire(ends)) = self.network.wires.get_mut(&id) {
-            let (from, node) = (ends[1 - end].node, ends[end].node);
+            let from = ends[1 - end].node;
+            let node = ends[end].node;
             let arrived = ends[end]
                 .inbound
                 .front()
@@ -293,6 +311,7 @@ impl Sim {
             let Some((_, segment)) = ends[end].inbound.pop_front() else {
                 return;
             };
+
             let input = match segment {
                 Segment::Connected => Input::Dialed {
                     connection,

@@ -96,6 +96,7 @@ impl Underlay {
             has_sites: below(3) == 0,
         };
         for cloud in 0..count {
+            // All hosts must be able to dial the first, so its cloud is never `Edge::Nat`.
             let edge = EDGES[usize::from(below(if cloud == 0 { 3 } else { 4 }))];
             underlay.clouds.push(Cloud {
                 edge,
@@ -103,6 +104,7 @@ impl Underlay {
                 has_ipv6: below(3) == 0,
             });
         }
+
         let mut numbers = [0; 3];
         for node in 0..3 + below(3) {
             let cloud = if node < count { node } else { below(count) };
@@ -125,30 +127,16 @@ impl Underlay {
 
     /// The site of a host.
     pub fn site(&self, node: NodeId) -> String {
-        format!(
-            "site{}",
-            if self.has_sites {
-                self.machines[node].cloud
-            } else {
-                0
-            }
-        )
+        let cloud = self.machines[node].cloud;
+        format!("site{}", if self.has_sites { cloud } else { 0 })
     }
 
     /// The IPv4 address from which the internet sees a host.
     pub fn public(&self, node: NodeId) -> IpAddr {
         let Machine { cloud, number, .. } = self.machines[node];
-        [
-            198,
-            18,
-            cloud,
-            if self.cloud(node).edge == Edge::Nat {
-                200
-            } else {
-                number
-            },
-        ]
-        .into()
+        let is_shared = self.cloud(node).edge == Edge::Nat;
+        let host = if is_shared { 200 } else { number };
+        [198, 18, cloud, host].into()
     }
 
     /// The addresses of a host, each with its interface: `eth0`, `eth1` or `vpn`.
@@ -171,16 +159,16 @@ impl Underlay {
         };
         let six = Ipv6Addr::new(0x2001, 0xdb8, cloud.into(), 0, 0, 0, 0, number.into());
         let mut all = vec![("eth0", IpNet::new_assert(first, 24))];
-        all.extend(
-            has_second_nic.then(|| ("eth1", IpNet::new_assert([192, 168, 0, number].into(), 24))),
-        );
-        all.extend(has_ipv6.then(|| ("eth0", IpNet::new_assert(six.into(), 64))));
-        all.extend(has_vpn.then(|| {
-            (
-                "vpn",
-                IpNet::new_assert([100, 64, cloud, number].into(), 16),
-            )
-        }));
+        if has_second_nic {
+            all.push(("eth1", IpNet::new_assert([192, 168, 0, number].into(), 24)));
+        }
+        if has_ipv6 {
+            all.push(("eth0", IpNet::new_assert(six.into(), 64)));
+        }
+        if has_vpn {
+            let address = [100, 64, cloud, number].into();
+            all.push(("vpn", IpNet::new_assert(address, 16)));
+        }
         all
     }
 
@@ -193,12 +181,14 @@ impl Underlay {
                 .iter()
                 .any(|(_, net)| net.addr() == address)
         };
-        let plain = |to, source: IpNet, medium| Route {
+        let without_nat = |to, source: IpNet, medium| Route {
             to,
             local: [source.addr(), address],
             remote: [address, source.addr()],
             medium,
         };
+
+        // An address on one of the host's links is not routed, even if another cloud has it.
         let own = self.addresses(from);
         if let Some(&(interface, source)) = own.iter().find(|(_, net)| net.contains(&address)) {
             let medium = if interface == "vpn" {
@@ -208,16 +198,15 @@ impl Underlay {
             };
             let to = nodes
                 .find(|node| has_address(*node) && (medium == Medium::Tunnel || is_near(*node)))?;
-            return Some(plain(to, source, medium));
+            return Some(without_nat(to, source, medium));
         }
+
         if address.is_ipv6() {
             let (_, source) = own.iter().find(|(_, net)| net.addr().is_ipv6())?;
-            return Some(plain(
-                nodes.find(|node| has_address(*node))?,
-                *source,
-                Medium::Routed,
-            ));
+            let to = nodes.find(|node| has_address(*node))?;
+            return Some(without_nat(to, *source, Medium::Routed));
         }
+
         let to = nodes.find(|node| self.public(*node) == address)?;
         let edge = self.cloud(to).edge;
         let is_open = edge != Edge::Nat && (edge == Edge::Hairpin || !is_near(to));
@@ -230,7 +219,7 @@ impl Underlay {
         })
     }
 
-    /// Whether anybody can know the public address of a host. It is on no NIC, so it must have been
+    /// Whether a peer can know the public address of a host. It is on no NIC, so it must have been
     /// typed, as that of the first host is, or be seen by a host that it dials over the internet.
     pub fn can_learn_public(&self, node: NodeId) -> bool {
         let can_be_dialled = |other| self.route(node, self.public(other)).is_some();
@@ -238,7 +227,7 @@ impl Underlay {
     }
 
     /// The best network over which one of two hosts can dial the other.
-    pub fn best_medium(&self, one: NodeId, two: NodeId) -> Option<Medium> {
+    fn best_medium(&self, one: NodeId, two: NodeId) -> Option<Medium> {
         let media = |from, to| {
             let public = self.can_learn_public(to).then(|| self.public(to));
             let addresses = self
