@@ -23,6 +23,7 @@ use crate::membership::Membership;
 use crate::peer::PeerName;
 use crate::wire::{Gossip, Hashes, Message};
 
+/// The average time between two exchanges. Each wait has 25 % of jitter.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum pause after an anti-entropy exchange before an early one (see `AntiEntropy::prefer`) may
 /// start.
@@ -31,7 +32,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of peers queued for an early anti-entropy exchange. When the queue is full, the
 /// oldest is dropped.
-const PREFERRED: usize = 4;
+const PREFERRED_LIMIT: usize = 4;
 /// Maximum number of records fetched in one request. Verifying their signatures takes about 30 ms.
 const BATCH: usize = 256;
 /// Approximate size, in bytes, at which a response is split into another message.
@@ -65,6 +66,7 @@ struct Exchange {
     outdated: Vec<PeerName>,
     /// The peers whose records have been requested but not received yet.
     expected: Vec<PeerName>,
+    /// Whether the exchange has changed the local state so far.
     changed: bool,
 }
 
@@ -76,6 +78,7 @@ pub(crate) struct AntiEntropy {
     /// chosen.
     preferred: VecDeque<PeerName>,
     exchange: Option<Exchange>,
+    /// When the last exchange ended.
     ended: Option<Instant>,
     /// The number of exchanges that have completed.
     pub(crate) completed: u64,
@@ -131,44 +134,18 @@ impl AntiEntropy {
         connections: &mut Connections,
         now: Instant,
     ) {
-        let LocalState {
-            directory,
-            cluster_entries,
-            membership,
-        } = known;
+        let directory = known.directory;
         let ours = known.hashes();
         match message {
             Message::Compare(theirs) => {
                 // The peer may have newer state, so schedule an exchange with it. If it repeats the
                 // same hashes, the last exchange did not help, so do not schedule another.
-                if theirs != ours
-                    && self.differed.replace((from.peer, theirs)) != Some((from.peer, theirs))
-                {
+                let difference = Some((from.peer, theirs));
+                if theirs != ours && self.differed != difference {
+                    self.differed = difference;
                     self.prefer(from.peer, now);
                 }
-                for ledger in membership
-                    .ledgers()
-                    .iter()
-                    .filter(|_| theirs.decisions != ours.decisions)
-                {
-                    connections.send(
-                        from.connection,
-                        &Message::Ledger(ledger.ca, ledger.iter().collect()),
-                    );
-                }
-                if theirs.cluster_entries != ours.cluster_entries {
-                    let all = cluster_entries.snapshot();
-                    connections.send(
-                        from.connection,
-                        &Message::Gossip(Gossip::ClusterEntries(all)),
-                    );
-                }
-                let summary = if theirs.directory == ours.directory {
-                    Vec::new()
-                } else {
-                    directory.summary()
-                };
-                connections.send(from.connection, &Message::Summary(summary));
+                answer_compare(known, ours, theirs, from.connection, connections);
             }
             Message::Summary(summary) => {
                 let outdated = directory.outdated(summary);
@@ -178,6 +155,7 @@ impl AntiEntropy {
             }
             Message::Want(names) => send_records(directory, &names, from.connection, connections),
             Message::Synced(theirs) if theirs != ours => self.prefer(from.peer, now),
+            // These belong to the start of a session.
             Message::Introduction(_) | Message::Refused(_) => {
                 connections.reports.counters.unreadable += 1
             }
@@ -200,13 +178,8 @@ impl AntiEntropy {
         connections: &mut Connections,
         now: Instant,
     ) {
-        let progress = self.entries(
-            from.peer,
-            names,
-            before != ours,
-            &mut connections.connector.entropy,
-            now,
-        );
+        let entropy = &mut connections.connector.entropy;
+        let progress = self.entries(from.peer, names, before != ours, entropy, now);
         act_on(progress, from, ours, connections);
     }
 
@@ -215,22 +188,19 @@ impl AntiEntropy {
         if !self.preferred.contains(&peer) {
             self.preferred.push_back(peer);
         }
-        if self.preferred.len() > PREFERRED {
+        if self.preferred.len() > PREFERRED_LIMIT {
             self.preferred.pop_front();
         }
-        self.due = self
-            .due
-            .min(self.ended.map_or(now, |ended| now.max(ended + PAUSE)));
+        let earliest = self.ended.map_or(now, |ended| now.max(ended + PAUSE));
+        self.due = self.due.min(earliest);
     }
 
     /// Notes that messages to or from `peer` may be lost. An exchange with it starts again at once,
     /// with another peer if it has no session left. A starting router would not wait for
     /// [`ANSWER_TIMEOUT`], but go on with its saved state.
     pub(crate) fn interrupt(&mut self, peer: PeerName, now: Instant) {
-        if let Some(exchange) = self
-            .exchange
-            .as_mut()
-            .filter(|exchange| exchange.peer == peer)
+        if let Some(exchange) = &mut self.exchange
+            && exchange.peer == peer
         {
             exchange.deadline = now;
             self.preferred.retain(|other| *other != peer);
@@ -262,14 +232,18 @@ impl AntiEntropy {
                 // On a gateway, half of the exchanges are with a peer in another site.
                 let (far, near): (Vec<SessionHandle>, _) =
                     sessions.iter().partition(|session| session.is_cross_site);
-                let goes_far = near.is_empty() || !far.is_empty() && entropy.fraction() < 0.5;
+                let goes_far = if near.is_empty() || far.is_empty() {
+                    near.is_empty()
+                } else {
+                    entropy.fraction() < 0.5
+                };
                 entropy.pick(if goes_far { &far } else { &near })?
             }
         };
-        let (peer, deadline) = (session.peer, now + ANSWER_TIMEOUT);
+
         self.exchange = Some(Exchange {
-            peer,
-            deadline,
+            peer: session.peer,
+            deadline: now + ANSWER_TIMEOUT,
             outdated: Vec::new(),
             expected: Vec::new(),
             changed: false,
@@ -293,15 +267,15 @@ impl AntiEntropy {
         entropy: &mut Entropy,
         now: Instant,
     ) -> Progress {
-        match self
-            .exchange
-            .as_mut()
-            .filter(|exchange| exchange.peer == from && exchange.expected.is_empty())
-        {
-            Some(exchange) => exchange.outdated = outdated,
-            None => return Progress::Wait,
+        let Some(exchange) = &mut self.exchange else {
+            return Progress::Wait;
+        };
+        if exchange.peer != from || !exchange.expected.is_empty() {
+            return Progress::Wait;
         }
-        self.go_on(entropy, now)
+
+        exchange.outdated = outdated;
+        self.fetch_next(entropy, now)
     }
 
     /// Handles received records. `changed` is true if any of them was new.
@@ -313,23 +287,24 @@ impl AntiEntropy {
         entropy: &mut Entropy,
         now: Instant,
     ) -> Progress {
-        let exchange = self
-            .exchange
-            .as_mut()
-            .filter(|exchange| exchange.peer == from);
-        let Some(exchange) = exchange.filter(|exchange| !exchange.expected.is_empty()) else {
+        let Some(exchange) = &mut self.exchange else {
             return Progress::Wait;
         };
+        if exchange.peer != from || exchange.expected.is_empty() {
+            return Progress::Wait;
+        }
+
         exchange.expected.retain(|name| !names.contains(name));
         exchange.changed |= changed;
         if exchange.expected.is_empty() {
-            self.go_on(entropy, now)
+            self.fetch_next(entropy, now)
         } else {
             Progress::Wait
         }
     }
 
-    fn go_on(&mut self, entropy: &mut Entropy, now: Instant) -> Progress {
+    /// Requests the next batch of outdated records, or completes the exchange if none is left.
+    fn fetch_next(&mut self, entropy: &mut Entropy, now: Instant) -> Progress {
         let Some(exchange) = &mut self.exchange else {
             return Progress::Wait;
         };
@@ -357,27 +332,56 @@ impl AntiEntropy {
     }
 }
 
+/// Sends the parts of the local state whose hashes differ from the peer's.
+fn answer_compare(
+    known: LocalState<'_>,
+    ours: Hashes,
+    theirs: Hashes,
+    to: ConnectionId,
+    connections: &mut Connections,
+) {
+    // Decisions go first, because the peer refuses the records of hosts that it does not admit.
+    if theirs.decisions != ours.decisions {
+        for ledger in known.membership.ledgers() {
+            connections.send(to, &Message::Ledger(ledger.ca, ledger.iter().collect()));
+        }
+    }
+    if theirs.cluster_entries != ours.cluster_entries {
+        let all = known.cluster_entries.snapshot();
+        connections.send(to, &Message::Gossip(Gossip::ClusterEntries(all)));
+    }
+
+    // The summary goes last, and even if it is empty, because it lets the peer end the exchange.
+    let summary = if theirs.directory == ours.directory {
+        Vec::new()
+    } else {
+        known.directory.summary()
+    };
+    connections.send(to, &Message::Summary(summary));
+}
+
 /// Performs the next step of an exchange: requests more records, or completes the exchange. If a
 /// completed exchange changed the local state, a few peers are notified, so that they need not wait
 /// for their own next exchange.
 fn act_on(progress: Progress, with: SessionHandle, ours: Hashes, connections: &mut Connections) {
-    let changed = match progress {
-        Progress::Wait => return,
-        Progress::Fetch(names) => return connections.send(with.connection, &Message::Want(names)),
-        Progress::Done { changed } => changed,
-    };
-    if changed {
-        let mut peers: Vec<_> = connections
-            .sessions()
-            .map(|session| session.connection)
-            .collect();
-        for _ in 0..FANOUT {
-            let Some(connection) = connections.connector.entropy.pick(&peers) else {
-                return;
-            };
-            peers.retain(|other| *other != connection);
-            connections.send(connection, &Message::Synced(ours));
-        }
+    match progress {
+        Progress::Wait | Progress::Done { changed: false } => {}
+        Progress::Fetch(names) => connections.send(with.connection, &Message::Want(names)),
+        Progress::Done { changed: true } => notify_random_peers(ours, connections),
+    }
+}
+
+fn notify_random_peers(ours: Hashes, connections: &mut Connections) {
+    let mut peers: Vec<_> = connections
+        .sessions()
+        .map(|session| session.connection)
+        .collect();
+    for _ in 0..FANOUT {
+        let Some(connection) = connections.connector.entropy.pick(&peers) else {
+            return;
+        };
+        peers.retain(|other| *other != connection);
+        connections.send(connection, &Message::Synced(ours));
     }
 }
 
@@ -389,19 +393,17 @@ pub(crate) fn send_records(
     to: ConnectionId,
     connections: &mut Connections,
 ) {
-    let (mut entries, mut size) = (Vec::new(), 0);
-    for entry in names
-        .iter()
-        .take(BATCH)
-        .filter_map(|name| directory.entry(*name))
-    {
+    let mut entries = Vec::new();
+    let mut size = 0;
+    for name in names.iter().take(BATCH) {
+        let Some(entry) = directory.entry(*name) else {
+            continue;
+        };
         size += entry.size();
         entries.push(entry.clone());
         if size > ENTRIES_SIZE {
-            connections.send(
-                to,
-                &Message::Gossip(Gossip::Entries(std::mem::take(&mut entries))),
-            );
+            let full = std::mem::take(&mut entries);
+            connections.send(to, &Message::Gossip(Gossip::Entries(full)));
             size = 0;
         }
     }

@@ -128,10 +128,9 @@ impl ClusterEntries {
             size: 0,
             changes: Vec::new(),
         };
-        saved
-            .entries
-            .into_iter()
-            .for_each(|entry| entries.keep(entry));
+        for entry in saved.entries {
+            entries.keep(entry);
+        }
         entries.set_keyring(keyring);
         entries
     }
@@ -258,7 +257,7 @@ impl ClusterEntries {
     }
 
     /// Whether the map currently holds this entry's value under its key.
-    pub fn is_in_effect(&self, entry: &ClusterEntry) -> bool {
+    pub(crate) fn is_in_effect(&self, entry: &ClusterEntry) -> bool {
         self.in_force
             .get(&entry.key)
             .is_some_and(|held| held.value == entry.value)
@@ -317,13 +316,10 @@ impl ClusterEntries {
 
     /// The hash that anti-entropy compares.
     pub(crate) fn hash(&self) -> u128 {
+        // Replicas with equal entries must still exchange snapshots if their generations differ.
         let stage = (self.stage.has_entries(), self.is_founded(self.stage));
-        self.hash
-            ^ codec::hash(&codec::encode(&(
-                self.checkpoint_id(),
-                self.is_inherited(),
-                stage,
-            )))
+        let generation = (self.checkpoint_id(), self.is_inherited(), stage);
+        self.hash ^ codec::hash(&codec::encode(&generation))
     }
 
     /// What only a snapshot can change at a peer.
@@ -335,16 +331,18 @@ impl ClusterEntries {
     /// entry was refused.
     pub(crate) fn merge_batch(&mut self, batch: &EntryBatch) -> (Option<EntryBatch>, bool) {
         let before = self.generation();
+        // The checkpoint goes first, because the entries that it has copied are void without it.
         let is_valid = self.merge_checkpoint(batch);
         let (new, was_refused) = self.merge_all(&batch.entries);
+
+        // Only a complete and trusted snapshot proves that this router has the cluster's entries.
         let is_whole = is_valid
             && batch.is_complete
             && batch.stage.has_entries()
             && batch.entries.iter().all(|entry| self.is_trusted(entry));
-        if let Some(base) = batch
-            .keys
-            .last()
-            .filter(|base| is_whole && self.trusts(base))
+        if is_whole
+            && let Some(base) = batch.keys.last()
+            && self.trusts(base)
         {
             self.note(Evidence::PeerEntries {
                 is_founded: self.is_founded(batch.stage),
@@ -358,9 +356,13 @@ impl ClusterEntries {
                 self.rebase(*base);
             }
         }
-        let change = match self.generation() == before {
-            true => (!new.is_empty()).then(|| self.batch(new)),
-            false => Some(self.snapshot()),
+
+        let change = if self.generation() != before {
+            Some(self.snapshot())
+        } else if new.is_empty() {
+            None
+        } else {
+            Some(self.batch(new))
         };
         (change, was_refused || !is_valid)
     }
@@ -389,12 +391,15 @@ impl ClusterEntries {
         if held == Some(&merged) {
             return Ok(None);
         }
+
+        // A full replica still accepts deletions and smaller values.
         let growth = merged
             .size()
             .saturating_sub(held.map_or(0, ClusterEntry::size));
         if growth > 0 && self.size + growth > SIZE_LIMIT {
             return Err(EntryError::Full);
         }
+        // Signatures are verified last, so that the known entries of a snapshot cost little.
         if !entry.is_genuine(self.scheme) {
             return Err(EntryError::Malformed);
         }
@@ -403,27 +408,20 @@ impl ClusterEntries {
         Ok(Some(merged))
     }
 
-    /// Returns the winner of two entries of one key. All but the version only breaks ties.
+    /// Returns the winner of two entries of one key. Any trusted entry beats an inherited one.
     fn merged(&self, held: &ClusterEntry, new: &ClusterEntry) -> ClusterEntry {
         if !self.is_trusted(held) {
             return new.clone();
         }
-        let [held_rank, new_rank] = [held, new].map(|entry| {
-            (
-                entry.version,
-                entry.copied_for.is_none(),
-                &entry.value,
-                entry.author(),
-                Vec::from_iter(entry.signers()),
-            )
-        });
-        let (winner, loser) = if new_rank > held_rank {
+        let (winner, loser) = if new.rank() > held.rank() {
             (new, held)
         } else {
             (held, new)
         };
-        let are_rivals = held.copied_for.is_none() && new.copied_for.is_none();
-        if are_rivals {
+
+        // The copy that a checkpoint makes is no write, so it conflicts with none.
+        let are_both_writes = held.copied_for.is_none() && new.copied_for.is_none();
+        if are_both_writes {
             winner.merged_with(loser)
         } else {
             winner.clone()
@@ -438,10 +436,12 @@ impl ClusterEntries {
         let is_written = same.is_none();
         let has_conflict =
             new.discarded().count() > same.map_or(0, |held| held.discarded().count());
-        self.changes
-            .extend(is_written.then(|| EntryChange::Written(new.clone())));
-        self.changes
-            .extend(has_conflict.then(|| EntryChange::Conflict(new.clone())));
+        if is_written {
+            self.changes.push(EntryChange::Written(new.clone()));
+        }
+        if has_conflict {
+            self.changes.push(EntryChange::Conflict(new.clone()));
+        }
     }
 
     fn keep(&mut self, entry: ClusterEntry) {

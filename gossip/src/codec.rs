@@ -90,13 +90,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_decode_or_fail_but_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn any_bytes_decode_or_fail_but_never_panic(
+            bytes in proptest::collection::vec(any::<u8>(), 0..200),
+        ) {
             let _ = decode::<Vec<(u64, String, Option<Blob>)>, 4096>(&bytes);
         }
 
         #[test]
         fn a_value_reads_back_as_itself(value in any::<(u64, Vec<u16>, Option<String>)>()) {
-            prop_assert_eq!(decode::<(u64, Vec<u16>, Option<String>), 65_536>(&encode(&value)).unwrap(), value);
+            prop_assert_eq!(
+                decode::<(u64, Vec<u16>, Option<String>), 65_536>(&encode(&value)).unwrap(),
+                value
+            );
         }
     }
 }

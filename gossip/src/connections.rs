@@ -125,6 +125,54 @@ struct Link {
     frames: paths::Frames,
 }
 
+impl Link {
+    /// Accepts the peer `who` on a connection that has completed its handshake.
+    fn open(
+        handle: SessionHandle,
+        mut pending: PendingConnection,
+        key: Option<Key>,
+        who: &Introduction,
+        now: Instant,
+    ) -> Self {
+        pending.session.accept();
+        let liveness = if handle.is_cross_site {
+            Liveness::between_sites(now)
+        } else {
+            Liveness::new(now)
+        };
+        let dial_port = if key.is_some() {
+            // A NAT may forward another port to the one on which the peer listens.
+            pending.connected.remote.port()
+        } else if handle.is_cross_site {
+            who.gateway.unwrap_or(who.listen_port)
+        } else {
+            who.listen_port
+        };
+        Self {
+            handle,
+            connected: pending.connected,
+            key,
+            session: pending.session,
+            liveness,
+            deadline: Some(now + HANDSHAKE_TIMEOUT),
+            queued: 0,
+            is_slow: false,
+            dial_port,
+            cost: pending.path.cost_with(who.path),
+            frames: paths::Frames::Pass,
+        }
+    }
+
+    /// The event that tells the application that this is the peer's active session.
+    fn established(&self) -> Output {
+        Output::Established {
+            peer: self.handle.peer,
+            connected: self.connected,
+            outbound: self.key.is_some(),
+        }
+    }
+}
+
 /// The open sessions with one peer; there is always at least one.
 struct PeerSessions {
     boot: BootId,
@@ -186,12 +234,15 @@ impl Connections {
                 .receive(connection, bytes, &mut self.reports, now);
         };
         link.liveness.heard(now);
-        let (from, result) = (link.handle, link.session.handle_bytes(bytes));
-        while let Some(next) = self
-            .links
-            .get_mut(&connection)
-            .and_then(|link| link.session.poll_received())
-        {
+        let from = link.handle;
+        let result = link.session.handle_bytes(bytes);
+
+        // Messages ahead of an error still count. Any of them may end the session, so the link is
+        // looked up again each time.
+        while let Some(link) = self.links.get_mut(&connection) {
+            let Some(next) = link.session.poll_received() else {
+                break;
+            };
             match next {
                 Received::Message(Message::Ping(nonce)) => {
                     self.send(connection, &Message::Pong(nonce))
@@ -234,7 +285,8 @@ impl Connections {
             return;
         };
         link.queued = queued;
-        if queued < DRAINED_AT && std::mem::take(&mut link.is_slow) {
+        if queued < DRAINED_AT && link.is_slow {
+            link.is_slow = false;
             self.reports
                 .events
                 .push_back(Event::NeedsResync(link.handle));
@@ -246,27 +298,20 @@ impl Connections {
             return;
         };
         link.connected.remote = remote;
-        let (peer, connected, outbound) = (link.handle.peer, link.connected, link.key.is_some());
-        if self
-            .peers
-            .get(&peer)
-            .is_some_and(|sessions| sessions.reported == Some(connection))
+
+        let peer = link.handle.peer;
+        if let Some(sessions) = self.peers.get(&peer)
+            && sessions.reported == Some(connection)
         {
+            let established = link.established();
             self.follow_active(peer, now);
-            self.reports.output(Output::Established {
-                peer,
-                connected,
-                outbound,
-            });
+            self.reports.output(established);
         }
     }
 
     fn closed(&mut self, connection: ConnectionId, error: Option<String>, now: Instant) {
-        self.end(
-            connection,
-            &error.map_or(ConnectionError::Closed, ConnectionError::Other),
-            now,
-        );
+        let reason = error.map_or(ConnectionError::Closed, ConnectionError::Other);
+        self.end(connection, &reason, now);
     }
 
     fn dialed(&mut self, connection: ConnectionId, connected: Connected, now: Instant) {
@@ -306,11 +351,8 @@ impl Connections {
     /// Sends a relayed message to the next peer on its path.
     pub(crate) fn forward(&mut self, mut relayed: Relayed) {
         relayed.at += 1;
-        match relayed
-            .path
-            .get(usize::from(relayed.at))
-            .and_then(|next| self.session(*next))
-        {
+        let next_hop = relayed.path.get(usize::from(relayed.at));
+        match next_hop.and_then(|peer| self.session(*peer)) {
             Some(next) => self.send(next.connection, &Message::Relayed(relayed)),
             None => self.reports.counters.unroutable += 1,
         }
@@ -320,7 +362,9 @@ impl Connections {
         let Some(link) = self.links.get_mut(&connection) else {
             return;
         };
-        self.reports.counters.oversized += u64::from(!link.session.send(bytes));
+        if !link.session.send(bytes) {
+            self.reports.counters.oversized += 1;
+        }
         link.queued += self.reports.flush(connection, &mut link.session);
     }
 
@@ -391,11 +435,8 @@ impl Connections {
         denial_reason: Option<Refusal>,
         now: Instant,
     ) {
-        if let Some(refusal) = self
-            .connector
-            .introduction()
-            .refusal_of(&who, denial_reason)
-        {
+        let ours = self.connector.introduction();
+        if let Some(refusal) = ours.refusal_of(&who, denial_reason) {
             // Of two machines with one identity that meet directly, the one that has dialled is the
             // newcomer.
             if refusal.is_of_clone() && self.connector.is_outbound(id) {
@@ -403,37 +444,39 @@ impl Connections {
             }
             return self.connector.refuse(id, &refusal, &mut self.reports, now);
         }
-        if self.clones.contains(who.name(), who.boot, now) {
-            return self
-                .connector
-                .refuse(id, &Refusal::Clone(who.name()), &mut self.reports, now);
+
+        self.clones.expire(now);
+        if self.clones.contains(who.name(), who.boot) {
+            let refusal = Refusal::Clone(who.name());
+            return self.connector.refuse(id, &refusal, &mut self.reports, now);
         }
-        if self
-            .peers
-            .get(&who.name())
-            .is_none_or(|peer| peer.boot == who.boot)
-        {
-            return self.open_session(id, &who, now);
+
+        match self.peers.get(&who.name()) {
+            Some(peer) if peer.boot != who.boot => self.check_for_clone(id, who, now),
+            Some(_) | None => self.open_session(id, &who, now),
         }
+    }
+
+    /// Holds a connection with a new boot ID, and pings the sessions of the peer's previous run.
+    fn check_for_clone(&mut self, id: ConnectionId, who: Introduction, now: Instant) {
         let older = self.all_sessions(who.name());
-        let timeouts = older
+        let ping_timeout = older
             .iter()
-            .filter_map(|older| Some(self.links.get(older)?.liveness.timeout()));
-        self.connector.hold(
-            id,
-            who,
-            now + timeouts.max().unwrap_or(VERIFY_TIMEOUT) + VERIFY_TIMEOUT,
-        );
-        for older in older {
-            if self
-                .links
-                .get(&older)
-                .map(|link| link.connected.remote.ip())
-                == self.connector.remote_ip(id)
-            {
-                self.ask(older, |liveness| liveness.verify_after_restart(now));
+            .filter_map(|older| Some(self.links.get(older)?.liveness.timeout()))
+            .max()
+            .unwrap_or(VERIFY_TIMEOUT);
+        // The hold must outlast the pings, because it ends in a refusal.
+        let until = now + ping_timeout + VERIFY_TIMEOUT;
+        self.connector.hold(id, who, until);
+
+        for connection in older {
+            let link = self.links.get(&connection);
+            let old_ip = link.map(|link| link.connected.remote.ip());
+            // A new run at the same address is most likely a restart.
+            if old_ip == self.connector.remote_ip(id) {
+                self.ping(connection, |liveness| liveness.verify_after_restart(now));
             } else {
-                self.ask(older, |liveness| liveness.verify(Duration::ZERO, now));
+                self.ping(connection, |liveness| liveness.verify(Duration::ZERO, now));
             }
         }
     }
@@ -443,52 +486,17 @@ impl Connections {
         let Some((pending, key)) = self.connector.promote(connection, who) else {
             return;
         };
-        let PendingConnection {
-            connected,
-            mut session,
-            path,
-            ..
-        } = pending;
-        session.accept();
-        let is_cross_site = who.site != self.connector.introduction().site;
+        let path = pending.path;
+        let local = pending.connected.local;
         let handle = SessionHandle {
             peer: who.name(),
             connection,
-            is_cross_site,
+            is_cross_site: who.site != self.connector.introduction().site,
         };
-        let liveness = if is_cross_site {
-            Liveness::between_sites(now)
-        } else {
-            Liveness::new(now)
-        };
-        let deadline = Some(now + HANDSHAKE_TIMEOUT);
-        let listen_port = who
-            .gateway
-            .filter(|_| is_cross_site)
-            .unwrap_or(who.listen_port);
-        // A NAT may forward another port to the one on which the peer listens.
-        let dial_port = if key.is_some() {
-            connected.remote.port()
-        } else {
-            listen_port
-        };
-        let cost = path.cost_with(who.path);
-        let frames = paths::Frames::Pass;
-        let link = Link {
-            handle,
-            connected,
-            key,
-            session,
-            liveness,
-            deadline,
-            queued: 0,
-            is_slow: false,
-            dial_port,
-            cost,
-            frames,
-        };
+        let link = Link::open(handle, pending, key, who, now);
         self.links.insert(connection, link);
         self.clones.session_opened(handle.peer);
+
         let fresh = PeerSessions {
             boot: who.boot,
             connections: Vec::new(),
@@ -502,18 +510,17 @@ impl Connections {
             .insert(0, connection);
         self.connector.set_alone(false);
         self.compare_with_active(handle, who.path.replaces_broken, now);
+
         // A peer that names its own address could proxy the sessions of other routers.
-        let observed = who
-            .path
-            .observed
-            .filter(|seen| ![path.local, path.observed].contains(&Some(*seen)));
-        self.reports
-            .events
-            .extend(observed.map(|seen| Event::Observed(handle.peer, seen)));
-        self.reports
-            .events
-            .push_back(Event::Opened(handle, connected.local));
-        self.ask(connection, |liveness| liveness.measure(now));
+        let events = &mut self.reports.events;
+        if let Some(seen) = who.path.observed
+            && Some(seen) != path.local
+            && Some(seen) != path.observed
+        {
+            events.push_back(Event::Observed(handle.peer, seen));
+        }
+        events.push_back(Event::Opened(handle, local));
+        self.ping(connection, |liveness| liveness.measure(now));
         self.receive(connection, &[], now); // Process bytes buffered before the accept.
     }
 
@@ -530,13 +537,11 @@ impl Connections {
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
         };
-        let Some(link) = peer
-            .connections
-            .last()
-            .and_then(|current| self.links.get_mut(current))
-        else {
+        let active = peer.connections.last();
+        let Some(link) = active.and_then(|active| self.links.get_mut(active)) else {
             return;
         };
+
         let before = peer.reported.replace(link.handle.connection);
         if before.is_none() {
             self.is_refused_as_clone = false;
@@ -545,12 +550,7 @@ impl Connections {
         }
         if before != peer.reported {
             link.deadline = None;
-            let (connected, outbound) = (link.connected, link.key.is_some());
-            self.reports.output(Output::Established {
-                peer: name,
-                connected,
-                outbound,
-            });
+            self.reports.output(link.established());
         }
     }
 
@@ -560,22 +560,19 @@ impl Connections {
         for connection in self.all_sessions(peer) {
             // Skip sessions already being verified: a new ping would invalidate a slow peer's
             // pending pong.
-            if self
-                .links
-                .get(&connection)
-                .is_some_and(|link| !link.liveness.is_suspect())
+            if let Some(link) = self.links.get(&connection)
+                && !link.liveness.is_suspect()
             {
-                self.ask(connection, |liveness| liveness.verify(extra_timeout, now));
+                self.ping(connection, |liveness| liveness.verify(extra_timeout, now));
             }
         }
     }
 
-    /// Sends a ping. The `ask` closure registers the ping with the session's failure detector and
-    /// returns its nonce.
-    fn ask(&mut self, connection: ConnectionId, ask: impl FnOnce(&mut Liveness) -> u64) {
+    /// Sends a ping. `register` notes it in the session's failure detector, and returns its nonce.
+    fn ping(&mut self, connection: ConnectionId, register: impl FnOnce(&mut Liveness) -> u64) {
         if let Some(link) = self.links.get_mut(&connection) {
-            let nonce = ask(&mut link.liveness);
-            self.plan(connection);
+            let nonce = register(&mut link.liveness);
+            self.reschedule(connection);
             self.send(connection, &Message::Ping(nonce));
         }
     }
@@ -584,13 +581,14 @@ impl Connections {
     /// still running, so pending connections that use its identity with another boot ID are refused
     /// as clones.
     fn answered(&mut self, from: SessionHandle, nonce: u64, now: Instant) {
-        if !self
-            .links
-            .get_mut(&from.connection)
-            .is_some_and(|link| link.liveness.pong(nonce, now))
-        {
+        let Some(link) = self.links.get_mut(&from.connection) else {
+            return;
+        };
+        let is_latest = link.liveness.pong(nonce, now);
+        if !is_latest {
             return;
         }
+
         self.choose_session(from.peer, now);
         for (held, who) in self.connector.held(from.peer) {
             self.clones.insert(from.peer, who.boot);
@@ -600,29 +598,22 @@ impl Connections {
     }
 
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.timers
-            .next()
-            .into_iter()
-            .chain(self.connector.due())
-            .min()
+        let timers = [self.timers.next(), self.connector.due()];
+        timers.into_iter().flatten().min()
     }
 
     /// Reschedules a link's timer. Must be called whenever one of its deadlines moves earlier.
-    fn plan(&mut self, connection: ConnectionId) {
+    fn reschedule(&mut self, connection: ConnectionId) {
         let Some(link) = self.links.get(&connection) else {
             return;
         };
-        self.timers.set(
-            connection,
-            [
-                link.deadline,
-                link.frames.deadline(),
-                Some(link.liveness.due()),
-            ]
-            .into_iter()
-            .flatten()
-            .min(),
-        );
+        let deadlines = [
+            link.deadline,
+            link.frames.deadline(),
+            Some(link.liveness.due()),
+        ];
+        let next = deadlines.into_iter().flatten().min();
+        self.timers.set(connection, next);
     }
 
     /// Handles the expired timers of all connections.
@@ -630,7 +621,7 @@ impl Connections {
         while let Some(connection) = self.timers.take_due(now) {
             self.check_link(connection, now);
             self.check_frames(connection, now);
-            self.plan(connection);
+            self.reschedule(connection);
         }
         self.connector.handle_timeout(&mut self.reports, now);
     }
@@ -640,11 +631,8 @@ impl Connections {
             return;
         };
         if link.deadline.is_some_and(|deadline| deadline <= now) {
-            return self.end(
-                connection,
-                &"timed out waiting for the peer's record".into(),
-                now,
-            );
+            let reason = "timed out waiting for the peer's record".into();
+            return self.end(connection, &reason, now);
         }
         match link.liveness.handle_timeout(now) {
             Verdict::Fine => {}
@@ -688,8 +676,9 @@ impl Connections {
             .copied()
             .chain(self.connector.ids())
             .collect();
-        all.into_iter()
-            .for_each(|connection| self.end(connection, &reason.into(), now));
+        for connection in all {
+            self.end(connection, &reason.into(), now);
+        }
     }
 
     /// Closes a connection in any state.
@@ -700,6 +689,7 @@ impl Connections {
                 .end(connection, reason, &mut self.reports, now);
         };
         self.reports.output(Output::Close { connection });
+
         let name = link.handle.peer;
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
@@ -707,14 +697,12 @@ impl Connections {
         let was_active = peer.connections.last() == Some(&connection);
         peer.connections.retain(|other| *other != connection);
         let was_reported = peer.reported.is_some();
-        if let Some(other) = peer
-            .connections
-            .last()
-            .and_then(|other| self.links.get(other))
-        {
-            self.reports
-                .events
-                .push_back(Event::NeedsResync(other.handle)); // Messages in flight are lost.
+
+        let remaining = peer.connections.last();
+        if let Some(other) = remaining.and_then(|other| self.links.get(other)) {
+            // The messages in flight on the closed session are lost.
+            let resync = Event::NeedsResync(other.handle);
+            self.reports.events.push_back(resync);
             if was_active {
                 self.follow_active(name, now);
             } else if let Some(key) = &link.key {
@@ -728,6 +716,7 @@ impl Connections {
             }
             return;
         }
+
         self.peers.remove(&name);
         self.connector.set_alone(self.peers.is_empty());
         self.clones.last_session_ended(name, now);
@@ -743,6 +732,8 @@ impl Connections {
                 reason: reason.clone(),
             });
         }
+
+        // The previous run is gone, so a held connection is no clone. The mesh evaluates it again.
         for (held, who) in self.connector.held(name) {
             self.reports
                 .events

@@ -63,9 +63,11 @@ pub(crate) struct Candidate {
     pub(crate) is_hint: bool,
     /// The estimate for an address of a peer, until a session there shows the real cost.
     cost: Cost,
+    /// Whether it has been dialled since this host's addresses last changed.
     was_dialled: bool,
     /// Until when no session moves here, because no frames have passed, and for how long that was.
     avoided: Option<(Instant, Duration)>,
+    /// The dial in progress.
     pub(crate) attempt: Option<ConnectionId>,
     /// Whether this router's credentials have changed since the last dial began.
     has_stale_credentials: bool,
@@ -78,7 +80,9 @@ pub(crate) struct Candidate {
     pub(crate) reported: Option<ConnectionError>,
     /// The name of the peer behind this candidate, if known.
     pub(crate) peer: Option<PeerName>,
+    /// The address that the last dial connected to, since a target may be a host name.
     address: Option<SocketAddr>,
+    /// Whether the last dial reached this router itself.
     pub(crate) ourselves: bool,
     /// Whether the peer at this target has left the mesh. The target is still dialled, because a
     /// successor may be unable to dial this router, but nobody waits for it and its silence is not
@@ -93,14 +97,14 @@ impl Candidate {
     /// Returns whether this candidate is known to refer to `peer`, by name or by one of the peer's
     /// addresses.
     fn refers_to(&self, key: &Key, peer: PeerName, dial_targets: &[Target]) -> bool {
-        let known = |address| {
-            dial_targets
-                .iter()
-                .any(|target| target.address() == Some(address))
-        };
-        let mut addresses = self.address.into_iter().chain(key.target().address());
-        self.peer
-            .map_or_else(|| addresses.any(known), |answered| answered == peer)
+        if let Some(answered) = self.peer {
+            return answered == peer;
+        }
+        let known = [self.address, key.target().address()];
+        dial_targets
+            .iter()
+            .filter_map(Target::address)
+            .any(|address| known.contains(&Some(address)))
     }
 
     pub(crate) fn is_refused(&self) -> bool {
@@ -184,11 +188,8 @@ impl Dialer {
                 is_hint: true,
                 ..Candidate::default()
             };
-            self.candidates
-                .entry(key.clone())
-                .or_insert_with(new)
-                .backoff
-                .reset();
+            let candidate = self.candidates.entry(key.clone()).or_insert_with(new);
+            candidate.backoff.reset();
             self.schedule(&key, now + STAGGER * position);
         }
     }
@@ -196,11 +197,10 @@ impl Dialer {
     /// Dials the candidates again that have refused this router's former keys or credentials, or
     /// are about to.
     pub(crate) fn retry_refused(&mut self, now: Instant) {
-        for (key, candidate) in self
-            .candidates
-            .iter_mut()
-            .filter(|(_, candidate)| !candidate.ourselves)
-        {
+        for (key, candidate) in &mut self.candidates {
+            if candidate.ourselves {
+                continue;
+            }
             candidate.has_stale_credentials = true;
             let refusal = candidate.error.take_if(|error| is_refusal(error));
             if refusal.is_some() && self.waiting.get(key).is_some() {
@@ -234,11 +234,12 @@ impl Dialer {
         }
     }
 
-    /// When the next dial is due; `None` while the dial window is full.
+    /// When the next dial is due; `None` while dialling is paused or the window is full.
     pub(crate) fn due(&self) -> Option<Instant> {
-        self.waiting
-            .next()
-            .filter(|_| !self.is_paused && self.attempts < self.window.size())
+        if self.is_paused || self.attempts >= self.window.size() {
+            return None;
+        }
+        self.waiting.next()
     }
 
     /// When a candidate is dialled next.
@@ -255,6 +256,7 @@ impl Dialer {
             self.waiting.set(key, Some(now + backoff::FIRST));
             key = self.waiting.take_due(now)?;
         }
+
         let candidate = self.candidates.get_mut(&key)?;
         let target = key.target().clone();
         candidate.was_dialled = true;
@@ -282,33 +284,38 @@ impl Dialer {
         entropy: &mut Entropy,
         now: Instant,
     ) -> bool {
-        let has_few_targets = !matches!(
-            self.candidates.keys().nth(FEW_TARGETS),
-            Some(Key::Target(_))
-        );
+        // Target keys sort first, so this key is a target only if there are more than a few.
+        let beyond_few = self.candidates.keys().nth(FEW_TARGETS);
+        let has_few_targets = !matches!(beyond_few, Some(Key::Target(_)));
         let is_quic = key.target().transport() == TransportKind::Quic;
-        let is_speculative = self.session_cost(key).is_some() || is_quic && !self.is_last_used(key);
+        let is_speculative =
+            self.session_cost(key).is_some() || (is_quic && !self.is_last_used(key));
         let Some(candidate) = self.end_attempt(key) else {
             return false;
         };
+
+        // The peer has refused credentials that are already replaced, so no backoff applies.
         if candidate.has_stale_credentials && is_refusal(&error) {
             self.schedule(key, now);
             return false;
         }
+
         let priority = match key {
             Key::Target(_) if has_few_targets && candidate.peer.is_some() => Priority::Urgent,
             Key::Peer(..) if is_speculative => Priority::Speculative,
             Key::Target(_) | Key::Peer(..) => Priority::Normal,
         };
-        let lasts = candidate
+        let has_lasted = candidate
             .tried_since
             .is_some_and(|since| now >= since + REPORT_AFTER);
         let is_expected = matches!(key, Key::Target(_)) && !candidate.is_vacant;
-        let is_reportable = lasts && is_expected && candidate.reported.as_ref() != Some(&error);
+        let is_reportable =
+            has_lasted && is_expected && candidate.reported.as_ref() != Some(&error);
         if is_reportable {
             candidate.reported = Some(error.clone());
         }
         candidate.error = Some(error);
+
         let retry = now + candidate.backoff.next(priority, now, entropy);
         let is_scheduled = self.schedule(key, retry);
         is_reportable && is_scheduled
@@ -317,10 +324,13 @@ impl Dialer {
     /// Schedules another dial, if it is needed, to a candidate whose session has lost to another
     /// one.
     pub(crate) fn retry(&mut self, key: &Key, entropy: &mut Entropy, now: Instant) {
-        let has_led_to_its_peer = |candidate: &&mut Candidate| candidate.cost != Cost::BROKEN;
-        let Some(candidate) = self.candidates.get_mut(key).filter(has_led_to_its_peer) else {
+        let Some(candidate) = self.candidates.get_mut(key) else {
             return;
         };
+        // Another router has answered there; see `address_moved`.
+        if candidate.cost == Cost::BROKEN {
+            return;
+        }
         let delay = candidate.backoff.next(Priority::Speculative, now, entropy);
         self.schedule(key, now + delay);
     }
@@ -383,7 +393,10 @@ impl Dialer {
 
     fn end_attempt(&mut self, key: &Key) -> Option<&mut Candidate> {
         let candidate = self.candidates.get_mut(key)?;
-        self.attempts -= usize::from(candidate.attempt.take().is_some());
+        if candidate.attempt.is_some() {
+            candidate.attempt = None;
+            self.attempts -= 1;
+        }
         Some(candidate)
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::identity::{Identity, Scheme};
-use crate::keyring::PublicKey;
+use crate::keyring::{PublicKey, ROTATION_KEYS};
 use crate::peer::{BootId, Incarnation, PeerName};
 use crate::record::{NAME_LIMIT, Record, Signature};
 use crate::wire::Update;
@@ -36,6 +36,10 @@ const RECORD_LIMIT: usize = 1 << 20;
 /// Upper bound for incarnations and versions, so that they cannot overflow. Honest routers stay far
 /// below it.
 const COUNTER_LIMIT: u64 = 1 << 62;
+/// Estimated size of a signed record without its entries, in bytes.
+const RECORD_OVERHEAD: usize = 300;
+/// Estimated size of a removal, in bytes.
+const REMOVAL_SIZE: usize = 400;
 
 /// The version of a peer's directory entry. Stamps are compared by incarnation first. Within an
 /// incarnation, a removal supersedes any record, and a higher record version supersedes a lower
@@ -95,7 +99,7 @@ impl Signed {
     }
 
     fn size(&self) -> usize {
-        300 + self.record.entries.size()
+        RECORD_OVERHEAD + self.record.entries.size()
     }
 
     /// Verifies the owner's signature and checks the limits of all fields.
@@ -136,10 +140,8 @@ pub(crate) struct Removal {
 
 impl Removal {
     pub(crate) fn new(removed: &Signed, remover: &Identity, heir: PeerName, number: u64) -> Self {
-        let (signing_key, fingerprint) = (
-            removed.record.signing_key,
-            Fingerprint::new(&removed.record),
-        );
+        let signing_key = removed.record.signing_key;
+        let fingerprint = Fingerprint::new(&removed.record);
         let remover_signature =
             Signature::new(remover, &Self::bytes(&signing_key, &fingerprint, heir));
         Self {
@@ -168,6 +170,7 @@ impl Removal {
         self.approvals.iter().map(|(ca, _)| ca)
     }
 
+    /// The bytes that the remover and the approving CA keys sign.
     fn bytes(signing_key: &[u8; 32], fingerprint: &Fingerprint, heir: PeerName) -> Vec<u8> {
         codec::encode(&("weft removal", signing_key, fingerprint.incarnation, heir))
     }
@@ -179,7 +182,7 @@ impl Removal {
             && self
                 .remover_signature
                 .verifies(scheme, &self.remover, &bytes)
-            && self.approvals.len() <= 2
+            && self.approvals.len() <= ROTATION_KEYS
             && self
                 .approvals
                 .iter()
@@ -225,6 +228,7 @@ impl Entry {
                 Stamp::of_record(record.incarnation, record.version)
             }
             Self::Removed(removal) => {
+                // Inverted, so that the removal with the lower heir has the higher stamp.
                 let version = !removal.heir.as_u64();
                 Stamp {
                     incarnation: removal.fingerprint.incarnation,
@@ -237,10 +241,10 @@ impl Entry {
 
     /// Estimated size in bytes, computed without encoding.
     pub(crate) fn size(&self) -> usize {
-        let Self::Record(signed) = self else {
-            return 400;
-        };
-        signed.size()
+        match self {
+            Self::Record(signed) => signed.size(),
+            Self::Removed(_) => REMOVAL_SIZE,
+        }
     }
 }
 
@@ -285,13 +289,12 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn new(scheme: Scheme) -> Self {
-        let (gateways, removals) = (BTreeSet::new(), BTreeSet::new());
         Self {
             scheme,
             entries: BTreeMap::new(),
             suspended: BTreeMap::new(),
-            gateways,
-            removals,
+            gateways: BTreeSet::new(),
+            removals: BTreeSet::new(),
             hash: 0,
             size: 0,
             member_change: None,
@@ -307,10 +310,10 @@ impl Directory {
     /// `None` if the stored record is not the delta's base version.
     pub(crate) fn apply(&self, update: &Update) -> Option<Signed> {
         let base = Stamp::of_record(update.incarnation, update.base);
-        let mut record = self
-            .record(update.owner)
-            .filter(|_| self.stamp(update.owner) == Some(base))?
-            .clone();
+        if self.stamp(update.owner) != Some(base) {
+            return None;
+        }
+        let mut record = self.record(update.owner)?.clone();
         record.entries.apply(&update.changes);
         record.version = update.version;
         Some(Signed {
@@ -341,20 +344,30 @@ impl Directory {
 
     /// Stores an entry without verifying it.
     pub(crate) fn keep(&mut self, entry: Entry) -> Merge {
-        let (name, size) = (entry.name(), entry.size());
+        let name = entry.name();
+        let size = entry.size();
         if !self.has_room(name, size) {
             return Merge::Refused;
         }
+
         let was_known = self.entries.contains_key(&name);
         self.member_change = self.member_change.max(self.member_change_by(&entry));
         self.forget(name);
         match &entry {
-            Entry::Record(signed) => self.gateways.extend(signed.record.gateway.map(|_| name)),
-            Entry::Removed(removal) => self.removals.extend([(removal.number, name)]),
+            Entry::Record(signed) => {
+                if signed.record.gateway.is_some() {
+                    self.gateways.insert(name);
+                }
+            }
+            Entry::Removed(removal) => {
+                self.removals.insert((removal.number, name));
+            }
         }
         self.size += size;
         self.hash ^= hash(name, entry.stamp());
         self.entries.insert(name, entry);
+
+        // A removal that is evicted at once has changed nothing, and must not be gossiped again.
         let is_forgotten = self.limit_removals() == Some(name);
         if is_forgotten && !was_known {
             Merge::Known
@@ -383,10 +396,10 @@ impl Directory {
 
     /// Evicts the oldest removal if there are too many, and returns the name of its peer.
     fn limit_removals(&mut self) -> Option<PeerName> {
-        let (_, oldest) = *self
-            .removals
-            .first()
-            .filter(|_| self.removals.len() > REMOVAL_LIMIT)?;
+        if self.removals.len() <= REMOVAL_LIMIT {
+            return None;
+        }
+        let (_, oldest) = *self.removals.first()?;
         self.forget(oldest);
         Some(oldest)
     }
@@ -404,9 +417,8 @@ impl Directory {
             .removals
             .last()
             .map_or(0, |(last, _)| last.saturating_add(1));
-        let entry = Entry::Removed(
-            Removal::new(self.last_record(peer)?, remover, heir, number).approved_by(secrets),
-        );
+        let removal = Removal::new(self.last_record(peer)?, remover, heir, number);
+        let entry = Entry::Removed(removal.approved_by(secrets));
         self.keep(entry.clone());
         Some(entry)
     }
@@ -424,16 +436,17 @@ impl Directory {
     pub(crate) fn suspend(&mut self, peer: PeerName) -> Option<&Signed> {
         let signed = self.signed(peer)?.clone();
         self.forget(peer);
+        // A suspended record still counts towards the size limit.
         self.size += signed.size();
         Some(self.suspended.entry(peer).or_insert(signed))
     }
 
     /// Takes the record of a suspended peer back. Returns whether it has.
     pub(crate) fn restore(&mut self, peer: PeerName) -> bool {
-        self.suspended
-            .get(&peer)
-            .cloned()
-            .is_some_and(|signed| self.keep(Entry::Record(signed)) == Merge::Newer)
+        let Some(signed) = self.suspended.get(&peer).cloned() else {
+            return false;
+        };
+        self.keep(Entry::Record(signed)) == Merge::Newer
     }
 
     /// The record of a peer, suspended or not.
@@ -443,10 +456,9 @@ impl Directory {
 
     /// Drops a peer's entry without leaving a tombstone.
     pub(crate) fn forget(&mut self, peer: PeerName) {
-        self.size -= self
-            .suspended
-            .remove(&peer)
-            .map_or(0, |signed| signed.size());
+        if let Some(signed) = self.suspended.remove(&peer) {
+            self.size -= signed.size();
+        }
         if let Some(entry) = self.entries.remove(&peer) {
             self.size -= entry.size();
             self.hash ^= hash(peer, entry.stamp());
@@ -514,16 +526,18 @@ impl Directory {
 
     /// Encodes all entries, prefixed with a checksum.
     pub(crate) fn encode(&self) -> Vec<u8> {
+        // This writes the encoding of a `Vec<Entry>` without building one.
         // Each copy of a large directory would add a tenth to the router's memory.
         let mut bytes = Vec::with_capacity(self.size);
         bytes.resize(Blake2s256::output_size(), 0);
         bytes.extend(codec::encode(&(self.entries.len() + self.suspended.len())));
-        self.entries
-            .values()
-            .for_each(|entry| bytes.extend(codec::encode(entry)));
-        self.suspended
-            .values()
-            .for_each(|signed| bytes.extend(codec::encode(&Entry::Record(signed.clone()))));
+        for entry in self.entries.values() {
+            bytes.extend(codec::encode(entry));
+        }
+        for signed in self.suspended.values() {
+            bytes.extend(codec::encode(&Entry::Record(signed.clone())));
+        }
+
         let (checksum, body) = bytes.split_at_mut(Blake2s256::output_size());
         checksum.copy_from_slice(&Blake2s256::digest(body));
         bytes

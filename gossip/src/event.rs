@@ -1,6 +1,6 @@
 //! The inputs and outputs of the mesh state machine.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use crate::cluster_entries::EntryChange;
 use crate::cluster_id::ClusterId;
@@ -37,6 +37,12 @@ impl Connected {
             local,
             binding: None,
         }
+    }
+
+    /// The local IP address, unless it is unknown or the wildcard, as it may be over QUIC.
+    pub(crate) fn local_ip(&self) -> Option<IpAddr> {
+        let ip = self.local?.ip().to_canonical();
+        if ip.is_unspecified() { None } else { Some(ip) }
     }
 
     /// Returns whether this is TCP or QUIC.

@@ -21,7 +21,7 @@ use crate::error::{Party, Refusal};
 use crate::identity::{Identity, Scheme};
 use crate::membership::{Credentials, SignedDecision};
 use crate::peer::{BootId, PeerName};
-use crate::record::{Location, Record, Signature, keep_session};
+use crate::record::{Location, Record, Signature, expect_session};
 
 /// The length of a hello, in bytes.
 pub(crate) const HELLO_LENGTH: usize = 12;
@@ -140,8 +140,8 @@ pub(crate) struct Introduction {
     pub(crate) cluster_id: Option<ClusterId>,
     /// The sender's nickname, for error messages.
     nickname: String,
-    /// Whether the sender has no session. Of two routers of different clusters, such a one is the
-    /// stray.
+    /// Whether the sender has no session. If two routers of different clusters meet, this shows
+    /// which of them is likely to be in the wrong one.
     pub(crate) is_alone: bool,
     pub(crate) path: PathView,
 }
@@ -198,7 +198,10 @@ impl Introduction {
     }
 
     pub(crate) fn location(&self) -> Location<'_> {
-        (&self.site, self.gateway)
+        Location {
+            site: &self.site,
+            gateway: self.gateway,
+        }
     }
 
     /// Returns the reason to refuse the peer `other`, if any. `denial` is set if it is no member.
@@ -210,20 +213,27 @@ impl Introduction {
                 Refusal::Clone(other.name())
             });
         }
+
         let is_split = self
             .cluster_id
             .zip(other.cluster_id)
             .is_some_and(|(ours, theirs)| ours != theirs);
+        // A router of another cluster is often no member either, but the split is the cause.
         if denial.is_some() && !is_split {
             return denial;
         }
-        if !keep_session(other.location(), self.location()) {
+        if !expect_session(other.location(), self.location()) {
             return Some(Refusal::OtherSite(self.site.clone(), other.site.clone()));
         }
+        if !is_split {
+            return None;
+        }
+
+        // Sorted, so that the refusal reads the same whichever router has dialled.
         let mut parties = [self.party(), other.party()];
         parties.sort();
         let [one, two] = parties;
-        is_split.then_some(Refusal::OtherCluster(one, two))
+        Some(Refusal::OtherCluster(one, two))
     }
 
     fn party(&self) -> Party {

@@ -75,12 +75,8 @@ impl Identity {
     /// It interoperates only with other simulated identities.
     #[cfg(feature = "sim")]
     pub fn simulated(secret: [u8; 32]) -> Self {
-        Self::assemble(
-            secret,
-            Scheme::Simulated,
-            None,
-            derive(&secret, b"simulated signing key"),
-        )
+        let signing_key = derive(&secret, b"simulated signing key");
+        Self::assemble(secret, Scheme::Simulated, None, signing_key)
     }
 
     fn assemble(
@@ -219,8 +215,8 @@ impl Psk {
     }
 
     /// The index of the pre-shared key that has the given tag (see [`Self::tag`]).
-    pub(crate) fn position(&self, name: u32) -> Option<usize> {
-        self.0.iter().position(|key| tag(key) == name)
+    pub(crate) fn position(&self, wanted: u32) -> Option<usize> {
+        self.0.iter().position(|key| tag(key) == wanted)
     }
 }
 
@@ -274,9 +270,9 @@ impl Entropy {
 
     /// Picks a random element; `None` if `values` is empty.
     pub(crate) fn pick<T: Copy>(&mut self, values: &[T]) -> Option<T> {
-        let drawn = u64::from_le_bytes(self.bytes())
-            % u64::try_from(values.len()).ok().filter(|n| *n > 0)?;
-        values.get(usize::try_from(drawn).ok()?).copied()
+        let drawn = u64::from_le_bytes(self.bytes());
+        let index = drawn.checked_rem(values.len() as u64)?;
+        values.get(usize::try_from(index).ok()?).copied()
     }
 }
 

@@ -6,6 +6,9 @@ use std::fmt;
 
 use crate::identity::{Identity, Psk, Scheme};
 
+/// The most CA keys that are trusted at once: the old and the new one of a rotation.
+pub(crate) const ROTATION_KEYS: usize = 2;
+
 /// A public signing key.
 pub type PublicKey = [u8; 32];
 
@@ -30,11 +33,10 @@ impl ClusterKey {
 
 impl fmt::Debug for ClusterKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if matches!(self, Self::Secret(_)) {
-            "Secret(..)"
-        } else {
-            "Public(..)"
-        })
+        match self {
+            Self::Secret(_) => f.write_str("Secret(..)"),
+            Self::Public(_) => f.write_str("Public(..)"),
+        }
     }
 }
 
@@ -91,6 +93,8 @@ impl Authority {
         }
     }
 
+    /// Derives the pre-shared key from the public key, which is all that a member has.
+    ///
     /// The public key travels only in tokens and encrypted sessions, so this keeps strangers from
     /// completing a handshake.
     fn psk(&self) -> Psk {

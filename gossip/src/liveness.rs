@@ -97,7 +97,7 @@ impl Liveness {
 
     /// Starts a ping without a deadline, to measure the RTT. Returns its nonce.
     pub(crate) fn measure(&mut self, now: Instant) -> u64 {
-        self.ask(now, None)
+        self.start_ping(now, None)
     }
 
     /// Starts a ping with a deadline, and returns its nonce. If an outstanding ping has an earlier
@@ -117,7 +117,7 @@ impl Liveness {
             .ping
             .and_then(|ping| ping.deadline)
             .map_or(deadline, |before| before.min(deadline));
-        self.ask(now, Some(deadline))
+        self.start_ping(now, Some(deadline))
     }
 
     /// Whether a ping with a deadline is outstanding.
@@ -127,12 +127,12 @@ impl Liveness {
 
     /// Handles a pong. Returns true if it answers the latest ping.
     pub(crate) fn pong(&mut self, nonce: u64, now: Instant) -> bool {
-        let answered = self.ping.filter(|ping| ping.nonce == nonce);
-        if let Some(ping) = answered {
-            self.rtt = Some(now.saturating_duration_since(ping.sent));
-            self.ping = None;
-        }
-        answered.is_some()
+        let Some(ping) = self.ping.filter(|ping| ping.nonce == nonce) else {
+            return false;
+        };
+        self.rtt = Some(now.saturating_duration_since(ping.sent));
+        self.ping = None;
+        true
     }
 
     /// When `handle_timeout` must be called next.
@@ -159,13 +159,18 @@ impl Liveness {
         if now < self.due() {
             return Verdict::Fine;
         }
+
+        // If this router was not scheduled, the peer's bytes may wait unread in the socket. The
+        // peer then gets as long again as it has for the ping of an idle session.
         let is_late = now > self.due() + LATE && now < self.heard + OVERLOADED_SILENCE_LIMIT;
         if is_late {
             self.grace_until = now + SILENCE_LIMIT.saturating_sub(IDLE_INTERVAL);
         }
         let Some(ping) = &mut self.ping else {
-            return Verdict::Ping(self.ask(now, None));
+            return Verdict::Ping(self.start_ping(now, None));
         };
+
+        // The pong may be queued behind the messages that are still arriving.
         let is_busy = self.heard > ping.sent && now < ping.sent + BUSY_TIMEOUT;
         if !is_late && !is_busy {
             return Verdict::Silent;
@@ -176,7 +181,7 @@ impl Liveness {
         Verdict::Fine
     }
 
-    fn ask(&mut self, now: Instant, deadline: Option<Instant>) -> u64 {
+    fn start_ping(&mut self, now: Instant, deadline: Option<Instant>) -> u64 {
         self.nonce += 1;
         self.ping = Some(Ping {
             nonce: self.nonce,

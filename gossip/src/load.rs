@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 const LIFETIME: Duration = Duration::from_secs(10);
 /// The number of recent load events tolerated before timeouts are extended; enough for the startup
 /// of a small mesh.
-const USUAL: usize = 16;
-/// The time added to peer timeouts for each recent load event beyond `USUAL`.
+const TOLERATED_EVENTS: usize = 16;
+/// The time added to peer timeouts for each recent load event beyond `TOLERATED_EVENTS`.
 const EXTENSION_PER_EVENT: Duration = Duration::from_millis(500);
 /// The maximum number of load events that are tracked, which caps the timeout extension.
-const COUNTED: usize = USUAL + 30;
+const EVENT_LIMIT: usize = TOLERATED_EVENTS + 30;
 /// A timer that fires late counts as one load event for each multiple of this delay.
 const LATE: Duration = Duration::from_millis(100);
 /// Maximum load events counted for one late timer, so that a suspended process is not mistaken for
 /// an overloaded one.
-const MOST_AT_ONCE: u128 = 8;
+const EVENTS_PER_TIMER: u128 = 8;
 
 /// The times of the latest load events, newest first.
 #[derive(Debug, Default)]
@@ -32,24 +32,26 @@ impl Load {
     /// Counts a new peer or a new session.
     pub(crate) fn count(&mut self, now: Instant) {
         self.0.push_front(now);
-        self.0.truncate(COUNTED);
+        self.0.truncate(EVENT_LIMIT);
     }
 
     /// Records load events in proportion to how late a timer fired. `due` is when it should have
     /// fired.
     pub(crate) fn count_delay(&mut self, due: Instant, now: Instant) {
         let events = now.saturating_duration_since(due).as_millis() / LATE.as_millis();
-        (0..events.min(MOST_AT_ONCE)).for_each(|_| self.count(now));
+        for _ in 0..events.min(EVENTS_PER_TIMER) {
+            self.count(now);
+        }
     }
 
     /// How much to extend timeouts now: at most 15 s.
     pub(crate) fn extra_timeout(&self, now: Instant) -> Duration {
-        let unusual = self
+        let excess = self
             .0
             .iter()
-            .skip(USUAL)
+            .skip(TOLERATED_EVENTS)
             .take_while(|event| now < **event + LIFETIME);
-        unusual.map(|_| EXTENSION_PER_EVENT).sum()
+        excess.map(|_| EXTENSION_PER_EVENT).sum()
     }
 }
 
@@ -61,7 +63,7 @@ mod tests {
     #[test]
     fn many_load_events_extend_timeouts_for_a_while() {
         let (mut load, start) = (Load::default(), Instant::now());
-        (0..USUAL).for_each(|_| load.count(start));
+        (0..TOLERATED_EVENTS).for_each(|_| load.count(start));
         assert_eq!(load.extra_timeout(start), Duration::ZERO);
         (0..1000).for_each(|_| load.count(start));
         assert_eq!(load.extra_timeout(start), Duration::from_secs(15));

@@ -78,6 +78,14 @@ impl Schema for SavedMembership {
     }
 }
 
+/// The result of [`Membership::expire`].
+pub(crate) struct Expiry {
+    /// Whether a token has expired since the last call.
+    pub(crate) has_newly_expired: bool,
+    /// When the next open token expires, in seconds since the Unix epoch.
+    pub(crate) next: Option<u64>,
+}
+
 /// One router's view of who belongs to the cluster.
 #[derive(Debug)]
 pub(crate) struct Membership {
@@ -85,6 +93,7 @@ pub(crate) struct Membership {
     pub(crate) cluster: Option<ClusterId>,
     /// One for each trusted key in their order, followed by those of earlier keys.
     ledgers: Vec<Ledger>,
+    /// How many of the `ledgers` belong to trusted keys.
     trusted: usize,
     /// This router's latest ticket for each key.
     tickets: Vec<Ticket>,
@@ -105,6 +114,7 @@ impl Membership {
         let mut ledgers = Vec::new();
         for of_key in decisions.chunk_by(|one, next| one.ca == next.ca) {
             let mut ledger = Ledger::new(of_key[0].ca);
+            // The signatures were verified before the decisions were saved.
             ledger.merge(of_key, |_| true);
             ledgers.push(ledger);
         }
@@ -127,15 +137,16 @@ impl Membership {
         }
     }
 
+    /// Sets the trusted keys, by moving their ledgers to the front.
     pub(crate) fn trust(&mut self, authorities: &[Authority]) {
         self.ledgers.retain(|ledger| ledger.size > 0);
         for authority in authorities.iter().rev() {
-            let known = self
-                .ledgers
-                .extract_if(.., |ledger| ledger.ca == authority.key)
-                .next();
-            self.ledgers
-                .insert(0, known.unwrap_or_else(|| Ledger::new(authority.key)));
+            let ca = authority.key;
+            let ledger = match self.ledgers.iter().position(|ledger| ledger.ca == ca) {
+                Some(index) => self.ledgers.remove(index),
+                None => Ledger::new(ca),
+            };
+            self.ledgers.insert(0, ledger);
         }
         self.ledgers.truncate(KEY_LIMIT);
         self.trusted = authorities.len();
@@ -174,6 +185,7 @@ impl Membership {
         let Some(cluster) = self.cluster else {
             return (new, is_forged);
         };
+        // The first forgery ends the merge for all keys, because each one costs CPU time.
         for ledger in &mut self.ledgers[..self.trusted] {
             new.extend(ledger.merge(decisions, |decision| {
                 is_forged |= !decision.is_genuine(self.scheme, cluster);
@@ -202,19 +214,18 @@ impl Membership {
     }
 
     pub(crate) fn unix_time(&self, now: Instant) -> Duration {
-        self.clock.0 + now.saturating_duration_since(self.clock.1)
+        let (unix_time, read_at) = self.clock;
+        unix_time + now.saturating_duration_since(read_at)
     }
 
     /// Returns when the clock shows this many seconds since the Unix epoch.
     pub(crate) fn instant_of(&self, seconds: u64) -> Option<Instant> {
-        self.clock
-            .1
-            .checked_add(Duration::from_secs(seconds).saturating_sub(self.clock.0))
+        let (unix_time, read_at) = self.clock;
+        read_at.checked_add(Duration::from_secs(seconds).saturating_sub(unix_time))
     }
 
-    /// Notes the open tokens that have expired. Returns whether there is a new one, and when the
-    /// next expires.
-    pub(crate) fn expire(&mut self, now: Instant) -> (bool, Option<u64>) {
+    /// Notes the open tokens that have expired.
+    pub(crate) fn expire(&mut self, now: Instant) -> Expiry {
         let clock = self.unix_time(now).as_secs();
         let open = self
             .ledgers()
@@ -224,11 +235,14 @@ impl Membership {
         let (expired, valid): (Vec<_>, Vec<_>) = open
             .map(|(terms, _)| terms)
             .partition(|terms| terms.expires <= clock || self.expired.contains(&terms.id));
-        let has_new = expired
+        let has_newly_expired = expired
             .iter()
             .any(|terms| !self.expired.contains(&terms.id));
         self.expired = expired.iter().map(|terms| terms.id).collect();
-        (has_new, valid.iter().map(|terms| terms.expires).min())
+        Expiry {
+            has_newly_expired,
+            next: valid.iter().map(|terms| terms.expires).min(),
+        }
     }
 
     /// Evaluates a router with genuine credentials. The first key that admits or has revoked it
@@ -275,6 +289,7 @@ impl Membership {
         Ok(Admission::Pending(terms))
     }
 
+    /// Checks that a token is open to this router, and valid now.
     pub(crate) fn check_ticket(
         &self,
         ledger: &Ledger,
@@ -283,12 +298,12 @@ impl Membership {
         now: Instant,
     ) -> Result<(), TokenRefusal> {
         ledger.admits(terms.id, router)?;
-        let earliest = if self.expired.contains(&terms.id) {
-            terms.expires
-        } else {
-            0
-        };
-        terms.check(self.unix_time(now).as_secs().max(earliest))
+        let mut clock = self.unix_time(now).as_secs();
+        // Setting the clock back must not revive a token.
+        if self.expired.contains(&terms.id) {
+            clock = clock.max(terms.expires);
+        }
+        terms.check(clock)
     }
 }
 

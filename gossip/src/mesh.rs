@@ -64,6 +64,15 @@ use crate::wire::{Content, Gossip, Hashes, Message, Relayed, Update};
 /// How long to dial a newly discovered peer directly before also probing it through relays.
 const DIAL_TIME: Duration = Duration::from_secs(3);
 
+/// How cluster entries or decisions have reached this router, which decides who broadcasts them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// They enter the mesh here, so this router broadcasts them.
+    Local,
+    /// A peer has sent them. Only a gateway passes them on.
+    Peer,
+}
+
 /// One router's view of the mesh.
 pub struct Mesh {
     me: PeerName,
@@ -98,7 +107,9 @@ impl Mesh {
         let mut directory = Directory::new(config.identity.scheme());
         directory.load(&config.directory);
         let own = OwnRecord::new(&config, &mut directory);
+        // The saved records and our own are no change that the caller must save.
         directory.member_change = None;
+
         let introduction = Introduction::new(&config.identity, &own.record, config.listen_port);
         let cluster_entries = ClusterEntries::new(
             config.identity.scheme(),
@@ -116,6 +127,7 @@ impl Mesh {
             hello: Hello::OURS,
             introduction,
         };
+
         let mut mesh = Self {
             me: own.record.name,
             connections: Connections::new(Connector::new(session, config.discovery, entropy)),
@@ -136,19 +148,21 @@ impl Mesh {
             load: Load::default(),
             outputs: VecDeque::new(),
         };
+
         if let Some(id) = config.cluster_id {
             mesh.set_cluster_id(id, now);
         }
-        if mesh.records().next().is_some()
+        let knows_of_peers = mesh.records().next().is_some()
             || !config.targets.is_empty()
-            || !config.known_addresses.is_empty()
-        {
+            || !config.known_addresses.is_empty();
+        if knows_of_peers {
             mesh.expect_peers(now);
         }
         mesh.follow_keys(now);
         mesh.review_members(now);
         let has_members = mesh.records().any(|record| !mesh.is_admin(record.name));
         mesh.was_among_members = has_members;
+
         mesh.connections.connector.nics.is_bound = !config.addresses.is_empty();
         for target in config.targets {
             mesh.connections.connector.dialer.add_target(target, now);
@@ -192,26 +206,24 @@ impl Mesh {
 
     /// When [`Self::handle_timeout`] must be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let anti_entropy = self
-            .connections
-            .sessions()
-            .next()
-            .map(|_| self.anti_entropy.due());
-        let due = [
+        if self.has_left() {
+            return None;
+        }
+        let anti_entropy = if self.is_alone() {
+            None
+        } else {
+            Some(self.anti_entropy.due())
+        };
+        let timers = [
             self.connections.due(),
             self.own.due(),
             self.reachability.relayed.due(),
             anti_entropy,
+            self.catch_up.deadline(),
+            self.adoption_wait,
+            self.next_expiry(),
         ];
-        due.into_iter()
-            .chain([
-                self.catch_up.deadline(),
-                self.adoption_wait,
-                self.next_expiry(),
-            ])
-            .flatten()
-            .min()
-            .filter(|_| !self.has_left())
+        timers.into_iter().flatten().min()
     }
 
     /// Returns the next network command or application event.
@@ -226,10 +238,12 @@ impl Mesh {
         if self.has_left() {
             return;
         }
+
         self.advance_startup(now);
         self.adopt_entries(now);
         self.review_members(now);
         self.handle_events(now); // The review may have ended sessions.
+
         self.reachability
             .update(&self.directory, &mut self.outputs, now);
         self.publish_record(now);
@@ -240,6 +254,7 @@ impl Mesh {
     fn handle_events(&mut self, now: Instant) {
         while let Some(event) = self.connections.reports.events.pop_front() {
             match event {
+                // The session has ended since the message was queued.
                 Event::Message(from, _) if !self.connections.is_open(from.connection) => {}
                 Event::Message(from, Message::Gossip(gossip)) => {
                     self.take_gossip(from, gossip, now)
@@ -254,7 +269,7 @@ impl Mesh {
                 Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
                 Event::Observed(peer, address) => self.observed(peer, address, now),
-                Event::Revocation(decision) => self.take_decisions(&[*decision], false),
+                Event::Revocation(decision) => self.take_decisions(&[*decision], Source::Peer),
                 Event::CalledClone(noise_key) => self.called_clone(&noise_key),
                 Event::NeedsResync(session) => self.resync(session, now),
                 Event::Gained(peer) => self.session_began(peer, now),
@@ -266,13 +281,17 @@ impl Mesh {
 
     /// Forwards a relayed message, or handles it if this router is the destination.
     fn take_relayed(&mut self, from: SessionHandle, relayed: Relayed, now: Instant) {
+        if !relayed.is_hop(from.peer, self.me) {
+            self.connections.reports.counters.unroutable += 1;
+            return;
+        }
+        let has_next_hop = usize::from(relayed.at) + 1 < relayed.path.len();
+        if has_next_hop {
+            self.connections.forward(relayed);
+            return;
+        }
+
         match relayed.content {
-            _ if !relayed.is_hop(from.peer, self.me) => {
-                self.connections.reports.counters.unroutable += 1
-            }
-            _ if usize::from(relayed.at) + 1 < relayed.path.len() => {
-                self.connections.forward(relayed)
-            }
             Content::Gossip(gossip) => self.take_gossip(from, gossip, now),
             Content::Probe => self.connections.forward(relayed.answer()),
             Content::ProbeReply => self.reachability.take_probe_reply(
@@ -289,7 +308,7 @@ impl Mesh {
             Gossip::Entries(entries) => self.take_entries(from, entries, now),
             Gossip::Update(update) => self.take_update(from, update, now),
             Gossip::ClusterEntries(batch) => self.take_cluster_entries(&batch, now),
-            Gossip::Decisions(decisions) => self.take_decisions(&decisions, false),
+            Gossip::Decisions(decisions) => self.take_decisions(&decisions, Source::Peer),
         }
     }
 
@@ -300,15 +319,8 @@ impl Mesh {
         let before = self.hashes();
         for entry in entries {
             let senders_boot = entry.boot().filter(|_| entry.name() == from.peer);
-            match entry {
-                _ if !self.is_new(entry.name(), entry.stamp()) => {
-                    self.notice_lost_state(from, &entry, now)
-                }
-                Entry::Record(signed) => self.take_record(from, signed, now),
-                Entry::Removed(ref removal) if !self.admits_removal(entry.name(), removal, now) => {
-                }
-                Entry::Removed(_) => self.take_removal(from, entry, now),
-            }
+            self.take_entry(from, entry, now);
+            // Also if the record is not new: gossip may have delivered it ahead of the session.
             if let Some(boot) = senders_boot {
                 self.return_former_records(from, boot);
             }
@@ -320,6 +332,22 @@ impl Mesh {
             &mut self.connections,
             now,
         );
+    }
+
+    fn take_entry(&mut self, from: SessionHandle, entry: Entry, now: Instant) {
+        if !self.is_new(entry.name(), entry.stamp()) {
+            self.notice_lost_state(from, &entry, now);
+            return;
+        }
+        match entry {
+            Entry::Record(signed) => self.take_record(from, signed, now),
+            Entry::Removed(ref removal) => {
+                // Anti-entropy delivers a removal again that this router does not accept yet.
+                if self.admits_removal(entry.name(), removal, now) {
+                    self.take_removal(from, entry, now);
+                }
+            }
+        }
     }
 
     /// Handles a peer's whole record that is newer than the stored copy. The peer may be new, or
@@ -336,19 +364,17 @@ impl Mesh {
             .stamp(name)
             .is_none_or(|known| known.incarnation < incarnation);
         let superseded = self.superseded_by(&signed.record);
-        if self.keep_entry(Entry::Record(signed.clone()), now) {
-            if let Some(former) = superseded {
-                self.superseded.keep(former);
-            }
-            self.record_changed(
-                from,
-                name,
-                Gossip::Entries(vec![Entry::Record(signed)]),
-                now,
-            );
-            self.connections.confirm(name, boot);
-            self.seek_session(name, restarted, now);
+        if !self.keep_entry(Entry::Record(signed.clone()), now) {
+            return;
         }
+
+        if let Some(former) = superseded {
+            self.superseded.keep(former);
+        }
+        let gossip = Gossip::Entries(vec![Entry::Record(signed)]);
+        self.record_changed(from, name, gossip, now);
+        self.connections.confirm(name, boot);
+        self.seek_session(name, restarted, now);
     }
 
     /// Applies a delta to a peer's record. If the base version is missing or the signature does not
@@ -359,27 +385,28 @@ impl Mesh {
         if !self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
             return;
         }
-        let addresses = self.record(owner).map(Record::mesh_addresses);
-        match self
-            .directory
-            .apply(&update)
-            .map(|signed| self.merge(Entry::Record(signed), now))
-        {
-            Some(Merge::Newer) => {
-                if from.peer == owner {
-                    self.drop_former_records(owner);
-                }
-                self.record_changed(from, owner, Gossip::Update(update), now);
-                if self.record(owner).map(Record::mesh_addresses) != addresses {
-                    self.discover(owner, false, now);
-                }
-            }
-            Some(_) | None => self
-                .connections
-                .send(from.connection, &Message::Want(vec![owner])),
+
+        let old_addresses = self.record(owner).map(Record::mesh_addresses);
+        let merged = match self.directory.apply(&update) {
+            Some(signed) => self.merge(Entry::Record(signed), now),
+            None => Merge::Refused,
+        };
+        if merged != Merge::Newer {
+            let request = Message::Want(vec![owner]);
+            self.connections.send(from.connection, &request);
+            return;
+        }
+
+        if from.peer == owner {
+            self.drop_former_records(owner);
+        }
+        self.record_changed(from, owner, Gossip::Update(update), now);
+        if self.record(owner).map(Record::mesh_addresses) != old_addresses {
+            self.discover(owner, false, now);
         }
     }
 
+    /// Whether an entry would replace the stored one. Only this router writes its own.
     fn is_new(&self, peer: PeerName, stamp: Stamp) -> bool {
         peer != self.me && self.directory.lacks(peer, stamp)
     }
@@ -394,10 +421,13 @@ impl Mesh {
     /// Stores an entry if it is validly signed, and a record only if its owner belongs to the
     /// cluster.
     fn merge(&mut self, entry: Entry, now: Instant) -> Merge {
-        match &entry {
-            Entry::Record(signed) if !self.admits_record(&signed.record, now) => Merge::Refused,
-            Entry::Record(_) | Entry::Removed(_) => self.directory.merge(entry),
+        if let Entry::Record(signed) = &entry {
+            let is_admitted = self.admit_record(&signed.record, now);
+            if !is_admitted {
+                return Merge::Refused;
+            }
         }
+        self.directory.merge(entry)
     }
 
     /// Reports a peer's changed record. A gateway also forwards the message that carried the
@@ -417,6 +447,7 @@ impl Mesh {
             self.follow_stage_of(peer, now);
         }
         if self.is_gateway() {
+            // Within a site, the sender has reached the other peers itself.
             self.pass_on(peer, from.is_cross_site, gossip, now);
         }
     }
@@ -445,42 +476,34 @@ impl Mesh {
     /// Dials a discovered peer, and schedules probes through relays in case the dial fails.
     fn seek_session(&mut self, peer: PeerName, restarted: bool, now: Instant) {
         let has_addresses = self.discover(peer, restarted, now);
-        if self
-            .reachability
-            .lacking_session(&self.directory, peer)
-            .is_none()
-        {
+        if !self.reachability.lacks_session(&self.directory, peer) {
             return;
         }
+
+        // A session may be open already: reachability counts only the established ones.
         let has_connected = self.connections.session(peer).is_some();
         if restarted && !has_connected {
             self.load.count(now);
         }
         let is_dialled = has_connected || has_addresses;
-        self.reachability
-            .relayed
-            .watch(peer, if is_dialled { now + DIAL_TIME } else { now });
+        let probe_at = if is_dialled { now + DIAL_TIME } else { now };
+        self.reachability.relayed.watch(peer, probe_at);
     }
 
-    /// Applies a peer's removal. Anti-entropy delivers one again that this router does not accept
-    /// yet.
+    /// Replaces a peer's record with an accepted removal.
     fn take_removal(&mut self, from: SessionHandle, removal: Entry, now: Instant) {
-        let (name, origin, last_known) = (
-            removal.name(),
-            removal.origin(),
-            self.last_known(removal.name()),
-        );
-        if self.keep_entry(removal.clone(), now) {
-            if self.is_gateway() {
-                self.pass_on(
-                    origin,
-                    from.is_cross_site,
-                    Gossip::Entries(vec![removal]),
-                    now,
-                );
-            }
-            self.forget_peer(name, last_known, now);
+        let name = removal.name();
+        let origin = removal.origin();
+        let last_known = self.last_known(name);
+        if !self.keep_entry(removal.clone(), now) {
+            return;
         }
+
+        if self.is_gateway() {
+            let gossip = Gossip::Entries(vec![removal]);
+            self.pass_on(origin, from.is_cross_site, gossip, now);
+        }
+        self.forget_peer(name, last_known, now);
     }
 
     /// Detects a router that has lost its state and must raise its incarnation. If `entry`
@@ -489,32 +512,27 @@ impl Mesh {
     fn notice_lost_state(&mut self, from: SessionHandle, entry: &Entry, now: Instant) {
         if entry.name() == self.me {
             self.own.collect_earlier(entry, &self.directory);
-            self.own.refute(
-                entry,
-                &self.directory,
-                &mut self.connections.reports.counters,
-                now,
-            );
+            let counters = &mut self.connections.reports.counters;
+            self.own.refute(entry, &self.directory, counters, now);
         } else if entry.name() == from.peer && self.directory.entry(from.peer) != Some(entry) {
-            send_records(
-                &self.directory,
-                &[from.peer],
-                from.connection,
-                &mut self.connections,
-            );
+            self.send_record(from.peer, from);
         }
+    }
+
+    /// Sends the stored record or removal of `owner`.
+    fn send_record(&mut self, owner: PeerName, to: SessionHandle) {
+        let connections = &mut self.connections;
+        send_records(&self.directory, &[owner], to.connection, connections);
     }
 
     /// Publishes the pending changes of our record, if they are due.
     fn publish_record(&mut self, now: Instant) {
-        let Some(gossip) =
-            self.own
-                .publish(&mut self.directory, &mut self.reachability.relayed, now)
-        else {
+        let relayed = &mut self.reachability.relayed;
+        let Some(gossip) = self.own.publish(&mut self.directory, relayed, now) else {
             return;
         };
         // Without a session no update is sent, so the rate-limit interval must not start.
-        if self.connections.sessions().next().is_some() {
+        if !self.is_alone() {
             self.own.sent(now);
             self.pass_on(self.me, true, gossip, now);
         }
@@ -536,12 +554,9 @@ impl Mesh {
             self.advertise(local.ip(), now);
         }
         self.publish_record(now);
-        send_records(
-            &self.directory,
-            &[self.me],
-            session.connection,
-            &mut self.connections,
-        );
+        self.send_record(self.me, session);
+
+        // If the peer's current record is stored already, `take_record` will not see it again.
         if let Some(record) = self.directory.record(session.peer) {
             self.connections.confirm(session.peer, record.boot);
         }
@@ -564,12 +579,7 @@ impl Mesh {
 
     /// Sends our record and our hashes to a peer that may have missed messages.
     fn resync(&mut self, session: SessionHandle, now: Instant) {
-        send_records(
-            &self.directory,
-            &[self.me],
-            session.connection,
-            &mut self.connections,
-        );
+        self.send_record(self.me, session);
         self.connections
             .send(session.connection, &Message::Synced(self.hashes()));
         self.anti_entropy.interrupt(session.peer, now);
@@ -594,23 +604,28 @@ impl Mesh {
         .hashes()
     }
 
+    /// Whether this router has no session.
+    fn is_alone(&self) -> bool {
+        self.connections.sessions().next().is_none()
+    }
+
     fn is_gateway(&self) -> bool {
         self.own.record.gateway.is_some()
     }
 
     /// Adds targets and dials them now. For an existing target, resets the backoff.
     pub fn add_targets(&mut self, targets: Vec<Target>, now: Instant) {
-        targets
-            .into_iter()
-            .for_each(|target| self.connections.connector.dialer.add_target(target, now));
+        for target in targets {
+            self.connections.connector.dialer.add_target(target, now);
+        }
         self.advance(now);
     }
 
     /// Removes configured dial targets. Existing sessions stay open.
     pub fn forget_targets(&mut self, targets: &[Target], now: Instant) {
-        targets
-            .iter()
-            .for_each(|target| self.connections.forget_target(target, now));
+        for target in targets {
+            self.connections.forget_target(target, now);
+        }
         self.advance(now);
     }
 
@@ -687,12 +702,15 @@ impl Mesh {
 
     /// The record entries of a router, which may be this one.
     pub fn record_entries(&self, peer: PeerName) -> Option<&RecordEntries> {
-        let record = if peer == self.me {
-            &self.own.record
+        Some(&self.own_or_peer_record(peer)?.entries)
+    }
+
+    fn own_or_peer_record(&self, peer: PeerName) -> Option<&Record> {
+        if peer == self.me {
+            Some(&self.own.record)
         } else {
-            self.directory.record(peer)?
-        };
-        Some(&record.entries)
+            self.directory.record(peer)
+        }
     }
 
     /// The record of another router.

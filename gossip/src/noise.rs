@@ -25,6 +25,8 @@ use primitives::{Blake2s, ChaChaPoly, X25519};
 pub const MESSAGE_LIMIT: usize = 65_535;
 /// The length of the authentication tag, in bytes.
 pub const TAG: usize = 16;
+/// Upper bound on what a handshake message adds to its payload, in bytes: two keys and two tags.
+const HANDSHAKE_OVERHEAD: usize = 128;
 
 /// The Noise handshake pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,7 +137,7 @@ impl Handshake {
         initiator: bool,
         seed: [u8; 32],
     ) -> Self {
-        let (name, position, remote_key) = match pattern {
+        let (name, psk_position, remote_key) = match pattern {
             Pattern::Session => ("Noise_XXpsk3_25519_ChaChaPoly_BLAKE2s", 3, None),
             Pattern::Sleeve { remote_key } => {
                 ("Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s", 2, remote_key)
@@ -148,9 +150,9 @@ impl Handshake {
             };
             let mut builder = Builder::with_resolver(name.parse()?, Box::new(resolver))
                 .local_private_key(identity.noise_secret())?
-                .psk(position, key)?
+                .psk(psk_position, key)?
                 .prologue(prologue)?;
-            if let Some(key) = remote_key.as_ref().filter(|_| initiator) {
+            if initiator && let Some(key) = &remote_key {
                 builder = builder.remote_public_key(key)?;
             }
             if initiator {
@@ -159,6 +161,7 @@ impl Handshake {
                 builder.build_responder()
             }
         };
+
         let states = psk
             .keys()
             .iter()
@@ -180,16 +183,17 @@ impl Handshake {
 
     /// Writes the next message. The payload may have up to 65,000 bytes.
     pub fn write(&mut self, payload: &[u8]) -> Vec<u8> {
-        let mut first: Option<Vec<u8>> = None;
-        self.0.retain_mut(|state| {
-            let mut message = vec![0; payload.len() + 128];
-            let length = state
-                .write_message(payload, &mut message)
-                .expect("this side writes next and the payload fits");
-            message.truncate(length);
-            message == *first.get_or_insert_with(|| message.clone())
-        });
-        first.unwrap_or_default()
+        // All states write the same bytes until the pre-shared key is mixed in. From then on, only
+        // the first state, whose message is sent, can continue.
+        let (first, others) = self.0.split_at_mut(1);
+        let message = write_message(&mut first[0], payload);
+        let mut is_viable = vec![true];
+        for state in others {
+            let alternative = write_message(state, payload);
+            is_viable.push(alternative == message);
+        }
+        self.keep_states(&is_viable);
+        message
     }
 
     /// Reads the peer's next message and returns its payload.
@@ -197,22 +201,27 @@ impl Handshake {
     /// # Errors
     /// [`DecryptError`]; the handshake must then be abandoned.
     pub fn read(&mut self, message: &[u8]) -> Result<Vec<u8>, DecryptError> {
-        let mut read = |state: &mut HandshakeState| {
-            let mut payload = vec![0; message.len()];
-            let length = state.read_message(message, &mut payload).ok()?;
-            payload.truncate(length);
-            Some(payload)
-        };
-        let payloads: Vec<_> = self.0.iter_mut().map(&mut read).collect();
-        let payload = payloads
-            .iter()
-            .flatten()
-            .next()
-            .ok_or(DecryptError)?
-            .clone();
-        let mut opened = payloads.iter().map(Option::is_some);
-        self.0.retain(|_| opened.next() == Some(true));
+        let mut first_payload = None;
+        let mut is_viable = Vec::new();
+        for state in &mut self.0 {
+            let payload = read_message(state, message);
+            is_viable.push(payload.is_some());
+            first_payload = first_payload.or(payload);
+        }
+
+        // Fail before dropping any state, so that one always remains.
+        let payload = first_payload.ok_or(DecryptError)?;
+        self.keep_states(&is_viable);
         Ok(payload)
+    }
+
+    /// Drops the states whose pre-shared key a message has ruled out.
+    fn keep_states(&mut self, is_viable: &[bool]) {
+        for (index, is_viable) in is_viable.iter().enumerate().rev() {
+            if !is_viable {
+                self.0.remove(index);
+            }
+        }
     }
 
     fn state(&self) -> &HandshakeState {
@@ -256,6 +265,22 @@ impl Handshake {
             responder,
         }
     }
+}
+
+fn write_message(state: &mut HandshakeState, payload: &[u8]) -> Vec<u8> {
+    let mut message = vec![0; payload.len() + HANDSHAKE_OVERHEAD];
+    let length = state
+        .write_message(payload, &mut message)
+        .expect("this side writes next and the payload fits");
+    message.truncate(length);
+    message
+}
+
+fn read_message(state: &mut HandshakeState, message: &[u8]) -> Option<Vec<u8>> {
+    let mut payload = vec![0; message.len()];
+    let length = state.read_message(message, &mut payload).ok()?;
+    payload.truncate(length);
+    Some(payload)
 }
 
 #[cfg(test)]

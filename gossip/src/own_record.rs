@@ -32,10 +32,13 @@ pub(crate) struct OwnRecord {
     pub(crate) identity: Identity,
     /// The port to advertise with the local addresses of our sessions; `None` if the addresses are
     /// configured.
-    seen_port: Option<u16>,
+    advertised_port: Option<u16>,
     pub(crate) observations: Observations,
+    /// When the pending changes are published.
     due: Option<Instant>,
+    /// When the last update was sent.
     published: Option<Instant>,
+    /// When the incarnation was last raised.
     raised: Option<Instant>,
     /// The entries of the last record of a run that the saved state does not know.
     pub(crate) former: Option<RecordEntries>,
@@ -54,15 +57,12 @@ impl OwnRecord {
         let remembered = directory
             .stamp(identity.name())
             .map_or(0, |stamp| stamp.incarnation.0 + 1);
-        let former = directory
-            .record(identity.name())
-            .filter(|former| former.incarnation >= config.incarnation);
-        let former = former.map(|former| former.entries.clone());
-        let earlier = Vec::from_iter(
-            directory
-                .record(identity.name())
-                .map(|saved| saved.entries.clone()),
-        );
+        let saved = directory.record(identity.name());
+        let former = saved
+            .filter(|saved| saved.incarnation >= config.incarnation)
+            .map(|saved| saved.entries.clone());
+        let earlier = Vec::from_iter(saved.map(|saved| saved.entries.clone()));
+
         let mut record = Record {
             name: identity.name(),
             signing_key: *identity.signing_key(),
@@ -75,24 +75,22 @@ impl OwnRecord {
             gateway: config.gateway,
             entries: RecordEntries::default(),
         };
-        let saved = directory
-            .record(identity.name())
-            .map(Record::mesh_addresses)
-            .unwrap_or_default();
-        let observations = Observations::restore(&saved.observed);
+        let MeshAddresses { observed, .. } = saved.map(Record::mesh_addresses).unwrap_or_default();
+        let observations = Observations::restore(&observed);
         let addresses = MeshAddresses {
-            observed: saved.observed,
+            observed,
             port: config.listen_port,
             ..MeshAddresses::of(config.addresses.clone())
         };
         record.entries.set(&(), Some(&addresses));
         directory.keep(Entry::Record(Signed::new(record.clone(), &identity)));
-        let seen_port =
-            Some(config.listen_port).filter(|port| *port != 0 && record.addresses().is_empty());
+
+        let learns_addresses = config.listen_port != 0 && record.addresses().is_empty();
+        let advertised_port = learns_addresses.then_some(config.listen_port);
         Self {
             record,
             identity,
-            seen_port,
+            advertised_port,
             observations,
             due: None,
             published: None,
@@ -105,10 +103,8 @@ impl OwnRecord {
 
     /// Schedules the publication of the changed record, subject to the rate limit.
     pub(crate) fn changed(&mut self, now: Instant) {
-        self.publish_at(
-            self.published
-                .map_or(now, |then| now.max(then + PUBLISH_INTERVAL)),
-        );
+        let earliest = self.published.map_or(now, |then| then + PUBLISH_INTERVAL);
+        self.publish_at(earliest.max(now));
     }
 
     pub(crate) fn publish_at(&mut self, at: Instant) {
@@ -121,7 +117,9 @@ impl OwnRecord {
 
     /// Advertises a local address, unless the addresses are configured.
     pub(crate) fn advertise(&mut self, local: IpAddr, now: Instant) {
-        let Some(port) = self.seen_port else { return };
+        let Some(port) = self.advertised_port else {
+            return;
+        };
         let address = SocketAddr::new(local.to_canonical(), port);
         self.edit_addresses(now, |MeshAddresses { local, .. }| {
             if !address.ip().is_unspecified()
@@ -135,7 +133,7 @@ impl OwnRecord {
 
     /// Advertises the host's interfaces, and withdraws the addresses that they have lost.
     pub(crate) fn set_nics(&mut self, nics: &[Nic], now: Instant) {
-        let is_configured = self.seen_port.is_none();
+        let is_configured = self.advertised_port.is_none();
         self.edit_addresses(now, |addresses| {
             let before = std::mem::replace(&mut addresses.nics, nics.to_vec());
             let has = |all: &[Nic], local: &SocketAddr| {
@@ -157,6 +155,7 @@ impl OwnRecord {
         if own.any(|own| own == address) {
             return;
         }
+
         self.observations.vote(peer, address);
         let latest = self.observations.addresses();
         self.edit_addresses(now, |MeshAddresses { observed, .. }| {
@@ -198,15 +197,15 @@ impl OwnRecord {
         counters: &mut Counters,
         now: Instant,
     ) {
-        let (ours, theirs) = (directory.entry(self.record.name), entry.stamp());
+        let ours = directory.entry(self.record.name);
+        let theirs = entry.stamp();
         let is_newer = ours.is_some_and(|ours| ours != entry && ours.stamp() <= theirs);
         if !is_newer || theirs.incarnation < self.record.incarnation || !directory.is_valid(entry) {
             return;
         }
-        let recent = self
-            .raised
-            .replace(now)
-            .filter(|then| now < *then + RAISE_INTERVAL);
+
+        let recent = self.raised.filter(|then| now < *then + RAISE_INTERVAL);
+        self.raised = Some(now);
         self.record.incarnation = Incarnation(theirs.incarnation.0 + 1);
         if let Entry::Record(signed) = entry {
             self.former = Some(signed.record.entries.clone());
@@ -215,7 +214,10 @@ impl OwnRecord {
         // is replaced.
         self.publish_at(recent.map_or(now + PUBLISH_INTERVAL, |then| then + RAISE_INTERVAL));
         counters.incarnation_raised += 1;
-        counters.clones += u64::from(recent.is_some()); // Only a clone would use our key again so soon.
+        if recent.is_some() {
+            // Only a clone would use our key again so soon.
+            counters.clones += 1;
+        }
     }
 
     /// Signs the record and stores it in the directory. Returns the message to gossip; `None` if
@@ -229,16 +231,22 @@ impl OwnRecord {
         if std::mem::take(&mut relayed.list_changed) {
             self.publish_at(now + LIST_DELAY);
         }
-        self.due.take_if(|due| *due <= now)?;
+        if self.due? > now {
+            return None;
+        }
+        self.due = None;
+
         self.record
             .entries
             .set_all(relayed.listed().into_iter().map(|peer| (peer, NoSession)));
         let old = directory.record(self.record.name)?;
-        let (changes, base) = (self.record.entries.changes_since(&old.entries), old.version);
+        let changes = self.record.entries.changes_since(&old.entries);
+        let base = old.version;
         let restarted = old.incarnation != self.record.incarnation;
         if changes.is_empty() && !restarted {
             return None;
         }
+
         self.record.version += 1;
         let signed = Signed::new(self.record.clone(), &self.identity);
         let Record {
@@ -247,6 +255,7 @@ impl OwnRecord {
             version,
             ..
         } = self.record;
+        // A delta applies only within one incarnation.
         let gossip = if restarted {
             Gossip::Entries(vec![Entry::Record(signed.clone())])
         } else {

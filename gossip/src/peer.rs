@@ -56,15 +56,12 @@ impl FromStr for PeerName {
     type Err = PeerNameError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let hex = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        let number = if hex {
-            u64::from_str_radix(text, 16).ok()
-        } else {
-            None
-        };
-        number
-            .map(Self)
-            .ok_or_else(|| PeerNameError(text.chars().take(64).collect()))
+        // `from_str_radix` alone would accept fewer digits, and a leading `+`.
+        let is_hex = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        match u64::from_str_radix(text, 16) {
+            Ok(number) if is_hex => Ok(Self(number)),
+            _ => Err(PeerNameError(text.chars().take(64).collect())),
+        }
     }
 }
 
@@ -73,7 +70,8 @@ impl Serialize for PeerName {
         if serializer.is_human_readable() {
             serializer.collect_str(self)
         } else {
-            self.0.to_be_bytes().serialize(serializer) // Fixed 8 bytes; a varint would usually take 9.
+            // Always 8 bytes. A varint would usually take 9.
+            self.0.to_be_bytes().serialize(serializer)
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Tracks which peers are reachable, and through which relays.
 //!
-//! | peer | reachable if |
-//! |---|---|
-//! | in our site, or a fellow gateway | it has a session with us, or answers probes through relays (`relayed.rs`) |
-//! | in another site | the records show that a reachable gateway has a session with it (`sites.rs`) |
+//! - A peer in our site, or a fellow gateway, is reachable if it has a session with us, or answers
+//!   probes through relays (`relayed.rs`).
+//! - Any other peer is reachable if the records show that a reachable gateway has a session with it
+//!   (`sites.rs`).
 //!
 //! Each record lists the peers that its owner should have a session with but does not. So every
 //! router can derive the session topology from the records, and compute relay paths (`paths.rs`).
@@ -22,7 +22,7 @@ use crate::connections::Connections;
 use crate::directory::Directory;
 use crate::event::Output;
 use crate::peer::PeerName;
-use crate::record::{Record, keep_session};
+use crate::record::{Record, expect_session};
 use crate::wire::{Content, Gossip, Relayed};
 use relayed::Step;
 use sites::Sites;
@@ -138,15 +138,9 @@ impl Reachability {
         self.relayed.forget(peer);
     }
 
-    /// Returns the peer's record if the peer should have a session with us but does not.
-    pub(crate) fn lacking_session<'a>(
-        &self,
-        directory: &'a Directory,
-        peer: PeerName,
-    ) -> Option<&'a Record> {
-        directory
-            .record(peer)
-            .filter(|_| needs_session(directory, self.me, peer) && !self.has_session(peer))
+    /// Whether the peer should have a session with us but does not.
+    pub(crate) fn lacks_session(&self, directory: &Directory, peer: PeerName) -> bool {
+        needs_session(directory, self.me, peer) && !self.has_session(peer)
     }
 
     /// Marks a peer for re-evaluation, because its record or its probe state has changed.
@@ -162,15 +156,17 @@ impl Reachability {
         now: Instant,
     ) {
         let mut peers = std::mem::take(&mut self.changed);
-        if peers
+        // A change of a current or former gateway can affect the peers of whole sites.
+        let has_gateway = peers
             .iter()
-            .any(|peer| directory.is_gateway(*peer) || self.gateways.contains(peer))
-        {
+            .any(|peer| directory.is_gateway(*peer) || self.gateways.contains(peer));
+        if has_gateway {
             self.update_sites(directory, now);
             peers.extend(directory.records().map(|record| record.name));
         }
+
         for peer in peers {
-            let reached = self.answers(peer) || self.is_entered(directory, peer);
+            let reached = self.answers(peer) || self.is_behind_gateway(directory, peer);
             let was_reached = if reached {
                 !self.reached.insert(peer)
             } else {
@@ -190,12 +186,14 @@ impl Reachability {
         }
     }
 
+    /// Whether the peer itself answers this router, directly or through relays.
     fn answers(&self, peer: PeerName) -> bool {
         self.has_session(peer) || self.relayed.answers(peer)
     }
 
     /// Recomputes the links between sites.
     fn update_sites(&mut self, directory: &Directory, now: Instant) {
+        // A dead gateway's record still claims its sessions, so our own evidence overrides it.
         let may_be_alive = |peer| {
             peer == self.me || !needs_session(directory, self.me, peer) || self.answers(peer)
         };
@@ -209,12 +207,13 @@ impl Reachability {
         self.ingress = sites.ingress(&self.site);
         self.gateways = gateways.iter().map(|(name, _)| *name).collect();
         if self.sites != sites {
-            (self.sites, self.sites_changed) = (sites, Some(now));
+            self.sites = sites;
+            self.sites_changed = Some(now);
         }
     }
 
     /// Whether a peer in a remote site is reachable through one of that site's gateways.
-    fn is_entered(&self, directory: &Directory, peer: PeerName) -> bool {
+    fn is_behind_gateway(&self, directory: &Directory, peer: PeerName) -> bool {
         let Some(ingress) = site(directory, peer).and_then(|site| self.ingress.get(site)) else {
             return false;
         };
@@ -229,14 +228,12 @@ impl Reachability {
         if one == self.me || two == self.me {
             return self.has_session(if one == self.me { two } else { one });
         }
-        directory
-            .record(one)
-            .zip(directory.record(two))
-            .is_some_and(|(one, two)| {
-                keep_session(one.location(), two.location())
-                    && !one.lacks_session(two.name)
-                    && !two.lacks_session(one.name)
-            })
+        let Some((one, two)) = directory.record(one).zip(directory.record(two)) else {
+            return false;
+        };
+        expect_session(one.location(), two.location())
+            && !one.lacks_session(two.name)
+            && !two.lacks_session(one.name)
     }
 
     /// Finds relay paths to a peer, best first, using only hops that are `usable`. The paths
@@ -264,9 +261,10 @@ impl Reachability {
             .records()
             .filter(may_relay)
             .map(|record| record.name);
+
         std::iter::from_fn(move || {
             let is_free =
-                |peer: PeerName| peer == to || !avoid.contains(&peer) && self.reaches(peer);
+                |peer: PeerName| peer == to || (!avoid.contains(&peer) && self.reaches(peer));
             let path = paths::find(self.me, to, relays.clone(), salt, |one, two| {
                 is_free(two) && usable(one, two)
             })?;
@@ -317,10 +315,11 @@ impl Reachability {
                     } else {
                         COPIES
                     };
+                    // The attempt salts the choice, so that each retry tries other relays.
                     let probes = self.copies(directory, peer, Content::Probe, attempt.into());
-                    probes
-                        .take(copies)
-                        .for_each(|probe| connections.forward(probe));
+                    for probe in probes.take(copies) {
+                        connections.forward(probe);
+                    }
                 }
                 Step::Gone(peer) => self.mark(peer),
             }
@@ -351,9 +350,10 @@ impl Reachability {
         gossip: Gossip,
         connections: &mut Connections,
     ) {
-        self.copies(directory, to, Content::Gossip(gossip), 0)
-            .take(COPIES)
-            .for_each(|copy| connections.forward(copy));
+        let copies = self.copies(directory, to, Content::Gossip(gossip), 0);
+        for copy in copies.take(COPIES) {
+            connections.forward(copy);
+        }
     }
 
     /// Sends gossip to all peers that are reachable only through relays.
@@ -394,14 +394,16 @@ impl Reachability {
         origin: PeerName,
         now: Instant,
     ) -> Vec<PeerName> {
-        let (here, key) = (&self.site, origin.as_u64());
+        let here = &self.site;
+        let key = origin.as_u64();
         let settled = self
             .sites_changed
             .is_none_or(|changed| now >= changed + SETTLED_AFTER);
         match site(directory, origin) {
             Some(site) if settled => self.sites.next(self.me, here, site, key),
             Some(site) => self.sites.all(self.me, here, site, key),
-            None => self.sites.all(self.me, here, here, key), // the origin has just left, so its site is unknown
+            // The origin has just left, so its site is unknown.
+            None => self.sites.all(self.me, here, here, key),
         }
     }
 }
@@ -414,7 +416,7 @@ fn site(directory: &Directory, peer: PeerName) -> Option<&str> {
 /// gateways.
 fn needs_session(directory: &Directory, one: PeerName, two: PeerName) -> bool {
     let records = directory.record(one).zip(directory.record(two));
-    records.is_some_and(|(one, two)| keep_session(one.location(), two.location()))
+    records.is_some_and(|(one, two)| expect_session(one.location(), two.location()))
 }
 
 /// Whether `part` is more than half of `all`. Two disjoint groups cannot both be a majority.

@@ -16,7 +16,7 @@ use crate::target::Target;
 pub(crate) const NAME_LIMIT: usize = 256;
 
 /// The state that a router publishes about itself. It is signed, so only its owner can change it.
-/// Its fields are frozen, because relays encode it again: new facts are entries.
+/// Its fields are frozen, because relays encode it again: new state goes into entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The peer name, derived from the signing key.
@@ -53,13 +53,18 @@ impl RecordEntry for NoSession {
 
 crate::empty_schema!(NoSession);
 
-/// A router's site, and its QUIC port if it is a gateway.
-pub(crate) type Location<'a> = (&'a str, Option<u16>);
+/// A router's place in the topology.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Location<'a> {
+    pub(crate) site: &'a str,
+    /// The QUIC port; `None` if the router is not a gateway.
+    pub(crate) gateway: Option<u16>,
+}
 
 /// Whether two routers are expected to have a session: they are in the same site, or both are
 /// gateways.
-pub(crate) fn keep_session(one: Location<'_>, two: Location<'_>) -> bool {
-    one.0 == two.0 || one.1.is_some() && two.1.is_some()
+pub(crate) fn expect_session(one: Location<'_>, two: Location<'_>) -> bool {
+    one.site == two.site || (one.gateway.is_some() && two.gateway.is_some())
 }
 
 impl Record {
@@ -96,11 +101,14 @@ impl Record {
     }
 
     pub(crate) fn location(&self) -> Location<'_> {
-        (&self.site, self.gateway)
+        Location {
+            site: &self.site,
+            gateway: self.gateway,
+        }
     }
 }
 
-/// An Ed25519 signature: 64 bytes.
+/// An Ed25519 signature. It has two halves because serde supports arrays only up to 32 elements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Signature([[u8; 32]; SIGNATURE / 32]);
 
@@ -161,7 +169,9 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn the_changes_turn_the_old_entries_into_the_new_ones((old, new) in (entries(), entries())) {
+        fn the_changes_turn_the_old_entries_into_the_new_ones(
+            (old, new) in (entries(), entries()),
+        ) {
             let changes = new.changes_since(&old);
             prop_assert_eq!(changes.is_empty(), old == new);
             let mut changed = old;

@@ -92,12 +92,10 @@ impl RecordEntries {
     /// Packs entries whose keys are in ascending order.
     fn pack(entries: &[RawEntry<'_>]) -> Self {
         let mut slots = Vec::with_capacity(entries.len());
-        let mut bytes = Vec::with_capacity(
-            entries
-                .iter()
-                .map(|entry| entry.id.len() + entry.value.len())
-                .sum(),
-        );
+        let sizes = entries
+            .iter()
+            .map(|entry| entry.id.len() + entry.value.len());
+        let mut bytes = Vec::with_capacity(sizes.sum());
         for entry in entries {
             let id = bytes.len();
             bytes.extend_from_slice(entry.id);
@@ -198,15 +196,19 @@ impl RecordEntries {
 
     /// Applies a delta.
     pub(crate) fn apply(&mut self, changes: &Changes) {
+        // Both sides are sorted by key, so one pass merges them.
         let mut merged = Vec::with_capacity(self.slots.len() + changes.len());
         let mut old = self.iter().peekable();
         for (key, value) in changes {
             let changed = (key.kind, &key.id.0[..]);
-            merged.extend(std::iter::from_fn(|| {
-                old.next_if(|entry| entry.key() < changed)
-            }));
+            while let Some(unchanged) = old.next_if(|entry| entry.key() < changed) {
+                merged.push(unchanged);
+            }
+            // Skip the entry that this change replaces or deletes.
             old.next_if(|entry| entry.key() == changed);
-            merged.extend(value.as_ref().map(|value| RawEntry::new(key, value)));
+            if let Some(value) = value {
+                merged.push(RawEntry::new(key, value));
+            }
         }
         merged.extend(old);
         *self = Self::pack(&merged);
@@ -219,17 +221,15 @@ impl RecordEntries {
             id: Blob(entry.id.to_vec()),
         };
         let mut changes = Changes::new();
-        for entry in self
-            .iter()
-            .filter(|entry| old.value(entry.kind, entry.id) != Some(entry.value))
-        {
-            changes.insert(key(entry), Some(Blob(entry.value.to_vec())));
+        for entry in self.iter() {
+            if old.value(entry.kind, entry.id) != Some(entry.value) {
+                changes.insert(key(entry), Some(Blob(entry.value.to_vec())));
+            }
         }
-        for entry in old
-            .iter()
-            .filter(|entry| self.value(entry.kind, entry.id).is_none())
-        {
-            changes.insert(key(entry), None);
+        for entry in old.iter() {
+            if self.value(entry.kind, entry.id).is_none() {
+                changes.insert(key(entry), None);
+            }
         }
         changes
     }
@@ -253,12 +253,12 @@ impl<'de> Deserialize<'de> for RecordEntries {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let pairs = Vec::<(EntryKey, Blob)>::deserialize(from)?;
         // The sender may use any order. As in a map, the last value of a key counts.
-        let mut entries = Vec::from_iter(
-            pairs
-                .iter()
-                .rev()
-                .map(|(key, value)| RawEntry::new(key, value)),
-        );
+        // The sort is stable and `dedup` keeps the first, hence the reversal.
+        let mut entries: Vec<_> = pairs
+            .iter()
+            .rev()
+            .map(|(key, value)| RawEntry::new(key, value))
+            .collect();
         entries.sort_by_key(|entry| entry.key());
         entries.dedup_by_key(|entry| entry.key());
         Ok(Self::pack(&entries))
@@ -342,7 +342,10 @@ mod tests {
             let mut packed = codec::decode::<RecordEntries, 4096>(&bytes).unwrap();
             packed.apply(&changes);
             for (key, value) in changes {
-                prop_assert_eq!(packed.value(key.kind, &key.id.0), value.as_ref().map(|value| &value.0[..]));
+                prop_assert_eq!(
+                    packed.value(key.kind, &key.id.0),
+                    value.as_ref().map(|value| &value.0[..])
+                );
                 map.remove(&key);
                 map.extend(value.map(|value| (key, value)));
             }

@@ -145,7 +145,8 @@ macro_rules! frozen {
             }
 
             fn from_wire(wire: Vec<u8>) -> Result<Self, $crate::schema::Unreadable> {
-                $crate::codec::decode::<Self, { $crate::wire::MESSAGE_LIMIT }>(&wire).map_err(|_| $crate::schema::Unreadable)
+                $crate::codec::decode::<Self, { $crate::wire::MESSAGE_LIMIT }>(&wire)
+                    .map_err(|_| $crate::schema::Unreadable)
             }
         }
     )+};
@@ -371,9 +372,17 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_an_address_or_unreadable(bytes in proptest::collection::vec(any::<u8>(), 0..24)) {
-            prop_assert_eq!(SocketAddr::from_wire(bytes.clone()).is_ok(), [6, 18].contains(&bytes.len()));
-            prop_assert_eq!(Ipv4Net::from_wire(bytes.clone()).is_ok(), bytes.len() == 5 && bytes[4] <= 32);
+        fn any_bytes_are_an_address_or_unreadable(
+            bytes in proptest::collection::vec(any::<u8>(), 0..24),
+        ) {
+            prop_assert_eq!(
+                SocketAddr::from_wire(bytes.clone()).is_ok(),
+                [6, 18].contains(&bytes.len())
+            );
+            prop_assert_eq!(
+                Ipv4Net::from_wire(bytes.clone()).is_ok(),
+                bytes.len() == 5 && bytes[4] <= 32
+            );
         }
     }
 }

@@ -39,6 +39,7 @@ const HANDSHAKE_LIMIT: usize = 4 << 10;
 const WAITING_LIMIT: usize = 256 << 10;
 /// Size of a chunk's length prefix, in bytes.
 const HEAD: usize = 2;
+/// The flag that starts a chunk's plaintext: the message ends here, or more chunks follow.
 const LAST: u8 = 1;
 const MORE: u8 = 0;
 /// Maximum payload of one chunk, in bytes.
@@ -51,7 +52,7 @@ pub(crate) enum Role {
     Responder,
 }
 
-/// The keys, hello and introduction shared by all sessions of a router.
+/// The keys, hello and introduction with which a router starts a session.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionConfig {
     pub(crate) identity: Identity,
@@ -113,12 +114,14 @@ enum State {
         sealer: Sealer,
         key: [u8; 32],
     },
+    /// The peer is authenticated, and the mesh has yet to accept or refuse it.
     Deciding {
         sealer: Sealer,
     },
     Open {
         sealer: Sealer,
     },
+    /// The session has failed or was refused. Further bytes are ignored.
     Over,
 }
 
@@ -209,12 +212,17 @@ impl Session {
         let mut inbox = std::mem::take(&mut self.inbox);
         inbox.extend_from_slice(bytes);
         let mut used = 0;
-        while let Some(length) = self
-            .step(&inbox[used..])
-            .inspect_err(|_| self.state = State::Over)?
-        {
-            used += length;
+        loop {
+            match self.step(&inbox[used..]) {
+                Ok(Some(length)) => used += length,
+                Ok(None) => break,
+                Err(error) => {
+                    self.state = State::Over;
+                    return Err(error);
+                }
+            }
         }
+
         inbox.drain(..used);
         self.inbox = if inbox.is_empty() { Vec::new() } else { inbox };
         Ok(())
@@ -228,6 +236,7 @@ impl Session {
         let Some(chunk) = first_chunk(bytes) else {
             return Ok(None);
         };
+
         let plain = sealer
             .open(chunk)
             .map_err(|_| SessionError::Framing("a chunk failed authentication"))?;
@@ -248,6 +257,7 @@ impl Session {
 
     /// Accepts the peer. The next call of `handle_bytes` decrypts the bytes buffered so far.
     pub(crate) fn accept(&mut self) {
+        // The initiator has introduced itself in the handshake.
         if self.role == Role::Responder {
             self.send(&Message::Introduction(self.config.introduction.clone()).encode());
         }
@@ -271,6 +281,7 @@ impl Session {
         if message.len() > MESSAGE_LIMIT {
             return false;
         }
+
         let mut plain = Vec::with_capacity(message.len().min(CHUNK) + 1);
         let mut chunks = message.chunks(CHUNK).peekable();
         while let Some(chunk) = chunks.next() {
@@ -286,10 +297,7 @@ impl Session {
     /// [`Self::step`].
     fn step_of_handshake(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
         match &self.state {
-            State::Hello { seed, binding } => {
-                let (seed, binding) = (**seed, *binding);
-                self.take_hello(bytes, seed, binding)
-            }
+            State::Hello { seed, binding } => self.take_hello(bytes, **seed, *binding),
             State::Handshake { .. } | State::Awaiting { .. } => self.take_handshake_chunk(bytes),
             State::Deciding { .. } if bytes.len() > WAITING_LIMIT => Err(SessionError::Framing(
                 "receive buffer limit exceeded before the session was accepted",
@@ -310,25 +318,28 @@ impl Session {
         let Some(head) = bytes.first_chunk::<HELLO_LENGTH>() else {
             return Ok(None);
         };
-        let (ours, theirs) = (self.config.hello, Hello::decode(head)?);
+        let ours = self.config.hello;
+        let theirs = Hello::decode(head)?;
         if self.role == Role::Responder {
-            self.outbox.extend_from_slice(&ours.encode()); // Always reply, so the peer sees a version mismatch.
+            // Reply before comparing the versions, so that the peer sees a mismatch too.
+            self.outbox.extend_from_slice(&ours.encode());
         }
         self.version = ours.common(theirs)?;
+
         let initiator = self.role == Role::Initiator;
-        let mut prologue = if initiator {
-            [ours.encode(), *head]
-        } else {
-            [*head, ours.encode()]
-        }
-        .concat();
+        let hellos = match self.role {
+            Role::Initiator => [ours.encode(), *head],
+            Role::Responder => [*head, ours.encode()],
+        };
+        let mut prologue = hellos.concat();
         prologue.extend(binding.iter().flatten());
+
         let SessionConfig { identity, psk, .. } = &*self.config;
         let mut handshake =
             Handshake::new(Pattern::Session, identity, psk, &prologue, initiator, seed);
         let expected = if initiator {
             let first = handshake.write(&[]);
-            self.put(&first);
+            self.queue_handshake_message(&first);
             Expected::Second
         } else {
             Expected::First
@@ -341,16 +352,16 @@ impl Session {
     }
 
     /// Queues a handshake message with its length prefix.
-    fn put(&mut self, message: &[u8]) {
+    fn queue_handshake_message(&mut self, message: &[u8]) {
         let length = u16::try_from(message.len()).expect("messages of a handshake are short");
         self.outbox.extend_from_slice(&length.to_be_bytes());
         self.outbox.extend_from_slice(message);
     }
 
     fn take_handshake_chunk(&mut self, bytes: &[u8]) -> Result<Option<usize>, SessionError> {
-        if bytes
-            .first_chunk()
-            .is_some_and(|head| usize::from(u16::from_be_bytes(*head)) > HANDSHAKE_LIMIT)
+        // Check the declared length first, so that an unauthenticated peer gets little buffered.
+        if let Some(head) = bytes.first_chunk()
+            && usize::from(u16::from_be_bytes(*head)) > HANDSHAKE_LIMIT
         {
             return Err(SessionError::Protocol("message exceeds the size limit"));
         }
@@ -376,30 +387,34 @@ impl Session {
     ) -> Result<(), SessionError> {
         let Ok(payload) = handshake.read(chunk) else {
             if matches!(expected, Expected::Third) {
-                self.outbox.extend_from_slice(&[0, 0]); // an empty chunk: "the cluster secrets differ"
+                // An empty chunk tells the initiator that the cluster secrets differ.
+                self.queue_handshake_message(&[]);
             }
             return Err(SessionError::Secret);
         };
+
         if matches!(expected, Expected::First) {
             let second = handshake.write(&[]);
-            self.put(&second);
+            self.queue_handshake_message(&second);
             self.state = State::Handshake {
                 handshake,
                 expected: Expected::Third,
             };
             return Ok(());
         }
+
         let key = handshake
             .remote_key()
             .ok_or(SessionError::Protocol("peer sent no static public key"))?;
         if matches!(expected, Expected::Second) {
             let third = handshake.write(&schema::encode(&self.config.introduction));
-            self.put(&third);
+            self.queue_handshake_message(&third);
             let (sealer, id) = handshake.finish();
             self.id = id;
             self.state = State::Awaiting { sealer, key };
             return Ok(());
         }
+
         let introduction = schema::decode::<Introduction>(&payload, HANDSHAKE_LIMIT);
         let introduction =
             introduction.map_err(|_| SessionError::Protocol("malformed introduction message"))?;
@@ -408,6 +423,7 @@ impl Session {
         self.introduced(sealer, &key, introduction)
     }
 
+    /// Handles the responder's first encrypted chunk: its introduction, or a refusal.
     fn take_answer(
         &mut self,
         mut sealer: Sealer,

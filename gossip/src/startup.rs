@@ -49,7 +49,7 @@ pub struct Startup {
 /// envelope of cluster entries carries it, so there will be no other stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// The router has no sign of a cluster, and has yet to ask its peers.
+    /// The router has no trace of a cluster, and has yet to ask its peers.
     #[default]
     New,
     /// The router has found no founded cluster, so its own entries are in force.
@@ -168,10 +168,9 @@ impl CatchUp {
     /// deadline in any case.
     #[must_use]
     pub fn advance(self, has_exchanged: bool, needs_all_peers: bool, now: Instant) -> Self {
+        let is_satisfied = has_exchanged && !needs_all_peers;
         match self {
-            Self::Waiting { deadline } if now < deadline && (needs_all_peers || !has_exchanged) => {
-                self
-            }
+            Self::Waiting { deadline } if now < deadline && !is_satisfied => self,
             Self::Waiting { .. } | Self::Isolated if !has_exchanged => Self::Isolated,
             Self::Waiting { .. } | Self::Isolated | Self::Done => Self::Done,
         }

@@ -52,13 +52,11 @@ impl Target {
 
     /// The target for a router with this mesh address: QUIC for a gateway outside `from_site`, and
     /// TCP otherwise.
-    pub(crate) fn of_router(
-        address: SocketAddr,
-        (site, gateway): Location<'_>,
-        from_site: &str,
-    ) -> Self {
-        match gateway {
-            Some(port) if site != from_site => Self::quic(SocketAddr::new(address.ip(), port)),
+    pub(crate) fn of_router(address: SocketAddr, location: Location<'_>, from_site: &str) -> Self {
+        match location.gateway {
+            Some(port) if location.site != from_site => {
+                Self::quic(SocketAddr::new(address.ip(), port))
+            }
             Some(_) | None => Self::tcp(address),
         }
     }
@@ -89,11 +87,9 @@ impl Target {
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.transport == TransportKind::Quic {
-            "quic://"
-        } else {
-            ""
-        })?;
+        if self.transport == TransportKind::Quic {
+            f.write_str("quic://")?;
+        }
         if self.host.contains(':') {
             write!(f, "[{}]:{}", self.host, self.port)
         } else {
@@ -193,6 +189,7 @@ fn plain(text: &str) -> Result<(String, Option<u16>), TargetError> {
 }
 
 fn port(digits: &str) -> Result<u16, TargetError> {
+    // `parse` alone would accept a leading `+`.
     match digits.parse() {
         Ok(port) if port > 0 && digits.bytes().all(|b| b.is_ascii_digit()) => Ok(port),
         _ => Err(TargetError::Port(digits.to_owned())),
@@ -207,15 +204,16 @@ fn is_host(host: &str) -> bool {
     if !last.is_empty() && last.bytes().all(|b| b.is_ascii_digit()) {
         return host.parse::<Ipv4Addr>().is_ok();
     }
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && !label.ends_with('-')
-            && label
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
-    };
-    name.len() <= 253 && name.split('.').all(label)
+    name.len() <= 253 && name.split('.').all(is_label)
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && !label.starts_with('-')
+        && !label.ends_with('-')
+        && label
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl<K: Clone + Ord> Timers<K> {
     }
 
     /// Sets the timer of a key, unless it is already set to expire earlier.
-    pub fn set_no_later(&mut self, key: K, when: Instant) {
+    pub(crate) fn set_no_later(&mut self, key: K, when: Instant) {
         let when = self.get(&key).map_or(when, |before| when.min(before));
         self.set(key, Some(when));
     }

@@ -175,7 +175,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_decoder_panic(kind in 0u8..16, body in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn no_bytes_make_the_decoder_panic(
+            kind in 0u8..16,
+            body in proptest::collection::vec(any::<u8>(), 0..300),
+        ) {
             let bytes = [vec![kind], body].concat();
             if let Some(message) = Message::decode(&bytes) {
                 prop_assert_eq!(message.encode()[0], kind);
@@ -183,12 +186,22 @@ mod tests {
         }
 
         #[test]
-        fn a_hostile_length_is_refused(claim in 1u64 << 40.., rest in proptest::collection::vec(any::<u8>(), 0..40)) {
-            let path = Relayed { path: Vec::new(), at: 0, content: Content::Probe };
+        fn a_hostile_length_is_refused(
+            claim in 1u64 << 40..,
+            rest in proptest::collection::vec(any::<u8>(), 0..40),
+        ) {
+            let path = Relayed {
+                path: Vec::new(),
+                at: 0,
+                content: Content::Probe,
+            };
             // Each message has an empty list, whose length is the byte at this offset.
             for (message, offset) in [
                 (Message::Gossip(Gossip::Entries(Vec::new())), 2),
-                (Message::Gossip(Gossip::ClusterEntries(EntryBatch::default())), 6),
+                (
+                    Message::Gossip(Gossip::ClusterEntries(EntryBatch::default())),
+                    6,
+                ),
                 (Message::Summary(Vec::new()), 1),
                 (Message::Want(Vec::new()), 1),
                 (Message::Relayed(path), 1),
@@ -196,13 +209,24 @@ mod tests {
                 let bytes = message.encode();
                 prop_assert_eq!(bytes[offset], 0);
                 // 253 announces an integer of eight bytes.
-                let hostile = [&bytes[..offset], &[253], &claim.to_le_bytes(), &bytes[offset + 1..], &rest].concat();
+                let hostile = [
+                    &bytes[..offset],
+                    &[253],
+                    &claim.to_le_bytes(),
+                    &bytes[offset + 1..],
+                    &rest,
+                ]
+                .concat();
                 prop_assert_eq!(Message::decode(&hostile), None);
             }
         }
 
         #[test]
-        fn a_huge_integer_in_any_place_yields_no_more_than_was_sent(kind in 4u8..10, prefix in 0usize..40, claim in 1u64 << 40..) {
+        fn a_huge_integer_in_any_place_yields_no_more_than_was_sent(
+            kind in 4u8..10,
+            prefix in 0usize..40,
+            claim in 1u64 << 40..,
+        ) {
             let bytes = [&[kind][..], &vec![1; prefix], &[253], &claim.to_le_bytes()].concat();
             // Where the integer is a version or a hash, and not a length, the message is valid.
             if let Some(message) = Message::decode(&bytes) {

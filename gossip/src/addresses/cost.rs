@@ -29,6 +29,7 @@ pub(crate) struct Cost(pub(crate) u32);
 impl Cost {
     /// A session with a router that ranks no paths. Nothing beats it, so it never moves.
     pub(crate) const UNRANKED: Self = Self(0);
+    /// The lowest cost of a path on which an address is translated.
     pub(crate) const NAT: Self = Self::of(Kind::Nat, false);
     /// An address that is worth a dial only if no other works.
     pub(crate) const LAST_RESORT: Self = Self(1000);
@@ -50,7 +51,9 @@ impl Cost {
         if ours.min(theirs) == Self::UNRANKED {
             return Self::UNRANKED;
         }
+        // A NAT shows only when the views of both ends are compared, so neither cost includes it.
         let lowest = if is_translated { Self::NAT } else { ours };
+        // The cap keeps a working session ahead of a broken one, whatever the peer states.
         ours.max(theirs).max(lowest).min(Self::LAST_RESORT)
     }
 }
@@ -75,17 +78,9 @@ impl LocalNics {
     /// Returns the cost of this end of a connection.
     pub(crate) fn cost_of(&self, connected: &Connected) -> Cost {
         let remote = connected.remote.ip().to_canonical();
-        // An outbound QUIC connection does not know its local address.
-        let local = connected
-            .local
-            .map(|local| local.ip().to_canonical())
-            .filter(|ip| !ip.is_unspecified());
-        let nic = link_of(&self.all, local.unwrap_or(remote));
-        let kind = kind(
-            nic,
-            remote,
-            nic.is_some_and(|nic| nic.address.contains(&remote)),
-        );
+        let nic = link_of(&self.all, connected.local_ip().unwrap_or(remote));
+        let is_on_link = nic.is_some_and(|nic| nic.address.contains(&remote));
+        let kind = kind(nic, remote, is_on_link);
         Cost::of(kind, nic.is_some_and(|nic| nic.is_trusted)).to(remote)
     }
 
@@ -103,18 +98,20 @@ impl LocalNics {
     fn estimate(&self, address: IpAddr, peer: &MeshAddresses, is_other_site: bool) -> Cost {
         let theirs = link_of(&peer.nics, address);
         let ours = link_of(&self.all, address);
+        // Hosts in different networks may have the same private address.
         let is_own = ours.is_some_and(|nic| nic.address.addr() == address);
-        let has_version = self
+        let has_family = self
             .all
             .iter()
             .any(|nic| nic.address.addr().is_ipv4() == address.is_ipv4());
-        if is_own || !has_version || self.is_bound && ours.is_none() {
+        if is_own || !has_family || (self.is_bound && ours.is_none()) {
             return Cost::LAST_RESORT;
         }
+
         let kind = kind(theirs, address, ours.is_some());
         // Two sites rarely share their private networks, and a QUIC dial costs some 20 kB.
         let is_tunnel = matches!(kind, Kind::Tunnel | Kind::TunnelRoute);
-        if is_other_site && !is_tunnel || peer.observed.contains(&address) {
+        if (is_other_site && !is_tunnel) || peer.observed.contains(&address) {
             return Cost::NAT;
         }
         let is_trusted =

@@ -10,16 +10,28 @@ use crate::peer::PeerName;
 /// The most votes that are kept.
 const VOTE_LIMIT: usize = 16;
 
+/// One peer's report of this router's address.
+#[derive(Debug)]
+struct Vote {
+    address: IpAddr,
+    /// `None` for an address that was restored from the previous run.
+    voter: Option<PeerName>,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
-    /// The latest first. Those of the previous run have no voter.
-    votes: Vec<(IpAddr, Option<PeerName>)>,
+    /// The latest first.
+    votes: Vec<Vote>,
 }
 
 impl Observations {
     pub(crate) fn restore(addresses: &[IpAddr]) -> Self {
+        let votes = addresses.iter().map(|&address| Vote {
+            address,
+            voter: None,
+        });
         Self {
-            votes: addresses.iter().map(|address| (*address, None)).collect(),
+            votes: votes.collect(),
         }
     }
 
@@ -27,28 +39,29 @@ impl Observations {
         if address.is_loopback() || address.is_unspecified() || address.is_multicast() {
             return;
         }
-        self.votes.retain(|(_, voter)| *voter != Some(peer));
-        self.votes.insert(0, (address, Some(peer)));
+        let voter = Some(peer);
+        self.votes.retain(|vote| vote.voter != voter);
+        self.votes.insert(0, Vote { address, voter });
         self.votes.truncate(VOTE_LIMIT);
         if self.is_confirmed() {
-            self.votes.retain(|(_, voter)| voter.is_some());
+            // One peer alone must not withdraw the addresses of the previous run.
+            self.votes.retain(|vote| vote.voter.is_some());
         }
     }
 
-    /// Whether two peers agree with the latest vote.
+    /// Whether a second peer agrees with the latest vote.
     pub(crate) fn is_confirmed(&self) -> bool {
-        let mut cast = self
-            .votes
-            .iter()
-            .filter(|(_, voter)| voter.is_some())
-            .map(|(address, _)| address);
-        cast.next()
-            .is_some_and(|latest| cast.any(|other| other == latest))
+        let mut cast = self.votes.iter().filter(|vote| vote.voter.is_some());
+        let Some(latest) = cast.next() else {
+            return false;
+        };
+        cast.any(|other| other.address == latest.address)
     }
 
+    /// The distinct addresses to advertise, the latest first.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
-        for (address, _) in &self.votes {
+        for Vote { address, .. } in &self.votes {
             if addresses.len() < OBSERVED_LIMIT && !addresses.contains(address) {
                 addresses.push(*address);
             }

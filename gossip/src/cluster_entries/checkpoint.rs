@@ -91,6 +91,7 @@ impl ClusterEntries {
             .authorities()
             .iter()
             .position(|authority| authority.key == body.ca)?;
+        // The newer key wins, then the later renewal, then the earlier of two adoptions.
         Some((Reverse(key), body.floor, body.had_overlap, Reverse(body.id)))
     }
 
@@ -108,6 +109,8 @@ impl ClusterEntries {
         {
             return false;
         }
+
+        // Work on a copy, which is discarded if the batch lacks an entry that the checkpoint lists.
         let mut renewed = self.clone();
         renewed.begin(checkpoint.clone());
         renewed.merge_all(&batch.entries);
@@ -143,12 +146,8 @@ impl ClusterEntries {
 
     /// Carries all entries over to the key `signer`. `time` is the Unix time.
     pub(crate) fn adopt(&mut self, signer: &Identity, author: &Author, time: Duration) {
-        self.write_checkpoint(
-            self.in_force().cloned().collect(),
-            0,
-            signer,
-            (time, author.name),
-        );
+        let all = self.in_force().cloned().collect();
+        self.write_checkpoint(all, 0, signer, (time, author.name));
     }
 
     /// Keeps the values for which `keeps` holds, and one tombstone of each kind, which shows that
@@ -165,14 +164,16 @@ impl ClusterEntries {
             .cloned()
             .partition(|entry| !entry.is_tombstone() && keeps(entry));
         let mut kinds: BTreeSet<_> = kept.iter().map(ClusterEntry::kind).collect();
-        let last_of_kind = rest.into_iter().filter(|entry| kinds.insert(entry.kind()));
-        kept.extend(last_of_kind.map(|entry| ClusterEntry {
-            value: None,
-            ..entry
-        }));
+        for mut entry in rest {
+            if kinds.insert(entry.kind()) {
+                entry.value = None;
+                kept.push(entry);
+            }
+        }
         self.write_checkpoint(kept, self.next_version(), signer, (time, author.name));
     }
 
+    /// Puts a new checkpoint in force, with signed copies of those `entries` that it voids.
     fn write_checkpoint(
         &mut self,
         mut entries: Vec<ClusterEntry>,
@@ -180,12 +181,13 @@ impl ClusterEntries {
         signer: &Identity,
         id: CheckpointId,
     ) {
-        for entry in entries
-            .iter_mut()
-            .filter(|entry| entry.version >= FORGED / 2)
-        {
-            entry.version = 0;
+        // A forged version would survive in the copy, and leave later writes no room to count.
+        for entry in &mut entries {
+            if entry.version >= FORGED / 2 {
+                entry.version = 0;
+            }
         }
+
         let body = Body {
             ca: *signer.signing_key(),
             cluster: self.cluster,
@@ -201,6 +203,7 @@ impl ClusterEntries {
             signature: Signature::new(signer, &body.signed_bytes()),
             body,
         });
+
         for entry in entries {
             if !self.in_force.contains_key(&entry.key) {
                 let history = entry.author().map(History::new).unwrap_or_default();

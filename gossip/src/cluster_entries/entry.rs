@@ -8,7 +8,7 @@ use super::history::{Author, History};
 use crate::cluster_id::ClusterId;
 use crate::codec::{self, Blob};
 use crate::identity::{Identity, Scheme};
-use crate::keyring::PublicKey;
+use crate::keyring::{PublicKey, ROTATION_KEYS};
 use crate::record::Signature;
 use crate::record_entries::{self, EntryKey, RawEntry, RecordEntry};
 use crate::schema::Read;
@@ -117,6 +117,14 @@ impl ClusterEntry {
         self.history.discarded()
     }
 
+    /// Orders the entries of one key; the highest wins. All but the version only breaks ties, so
+    /// that every router chooses the same.
+    pub(super) fn rank(&self) -> impl Ord {
+        let is_write = self.copied_for.is_none();
+        let signers = Vec::from_iter(self.signers());
+        (self.version, is_write, &self.value, self.author(), signers)
+    }
+
     /// Whether the two entries differ at most in their history.
     pub(super) fn is_same_write(&self, other: &Self) -> bool {
         (&self.key, self.version, &self.value, &self.signatures)
@@ -165,13 +173,14 @@ impl ClusterEntry {
         let bytes = self.signed_bytes(self.signers());
         self.key.id.0.len() <= ID_LIMIT
             && self.history.is_well_formed()
-            && self.signatures.len() <= 2
+            && self.signatures.len() <= ROTATION_KEYS
             && self
                 .signatures
                 .iter()
                 .all(|(key, signature)| signature.verifies(scheme, key, &bytes))
     }
 
+    /// Upper bound on the encoded size, in bytes.
     pub(super) fn size(&self) -> usize {
         OVERHEAD
             + size_of_val(&self.signatures[..])

@@ -71,24 +71,22 @@ impl History {
     /// Notes that this write knowingly replaces an entry with that history and version. That ends
     /// its conflicts.
     pub(super) fn replace(&mut self, old: &Self, version: u64) {
-        old.seen
-            .iter()
-            .for_each(|(boot, version)| self.see(*boot, *version));
-        old.writes(version)
-            .for_each(|(version, author)| self.see(author.boot, version));
+        for (boot, version) in &old.seen {
+            self.see(*boot, *version);
+        }
+        for (version, author) in old.writes(version) {
+            self.see(author.boot, version);
+        }
         self.trim();
     }
 
     /// Merges the history of a write that has the same value, and lost or is this very write.
     pub(super) fn join(&mut self, other: &Self, version: u64) {
-        other
-            .seen
-            .iter()
-            .for_each(|(boot, version)| self.see(*boot, *version));
-        if let Some(author) = other
-            .author
-            .as_ref()
-            .filter(|author| Some(*author) != self.author.as_ref())
+        for (boot, version) in &other.seen {
+            self.see(*boot, *version);
+        }
+        if let Some(author) = &other.author
+            && other.author != self.author
         {
             self.see(author.boot, version);
         }
@@ -98,11 +96,9 @@ impl History {
 
     /// Notes that this write has won against one with another value.
     pub(super) fn defeat(&mut self, loser: &Self, version: u64) {
-        self.discarded.extend(
-            loser
-                .writes(version)
-                .map(|(version, author)| (version, author.clone())),
-        );
+        for (version, author) in loser.writes(version) {
+            self.discarded.insert((version, author.clone()));
+        }
         self.trim();
     }
 
@@ -118,6 +114,7 @@ impl History {
             .chain(discarded)
     }
 
+    /// Adds a write to the version vector. A forged version would hide later conflicts.
     fn see(&mut self, boot: BootId, version: u64) {
         if version < FORGED {
             let highest = self.seen.entry(boot).or_default();
@@ -134,13 +131,16 @@ impl History {
             .collect();
         latest.sort_unstable_by(|one, other| other.cmp(one));
         latest.truncate(SEEN_LIMIT);
+        // A run that is missing from a full vector counts as seen up to the vector's oldest write.
         let floor = latest.get(SEEN_LIMIT - 1).map(|(version, _)| version);
         self.seen = latest
             .iter()
             .map(|(version, boot)| (*boot, *version))
             .collect();
+
         self.discarded.retain(|(version, author)| {
-            *version < FORGED && Some(version) > self.seen.get(&author.boot).or(floor)
+            let seen = self.seen.get(&author.boot).or(floor);
+            *version < FORGED && seen.is_none_or(|seen| version > seen)
         });
         while self.discarded.len() > DISCARDED_LIMIT {
             self.discarded.pop_first();

@@ -51,16 +51,23 @@ impl ClusterEntries {
         if signers.is_empty() {
             return Err(EntryError::NotAdmin);
         }
+
+        // A single entry changes nothing if it is refused, so it needs no copy to roll back to.
         let before = (entries.len() > 1).then(|| self.clone());
         let next = self.next_version();
-        let stored: Result<_, _> = entries
-            .into_iter()
-            .map(|entry| self.set(entry, next, signers, author))
-            .collect();
-        if let Some(before) = before.filter(|_| stored.is_err()) {
-            *self = before;
+        let mut stored = Vec::new();
+        for entry in entries {
+            match self.set(entry, next, signers, author) {
+                Ok(entry) => stored.push(entry),
+                Err(error) => {
+                    if let Some(before) = before {
+                        *self = before;
+                    }
+                    return Err(error);
+                }
+            }
         }
-        stored
+        Ok(stored)
     }
 
     /// Stores one entry of a change that has the version `next`.
@@ -75,12 +82,10 @@ impl ClusterEntries {
         let mut history = History::new(author);
         if let Some(held) = self.in_force.get(&entry.key) {
             history.replace(&held.history, held.version);
+            // `next` ignores forged versions, but this write must beat the held one.
             if self.is_trusted(held) {
-                version = next.max(
-                    held.version
-                        .checked_add(1)
-                        .ok_or(EntryError::VersionsExhausted)?,
-                );
+                let above_held = held.version.checked_add(1);
+                version = next.max(above_held.ok_or(EntryError::VersionsExhausted)?);
             }
         }
         let entry = ClusterEntry {

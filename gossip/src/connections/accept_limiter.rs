@@ -27,7 +27,9 @@ const TRACKED_SOURCES: usize = 4_096;
 struct Source {
     connections: BTreeSet<ConnectionId>,
     tokens: f64,
+    /// When `tokens` was last refilled.
     updated: Instant,
+    /// When a refusal was last reported.
     reported: Option<Instant>,
 }
 
@@ -60,17 +62,13 @@ impl AcceptLimiter {
     ) -> Option<ConnectionId> {
         self.source(address, now).connections.insert(connection);
         self.open += 1;
-        let fullest = || {
-            self.sources
-                .values()
-                .max_by_key(|source| source.connections.len())
-        };
-        (self.open > LIMIT)
-            .then(fullest)
-            .flatten()?
-            .connections
-            .first()
-            .copied()
+        if self.open <= LIMIT {
+            return None;
+        }
+
+        let sources = self.sources.values();
+        let fullest = sources.max_by_key(|source| source.connections.len())?;
+        fullest.connections.first().copied()
     }
 
     /// Unregisters a connection whose handshake has finished or failed.
@@ -80,11 +78,14 @@ impl AcceptLimiter {
         };
         if source.connections.remove(&connection) {
             self.open -= 1;
-            source.tokens += f64::from(u8::from(succeeded));
+            if succeeded {
+                source.tokens += 1.0;
+            }
         }
     }
 
-    /// Returns whether a refusal of this address should be reported now.
+    /// Returns whether a refusal of this address should be reported now. That is true at most once
+    /// per [`REPORT_INTERVAL`].
     pub(super) fn should_report(&mut self, address: IpAddr, now: Instant) -> bool {
         let source = self.source(address, now);
         let recent = source
@@ -96,12 +97,14 @@ impl AcceptLimiter {
         !recent
     }
 
+    /// Returns the state of a source with its bucket refilled. A full table drops all idle sources.
     fn source(&mut self, address: IpAddr, now: Instant) -> &mut Source {
         let key = key(address);
         if self.sources.len() >= TRACKED_SOURCES && !self.sources.contains_key(&key) {
             self.sources
                 .retain(|_, source| !source.connections.is_empty());
         }
+
         let fresh = || Source {
             connections: BTreeSet::new(),
             tokens: BURST,
@@ -109,6 +112,7 @@ impl AcceptLimiter {
             reported: None,
         };
         let source = self.sources.entry(key).or_insert_with(fresh);
+
         let time = now.saturating_duration_since(source.updated).as_secs_f64();
         source.tokens = (source.tokens + time * RATE).min(BURST);
         source.updated = now;

@@ -34,23 +34,27 @@ impl Clones {
         refused.boots.insert(boot);
     }
 
-    pub(super) fn contains(&mut self, name: PeerName, boot: BootId, now: Instant) -> bool {
+    /// Forgets the clones of the identities whose original has not returned in time.
+    pub(super) fn expire(&mut self, now: Instant) {
         self.0
             .retain(|_, refused| refused.until.is_none_or(|until| now < until));
+    }
+
+    pub(super) fn contains(&self, name: PeerName, boot: BootId) -> bool {
         self.0
             .get(&name)
             .is_some_and(|refused| refused.boots.contains(&boot))
     }
 
     pub(super) fn session_opened(&mut self, name: PeerName) {
-        self.0
-            .entry(name)
-            .and_modify(|refused| refused.until = None);
+        if let Some(refused) = self.0.get_mut(&name) {
+            refused.until = None;
+        }
     }
 
     pub(super) fn last_session_ended(&mut self, name: PeerName, now: Instant) {
-        self.0
-            .entry(name)
-            .and_modify(|refused| refused.until = Some(now + RESTART_GRACE));
+        if let Some(refused) = self.0.get_mut(&name) {
+            refused.until = Some(now + RESTART_GRACE);
+        }
     }
 }

@@ -97,9 +97,7 @@ impl Connector {
     }
 
     pub(super) fn set_alone(&mut self, is_alone: bool) {
-        if self.introduction().is_alone != is_alone {
-            self.introduction_mut().is_alone = is_alone;
-        }
+        self.config.introduction.is_alone = is_alone;
     }
 
     pub(crate) fn psk(&self) -> &Psk {
@@ -121,6 +119,7 @@ impl Connector {
         if !self.ranks_paths() {
             addresses.nics.clear();
         }
+
         let site = &self.introduction().site;
         let ranked = self.nics.rank(&addresses, record.site != *site).into_iter();
         let targets: Vec<_> = ranked
@@ -131,6 +130,8 @@ impl Connector {
         !targets.is_empty()
     }
 
+    /// Whether sessions may move to a cheaper path.
+    ///
     /// Without a secret, frames are unencrypted, so they must stay on the network that the operator
     /// has chosen, which may be a VPN.
     fn ranks_paths(&self) -> bool {
@@ -146,10 +147,7 @@ impl Connector {
     ) -> PendingConnection {
         let key = dial.as_ref().map(|dial| &dial.key);
         let path = PathView {
-            local: connected
-                .local
-                .map(|local| local.ip().to_canonical())
-                .filter(|ip| !ip.is_unspecified()),
+            local: connected.local_ip(),
             observed: Some(connected.remote.ip().to_canonical()),
             cost: if self.ranks_paths() {
                 self.nics.cost_of(&connected)
@@ -159,22 +157,20 @@ impl Connector {
             replaces_broken: key.and_then(|key| self.dialer.session_cost(key))
                 == Some(Cost::BROKEN),
         };
+
         let mut config = self.config.clone();
         config.introduction.path = path;
-        config.psk = config
-            .psk
-            .rotated(key.map_or(0, |key| self.dialer.secret_offset(key)));
+        // During a rotation the peer may have either key, so each redial tries the next.
+        let offset = key.map_or(0, |key| self.dialer.secret_offset(key));
+        config.psk = config.psk.rotated(offset);
+
         let role = if dial.is_some() {
             Role::Initiator
         } else {
             Role::Responder
         };
-        let session = Session::new(
-            role,
-            Arc::new(config),
-            connected.binding,
-            self.entropy.bytes(),
-        );
+        let seed = self.entropy.bytes();
+        let session = Session::new(role, Arc::new(config), connected.binding, seed);
         PendingConnection {
             connected,
             session,
@@ -190,7 +186,7 @@ impl Connector {
     }
 
     /// Allocates a connection ID and sets its deadline.
-    fn begin(&mut self, deadline: Instant) -> ConnectionId {
+    fn new_connection(&mut self, deadline: Instant) -> ConnectionId {
         let id = self.next_id;
         self.next_id.0 += 1;
         self.deadlines.set(id, Some(deadline));
@@ -200,7 +196,7 @@ impl Connector {
     /// Starts the dials that are due.
     pub(super) fn dial(&mut self, out: &mut Reports, now: Instant) {
         while let Some((key, target)) = self.dialer.start_next(self.next_id, now) {
-            let id = self.begin(now + DIAL_TIMEOUT);
+            let id = self.new_connection(now + DIAL_TIMEOUT);
             self.dials.insert(id, Dial { key, since: now });
             out.output(Output::Dial {
                 connection: id,
@@ -239,8 +235,9 @@ impl Connector {
             out.counters.half_open_refused += 1;
             return None;
         }
+
         let pending = self.begin_handshake(connected, None, now);
-        let id = self.begin(now + HANDSHAKE_TIMEOUT);
+        let id = self.new_connection(now + HANDSHAKE_TIMEOUT);
         self.handshakes.insert(id, pending);
         if let Some(oldest) = self.limiter.enter(source, id, now) {
             out.counters.half_open_refused += 1;
@@ -261,6 +258,7 @@ impl Connector {
             return;
         };
         let result = pending.session.handle_bytes(bytes);
+        // Also after an error: the output then tells the peer of a version or secret mismatch.
         out.flush(id, &mut pending.session);
         match pending.session.poll_received() {
             Some(Received::Introduced(who)) => {
@@ -268,8 +266,11 @@ impl Connector {
                 out.events.push_back(Event::Introduced(id, Box::new(who)));
             }
             Some(Received::Message(Message::Refused(refusal))) => {
-                let accuser = pending.session.refuser.filter(|_| refusal.is_of_clone());
-                out.events.extend(accuser.map(Event::CalledClone));
+                if refusal.is_of_clone()
+                    && let Some(refuser) = pending.session.refuser
+                {
+                    out.events.push_back(Event::CalledClone(refuser));
+                }
                 self.handshake_ended(id, now);
                 self.end_refused(id, &refusal, out, now);
             }
@@ -289,15 +290,12 @@ impl Connector {
 
     /// Reports the duration of an outbound handshake to the dial window.
     fn handshake_ended(&mut self, id: ConnectionId, now: Instant) {
-        if let Some(PendingConnection {
-            dial: Some(dial),
-            since,
-            ..
-        }) = self.handshakes.get(&id)
+        if let Some(pending) = self.handshakes.get(&id)
+            && let Some(dial) = &pending.dial
         {
-            self.dialer
-                .window
-                .handshake_took(now - *since, *since - dial.since, now);
+            let handshake = now - pending.since;
+            let connect = pending.since - dial.since;
+            self.dialer.window.handshake_took(handshake, connect, now);
         }
     }
 
@@ -311,12 +309,16 @@ impl Connector {
         let Some(pending) = self.handshakes.get(&id) else {
             return;
         };
-        let secret = *error == SessionError::Secret;
-        out.counters.secret_mismatches += u64::from(secret);
-        out.counters.handshakes_failed += u64::from(!secret);
-        if secret && let Some(dial) = &pending.dial {
-            self.dialer.wrong_secret(&dial.key);
+        if *error == SessionError::Secret {
+            out.counters.secret_mismatches += 1;
+            if let Some(dial) = &pending.dial {
+                self.dialer.wrong_secret(&dial.key);
+            }
+        } else {
+            out.counters.handshakes_failed += 1;
         }
+
+        // A failed dial is reported by `end` if the failure lasts. A bad hello does not wait.
         if pending.dial.is_none() || matches!(error, SessionError::Hello(_)) {
             self.report(pending.connected.remote, error.clone().into(), out, now);
         }
@@ -350,7 +352,8 @@ impl Connector {
         who: &Introduction,
     ) -> Option<(PendingConnection, Option<Key>)> {
         let mut pending = self.handshakes.remove(&id)?;
-        let (peer, ip) = (who.name(), pending.connected.remote.ip());
+        let peer = who.name();
+        let ip = pending.connected.remote.ip();
         let key = pending.dial.take().map(|dial| dial.key);
         self.deadlines.set(id, None);
         match &key {
@@ -397,14 +400,19 @@ impl Connector {
             return;
         };
         let remote = pending.connected.remote;
-        if let Some(dial) = pending.dial.take_if(|_| *refusal == Refusal::Ourselves) {
-            out.counters.ourselves += 1;
-            self.dialer.ourselves(&dial.key, now);
+        if *refusal == Refusal::Ourselves {
+            // Taking the dial keeps `end` from scheduling an ordinary retry.
+            if let Some(dial) = pending.dial.take() {
+                out.counters.ourselves += 1;
+                self.dialer.ourselves(&dial.key, now);
+            }
         }
+        // Most refusals are ones that an administrator can lift at any moment.
         let is_curable = !matches!(refusal, Refusal::Ourselves | Refusal::Clone(_));
-        if let Some(dial) = pending.dial.as_ref().filter(|_| is_curable) {
+        if is_curable && let Some(dial) = &pending.dial {
             self.dialer.expect_soon(&dial.key, now);
         }
+
         self.note_refusal(remote, refusal, out, now);
         self.end(id, &refusal.error(), out, now);
     }
@@ -464,17 +472,22 @@ impl Connector {
         if let Some(source) = source {
             self.limiter.leave(source, id, false);
         }
-        if let Some(Dial { key, .. }) = dial
-            && self
-                .dialer
-                .failed(&key, reason.clone(), &mut self.entropy, now)
-            && let Key::Target(target) = key
-            && source.is_none_or(|source| self.limiter.should_report(source, now))
-        {
-            out.output(Output::TargetUnreachable {
-                target,
-                reason: reason.clone(),
-            });
+
+        let Some(Dial { key, .. }) = dial else { return };
+        let entropy = &mut self.entropy;
+        let is_reportable = self.dialer.failed(&key, reason.clone(), entropy, now);
+        let Key::Target(target) = key else { return };
+        if !is_reportable {
+            return;
+        }
+        // A failed handshake may just have been reported as a refusal.
+        let is_due = match source {
+            Some(source) => self.limiter.should_report(source, now),
+            None => true,
+        };
+        if is_due {
+            let reason = reason.clone();
+            out.output(Output::TargetUnreachable { target, reason });
         }
     }
 
@@ -493,14 +506,18 @@ impl Connector {
     pub(super) fn handle_timeout(&mut self, out: &mut Reports, now: Instant) {
         self.refusals.handle_timeout(now);
         while let Some(id) = self.deadlines.take_due(now) {
-            match self.handshakes.get(&id).map(|pending| &pending.held) {
-                None => self.end(id, &"the dial timed out".into(), out, now),
-                Some(None) => {
+            let Some(pending) = self.handshakes.get(&id) else {
+                self.end(id, &"the dial timed out".into(), out, now);
+                continue;
+            };
+            match &pending.held {
+                None => {
                     out.counters.handshakes_failed += 1;
                     self.handshake_ended(id, now);
                     self.end(id, &"handshake timed out after 5 s".into(), out, now);
                 }
-                Some(Some(who)) => self.refuse(id, &Refusal::Clone(who.name()), out, now),
+                // The older session with this identity has outlived its ping.
+                Some(who) => self.refuse(id, &Refusal::Clone(who.name()), out, now),
             }
         }
     }

@@ -17,6 +17,9 @@ use crate::target::Target;
 /// altogether loses its session sooner, and is then not avoided.
 const FRAMES_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The extra time that the active session gets to answer when a worse one opens.
+const ACTIVE_GRACE: Duration = Duration::from_secs(1);
+
 /// Whether frames pass on the path of a session. A firewall may open its TCP port, but not the UDP
 /// port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +41,12 @@ impl Frames {
 }
 
 impl Link {
+    fn has_same_path(&self, other: &Self) -> bool {
+        let local_ip = |link: &Self| link.connected.local.map(|local| local.ip());
+        self.connected.remote.ip() == other.connected.remote.ip()
+            && local_ip(self) == local_ip(other)
+    }
+
     fn rank(&self) -> Cost {
         if self.frames == Frames::Broken {
             Cost::BROKEN
@@ -59,33 +68,26 @@ impl Connections {
             return;
         };
         let connection = active.handle.connection;
-        let ends = |link: &Link| {
-            (
-                link.connected.remote.ip(),
-                link.connected.local.map(|local| local.ip()),
-            )
-        };
         if connection == new.connection {
             self.follow_active(new.peer, now);
-        } else if replaces_broken && ends(active) != ends(link) {
+        } else if replaces_broken && !active.has_same_path(link) {
             self.give_up_path(connection, now);
         } else if active.rank() < link.rank() && !active.liveness.is_suspect() {
             // The peer may have dialled a worse path because it has lost this one.
-            self.ask(connection, |liveness| {
-                liveness.verify(Duration::from_secs(1), now)
-            });
+            self.ping(connection, |liveness| liveness.verify(ACTIVE_GRACE, now));
         }
     }
 
     /// Makes the best session the active one, once it is known to work.
     pub(super) fn choose_session(&mut self, name: PeerName, now: Instant) {
-        let Some(peer) = self
-            .peers
-            .get_mut(&name)
-            .filter(|peer| peer.connections.len() > 1)
-        else {
+        let Some(peer) = self.peers.get_mut(&name) else {
             return;
         };
+        if peer.connections.len() <= 1 {
+            return;
+        }
+
+        // The best comes last, like the active one. A higher ID is a newer connection.
         let mut ranked = peer.connections.clone();
         ranked.sort_by_key(|id| (Reverse(self.links[id].rank()), *id));
         let Some((best, others)) = ranked.split_last() else {
@@ -95,6 +97,7 @@ impl Connections {
         if liveness.rtt().is_none() || liveness.is_suspect() {
             return;
         }
+
         let has_moved = peer.connections.last() != Some(best);
         peer.connections.clone_from(&ranked);
         if peer.reported.is_some() {
@@ -103,13 +106,12 @@ impl Connections {
         if has_moved {
             self.follow_active(name, now);
         }
+
+        // If both sides closed sessions, each could close the one that the other has chosen.
         if self.me < name {
             for other in others {
-                self.end(
-                    *other,
-                    &"replaced by another session with the same peer".into(),
-                    now,
-                );
+                let reason = "replaced by another session with the same peer".into();
+                self.end(*other, &reason, now);
             }
         }
     }
@@ -144,13 +146,14 @@ impl Connections {
         let Some(SessionHandle { connection, .. }) = self.session(peer) else {
             return;
         };
-        let Some(link) = self
-            .links
-            .get_mut(&connection)
-            .filter(|link| link.cost != Cost::UNRANKED)
-        else {
+        let Some(link) = self.links.get_mut(&connection) else {
             return;
         };
+        // An unranked session never moves to another path.
+        if link.cost == Cost::UNRANKED {
+            return;
+        }
+
         let before = link.frames;
         if do_pass {
             link.frames = Frames::Pass;
@@ -159,7 +162,7 @@ impl Connections {
             }
         } else if before == Frames::Pass {
             link.frames = Frames::Lost(now + FRAMES_TIMEOUT + extra_timeout);
-            self.plan(connection);
+            self.reschedule(connection);
         }
     }
 
@@ -175,19 +178,17 @@ impl Connections {
 
     /// Lets a session on any other path replace this one. Until then it goes on carrying gossip.
     fn give_up_path(&mut self, connection: ConnectionId, now: Instant) {
-        let Some(link) = self
-            .links
-            .get_mut(&connection)
-            .filter(|link| link.frames != Frames::Broken)
-        else {
+        let Some(link) = self.links.get_mut(&connection) else {
             return;
         };
+        if link.frames == Frames::Broken {
+            return;
+        }
+
         link.frames = Frames::Broken;
         let peer = link.handle.peer;
-        if self
-            .session(peer)
-            .is_some_and(|active| active.connection == connection)
-        {
+        let active = self.session(peer);
+        if active.is_some_and(|active| active.connection == connection) {
             self.connector.dialer.avoid_last_used(peer, now);
             self.follow_active(peer, now);
         }

@@ -9,7 +9,7 @@ use crate::error::Refusal;
 
 /// How long a refusal is reported. The refused router dials again within 5 s, and a dial can take
 /// as long again.
-const MEMORY: Duration = Duration::from_secs(15);
+const LIFETIME: Duration = Duration::from_secs(15);
 /// The maximum number of refusals that are remembered.
 const LIMIT: usize = 8;
 
@@ -19,9 +19,9 @@ pub(crate) struct Refusals(BTreeMap<IpAddr, (Refusal, Instant)>);
 
 impl Refusals {
     pub(super) fn insert(&mut self, remote: IpAddr, refusal: Refusal, now: Instant) {
-        if self.0.len() < LIMIT || self.0.contains_key(&remote.to_canonical()) {
-            self.0
-                .insert(remote.to_canonical(), (refusal, now + MEMORY));
+        let remote = remote.to_canonical();
+        if self.0.len() < LIMIT || self.0.contains_key(&remote) {
+            self.0.insert(remote, (refusal, now + LIFETIME));
         }
     }
 

@@ -66,18 +66,22 @@ pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionV
         is_pending && !candidate.is_vacant && dialer.session_cost(key).is_none()
     };
     let listed: Vec<_> = dialer.candidates().filter(is_listed).collect();
+
+    // The keys are sorted, so a group is one target, or all addresses of one peer.
+    let groups = listed
+        .chunk_by(|(key, one), (_, two)| matches!(key, Key::Peer(..)) && one.peer == two.peer);
     let mut views = Vec::new();
-    for group in
-        listed.chunk_by(|(key, one), (_, two)| matches!(key, Key::Peer(..)) && one.peer == two.peer)
-    {
+    for group in groups {
         // A refusal says more than silence, and so does an address that has worked.
-        let telling = group
+        let shown = group
             .iter()
             .max_by_key(|(key, one)| (one.is_refused(), dialer.is_last_used(key)));
         // A discovered peer whose address is also a target is listed only once, as the target.
-        let telling = telling
-            .filter(|(key, _)| matches!(key, Key::Target(_)) || !targets.contains(key.target()));
-        views.extend(telling.map(|(key, candidate)| of_candidate(dialer, key, candidate)));
+        if let Some((key, candidate)) = shown
+            && (matches!(key, Key::Target(_)) || !targets.contains(key.target()))
+        {
+            views.push(of_candidate(dialer, key, candidate));
+        }
     }
     views.into_iter()
 }
@@ -107,7 +111,7 @@ pub(super) fn of_session(link: &Link) -> ConnectionView {
 }
 
 fn of_candidate(dialer: &Dialer, key: &Key, candidate: &Candidate) -> ConnectionView {
-    let (attempt, due) = (candidate.attempt, dialer.due_of(key));
+    let attempt = candidate.attempt;
     let state = match attempt {
         Some(_) => ConnectionState::Connecting,
         None if candidate.ourselves => ConnectionState::Failed,
@@ -125,7 +129,7 @@ fn of_candidate(dialer: &Dialer, key: &Key, candidate: &Candidate) -> Connection
         rtt: None,
         error: candidate.error.clone(),
         unreachable: candidate.reported.is_some(),
-        retry_at: due,
+        retry_at: dialer.due_of(key),
         session: None,
         version: None,
     }

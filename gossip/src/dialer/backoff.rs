@@ -19,18 +19,21 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How much depends on a dial.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Priority {
+    /// The dial is for one of few targets, which may depend on it to find its cluster again.
     Urgent,
     Normal,
-    /// The dial is for a better path, or for a gateway that was only discovered.
-    /// Most spokes of a hub can never reach each other, and each
-    /// attempt sends some 20 kB over a link that may be metered.
+    /// The dial is for a better path, or for a gateway that was only discovered. Most spokes of a
+    /// hub can never reach each other, and each attempt sends some 20 kB over a link that may be
+    /// metered.
     Speculative,
 }
 
 /// The backoff state of one candidate.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
+    /// The previous delay, without its jitter.
     last: Option<Duration>,
+    /// When a session last existed, or was last expected.
     succeeded: Option<Instant>,
 }
 
@@ -57,7 +60,9 @@ impl Backoff {
             .map_or(FIRST, |last| last.mul_f64(GROWTH))
             .min(limit);
         self.last = Some(wait);
-        wait.mul_f64(0.75 + entropy.fraction() / 2.0).min(limit)
+
+        let jitter = 0.75 + entropy.fraction() / 2.0;
+        wait.mul_f64(jitter).min(limit)
     }
 
     /// Restarts from the initial delay.

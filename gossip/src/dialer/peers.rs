@@ -34,6 +34,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
+    /// The keys of the peer's candidates: the listed addresses, and the one last in use.
     fn keys(&self, name: PeerName) -> Vec<Key> {
         let unlisted = self
             .last_used
@@ -78,9 +79,9 @@ impl Dialer {
 
     /// Restores which peer has answered at a target.
     pub(crate) fn set_peer_at(&mut self, target: Target, peer: PeerName) {
-        self.candidates
-            .entry(Key::Target(target))
-            .and_modify(|candidate| candidate.peer = Some(peer));
+        if let Some(candidate) = self.candidates.get_mut(&Key::Target(target)) {
+            candidate.peer = Some(peer);
+        }
     }
 
     /// Changes the addresses of a peer, and its candidates with them. Returns whether one is new.
@@ -89,6 +90,7 @@ impl Dialer {
         let before = known.keys(peer);
         change(known);
         let after = known.keys(peer);
+
         for key in before.iter().filter(|key| !after.contains(key)) {
             self.drop_key(key); // A dial in progress ends by itself.
         }
@@ -126,6 +128,7 @@ impl Dialer {
                 }
             }
         }
+
         let mut attempts = Vec::new();
         for key in self.peers.remove(&peer).unwrap_or_default().keys(peer) {
             attempts.extend(self.drop_key(&key));
@@ -174,9 +177,9 @@ impl Dialer {
         entropy: &mut Entropy,
         now: Instant,
     ) {
-        self.peers
-            .entry(peer)
-            .and_modify(|known| known.session = None);
+        if let Some(known) = self.peers.get_mut(&peer) {
+            known.session = None;
+        }
         self.dial_in_order(peer, !has_timed_out, now + self.first_delay(peer, entropy));
     }
 
@@ -195,18 +198,18 @@ impl Dialer {
         candidate.avoided = Some((now + time, time));
     }
 
+    /// Schedules staggered dials to a peer's addresses from `due` on, the cheapest first. The
+    /// address that was last in use goes before all others, or else after them.
     fn dial_in_order(&mut self, peer: PeerName, prefers_last_used: bool, mut due: Instant) {
         let mut keys = self.candidates_of(peer);
         keys.sort_by_key(|key| {
-            (
-                self.is_last_used(key) != prefers_last_used,
-                self.candidates[key].cost,
-            )
+            let goes_later = self.is_last_used(key) != prefers_last_used;
+            (goes_later, self.candidates[key].cost)
         });
         for key in keys {
-            self.candidates
-                .entry(key.clone())
-                .and_modify(|candidate| candidate.backoff.reset());
+            if let Some(candidate) = self.candidates.get_mut(&key) {
+                candidate.backoff.reset();
+            }
             let time = self
                 .waiting
                 .get(&key)
@@ -227,9 +230,12 @@ impl Dialer {
         let Some(session) = self.session_cost(key) else {
             return Some(time);
         };
+
+        // The peer has a session, so only another of its own addresses can offer a better path.
         if matches!(key, Key::Target(_)) || self.is_last_used(key) || session == Cost::UNRANKED {
             return None;
         }
+
         // A host that reaches all peers without its NAT would never hear of its public address.
         let is_public = key
             .target()
@@ -241,8 +247,8 @@ impl Dialer {
         (candidate.cost < session || shows_own_address).then_some(time)
     }
 
-    /// Lets every address show this router its own again, because the host's addresses have
-    /// changed.
+    /// Allows one more dial to each public address, from which this router learns its own. Call it
+    /// when the host's addresses have changed.
     pub(crate) fn forget_dials(&mut self) {
         for candidate in self.candidates.values_mut() {
             candidate.was_dialled = false;
@@ -274,6 +280,7 @@ impl Dialer {
             .collect()
     }
 
+    /// The targets at which a peer has answered, and its discovered addresses.
     fn candidates_of(&self, peer: PeerName) -> Vec<Key> {
         let targets = self.targets_where(|candidate| candidate.peer == Some(peer));
         let discovered = self

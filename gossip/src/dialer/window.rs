@@ -7,17 +7,17 @@
 
 use std::time::{Duration, Instant};
 
-const FIRST: usize = 8;
-const LOWEST: usize = 2;
+const INITIAL_SIZE: usize = 8;
+const MIN_SIZE: usize = 2;
 /// Maximum number of concurrent dials. It is high because an unanswered dial occupies its slot for
 /// seconds.
-const HIGHEST: usize = 64;
+const MAX_SIZE: usize = 64;
 /// A handshake normally takes three RTTs. It counts as slow if it takes longer than six RTTs plus
 /// this allowance.
 const ALLOWANCE: Duration = Duration::from_millis(200);
 /// Minimum interval between two halvings of the dial window, so that a burst of slow handshakes
 /// counts only once.
-const SAME_CAUSE: Duration = Duration::from_millis(500);
+const HALVING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of dials that may be in progress.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct Window {
 impl Default for Window {
     fn default() -> Self {
         Self {
-            size: FIRST,
+            size: INITIAL_SIZE,
             halved: None,
         }
     }
@@ -42,7 +42,7 @@ impl Window {
 
     /// Grows the window by one, after a fast handshake or a failed connect.
     pub(crate) fn widen(&mut self) {
-        self.size = (self.size + 1).min(HIGHEST);
+        self.size = (self.size + 1).min(MAX_SIZE);
     }
 
     /// Grows or shrinks the dial window based on how long a handshake took. The `connect` time
@@ -51,8 +51,11 @@ impl Window {
         if handshake <= connect * 6 + ALLOWANCE {
             return self.widen();
         }
-        if self.halved.is_none_or(|then| now >= then + SAME_CAUSE) {
-            self.size = (self.size / 2).max(LOWEST);
+        if self
+            .halved
+            .is_none_or(|then| now >= then + HALVING_INTERVAL)
+        {
+            self.size = (self.size / 2).max(MIN_SIZE);
             self.halved = Some(now);
         }
     }
@@ -68,21 +71,21 @@ mod tests {
         let (now, connect) = (Instant::now(), Duration::from_millis(1));
         let mut window = Window::default();
         (0..100).for_each(|_| window.handshake_took(ALLOWANCE, connect, now));
-        assert_eq!(window.size(), HIGHEST);
+        assert_eq!(window.size(), MAX_SIZE);
         (0..10).for_each(|_| window.handshake_took(Duration::from_secs(1), connect, now));
-        assert_eq!(window.size(), HIGHEST / 2);
+        assert_eq!(window.size(), MAX_SIZE / 2);
         (1..10).for_each(|n| {
-            window.handshake_took(Duration::from_secs(1), connect, now + SAME_CAUSE * n)
+            window.handshake_took(Duration::from_secs(1), connect, now + HALVING_INTERVAL * n)
         });
-        assert_eq!(window.size(), LOWEST);
+        assert_eq!(window.size(), MIN_SIZE);
         window.handshake_took(
             Duration::from_secs(1),
             Duration::from_millis(300),
-            now + SAME_CAUSE * 20,
+            now + HALVING_INTERVAL * 20,
         );
         assert_eq!(
             window.size(),
-            LOWEST + 1,
+            MIN_SIZE + 1,
             "a distant peer is not a slow one"
         );
     }

@@ -3,14 +3,13 @@
 //! Order and partitions do not matter, so admins need no quorum. A decision is dropped only when
 //! another implies it:
 //!
-//! | decision | is implied by |
-//! |---|---|
-//! | any about a token | a `Spent` range with that token |
-//! | `Authorized`, `Revoked` | a `Closed` of the token that does not list the host, or an `Excluded` that does |
-//! | `Authorized` | a `Lapsed` that lists the host |
-//! | `Closed`, `Spent` | a stricter one of its kind |
-//! | `Excluded` | a `Closed` that lists none of its hosts |
-//! | `Lapsed` | a later one of the token |
+//! - Any decision about a token, by a `Spent` range with that token.
+//! - `Authorized` and `Revoked`, by a `Closed` of the token that does not list the host, or by an
+//!   `Excluded` that does.
+//! - `Authorized`, by a `Lapsed` that lists the host.
+//! - `Closed` and `Spent`, by a stricter one of their kind.
+//! - `Excluded`, by a `Closed` that lists none of its hosts.
+//! - `Lapsed`, by a later one of the token.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -120,6 +119,7 @@ pub(crate) struct TokenState {
     pub(crate) terms: Option<TokenTerms>,
     /// The nickname of each host that an admin has authorized.
     pub(crate) hosts: BTreeMap<PublicKey, String>,
+    /// The hosts of each `Closed`. Several admins may have closed the token concurrently.
     closures: Vec<BTreeSet<PublicKey>>,
     excluded: BTreeSet<PeerName>,
     lapsed: BTreeSet<PeerName>,
@@ -141,6 +141,7 @@ impl TokenState {
         self.hosts.keys().chain(self.closures.iter().flatten())
     }
 
+    /// Whether every closure lists the host, and it is not excluded.
     fn lists(&self, host: &PublicKey) -> bool {
         self.closures.iter().all(|hosts| hosts.contains(host)) && !has_key(&self.excluded, host)
     }
@@ -166,7 +167,7 @@ fn has_key(names: &BTreeSet<PeerName>, host: &PublicKey) -> bool {
     !names.is_empty() && names.contains(&PeerName::of_key(host))
 }
 
-/// The decisions of one CA key.
+/// The decisions of one CA key. The fields after `decisions` are derived from it.
 #[derive(Debug, Clone)]
 pub(crate) struct Ledger {
     pub(crate) ca: PublicKey,
@@ -177,7 +178,9 @@ pub(crate) struct Ledger {
     tokens: BTreeMap<TokenId, TokenState>,
     /// The tokens with which each host was authorized.
     hosts: BTreeMap<PublicKey, BTreeSet<TokenId>>,
+    /// The number of each host's revocation.
     revoked: BTreeMap<PublicKey, u64>,
+    /// The first token and the last serial number of each spent range.
     spent: BTreeSet<(TokenId, u32)>,
 }
 
@@ -214,13 +217,12 @@ impl Ledger {
     ) -> Vec<SignedDecision> {
         let mut new = Vec::new();
         let mut may_imply_others = false;
-        for signed @ SignedDecision {
-            ca,
-            decision,
-            signature,
-        } in decisions
-        {
-            if *ca != self.ca || self.decisions.contains_key(decision) || self.implies(decision) {
+        for signed in decisions {
+            let decision = &signed.decision;
+            if signed.ca != self.ca
+                || self.decisions.contains_key(decision)
+                || self.implies(decision)
+            {
                 continue;
             }
             if self.size >= HARD_LIMIT || !is_genuine(signed) {
@@ -230,32 +232,41 @@ impl Ledger {
                 decision,
                 Decision::Issued(_) | Decision::Authorized { .. } | Decision::Revoked { .. }
             );
-            self.insert(decision.clone(), *signature);
+            self.insert(decision.clone(), signed.signature);
             new.push(signed.clone());
         }
-        if may_imply_others && self.decisions.keys().any(|decision| self.implies(decision)) {
-            let all = std::mem::replace(self, Self::new(self.ca));
-            for (decision, signature) in all
-                .decisions
-                .iter()
-                .filter(|(decision, _)| !all.implies(decision))
-            {
-                self.insert(decision.clone(), *signature);
-            }
+
+        if may_imply_others {
+            self.drop_implied();
         }
         new
     }
 
+    /// Drops the decisions that others imply. The indexes only grow, so the ledger is rebuilt.
+    fn drop_implied(&mut self) {
+        if !self.decisions.keys().any(|decision| self.implies(decision)) {
+            return;
+        }
+        let old = std::mem::replace(self, Self::new(self.ca));
+        for (decision, signature) in &old.decisions {
+            if !old.implies(decision) {
+                self.insert(decision.clone(), *signature);
+            }
+        }
+    }
+
     fn insert(&mut self, decision: Decision, signature: Signature) {
         match &decision {
-            Decision::Spent { first, last } => _ = self.spent.insert((*first, *last)),
-            Decision::Closed { token, hosts } => self
-                .tokens
-                .entry(*token)
-                .or_default()
-                .closures
-                .push(hosts.clone()),
-            Decision::Revoked { host, number, .. } => _ = self.revoked.insert(*host, *number),
+            Decision::Spent { first, last } => {
+                self.spent.insert((*first, *last));
+            }
+            Decision::Closed { token, hosts } => {
+                let token = self.tokens.entry(*token).or_default();
+                token.closures.push(hosts.clone());
+            }
+            Decision::Revoked { host, number, .. } => {
+                self.revoked.insert(*host, *number);
+            }
             Decision::Authorized {
                 terms,
                 host,
@@ -269,12 +280,10 @@ impl Ledger {
             Decision::Issued(terms) => {
                 self.tokens.entry(terms.id).or_default().terms = Some(*terms)
             }
-            Decision::Excluded { token, hosts } => self
-                .tokens
-                .entry(*token)
-                .or_default()
-                .excluded
-                .extend(hosts),
+            Decision::Excluded { token, hosts } => {
+                let token = self.tokens.entry(*token).or_default();
+                token.excluded.extend(hosts);
+            }
             Decision::Lapsed {
                 token,
                 number,
@@ -285,6 +294,7 @@ impl Ledger {
                 token.last_lapse = token.last_lapse.max(*number);
             }
         }
+
         let bytes = codec::encode(&(self.ca, &decision));
         self.hash ^= codec::hash(&bytes);
         self.size += bytes.len() + size_of::<Signature>();
@@ -296,7 +306,7 @@ impl Ledger {
         match decision {
             Decision::Spent { first, last } => self
                 .ranges_from_before(*first)
-                .any(|other| other != (*first, *last) && other.1 >= *last),
+                .any(|(start, end)| (start, end) != (*first, *last) && end >= *last),
             Decision::Closed { token, hosts } => {
                 let is_stricter =
                     |other: &BTreeSet<_>| other.len() < hosts.len() && other.is_subset(hosts);
@@ -359,12 +369,12 @@ impl Ledger {
 
     /// Returns the decision that has locked a host out.
     pub(crate) fn revocation(&self, key: &PublicKey) -> Option<SignedDecision> {
-        let is_it =
+        let revokes_key =
             |decision: &Decision| matches!(decision, Decision::Revoked { host, .. } if host == key);
         let (decision, signature) = self
             .decisions
             .iter()
-            .find(|(decision, _)| is_it(decision))?;
+            .find(|(decision, _)| revokes_key(decision))?;
         Some(SignedDecision {
             ca: self.ca,
             decision: decision.clone(),
@@ -411,12 +421,15 @@ impl Ledger {
     /// `None` if it is closed.
     pub(crate) fn closure(&self, token: TokenId, also: Option<&PublicKey>) -> Option<Decision> {
         let state = self.tokens.get(&token);
+        if state.is_some_and(TokenState::is_closed) {
+            return None;
+        }
         let hosts = state
             .iter()
             .flat_map(|state| state.hosts.keys())
             .chain(also)
             .copied();
-        (!state.is_some_and(TokenState::is_closed)).then(|| Decision::Closed {
+        Some(Decision::Closed {
             token,
             hosts: hosts.collect(),
         })
@@ -427,13 +440,11 @@ impl Ledger {
     pub(crate) fn lockout(&self, host: &PublicKey, tokens: &[TokenTerms]) -> Vec<Decision> {
         let number = self.last_revocation().saturating_add(1);
         let mut decisions = Vec::new();
-        for &TokenTerms {
-            id: token,
-            is_reusable,
-            ..
-        } in tokens
-        {
-            decisions.extend(self.closure(token, Some(host)).filter(|_| !is_reusable));
+        for terms in tokens {
+            let token = terms.id;
+            if !terms.is_reusable {
+                decisions.extend(self.closure(token, Some(host)));
+            }
             decisions.push(Decision::Revoked {
                 token,
                 host: *host,
@@ -455,38 +466,32 @@ impl Ledger {
         expired_before: u64,
         is_gone: impl Fn(&PublicKey) -> bool,
     ) -> Vec<Decision> {
-        // Whole steps, because each one rewrites the lists of the reusable tokens.
+        // Revocations up to this number are old. It advances in whole steps, because each step
+        // rewrites the lists of the reusable tokens.
         let horizon =
             (self.last_revocation() / KEPT_REVOCATIONS).saturating_sub(1) * KEPT_REVOCATIONS;
         let is_old = |host: &PublicKey| match self.revoked.get(host) {
             Some(number) => *number <= horizon,
             None => self.is_short_of_room() && is_gone(host),
         };
-        let has_ended = |state: &TokenState| {
-            state.is_closed()
-                || state
-                    .terms
-                    .is_some_and(|terms| terms.expires < expired_before)
-        };
+
         let mut decisions = Vec::new();
         let mut spent = self.spent.clone();
-        let mut unused = Vec::from_iter(
-            self.tokens()
-                .filter(|(_, state)| state.known().next().is_none())
-                .map(|(terms, _)| terms),
-        );
-        unused.sort_unstable_by_key(|terms| std::cmp::Reverse(terms.expires));
-        let outdated = unused
-            .iter()
-            .skip(KEPT_UNUSED)
-            .filter(|terms| terms.expires < expired_before);
-        spent.extend(outdated.map(|terms| (terms.id, terms.id.serial)));
+        for token in self.outdated_unused_tokens(expired_before) {
+            spent.insert((token, token.serial));
+        }
         for (token, state) in &self.tokens {
-            if !has_ended(state) {
+            let has_expired = state
+                .terms
+                .is_some_and(|terms| terms.expires < expired_before);
+            if !state.is_closed() && !has_expired {
                 decisions.extend(self.compact_open_token(*token, state, is_old));
                 continue;
             }
-            if !state.known().any(is_old) && (state.excluded.is_empty() || state.is_closed()) {
+
+            // No new host can join, so one closure can replace the old hosts and the exclusions.
+            let has_exclusions = !state.excluded.is_empty() && !state.is_closed();
+            if !state.known().any(is_old) && !has_exclusions {
                 continue;
             }
             let hosts: BTreeSet<_> = state
@@ -503,11 +508,27 @@ impl Ledger {
                 });
             }
         }
+
         let new = join_ranges(spent)
             .into_iter()
             .filter(|range| !self.spent.contains(range));
         decisions.extend(new.map(|(first, last)| Decision::Spent { first, last }));
         decisions
+    }
+
+    /// Returns the expired tokens that no host has used, except for the [`KEPT_UNUSED`] latest.
+    fn outdated_unused_tokens(&self, expired_before: u64) -> impl Iterator<Item = TokenId> {
+        let mut unused: Vec<_> = self
+            .tokens()
+            .filter(|(_, state)| state.known().next().is_none())
+            .map(|(terms, _)| terms)
+            .collect();
+        unused.sort_unstable_by_key(|terms| std::cmp::Reverse(terms.expires));
+        unused
+            .into_iter()
+            .skip(KEPT_UNUSED)
+            .filter(move |terms| terms.expires < expired_before)
+            .map(|terms| terms.id)
     }
 
     /// Returns the decisions that drop the old hosts of a token, and leave it open for new ones.
@@ -527,6 +548,7 @@ impl Ledger {
             };
             names.insert(PeerName::of_key(host));
         }
+
         let mut decisions = Vec::new();
         if !excluded.is_empty() {
             decisions.push(Decision::Excluded {

@@ -173,12 +173,20 @@ fn decision() -> impl Strategy<Value = Decision> {
 
 proptest! {
     #[test]
-    fn the_order_of_decisions_does_not_matter(decisions in proptest::collection::vec(decision(), 0..16)) {
-        let signed: Vec<_> = decisions.into_iter().map(|decision| decision.sign(&ca(), CLUSTER)).collect();
+    fn the_order_of_decisions_does_not_matter(
+        decisions in proptest::collection::vec(decision(), 0..16),
+    ) {
+        let signed: Vec<_> = decisions
+            .into_iter()
+            .map(|decision| decision.sign(&ca(), CLUSTER))
+            .collect();
         let mut one = Ledger::new(*ca().signing_key());
         let mut two = one.clone();
         one.merge(&signed, |_| true);
-        signed.chunks(1).rev().for_each(|decision| _ = two.merge(decision, |_| true));
+        signed
+            .chunks(1)
+            .rev()
+            .for_each(|decision| _ = two.merge(decision, |_| true));
         prop_assert_eq!(one.hash, two.hash);
         prop_assert_eq!(one.merge(&signed, |_| true), []);
     }

@@ -258,15 +258,15 @@ impl Credentials {
     pub(crate) fn new(router: &PublicKey, authorities: &[Authority], tickets: &[Ticket]) -> Self {
         let mut all = Vec::new();
         for Authority { key, signer } in authorities {
-            let signature = signer
-                .as_ref()
-                .map(|signer| Signature::new(signer, &admin_bytes(router)));
-            all.extend(signature.map(|signature| Credential::Admin {
-                ca: *key,
-                signature,
-            }));
-            let ticket = tickets.iter().find(|ticket| ticket.certificate.ca == *key);
-            all.extend(ticket.cloned().map(Credential::Ticket));
+            if let Some(signer) = signer {
+                all.push(Credential::Admin {
+                    ca: *key,
+                    signature: Signature::new(signer, &admin_bytes(router)),
+                });
+            }
+            if let Some(ticket) = tickets.iter().find(|ticket| ticket.certificate.ca == *key) {
+                all.push(Credential::Ticket(ticket.clone()));
+            }
         }
         Self(all)
     }

@@ -5,8 +5,8 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::Mesh;
 use super::members::needs_ticket;
+use super::{Mesh, Source};
 use crate::cluster_id::ClusterId;
 use crate::identity::Identity;
 use crate::keyring::PublicKey;
@@ -77,6 +77,8 @@ impl Mesh {
             .collect()
     }
 
+    /// Checks that this router may sign decisions, and returns the cluster in which they count.
+    ///
     /// An admin without the cluster's decisions could authorize a second host for a token, which
     /// shuts out the first.
     pub(super) fn check_can_decide(&self) -> Result<ClusterId, AdminError> {
@@ -102,7 +104,7 @@ impl Mesh {
             let signed = decisions(self, ledger)
                 .into_iter()
                 .map(|decision| decision.sign(&signer, cluster));
-            self.take_decisions(&Vec::from_iter(signed), true);
+            self.take_decisions(&Vec::from_iter(signed), Source::Local);
         }
     }
 
@@ -120,6 +122,7 @@ impl Mesh {
         if self.percent_of_member_limit() >= 100 {
             return Err(AdminError::Full);
         }
+
         let entropy = &mut self.connections.connector.entropy;
         let id = self.last_token.get_or_insert_with(|| TokenId {
             series: entropy.bytes(),
@@ -131,6 +134,7 @@ impl Mesh {
         let terms = TokenTerms {
             id: *id,
             issued: clock.as_secs(),
+            // Rounded up, so that the token is valid for at least its TTL.
             expires: clock
                 .saturating_add(options.ttl)
                 .as_secs()
@@ -140,11 +144,12 @@ impl Mesh {
         };
         self.decide(|_, _| vec![Decision::Issued(terms)]);
         self.advance(now);
-        Ok(self
-            .signers()
+
+        let signers = self.signers();
+        let keys = signers
             .iter()
-            .map(|signer| TokenKey::new(signer, cluster, terms, secret))
-            .collect())
+            .map(|signer| TokenKey::new(signer, cluster, terms, secret));
+        Ok(keys.collect())
     }
 
     /// Closes a token. The hosts that this router has seen join with it stay.
@@ -159,15 +164,15 @@ impl Mesh {
             .iter()
             .find(|ledger| ledger.token(id).is_some());
         let ca = ledger.ok_or(AdminError::UnknownToken(id))?.ca;
-        if self
-            .signers()
-            .iter()
-            .all(|signer| *signer.signing_key() != ca)
-        {
+
+        // During a rotation, the token may belong to a key whose secret this router lacks.
+        let signers = self.signers();
+        if !signers.iter().any(|signer| *signer.signing_key() == ca) {
             return Err(AdminError::NotAdmin);
         }
-        self.decide(|_, ledger| {
-            Vec::from_iter(ledger.token(id).and_then(|_| ledger.closure(id, None)))
+        self.decide(|_, ledger| match ledger.token(id) {
+            Some(_) => Vec::from_iter(ledger.closure(id, None)),
+            None => Vec::new(),
         });
         self.advance(now);
         Ok(())
@@ -189,6 +194,7 @@ impl Mesh {
         if self.membership.current().is_short_of_room() {
             self.compact(now);
         }
+
         let ledgers = self.membership.ledgers();
         let mut pending: Vec<_> = self.directory.records().map(|record| record.name).collect();
         pending.retain(|peer| {
@@ -196,26 +202,24 @@ impl Mesh {
                 .iter()
                 .any(|ledger| self.authorization_of(*peer, ledger, now).is_some())
         });
+
         // One at a time, because each may use up the token of the next.
-        pending.retain(|peer| {
+        let mut authorized = Vec::new();
+        for peer in pending {
             let before = self.membership.hash();
-            self.decide(|mesh, ledger| Vec::from_iter(mesh.authorization_of(*peer, ledger, now)));
-            self.membership.hash() != before
-        });
-        for peer in &pending {
-            tracing::debug!(%peer, "peer authorized");
+            self.decide(|mesh, ledger| Vec::from_iter(mesh.authorization_of(peer, ledger, now)));
+            if self.membership.hash() != before {
+                tracing::debug!(%peer, "peer authorized");
+                authorized.push(peer);
+            }
         }
-        pending
+        authorized
     }
 
     /// Returns the decision that a router's ticket asks for; `None` if it needs none, or the ticket
     /// is not valid.
     fn authorization_of(&self, peer: PeerName, ledger: &Ledger, now: Instant) -> Option<Decision> {
-        let record = if peer == self.me {
-            &self.own.record
-        } else {
-            self.directory.record(peer)?
-        };
+        let record = self.own_or_peer_record(peer)?;
         let host = record.signing_key;
         let terms = Credentials::of(record).ticket(&ledger.ca, self.cluster_id())?;
         let is_valid = !ledger.is_revoked(&host)
@@ -223,12 +227,15 @@ impl Mesh {
                 .membership
                 .check_ticket(ledger, &host, &terms, now)
                 .is_ok();
-        (is_valid && needs_ticket(ledger, &host, &terms) && self.percent_of_member_limit() < 100)
-            .then(|| Decision::Authorized {
-                terms,
-                host,
-                nickname: record.nickname.clone(),
-            })
+        let has_room = self.percent_of_member_limit() < 100;
+        if !is_valid || !needs_ticket(ledger, &host, &terms) || !has_room {
+            return None;
+        }
+        Some(Decision::Authorized {
+            terms,
+            host,
+            nickname: record.nickname.clone(),
+        })
     }
 
     /// Locks a member out for good, and makes this router its heir. Returns the tokens that it has
@@ -249,15 +256,16 @@ impl Mesh {
         else {
             return Ok(Vec::new());
         };
+
+        // Its ticket counts too, because the host may not be authorized with it yet.
         let mut tokens = Vec::new();
         for ledger in self.membership.ledgers() {
-            tokens.extend(
-                ledger
-                    .tokens_of(&host)
-                    .filter_map(|id| ledger.token(id)?.terms),
-            );
+            let authorized_with = ledger.tokens_of(&host);
+            tokens.extend(authorized_with.filter_map(|id| ledger.token(id)?.terms));
             tokens.extend(credentials.ticket(&ledger.ca, self.cluster_id()));
         }
+
+        // The tombstone is made from the record, which the review after the lockout would drop.
         self.write_tombstone(peer, now);
         self.decide(|_, ledger| ledger.lockout(&host, &tokens));
         self.compact(now);
@@ -265,6 +273,7 @@ impl Mesh {
         Ok(tokens.iter().map(|terms| terms.id).collect())
     }
 
+    /// Finds the key of a host whose record is gone among the authorizations.
     fn authorized_key(&self, peer: PeerName) -> Option<PublicKey> {
         let tokens = self.membership.ledgers().iter().flat_map(Ledger::tokens);
         tokens
@@ -273,25 +282,30 @@ impl Mesh {
             .copied()
     }
 
+    /// Frees room in the ledgers by replacing old decisions with shorter ones that imply them.
     fn compact(&mut self, now: Instant) {
-        // An admin that is away may have authorized a host with a token that looks unused here.
-        let knows_all = self
+        // An admin that is offline may have authorized a host with a token that looks unused here.
+        let reaches_all_admins = self
             .records()
             .all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));
-        let clock = if knows_all {
-            self.unix_time(now).as_secs()
+        let clock = self.unix_time(now).as_secs();
+        let expired_before = if reaches_all_admins {
+            clock.saturating_sub(UNUSED_LIFETIME)
         } else {
             0
         };
+
         self.decide(|mesh, ledger| {
             let recent = LazyCell::new(|| {
                 BTreeSet::from_iter(mesh.directory.latest_removals().take(KEPT_DEPARTURES))
             });
             let is_gone = |host: &PublicKey| {
                 let name = PeerName::of_key(host);
-                knows_all && mesh.directory.last_record(name).is_none() && !recent.contains(&name)
+                reaches_all_admins
+                    && mesh.directory.last_record(name).is_none()
+                    && !recent.contains(&name)
             };
-            ledger.compaction(clock.saturating_sub(UNUSED_LIFETIME), is_gone)
+            ledger.compaction(expired_before, is_gone)
         });
     }
 
@@ -316,6 +330,7 @@ impl Mesh {
             }
         }
         views.sort_by_key(|view| (view.terms.issued, view.terms.id));
+        // During a rotation, a token is in the ledgers of both keys.
         views.dedup_by_key(|view| view.terms.id);
         views
     }

@@ -8,7 +8,7 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use super::Mesh;
+use super::{Mesh, Source};
 use crate::cluster_id::ClusterId;
 use crate::connections::ConnectionState;
 use crate::error::Refusal;
@@ -39,22 +39,25 @@ impl Mesh {
         let stage = self.cluster_entries.stage();
         // One member cannot prove that this router was removed while it was down.
         let needs_all_peers = self.was_among_members;
-        self.catch_up =
-            self.catch_up
-                .advance(self.anti_entropy.completed > 0, needs_all_peers, now);
+        let has_exchanged = self.anti_entropy.completed > 0;
+        self.catch_up = self.catch_up.advance(has_exchanged, needs_all_peers, now);
+
         // `weft join` hands over its token just after the start, and every dial before that would
         // be refused.
         let introduction = self.connections.connector.introduction();
-        let is_stranger = introduction.credentials.is_empty() && !stage.has_entries();
-        self.connections.connector.dialer.is_paused = is_stranger && self.catch_up.is_waiting();
+        let awaits_token = introduction.credentials.is_empty() && !stage.has_entries();
+        self.connections.connector.dialer.is_paused = awaits_token && self.catch_up.is_waiting();
+
         if stage == Stage::New && self.finds_no_cluster() {
             self.cluster_entries.note(Evidence::NoCluster);
+            // No entry has changed, but the stage is saved with the entries.
             self.outputs
                 .push_back(Output::ClusterEntriesChanged(Vec::new()));
         }
         self.set(&(), Some(&self.cluster_entries.stage()), now);
     }
 
+    /// Whether no cluster exists to join: all known routers are new, or there is none to ask.
     fn finds_no_cluster(&self) -> bool {
         if self.records().next().is_some() {
             return self.catch_up == CatchUp::Done
@@ -82,7 +85,7 @@ impl Mesh {
 
     /// Makes this router a member of the cluster `id`. Does nothing if it already belongs to a
     /// cluster.
-    pub fn join_cluster(&mut self, id: ClusterId, now: Instant) {
+    pub(super) fn join_cluster(&mut self, id: ClusterId, now: Instant) {
         if self.cluster_id().is_none() {
             self.set_cluster_id(id, now);
             self.outputs.push_back(Output::Joined { cluster: id });
@@ -99,9 +102,10 @@ impl Mesh {
     /// Founds a cluster with a random ID, unless this router already belongs to one. Returns the
     /// router's cluster ID.
     pub fn found_cluster(&mut self, now: Instant) -> ClusterId {
-        let id = self.cluster_id();
-        let id =
-            id.unwrap_or_else(|| ClusterId::from_bytes(self.connections.connector.entropy.bytes()));
+        let id = match self.cluster_id() {
+            Some(id) => id,
+            None => ClusterId::from_bytes(self.connections.connector.entropy.bytes()),
+        };
         self.found(id, now);
         id
     }
@@ -121,7 +125,7 @@ impl Mesh {
         self.cluster_entries.note(Evidence::Founded);
         self.join_cluster(id, now);
         if !was_member {
-            self.pass_on_cluster_entries(self.cluster_entries.snapshot(), true, now);
+            self.pass_on_cluster_entries(self.cluster_entries.snapshot(), Source::Local, now);
         }
     }
 
@@ -133,11 +137,11 @@ impl Mesh {
     /// Whether a peer's record, or its latest introduction, names another cluster than this
     /// router's.
     pub fn is_of_other_cluster(&self, peer: PeerName) -> bool {
-        self.foreign.contains(&peer)
-            || self
-                .cluster_id()
-                .zip(self.cluster_of(peer))
-                .is_some_and(|(ours, theirs)| ours != theirs)
+        if self.foreign.contains(&peer) {
+            return true;
+        }
+        let ids = self.cluster_id().zip(self.cluster_of(peer));
+        ids.is_some_and(|(ours, theirs)| ours != theirs)
     }
 
     /// The recent refusals between this router and routers of other clusters or sites, in either
@@ -149,14 +153,16 @@ impl Mesh {
     /// Joins the cluster of an authorized router that has introduced itself, or notes that it is in
     /// another. Its stored record may predate the split, and no newer one will arrive.
     pub(super) fn compare_clusters(&mut self, who: &Introduction, now: Instant) {
-        let (peer, Some(theirs)) = (who.name(), who.cluster_id) else {
+        let Some(theirs) = who.cluster_id else {
             return;
         };
         self.join_cluster(theirs, now);
-        if self.cluster_id() != Some(theirs)
-            && self.record(peer).is_some()
-            && self.foreign.insert(peer)
-        {
+
+        let peer = who.name();
+        if self.cluster_id() == Some(theirs) || self.record(peer).is_none() {
+            return;
+        }
+        if self.foreign.insert(peer) {
             self.outputs.push_back(Output::RecordChanged { peer });
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::Mesh;
+use super::{Mesh, Source};
 use crate::cluster_entries::{Author, ClusterEntries, ClusterEntry, EntryBatch, EntryError};
 use crate::event::Output;
 use crate::wire::{Gossip, Message};
@@ -35,12 +35,10 @@ impl Mesh {
         entries: Vec<ClusterEntry>,
         now: Instant,
     ) -> Result<(), EntryError> {
-        let entries = self.cluster_entries.set_all(
-            entries,
-            &self.signers(),
-            &Author::of(&self.own.record),
-        )?;
-        self.pass_on_cluster_entries(self.cluster_entries.batch(entries), true, now);
+        let signers = self.signers();
+        let author = Author::of(&self.own.record);
+        let entries = self.cluster_entries.set_all(entries, &signers, &author)?;
+        self.pass_on_cluster_entries(self.cluster_entries.batch(entries), Source::Local, now);
         self.advance(now);
         Ok(())
     }
@@ -62,7 +60,7 @@ impl Mesh {
         let author = Author::of(&self.own.record);
         self.cluster_entries
             .renew(keeps, &signer, &author, self.membership.unix_time(now));
-        self.pass_on_cluster_entries(self.cluster_entries.snapshot(), true, now);
+        self.pass_on_cluster_entries(self.cluster_entries.snapshot(), Source::Local, now);
         self.advance(now);
         Ok(())
     }
@@ -72,30 +70,33 @@ impl Mesh {
         self.connections.reports.counters.records_refused += u64::from(was_refused);
         if let Some(change) = change {
             self.anti_entropy.note_change();
-            self.pass_on_cluster_entries(change, false, now);
+            self.pass_on_cluster_entries(change, Source::Peer, now);
         }
     }
 
     /// Applies changed cluster entries, and broadcasts them if this router is a gateway or their
-    /// origin (`is_first`).
+    /// source.
     pub(super) fn pass_on_cluster_entries(
         &mut self,
         change: EntryBatch,
-        is_first: bool,
+        source: Source,
         now: Instant,
     ) {
-        if is_first || self.is_gateway() {
+        if source == Source::Local || self.is_gateway() {
             self.broadcast(Gossip::ClusterEntries(change));
         }
+
+        // An adoption retires the old key. The membership still has a ledger for it then.
         let has_retired_a_key =
             self.cluster_entries.authorities().len() != self.membership.ledgers().len();
         if has_retired_a_key {
             self.follow_keys(now);
             self.outputs.push_back(Output::KeysChanged);
         }
-        self.outputs.push_back(Output::ClusterEntriesChanged(
-            self.cluster_entries.take_changes(),
-        ));
+
+        let changes = self.cluster_entries.take_changes();
+        self.outputs
+            .push_back(Output::ClusterEntriesChanged(changes));
     }
 
     /// Sends gossip to all peers of this site, and to the gateways of other sites.

@@ -19,7 +19,7 @@ use super::Mesh;
 use crate::connections::SessionHandle;
 use crate::directory::Entry;
 use crate::peer::{BootId, PeerName};
-use crate::record::{Record, keep_session};
+use crate::record::{Record, expect_session};
 use crate::record_entries::{RecordEntries, RecordEntry};
 use crate::startup::CatchUp;
 use crate::wire::{Gossip, Message};
@@ -50,12 +50,19 @@ pub(super) struct Superseded {
 }
 
 impl Superseded {
+    /// Keeps a replaced record. If the size limit would be exceeded, keeps none of that peer.
     pub(super) fn keep(&mut self, entry: Entry) {
         let peer = entry.name();
         let mut kept = self.forget(peer);
+        // A run that ended while it was recovering may lack entries that the oldest record has.
         let needs_older = matches!(&entry, Entry::Record(signed) if is_recovering(&signed.record));
-        kept.truncate(usize::from(needs_older));
+        if needs_older {
+            kept.truncate(1);
+        } else {
+            kept.clear();
+        }
         kept.push(entry);
+
         let size: usize = kept.iter().map(Entry::size).sum();
         if self.size + size <= SIZE_LIMIT {
             self.size += size;
@@ -79,36 +86,28 @@ impl Mesh {
             .directory
             .signed(new.name)
             .filter(|known| known.record.boot != new.boot)?;
-        keep_session(new.location(), self.own.record.location())
+        expect_session(new.location(), self.own.record.location())
             .then(|| Entry::Record(known.clone()))
     }
 
     /// Sends its former records to a peer that has sent its whole record of the run `boot`, if that
     /// is the stored one.
     pub(super) fn return_former_records(&mut self, to: SessionHandle, boot: BootId) {
-        if self
-            .directory
-            .record(to.peer)
-            .is_none_or(|stored| stored.boot != boot)
-        {
+        let stored = self.directory.record(to.peer);
+        if stored.is_none_or(|stored| stored.boot != boot) {
             return;
         }
         if let Some(kept) = self.superseded.records.get(&to.peer) {
-            self.connections.send(
-                to.connection,
-                &Message::Gossip(Gossip::Entries(kept.clone())),
-            );
+            let message = Message::Gossip(Gossip::Entries(kept.clone()));
+            self.connections.send(to.connection, &message);
         }
         self.drop_former_records(to.peer);
     }
 
     /// Drops the former records of a connected peer, unless it is still recovering.
     pub(super) fn drop_former_records(&mut self, peer: PeerName) {
-        if self
-            .directory
-            .record(peer)
-            .is_some_and(|record| !is_recovering(record))
-        {
+        let record = self.directory.record(peer);
+        if record.is_some_and(|record| !is_recovering(record)) {
             self.superseded.forget(peer);
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  old ──► new, old ──► new
-//!                   └ the first admin that drops the old key signs the cluster entries again, and so retires it everywhere
+//!                   └ the first admin that drops the old key signs the cluster entries again,
+//!                     and so retires it everywhere
 //! ```
 //!
 //! Session keys come from a key exchange, so a session stays safe after its pre-shared key is
@@ -10,7 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Mesh;
+use super::{Mesh, Source};
 use crate::cluster_entries::Author;
 use crate::event::Output;
 use crate::identity::{Identity, Psk, Scheme};
@@ -74,6 +75,7 @@ impl Mesh {
             .is_some_and(|current| self.signer(current).is_some())
     }
 
+    /// The private key of a CA, from the keyring or borrowed.
     pub(super) fn signer<'a>(&'a self, authority: &'a Authority) -> Option<&'a Identity> {
         authority.signer.as_ref().or_else(|| {
             self.borrowed
@@ -93,10 +95,8 @@ impl Mesh {
             .into_iter()
             .filter_map(|key| key.signer)
             .collect();
-        if secrets
-            .iter()
-            .all(|secret| *secret.signing_key() != self.membership.current().ca)
-        {
+        let current = &self.membership.current().ca;
+        if !secrets.iter().any(|secret| secret.signing_key() == current) {
             return Err(WrongSecret);
         }
         self.borrowed = secrets;
@@ -113,17 +113,15 @@ impl Mesh {
         self.cluster_entries.set_keyring(keyring);
         self.follow_keys(now);
         self.outputs.push_back(Output::KeysChanged);
+
         // The peers have decisions of the new key, which this router has ignored so far.
         let sessions: Vec<_> = self
             .connections
             .sessions()
             .map(|session| session.peer)
             .collect();
-        if let Some(peer) = sessions
-            .iter()
-            .find(|peer| self.is_admin(**peer))
-            .or(sessions.first())
-        {
+        let admin = sessions.iter().find(|peer| self.is_admin(**peer));
+        if let Some(peer) = admin.or(sessions.first()) {
             self.anti_entropy.prefer(*peer, now);
         }
         self.advance(now);
@@ -137,19 +135,24 @@ impl Mesh {
             .set_psk(keyring::psk(authorities));
         self.membership.trust(authorities);
         self.publish_credentials(now);
-        let is_sudden = self.cluster_entries.is_inherited() && !self.cluster_entries.had_overlap();
-        self.adoption_wait = is_sudden.then_some(now + ADOPTION_DELAY);
+
+        let skipped_overlap =
+            self.cluster_entries.is_inherited() && !self.cluster_entries.had_overlap();
+        self.adoption_wait = skipped_overlap.then_some(now + ADOPTION_DELAY);
     }
 
     /// On an admin, signs the entries that only an earlier key has signed.
     pub(super) fn adopt_entries(&mut self, now: Instant) {
-        self.adoption_wait.take_if(|until| *until <= now);
+        if self.adoption_wait.is_some_and(|until| until <= now) {
+            self.adoption_wait = None;
+        }
         if !self.cluster_entries.is_inherited()
             || self.adoption_wait.is_some()
             || self.catch_up.is_waiting()
         {
             return;
         }
+
         // With two new keys, the older one signs, so that it is not retired before its time.
         let Some(signer) = self.signers().pop() else {
             return;
@@ -157,6 +160,6 @@ impl Mesh {
         let author = Author::of(&self.own.record);
         self.cluster_entries
             .adopt(&signer, &author, self.membership.unix_time(now));
-        self.pass_on_cluster_entries(self.cluster_entries.snapshot(), true, now);
+        self.pass_on_cluster_entries(self.cluster_entries.snapshot(), Source::Local, now);
     }
 }

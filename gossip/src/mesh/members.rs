@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::Mesh;
+use super::{Mesh, Source};
 use crate::connections::SessionHandle;
 use crate::directory::Signed;
 use crate::error::{ConnectionError, Refusal};
@@ -100,42 +100,38 @@ impl Mesh {
         let cluster = ticket.certificate.cluster;
         let is_ours = self.cluster_id().is_none_or(|id| id == cluster)
             && ticket.is_genuine(self.scheme(), &key);
-        let ledger = self
-            .membership
-            .ledger(&token.ca())
-            .filter(|_| is_ours)
-            .ok_or(Refusal::NotAuthorized(self.me))?;
+        let ledger = match self.membership.ledger(&token.ca()) {
+            Some(ledger) if is_ours => ledger,
+            _ => return Err(Refusal::NotAuthorized(self.me)),
+        };
         if ledger.is_revoked(&key) {
             return Err(Refusal::Revoked(self.me, Vec::new()));
         }
-        let is_needed = needs_ticket(ledger, &key, &token.terms());
-        match self
-            .membership
-            .check_ticket(ledger, &key, &token.terms(), now)
-        {
-            Err(refusal) if is_needed => return Err(Refusal::Token(refusal)),
-            // A router without a session cannot know that its first token was closed to it.
-            Ok(())
-                if (is_needed || self.is_alone() || self.lacks_current_key(&self.own.record))
-                    && !self.membership.tickets().contains(&ticket) =>
-            {
-                self.join_cluster(cluster, now);
-                self.membership.set_ticket(ticket);
-                self.publish_credentials(now);
-                self.outputs.push_back(Output::MembershipChanged);
-                self.advance(now);
-            }
-            Ok(()) | Err(_) => {}
-        }
-        Ok(if is_needed {
-            Admission::Pending(token.terms())
-        } else {
-            Admission::Authorized
-        })
-    }
 
-    fn is_alone(&self) -> bool {
-        self.connections.sessions().next().is_none()
+        let terms = token.terms();
+        let is_needed = needs_ticket(ledger, &key, &terms);
+        match self.membership.check_ticket(ledger, &key, &terms, now) {
+            Ok(()) => {}
+            Err(refusal) if is_needed => return Err(Refusal::Token(refusal)),
+            // An authorized router does not depend on this token.
+            Err(_) => return Ok(Admission::Authorized),
+        }
+
+        // A router without a session cannot know that its first token was closed to it.
+        let is_useful = is_needed || self.is_alone() || self.lacks_current_key(&self.own.record);
+        if is_useful && !self.membership.tickets().contains(&ticket) {
+            self.join_cluster(cluster, now);
+            self.membership.set_ticket(ticket);
+            self.publish_credentials(now);
+            self.outputs.push_back(Output::MembershipChanged);
+            self.advance(now);
+        }
+
+        if is_needed {
+            Ok(Admission::Pending(terms))
+        } else {
+            Ok(Admission::Authorized)
+        }
     }
 
     /// Puts this router's credentials into its record and its introduction, and tries them on the
@@ -161,16 +157,17 @@ impl Mesh {
         if !who.credentials.are_genuine(self.scheme(), key) {
             return Err(Refusal::NotAuthorized(who.name()));
         }
+
         self.follow_member(who, now);
         if who.cluster_id == self.cluster_id() {
-            self.take_decisions(&who.authorizations, true);
+            self.take_decisions(&who.authorizations, Source::Local);
         }
         let admission = self.membership.admission(key, &who.credentials, now)?;
+
         // Until an admin decides, a token for one host belongs to the first that this router has
         // seen with it.
-        if let Admission::Pending(TokenTerms {
-            is_reusable: false, ..
-        }) = admission
+        if let Admission::Pending(terms) = admission
+            && !terms.is_reusable
             && self.directory.record(who.name()).is_none()
             && let Some(first) = self
                 .directory
@@ -193,12 +190,11 @@ impl Mesh {
             .directory
             .entries()
             .all(|entry| entry.name() == self.me);
-        if knows_none
-            || self
-                .directory
-                .records()
-                .any(|record| record.noise_key == *noise_key)
-        {
+        let is_member = self
+            .directory
+            .records()
+            .any(|record| record.noise_key == *noise_key);
+        if knows_none || is_member {
             self.connections.refused_as_clone();
         }
     }
@@ -206,9 +202,11 @@ impl Mesh {
     /// Joins the cluster of a member, if this router has none: tickets and authorizations count
     /// only in their cluster.
     fn follow_member(&mut self, who: &Introduction, now: Instant) {
-        let Some(id) = who.cluster_id.filter(|_| self.cluster_id().is_none()) else {
+        if self.cluster_id().is_some() {
             return;
-        };
+        }
+        let Some(id) = who.cluster_id else { return };
+
         let is_proof = |proof: &&SignedDecision| {
             proof.authorizes(who.signing_key()) && proof.is_genuine(self.scheme(), id)
         };
@@ -222,10 +220,8 @@ impl Mesh {
             .tickets()
             .filter(|ticket| ticket.cluster == id)
             .map(|ticket| &ticket.ca);
-        if authorizations
-            .chain(tickets)
-            .any(|ca| self.membership.ledger(ca).is_some())
-        {
+        let mut signers = authorizations.chain(tickets);
+        if signers.any(|ca| self.membership.ledger(ca).is_some()) {
             self.join_cluster(id, now);
         }
     }
@@ -236,16 +232,16 @@ impl Mesh {
             .admission(&record.signing_key, &Credentials::of(record), now)
     }
 
-    /// Whether the owner of a received record belongs to the cluster.
-    pub(super) fn admits_record(&mut self, record: &Record, now: Instant) -> bool {
+    /// Returns whether the owner of a received record belongs to the cluster. A new ticket in the
+    /// record schedules a review, in which an admin authorizes it.
+    pub(super) fn admit_record(&mut self, record: &Record, now: Instant) -> bool {
         let credentials = Credentials::of(record);
-        if self
-            .membership
-            .admission(&record.signing_key, &credentials, now)
-            .is_err()
-        {
+        let key = &record.signing_key;
+        if self.membership.admission(key, &credentials, now).is_err() {
             return false;
         }
+
+        // Most updates leave the credentials as they were, and those were verified already.
         let stored = self
             .directory
             .record(record.name)
@@ -257,15 +253,15 @@ impl Mesh {
         credentials.are_genuine(self.scheme(), &record.signing_key)
     }
 
-    /// Stores decisions, and broadcasts the new ones if this router is a gateway or their origin
-    /// (`is_first`).
-    pub(super) fn take_decisions(&mut self, decisions: &[SignedDecision], is_first: bool) {
+    /// Stores decisions, and broadcasts the new ones if this router is a gateway or their source.
+    pub(super) fn take_decisions(&mut self, decisions: &[SignedDecision], source: Source) {
         let (new, is_forged) = self.membership.merge(decisions);
         self.connections.reports.counters.records_refused += u64::from(is_forged);
         if new.is_empty() {
             return;
         }
-        if is_first || self.is_gateway() {
+
+        if source == Source::Local || self.is_gateway() {
             self.broadcast(Gossip::Decisions(new));
         }
         self.anti_entropy.note_change();
@@ -281,7 +277,8 @@ impl Mesh {
         ca: &PublicKey,
         decisions: &[SignedDecision],
     ) {
-        self.take_decisions(decisions, false);
+        self.take_decisions(decisions, Source::Peer);
+
         let theirs: BTreeSet<_> = decisions.iter().map(|signed| &signed.decision).collect();
         let ours = self
             .membership
@@ -292,10 +289,8 @@ impl Mesh {
             .filter(|signed| !theirs.contains(&signed.decision))
             .collect();
         if !missing.is_empty() {
-            self.connections.send(
-                from.connection,
-                &Message::Gossip(Gossip::Decisions(missing)),
-            );
+            let reply = Message::Gossip(Gossip::Decisions(missing));
+            self.connections.send(from.connection, &reply);
         }
     }
 
@@ -312,18 +307,23 @@ impl Mesh {
         if !self.review.is_due && !has_expiry && can_sign == self.review.could_sign {
             return;
         }
+
         if can_sign {
             self.authorize_tickets(now);
         }
-        let (has_expired, next_token) = self.membership.expire(now);
-        self.outputs
-            .extend(has_expired.then_some(Output::MembershipChanged));
-        let expiry = self.check_records(now).into_iter().chain(next_token).min();
+        let tokens = self.membership.expire(now);
+        if tokens.has_newly_expired {
+            self.outputs.push_back(Output::MembershipChanged);
+        }
+        let next_ticket = self.check_records(now);
+        let expiry = [next_ticket, tokens.next].into_iter().flatten().min();
         self.review = Review {
             is_due: false,
             expiry,
             could_sign: can_sign,
         };
+
+        // A peer that has been offline may not know yet that this router was authorized.
         let key = &self.own.record.signing_key;
         self.connections.connector.introduction_mut().authorizations = self
             .membership
@@ -340,6 +340,7 @@ impl Mesh {
         let verdicts: Vec<_> = records
             .map(|record| (record.name, self.evaluate(record, now)))
             .collect();
+
         let mut expiries = Vec::new();
         for (peer, verdict) in verdicts {
             if let Ok(Admission::Pending(terms)) = verdict {
@@ -364,6 +365,7 @@ impl Mesh {
             return;
         };
         tracing::debug!(%peer, %reason, "peer suspended");
+        // Keep dialling the peer: it comes back by presenting new credentials in a handshake.
         if record.site == self.own.record.site {
             self.connections.connector.discover(record, false, now);
         }

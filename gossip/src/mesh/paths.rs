@@ -8,17 +8,17 @@ use super::Mesh;
 use crate::addresses::{NIC_LIMIT, Nic};
 use crate::dialer::Key;
 use crate::peer::PeerName;
-use crate::record::{Record, keep_session};
+use crate::record::{Record, expect_session};
 use crate::target::Target;
 
-/// So many addresses are saved even if the records have them, because the saved records may be
-/// lost.
+/// How many addresses are saved even if the records have them, because those may be lost.
 const ALWAYS_SAVED: usize = 8;
 
 impl Mesh {
     /// Sets the addresses of the host's interfaces, the most useful first.
     pub fn set_nics(&mut self, mut nics: Vec<Nic>, now: Instant) {
         let connector = &mut self.connections.connector;
+        // A router that is bound to an address is not reachable at the host's others.
         if connector.nics.is_bound {
             let bound = self.own.record.addresses();
             nics = bound
@@ -30,10 +30,13 @@ impl Mesh {
         if connector.nics.all == nics {
             return;
         }
+
         self.own.set_nics(&nics, now);
         connector.nics.all = nics;
         connector.dialer.seeks_own_address = connector.nics.is_behind_nat();
         connector.dialer.forget_dials();
+
+        // The cost of a peer's address depends on the local NICs, so rank them all again.
         for peer in self.records().map(|record| record.name).collect::<Vec<_>>() {
             self.discover(peer, true, now);
         }
@@ -49,7 +52,7 @@ impl Mesh {
     /// Sets the addresses of a token. They are dialled in order, until there is a session with any
     /// peer.
     pub fn set_hints(&mut self, hints: &[Target], now: Instant) {
-        if hints.is_empty() || self.connections.sessions().next().is_some() {
+        if hints.is_empty() || !self.is_alone() {
             return;
         }
         for old in self.hints().iter().filter(|old| !hints.contains(old)) {
@@ -75,33 +78,37 @@ impl Mesh {
         let mut known = Vec::new();
         for (key, candidate) in dialer.candidates() {
             let Some(peer) = candidate.peer else { continue };
-            let is_obvious = || {
-                let first = self
-                    .record(peer)
-                    .and_then(|record| self.first_address(record));
-                let has_target = known
-                    .iter()
-                    .any(|(other, target)| *other == peer && target != key.target());
-                known.len() >= ALWAYS_SAVED && !has_target && first.as_ref() == Some(key.target())
+            let is_saved = match key {
+                Key::Target(_) => true,
+                Key::Peer(_, target) => {
+                    dialer.is_last_used(key)
+                        && (known.len() < ALWAYS_SAVED || !self.is_implied(peer, target, &known))
+                }
             };
-            if matches!(key, Key::Target(_)) || dialer.is_last_used(key) && !is_obvious() {
+            if is_saved {
                 known.push((peer, key.target().clone()));
             }
         }
         known
     }
 
+    /// Whether [`Self::recall`] would take `target` as the peer's last address anyway: it is the
+    /// first in the record, and `saved` has no other address of the peer.
+    fn is_implied(&self, peer: PeerName, target: &Target, saved: &[(PeerName, Target)]) -> bool {
+        let first = self
+            .record(peer)
+            .and_then(|record| self.first_address(record));
+        let has_other = saved
+            .iter()
+            .any(|(name, other)| *name == peer && other != target);
+        !has_other && first.as_ref() == Some(target)
+    }
+
     /// The address of the current or last session with a peer, which may be one of the previous
     /// run.
     pub fn last_address(&self, peer: PeerName) -> Option<IpAddr> {
-        Some(
-            self.connections
-                .connector
-                .dialer
-                .last_used(peer)?
-                .address()?
-                .ip(),
-        )
+        let target = self.connections.connector.dialer.last_used(peer)?;
+        Some(target.address()?.ip())
     }
 
     /// The addresses of a peer at which the last dial has failed.
@@ -112,10 +119,10 @@ impl Mesh {
     /// Restores the result of [`Self::known_addresses`], in which each peer's last address comes
     /// last.
     pub(super) fn recall(&mut self, known: Vec<(PeerName, Target)>, now: Instant) {
-        let obvious = self
+        let implied = self
             .records()
             .filter_map(|record| Some((record.name, self.first_address(record)?)));
-        let mut last_used: Vec<_> = obvious.collect();
+        let mut last_used: Vec<_> = implied.collect();
         for (peer, target) in known {
             if self.record(peer).is_some() {
                 self.connections
@@ -123,11 +130,13 @@ impl Mesh {
                     .dialer
                     .set_peer_at(target.clone(), peer);
             }
+            // If the saved records were lost, this address is all that is known of the peer.
             let is_wanted = self.directory.entry(peer).is_none() || self.wants_session(peer);
             if is_wanted && target.address().is_some() {
                 last_used.push((peer, target));
             }
         }
+
         let connector = &mut self.connections.connector;
         if connector.discovery {
             for (peer, target) in last_used {
@@ -139,36 +148,36 @@ impl Mesh {
         }
     }
 
+    /// The first address in the record of a peer in this site.
     fn first_address(&self, record: &Record) -> Option<Target> {
-        let first = record
-            .addresses()
-            .into_iter()
-            .next()
-            .filter(|_| record.site == self.own.record.site);
-        first.map(Target::tcp)
+        if record.site != self.own.record.site {
+            return None;
+        }
+        record.addresses().first().copied().map(Target::tcp)
     }
 
     fn wants_session(&self, peer: PeerName) -> bool {
         self.record(peer)
-            .is_some_and(|record| keep_session(record.location(), self.own.record.location()))
+            .is_some_and(|record| expect_session(record.location(), self.own.record.location()))
     }
 
     /// Gives the dialer the addresses in a peer's record. Returns whether it dials any.
     pub(super) fn discover(&mut self, peer: PeerName, restarted: bool, now: Instant) -> bool {
-        let Some(record) = self
-            .directory
-            .record(peer)
-            .filter(|_| self.wants_session(peer))
-        else {
+        if !self.wants_session(peer) {
+            return false;
+        }
+        let Some(record) = self.directory.record(peer) else {
             return false;
         };
         self.connections.connector.discover(record, restarted, now)
     }
 
+    /// Handles a peer's report of the address at which it sees this router.
     pub(super) fn observed(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
         self.own.observe(peer, address, now);
-        self.connections.connector.dialer.seeks_own_address &=
-            !self.own.observations.is_confirmed();
+        if self.own.observations.is_confirmed() {
+            self.connections.connector.dialer.seeks_own_address = false;
+        }
     }
 
     /// Ends the hints, because records take their place. Without discovery, one that has answered

@@ -49,9 +49,9 @@ impl Mesh {
 
     /// Restores the result of [`Self::vacant_targets`] after a start.
     pub fn vacate_targets(&mut self, targets: impl IntoIterator<Item = Target>) {
-        targets
-            .into_iter()
-            .for_each(|target| self.connections.connector.dialer.vacate(target));
+        for target in targets {
+            self.connections.connector.dialer.vacate(target);
+        }
     }
 
     /// Returns, once, how the members of the mesh have changed. [`Self::directory`] should then be
@@ -71,10 +71,9 @@ impl Mesh {
 
     pub(super) fn write_tombstone(&mut self, peer: PeerName, now: Instant) {
         let last_known = self.last_known(peer);
-        if let Some(removal) =
-            self.directory
-                .remove(peer, &self.own.identity, &self.signers(), self.me)
-        {
+        let identity = &self.own.identity;
+        let signers = self.signers();
+        if let Some(removal) = self.directory.remove(peer, identity, &signers, self.me) {
             self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
             self.forget_peer(peer, last_known, now);
         }
@@ -103,16 +102,14 @@ impl Mesh {
         if remover == peer || self.directory.last_record(peer).is_none() {
             return true;
         }
-        let is_member = self.directory.record(remover).is_some()
-            || self
-                .membership
-                .ledgers()
-                .iter()
-                .any(|ledger| ledger.authorizing_token(&removal.remover).is_some());
-        removal
+
+        let is_approved = removal
             .approvers()
-            .any(|ca| self.membership.ledger(ca).is_some())
-            || is_member && self.may_be_removed(peer, remover, now)
+            .any(|ca| self.membership.ledger(ca).is_some());
+        let mut ledgers = self.membership.ledgers().iter();
+        let is_member = self.directory.record(remover).is_some()
+            || ledgers.any(|ledger| ledger.authorizing_token(&removal.remover).is_some());
+        is_approved || (is_member && self.may_be_removed(peer, remover, now))
     }
 
     /// The peers that have left, were removed or were revoked, each with its heir. A peer without
@@ -127,12 +124,9 @@ impl Mesh {
             .ledgers()
             .iter()
             .flat_map(Ledger::revoked)
-            .map(PeerName::of_key);
-        tombstones.chain(
-            revoked
-                .filter(|peer| self.directory.entry(*peer).is_none())
-                .map(|peer| (peer, peer)),
-        )
+            .map(PeerName::of_key)
+            .filter(|peer| self.directory.entry(*peer).is_none());
+        tombstones.chain(revoked.map(|peer| (peer, peer)))
     }
 
     /// Whether a peer has written its own tombstone, as opposed to being removed or revoked.
@@ -146,17 +140,18 @@ impl Mesh {
     /// waiting for us. A refused clone gossips nothing, because the identity stays with the
     /// original.
     pub fn leave(&mut self, heir: Option<PeerName>, now: Instant) {
-        if !self.is_refused_as_clone()
-            && let Some(removal) =
-                self.directory
-                    .remove(self.me, &self.own.identity, &[], heir.unwrap_or(self.me))
-        {
-            self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
+        if !self.is_refused_as_clone() {
+            let heir = heir.unwrap_or(self.me);
+            let identity = &self.own.identity;
+            if let Some(removal) = self.directory.remove(self.me, identity, &[], heir) {
+                self.pass_on(self.me, true, Gossip::Entries(vec![removal]), now);
+            }
         }
         self.connections.close_all("this router left the mesh", now);
         self.advance(now);
     }
 
+    /// Whether [`Self::leave`] has replaced this router's record with a tombstone.
     pub(super) fn has_left(&self) -> bool {
         self.directory.record(self.me).is_none()
     }

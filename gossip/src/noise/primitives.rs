@@ -176,18 +176,29 @@ mod tests {
             let ring_nonce = [&[0; 4][..], &counter.to_le_bytes()].concat();
             let ring_nonce = aead::Nonce::try_assume_unique_for_key(&ring_nonce).unwrap();
             let mut expected = plaintext.clone();
-            ring.seal_in_place_append_tag(ring_nonce, Aad::from(&associated), &mut expected).unwrap();
+            ring.seal_in_place_append_tag(ring_nonce, Aad::from(&associated), &mut expected)
+                .unwrap();
 
             let mut cipher = ChaChaPoly::default();
             cipher.set(&key);
             let (mut sealed, mut opened) = (vec![0; expected.len()], vec![0; plaintext.len()]);
-            prop_assert_eq!(cipher.encrypt(counter, &associated, &plaintext, &mut sealed), expected.len());
+            prop_assert_eq!(
+                cipher.encrypt(counter, &associated, &plaintext, &mut sealed),
+                expected.len()
+            );
             prop_assert_eq!(&sealed, &expected);
-            prop_assert_eq!(cipher.decrypt(counter, &associated, &sealed, &mut opened), Ok(plaintext.len()));
+            prop_assert_eq!(
+                cipher.decrypt(counter, &associated, &sealed, &mut opened),
+                Ok(plaintext.len())
+            );
             prop_assert_eq!(&opened, &plaintext);
 
             sealed[flipped / 8 % expected.len()] ^= 1 << (flipped % 8);
-            prop_assert!(cipher.decrypt(counter, &associated, &sealed, &mut opened).is_err());
+            prop_assert!(
+                cipher
+                    .decrypt(counter, &associated, &sealed, &mut opened)
+                    .is_err()
+            );
         }
     }
 }

@@ -14,7 +14,8 @@ pub(crate) const RELAY_LIMIT: usize = 4;
 /// Ranks a relay for a pair of peers (rendezvous hashing). A different `salt` gives a different
 /// order.
 fn rank(one: PeerName, two: PeerName, relay: PeerName, salt: u64) -> u64 {
-    let ends = one.as_u64() ^ two.as_u64(); // XOR makes the rank symmetric.
+    // XOR makes the rank symmetric. The constants are from SplitMix64.
+    let ends = one.as_u64() ^ two.as_u64();
     let mixed = (ends ^ relay.as_u64().rotate_left(32) ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ (mixed >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed ^ (mixed >> 32)
@@ -30,6 +31,7 @@ pub(crate) fn find(
     connected: impl Fn(PeerName, PeerName) -> bool,
 ) -> Option<Vec<PeerName>> {
     let rank = |relay: PeerName| rank(from, to, relay, salt);
+
     // Try single-relay paths first; one nearly always exists. Compare ranks before the costlier
     // `connected` check.
     let mut best: Option<(u64, PeerName)> = None;
@@ -42,6 +44,7 @@ pub(crate) fn find(
     if let Some((_, relay)) = best {
         return Some(vec![relay]);
     }
+
     let mut relays: Vec<_> = peers
         .filter(|relay| *relay != from && *relay != to)
         .collect();

@@ -32,6 +32,7 @@ const SILENT_AFTER: u32 = 1;
 
 #[derive(Debug, Default)]
 struct ProbeState {
+    /// Replies since the peer last counted as unreachable.
     answers: u32,
     /// Probes sent since the last reply.
     unanswered: u32,
@@ -76,14 +77,13 @@ impl RelayedPeers {
     /// Stops probing a peer that now has a session, or has left the mesh.
     pub(crate) fn forget(&mut self, peer: PeerName) {
         self.timers.set(peer, None);
-        self.list_changed |= self
-            .peers
-            .remove(&peer)
-            .is_some_and(|state| self.lists(&state));
+        if let Some(state) = self.peers.remove(&peer) {
+            self.list_changed |= self.lists(&state);
+        }
     }
 
     fn lists(&self, state: &ProbeState) -> bool {
-        state.answers > 1 || self.gateway && state.silent
+        state.answers > 1 || (self.gateway && state.silent)
     }
 
     pub(crate) fn answers(&self, peer: PeerName) -> bool {
@@ -116,19 +116,17 @@ impl RelayedPeers {
             return None; // a duplicate: the probe was sent over several paths
         }
         state.answers = state.answers.saturating_add(1);
-        (state.unanswered, state.silent) = (0, false);
+        state.unanswered = 0;
+        state.silent = false;
         let answers = state.answers;
         self.list_changed |= answers == 2;
-        self.timers.set(
-            peer,
-            Some(
-                now + if answers == 1 {
-                    CONFIRM_INTERVAL
-                } else {
-                    IDLE_INTERVAL
-                },
-            ),
-        );
+
+        let wait = if answers == 1 {
+            CONFIRM_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
+        self.timers.set(peer, Some(now + wait));
         Some(answers)
     }
 
@@ -141,20 +139,21 @@ impl RelayedPeers {
         let peer = self.timers.take_due(now)?;
         let state = self.peers.get_mut(&peer)?;
         if state.answers > 0 && state.unanswered >= UNANSWERED_LIMIT {
-            (state.answers, state.unanswered) = (0, 0);
+            state.answers = 0;
+            state.unanswered = 0;
             self.timers.set(peer, Some(now + FIRST_WAIT));
             self.list_changed = true;
             return Some(Step::Gone(peer));
         }
+
         let attempt = state.unanswered;
         state.unanswered = attempt.saturating_add(1);
         state.silent |= attempt >= SILENT_AFTER;
         self.list_changed |= attempt == SILENT_AFTER;
-        let wait = (FIRST_WAIT * 4u32.pow(attempt.min(4))).min(LONGEST_WAIT);
         let wait = if state.answers > 0 {
             CONFIRM_INTERVAL
         } else {
-            wait
+            (FIRST_WAIT * 4u32.pow(attempt.min(4))).min(LONGEST_WAIT)
         };
         self.timers.set(peer, Some(now + wait));
         Some(Step::Probe { peer, attempt })

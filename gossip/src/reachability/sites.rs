@@ -13,7 +13,7 @@
 //! converges. During that time each gateway forwards every update itself, and the receivers drop
 //! duplicates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::peer::PeerName;
 
@@ -50,64 +50,64 @@ impl Sites {
     /// The remote gateways to which the gateway `me` forwards an update from the site `origin`.
     /// `key` spreads the updates over the gateway pairs.
     pub(crate) fn next(&self, me: PeerName, here: &str, origin: &str, key: u64) -> Vec<PeerName> {
-        let before = self.tree(origin);
-        let next = self.links.get(here).into_iter().flatten();
-        let next = next.filter(|(site, _)| before.get(site.as_str()) == Some(&here));
-        let chosen =
-            next.filter_map(|(_, pairs)| pairs.iter().min_by_key(|pair| rank(**pair, key)));
-        chosen
-            .filter(|(from, _)| *from == me)
-            .map(|(_, to)| *to)
-            .collect()
+        let parents = self.tree(origin);
+        let mut gateways = Vec::new();
+        for (site, pairs) in self.links.get(here).into_iter().flatten() {
+            if parents.get(site.as_str()) != Some(&here) {
+                continue;
+            }
+            // Every gateway of this site chooses the same pair, and only the one in it forwards.
+            if let Some((from, to)) = pairs.iter().min_by_key(|pair| rank(**pair, key))
+                && *from == me
+            {
+                gateways.push(*to);
+            }
+        }
+        gateways
     }
 
     /// The remote gateways to which the gateway `me` floods an update while the topology is
     /// converging. Returns one gateway per directly connected site, skipping the update's `origin`
     /// site.
     pub(crate) fn all(&self, me: PeerName, here: &str, origin: &str, key: u64) -> Vec<PeerName> {
-        let others = self
-            .links
-            .get(here)
-            .into_iter()
-            .flatten()
-            .filter(|(site, _)| *site != origin);
-        let own = others.filter_map(|(_, pairs)| {
-            pairs
-                .iter()
-                .filter(|(from, _)| *from == me)
-                .min_by_key(|pair| rank(**pair, key))
-        });
-        own.map(|(_, to)| *to).collect()
+        let mut gateways = Vec::new();
+        for (site, pairs) in self.links.get(here).into_iter().flatten() {
+            if site == origin {
+                continue;
+            }
+            let own = pairs.iter().filter(|(from, _)| *from == me);
+            if let Some((_, to)) = own.min_by_key(|pair| rank(**pair, key)) {
+                gateways.push(*to);
+            }
+        }
+        gateways
     }
 
     /// The entry gateways of each remote site that is reachable from the site `here`.
     pub(crate) fn ingress(&self, here: &str) -> BTreeMap<String, BTreeSet<PeerName>> {
-        let reached = self.tree(here);
-        let ingress = |site: &&str| {
-            let pairs = self.links.get(*site)?.values().flatten();
-            Some((
-                (*site).to_owned(),
-                pairs.map(|(gateway, _)| *gateway).collect(),
-            ))
-        };
-        reached.keys().filter_map(ingress).collect()
+        let mut ingress = BTreeMap::new();
+        for site in self.tree(here).into_keys() {
+            if let Some(links) = self.links.get(site) {
+                let gateways = links.values().flatten().map(|(gateway, _)| *gateway);
+                ingress.insert(site.to_owned(), gateways.collect());
+            }
+        }
+        ingress
     }
 
     /// The shortest-path tree from `root`: the parent of each reachable site.
     fn tree<'a>(&'a self, root: &'a str) -> BTreeMap<&'a str, &'a str> {
-        let mut before: BTreeMap<&str, &str> = BTreeMap::new();
-        let mut found = vec![root];
-        let mut at = 0;
-        while let Some(site) = found.get(at).copied() {
+        let mut parents: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut queue = VecDeque::from([root]);
+        while let Some(site) = queue.pop_front() {
             for next in self.links.get(site).into_iter().flat_map(BTreeMap::keys) {
-                if next != root && !before.contains_key(next.as_str()) {
-                    before.insert(next, site);
-                    found.push(next);
+                if next != root && !parents.contains_key(next.as_str()) {
+                    parents.insert(next, site);
+                    queue.push_back(next);
                 }
             }
-            at += 1;
         }
-        before
+        parents
     }
 }
 

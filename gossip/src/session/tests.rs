@@ -345,7 +345,10 @@ proptest! {
 
     #[test]
     fn the_read_size_does_not_affect_a_session(size in 1usize..40) {
-        prop_assert_eq!(conversation(|_, bytes| bytes.chunks(size).map(<[u8]>::to_vec).collect()), 4);
+        prop_assert_eq!(
+            conversation(|_, bytes| bytes.chunks(size).map(<[u8]>::to_vec).collect()),
+            4
+        );
     }
 
     #[test]
@@ -369,7 +372,9 @@ proptest! {
     }
 
     #[test]
-    fn garbage_after_the_hello_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn garbage_after_the_hello_never_panics(
+        bytes in proptest::collection::vec(any::<u8>(), 0..400),
+    ) {
         let (mut one, mut two) = pair();
         let hello = one.take_output().unwrap();
         let _ = two.handle_bytes(&hello);
@@ -378,10 +383,15 @@ proptest! {
     }
 
     #[test]
-    fn garbage_in_an_open_session_closes_it(bytes in proptest::collection::vec(any::<u8>(), 64..200)) {
+    fn garbage_in_an_open_session_closes_it(
+        bytes in proptest::collection::vec(any::<u8>(), 64..200),
+    ) {
         let (_, mut two) = established();
         let mut record = u16::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
         record.extend_from_slice(&bytes);
-        prop_assert_eq!(two.handle_bytes(&record), Err(SessionError::Framing("a chunk failed authentication")));
+        prop_assert_eq!(
+            two.handle_bytes(&record),
+            Err(SessionError::Framing("a chunk failed authentication"))
+        );
     }
 }
