@@ -65,13 +65,14 @@ impl Span {
 
     /// The span without its first and last address, which are the network and broadcast addresses
     /// of a subnet.
-    pub fn interior(self) -> Option<Self> {
+    pub(crate) fn interior(self) -> Option<Self> {
         Self::new(self.first.checked_add(1)?, self.last.checked_sub(1)?)
     }
 
     /// The highest aligned CIDR block of `size` addresses inside the span, if any. `size` must be a
     /// power of two.
-    pub fn highest_block(self, size: u64) -> Option<Self> {
+    pub(crate) fn highest_block(self, size: u64) -> Option<Self> {
+        // The exclusive end, rounded down to a multiple of the size. It may be 2^32.
         let end = (u64::from(self.last) + 1) / size * size;
         let first = end
             .checked_sub(size)
@@ -106,15 +107,12 @@ impl From<Span> for RangeInclusive<u32> {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.first == self.last {
-            return write!(f, "{}", Ipv4Addr::from(self.first));
+        let first = Ipv4Addr::from(self.first);
+        let last = Ipv4Addr::from(self.last);
+        if first == last {
+            return write!(f, "{first}");
         }
-        write!(
-            f,
-            "{}-{}",
-            Ipv4Addr::from(self.first),
-            Ipv4Addr::from(self.last)
-        )
+        write!(f, "{first}-{last}")
     }
 }
 

@@ -15,10 +15,11 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
-use weft_gossip::{PeerName, Startup};
+use weft_gossip::{ClusterId, PeerName, Startup};
 
 use super::{
     address::Span,
+    consensus::Vote,
     contract::{AllocatorConfig, IpamError, RestoreError, Snapshot},
     election::Election,
     heirs::Heirs,
@@ -27,7 +28,7 @@ use super::{
     pool::Pool,
     published::{AllocatorEntries, AllocatorSummary, Goal},
     queries::{Answers, Progress, Queries},
-    ring::Ring,
+    ring::{Ring, Segment},
     sharing::{self, Sharing},
 };
 
@@ -50,6 +51,16 @@ pub struct Changes {
     /// The snapshot has changed, but saving it is optional: the peers' records would restore the
     /// change after a crash.
     pub may_save: bool,
+}
+
+/// The state that peers rely on once it is published. A change of it must be saved first.
+#[derive(PartialEq)]
+struct Commitments {
+    cluster: Option<ClusterId>,
+    declaration: Option<Vec<Segment>>,
+    acknowledged: Option<Vec<Segment>>,
+    vote: Vote,
+    voters: usize,
 }
 
 /// The IPAM state machine of one router. It tracks address ownership and leases addresses to
@@ -75,6 +86,7 @@ pub struct Allocator {
     sharing: Sharing,
     heirs: Heirs,
     startup: Startup,
+    /// When to consider a proactive grant next.
     next_check: Instant,
     /// When `advance` next has work to do.
     due: Instant,
@@ -119,36 +131,36 @@ impl Allocator {
         if saved.me != self.me {
             return Err(RestoreError::OtherPeer(saved.me));
         }
-        saved
-            .leases
-            .iter()
-            .for_each(|(address, id)| self.pool.lease(id, *address));
-        (self.election.cluster, self.election.range_changed) = (saved.cluster, saved.range_changed);
-        saved
-            .abandoned
-            .iter()
-            .for_each(|address| self.pool.abandon((*address).into()));
+
+        // The leases are kept even if the ring is discarded: their containers may still run.
+        for (address, id) in &saved.leases {
+            self.pool.lease(id, *address);
+        }
+        self.election.cluster = saved.cluster;
+        self.election.range_changed = saved.range_changed;
+        for address in &saved.abandoned {
+            self.pool.abandon((*address).into());
+        }
+
         let is_widened = saved.range != self.config.range;
-        if !self.config.range.contains(&saved.range) || is_widened && saved.cluster.is_none() {
+        if !self.config.range.contains(&saved.range) || (is_widened && saved.cluster.is_none()) {
             self.election.range_changed |= saved.cluster.is_some();
             return Err(RestoreError::OtherRange {
                 saved: saved.range,
                 configured: self.config.range,
             });
         }
-        if !saved
-            .ring
-            .iter()
-            .chain(&saved.declaration)
-            .all(|segment| segment.is_valid(self.range()))
-        {
+        let mut segments = saved.ring.iter().chain(&saved.declaration);
+        if !segments.all(|segment| segment.is_valid(self.range())) {
             return Err(RestoreError::Damaged);
         }
-        (self.election.vote, self.election.voters) = (saved.vote, saved.voters);
+
+        self.election.vote = saved.vote;
+        self.election.voters = saved.voters;
         self.ownership = saved
             .cluster
             .map(|cluster| Ownership::new(self.me, cluster, &saved.ring, &saved.declaration));
-        if let Some(ownership) = self.ownership.as_mut().filter(|_| is_widened) {
+        if is_widened && let Some(ownership) = &mut self.ownership {
             ownership.widen(saved.range.into(), self.config.range.into());
             self.changes.must_save = true;
         }
@@ -243,7 +255,8 @@ impl Allocator {
     /// Sets how far the router has started. While it waits for its peers, it gives out no address:
     /// it may have been removed while it was down, and may lack records that list addresses.
     pub fn set_startup(&mut self, startup: Startup, now: Instant) {
-        if std::mem::replace(&mut self.startup, startup) != startup {
+        if self.startup != startup {
+            self.startup = startup;
             self.due = now;
         }
     }
@@ -269,6 +282,7 @@ impl Allocator {
         if let Some(address) = self.pool.leases.of_in(id, subnet.into()) {
             return Ok(address);
         }
+
         self.check_room()?;
         self.prime(now)?;
         self.check_caught_up()?;
@@ -311,9 +325,11 @@ impl Allocator {
                 self.obtain(address, now)?;
             }
         }
-        addresses
-            .iter()
-            .for_each(|address| self.adopt(id, *address, now));
+
+        // Nothing is leased until all addresses have passed the checks.
+        for address in addresses {
+            self.adopt(id, *address, now);
+        }
         Ok(())
     }
 
@@ -388,64 +404,60 @@ impl Allocator {
     /// Requests addresses from the routers that own them. Returns an error that describes the
     /// progress of the query.
     fn ask(&mut self, goal: Goal, now: Instant) -> IpamError {
-        let waiting = |text: &str| IpamError::Waiting(text.to_owned());
         let Some(ownership) = &self.ownership else {
             return self.request_bootstrap(now);
         };
         let before = self.queries.published();
-        let progress = self.queries.ask(
-            self.me,
-            goal,
-            (ownership, &self.members),
-            &mut self.rng,
-            now,
-        );
+        let progress = self
+            .queries
+            .ask(goal, ownership, &self.members, &mut self.rng, now);
+        // A changed query must be published, and a denied one closed.
         if matches!(progress, Progress::Denied) || self.queries.published() != before {
             self.due = now;
         }
+
         match (progress, goal) {
             (Progress::Denied, Goal::Within(subnet)) => IpamError::Exhausted(subnet),
-            (Progress::Denied, Goal::Exactly(number)) => self.in_use(
-                number,
-                self.pool
-                    .keeper(number)
-                    .or(ownership.ring().owner_of(number)),
-            ),
-            (Progress::Waiting { unreachable, asked }, _) => {
-                let awaited = Vec::from_iter(self.awaited_in(goal.span()));
-                if !awaited.is_empty() {
-                    let names = self.names(&awaited);
-                    return waiting(&format!(
-                        "{names} to acknowledge the new owner of a removed host's addresses"
-                    ));
-                }
-                if let (Goal::Exactly(number), [_]) = (goal, &unreachable[..]) {
-                    return waiting(&format!(
-                        "{} (unreachable, owns {}): start that host, or run `weft peer remove` if \
-                         it is gone for good",
-                        self.names(&unreachable),
-                        Ipv4Addr::from(number)
-                    ));
-                }
-                let verb = if unreachable.len() == 1 {
-                    "owns"
-                } else {
-                    "own"
-                };
-                let silent = format!(
-                    "{} (unreachable, {verb} addresses that may be free)",
-                    self.names(&unreachable)
-                );
-                match (unreachable.is_empty(), asked.is_empty()) {
-                    (true, true) => waiting("the ring segments of the other peers"),
-                    (true, false) => waiting(&format!("an answer from {}", self.names(&asked))),
-                    (false, true) => waiting(&silent),
-                    (false, false) => waiting(&format!(
-                        "{silent}, or an answer from {}",
-                        self.names(&asked)
-                    )),
-                }
+            (Progress::Denied, Goal::Exactly(number)) => {
+                let owner = ownership.ring().owner_of(number);
+                self.in_use(number, self.pool.keeper(number).or(owner))
             }
+            (Progress::Waiting { unreachable, asked }, _) => {
+                IpamError::Waiting(self.describe_wait(goal, &unreachable, &asked))
+            }
+        }
+    }
+
+    /// Says what an open query waits for. The text follows "timed out waiting for".
+    fn describe_wait(&self, goal: Goal, unreachable: &[PeerName], asked: &[PeerName]) -> String {
+        let awaited = Vec::from_iter(self.awaited_in(goal.span()));
+        if !awaited.is_empty() {
+            let names = self.names(&awaited);
+            return format!("{names} to acknowledge the new owner of a removed host's addresses");
+        }
+
+        let owners = self.names(unreachable);
+        if let Goal::Exactly(number) = goal
+            && unreachable.len() == 1
+        {
+            let address = Ipv4Addr::from(number);
+            return format!(
+                "{owners} (unreachable, owns {address}): start that host, or run \
+                 `weft peer remove` if it is gone for good"
+            );
+        }
+
+        let verb = if unreachable.len() == 1 {
+            "owns"
+        } else {
+            "own"
+        };
+        let silent = format!("{owners} (unreachable, {verb} addresses that may be free)");
+        match (unreachable, asked) {
+            ([], []) => "the ring segments of the other peers".to_owned(),
+            ([], _) => format!("an answer from {}", self.names(asked)),
+            (_, []) => silent,
+            (_, _) => format!("{silent}, or an answer from {}", self.names(asked)),
         }
     }
 
@@ -470,42 +482,53 @@ impl Allocator {
         if now < self.due {
             return false;
         }
-        let promises = |allocator: &Self| {
-            let ownership = allocator.ownership.as_ref();
-            (
-                allocator.cluster(),
-                ownership.map(Ownership::declaration),
-                ownership.map(|ownership| ownership.ring().pending_in(Span::ALL)),
-                allocator.election.vote.clone(),
-                allocator.election.voters.len(),
-            )
-        };
-        let before = promises(self);
+
+        let before = self.commitments();
         self.find_ring(now);
         self.follow_records();
         self.follow_tombstones();
-        let has_gained = self.pool.set_owned(&self.owned());
+        let has_ownership_changed = self.pool.set_owned(&self.owned());
         self.claim_unowned(now);
         self.request_block(now);
         self.queries.close(&self.pool, now);
+
         // Pending local calls get new addresses first. Otherwise two routers that want the same
         // address would pass it back and forth for ever.
-        if has_gained {
+        if has_ownership_changed {
             self.answers.denied.clear();
         } else {
-            self.give(!self.startup.catch_up.is_waiting(), now);
+            self.give(now);
         }
-        self.changes.must_save |= promises(self) != before;
-        let timers = [self.needed_until].into_iter();
-        let timers = timers
-            .chain(self.election.timers())
-            .chain(self.queries.timers());
-        let next = timers
-            .flatten()
-            .filter(|at| *at > now)
-            .fold(self.next_check, Instant::min);
-        self.due = if has_gained { now } else { next };
+        self.changes.must_save |= self.commitments() != before;
+
+        // If the peers' queries were skipped above, the next run answers them at once.
+        self.due = if has_ownership_changed {
+            now
+        } else {
+            self.next_timer(now)
+        };
         true
+    }
+
+    fn commitments(&self) -> Commitments {
+        let ownership = self.ownership.as_ref();
+        Commitments {
+            cluster: self.cluster(),
+            declaration: ownership.map(Ownership::declaration),
+            acknowledged: ownership.map(|ownership| ownership.ring().pending_in(Span::ALL)),
+            vote: self.election.vote.clone(),
+            voters: self.election.voters.len(),
+        }
+    }
+
+    /// The next deadline. Expired timers are not cleared, so they are skipped here.
+    fn next_timer(&self, now: Instant) -> Instant {
+        self.election
+            .timers()
+            .chain(self.queries.timers())
+            .chain(self.needed_until)
+            .filter(|at| *at > now)
+            .fold(self.next_check, Instant::min)
     }
 
     /// Merges the peers' published segments into the ring, and republishes those that no record
@@ -536,46 +559,37 @@ impl Allocator {
         };
         if sharing::needs_block(ownership, &self.members, &self.pool) {
             let goal = Goal::Within(self.config.range);
-            self.queries.ask(
-                self.me,
-                goal,
-                (ownership, &self.members),
-                &mut self.rng,
-                now,
-            );
+            self.queries
+                .ask(goal, ownership, &self.members, &mut self.rng, now);
         }
     }
 
     /// Answers other routers' address queries, and runs the periodic maintenance (proactive
     /// grants).
-    fn give(&mut self, gives_blocks: bool, now: Instant) {
-        let is_time = self.next_check <= now;
-        if is_time {
+    fn give(&mut self, now: Instant) {
+        // Until it has caught up, this router may not know that it was removed while it was down.
+        let gives_blocks = !self.startup.catch_up.is_waiting();
+        let is_check_due = self.next_check <= now;
+        if is_check_due {
             self.next_check = now + LONG_INTERVAL;
         }
         let Some(ownership) = &mut self.ownership else {
             return;
         };
-        self.answers.update(
-            self.me,
-            &self.members,
-            (ownership, &mut self.pool),
-            gives_blocks,
-        );
-        if !is_time {
+        let members = &self.members;
+        let pool = &mut self.pool;
+        self.answers.update(members, ownership, pool, gives_blocks);
+
+        if !is_check_due {
             return;
         }
-        let share = gives_blocks
-            .then(|| {
-                self.sharing
-                    .reserve(ownership, &self.members, &self.pool, now)
-            })
-            .flatten();
-        if let Some((span, to)) = share {
-            ownership.grant(span, self.me, to);
-            self.pool.give_away(span);
+        if !gives_blocks {
+            self.next_check = now + SHORT_INTERVAL;
+            return;
         }
-        if share.is_some() || !gives_blocks {
+        if let Some((span, to)) = self.sharing.reserve(ownership, members, pool, now) {
+            ownership.grant(span, self.me, to);
+            pool.give_away(span);
             self.next_check = now + SHORT_INTERVAL;
         }
     }

@@ -99,6 +99,7 @@ impl Claim<'_> {
     }
 }
 
+/// The leases in one router's record.
 #[derive(Debug, Default)]
 struct Listing {
     presence: Presence,
@@ -109,6 +110,7 @@ struct Listing {
 #[derive(Debug, Default)]
 pub struct Arbiter {
     listings: BTreeMap<PeerName, Listing>,
+    /// An index of `listings`: the routers that list each address.
     by_address: BTreeSet<(Ipv4Addr, PeerName)>,
     /// The addresses that have several leases, or one that has yielded.
     contested: BTreeSet<Ipv4Addr>,
@@ -129,14 +131,16 @@ impl Arbiter {
         if before.presence == presence && before.leases == leases {
             return BTreeSet::new();
         }
+
         let differs = |address: &&Ipv4Addr| {
             before.presence != presence || before.leases.get(address) != leases.get(address)
         };
         let changed = before.leases.keys().chain(leases.keys()).filter(differs);
-        let winners: BTreeMap<_, _> = changed
+        let former_winners: BTreeMap<_, _> = changed
             .map(|address| (*address, self.winner(*address)))
             .collect();
-        for address in winners.keys().copied() {
+
+        for address in former_winners.keys().copied() {
             if leases.contains_key(&address) {
                 self.by_address.insert((address, peer));
             } else {
@@ -148,33 +152,37 @@ impl Arbiter {
         } else {
             self.listings.insert(peer, Listing { presence, leases });
         }
+
         let mut affected = BTreeSet::new();
-        for (address, former) in winners {
+        for (address, former) in former_winners {
             self.changed.insert(address);
-            let was_contested = self.contested.contains(&address);
-            let is_contested = self.claims(address).count() > 1
-                || self.claims(address).any(|claim| claim.lease.has_yielded);
-            if is_contested {
-                self.contested.insert(address);
-            } else {
-                self.contested.remove(&address);
-            }
-            let winner = self.winner(address);
-            // An uncontested lease is no decision, and a cluster has tens of thousands.
-            if is_contested != was_contested || is_contested && winner != former {
-                let claims = self.claims(address).count();
-                tracing::debug!(%address, winner = winner.map(tracing::field::display), claims, "lease verdict");
-            }
+            let winner = self.arbitrate(address, former);
             if winner != former {
-                affected.extend(
-                    former
-                        .into_iter()
-                        .chain(winner)
-                        .filter(|other| *other != peer),
-                );
+                let both = [former, winner].into_iter().flatten();
+                affected.extend(both.filter(|other| *other != peer));
             }
         }
         affected
+    }
+
+    /// Notes whether an address is contested after a change of its leases, and returns its winner.
+    fn arbitrate(&mut self, address: Ipv4Addr, former: Option<PeerName>) -> Option<PeerName> {
+        let was_contested = self.contested.contains(&address);
+        let claims = self.claims(address).count();
+        let is_contested = claims > 1 || self.claims(address).any(|claim| claim.lease.has_yielded);
+        if is_contested {
+            self.contested.insert(address);
+        } else {
+            self.contested.remove(&address);
+        }
+
+        let winner = self.winner(address);
+        // An uncontested lease is no decision, and a cluster has tens of thousands.
+        if is_contested != was_contested || (is_contested && winner != former) {
+            let winner = winner.map(tracing::field::display);
+            tracing::debug!(%address, winner, claims, "lease verdict");
+        }
+        winner
     }
 
     /// The leases of an address.
@@ -198,18 +206,15 @@ impl Arbiter {
         let first = claims
             .clone()
             .min_by_key(|claim| (!claim.is_reachable(), claim.seniority()))?;
+
+        // The exception to the first rule: a silent lease keeps what another has yielded to it.
         let has_won_before = |claim: &Claim<'_>| {
             first.lease.has_yielded
                 && !claim.lease.has_yielded
                 && claim.lease.since < first.lease.since
         };
-        Some(
-            claims
-                .filter(has_won_before)
-                .min_by_key(Claim::seniority)
-                .unwrap_or(first)
-                .peer,
-        )
+        let earlier_winner = claims.filter(has_won_before).min_by_key(Claim::seniority);
+        Some(earlier_winner.unwrap_or(first).peer)
     }
 
     /// Whether a router other than `peer` keeps an address.
@@ -328,11 +333,18 @@ mod tests {
     proptest! {
         #[test]
         fn the_verdict_depends_only_on_the_latest_records(
-            updates in prop::collection::vec((0_u64..4, any::<bool>(), prop::option::of((0_u64..3, any::<bool>()))), 0..20),
+            updates in prop::collection::vec(
+                (0_u64..4, any::<bool>(), prop::option::of((0_u64..3, any::<bool>()))),
+                0..20,
+            ),
         ) {
-            let (mut gradual, mut at_once, mut latest) = (Arbiter::default(), Arbiter::default(), BTreeMap::new());
+            let mut gradual = Arbiter::default();
+            let mut at_once = Arbiter::default();
+            let mut latest = BTreeMap::new();
             for (number, is_reachable, listed) in updates {
-                let leases = listed.map(|(since, has_yielded)| lease(since, has_yielded)).unwrap_or_default();
+                let leases = listed
+                    .map(|(since, has_yielded)| lease(since, has_yielded))
+                    .unwrap_or_default();
                 gradual.set(peer(number), Presence::of(is_reachable), leases.clone());
                 latest.insert(number, (is_reachable, leases));
             }

@@ -49,7 +49,7 @@ pub struct Vote {
 
 impl Vote {
     /// Opens a ballot higher than the last promised one.
-    pub fn propose(&mut self, me: PeerName) {
+    pub(crate) fn propose(&mut self, me: PeerName) {
         let round = self
             .promised
             .map_or(1, |ballot| ballot.round.saturating_add(1));
@@ -63,16 +63,16 @@ impl Vote {
     /// proposal, unless this voter has already promised a higher ballot.
     pub fn follow(&mut self, other: &Self) {
         self.promised = self.promised.max(other.promised);
-        let is_acceptable = |(ballot, decree): &&(Ballot, Decree)| {
-            Some(*ballot) >= self.promised && decree.members.len() <= SHARE_LIMIT
-        };
-        if let Some(proposal) = other.accepted.as_ref().filter(is_acceptable) {
-            self.accepted = Some(proposal.clone());
+        if let Some((ballot, decree)) = &other.accepted
+            && Some(*ballot) >= self.promised
+            && decree.members.len() <= SHARE_LIMIT
+        {
+            self.accepted = Some((*ballot, decree.clone()));
         }
     }
 
     /// The value that this voter has accepted in `ballot`, if any.
-    pub fn accepted_in(&self, ballot: Ballot) -> Option<&Decree> {
+    pub(crate) fn accepted_in(&self, ballot: Ballot) -> Option<&Decree> {
         self.accepted
             .as_ref()
             .filter(|(accepted, _)| *accepted == ballot)
@@ -102,12 +102,16 @@ mod tests {
     proptest! {
         /// Five voters propose concurrently, and may read stale versions of each other's votes.
         #[test]
-        fn no_two_ballots_decide_differently(steps in prop::collection::vec((0..5_usize, 0..5_usize, 0..8_usize), 0..300)) {
+        fn no_two_ballots_decide_differently(
+            steps in prop::collection::vec((0..5_usize, 0..5_usize, 0..8_usize), 0..300),
+        ) {
             let mut history = vec![vec![Vote::default()]; 5];
             let mut decided = None;
             for (at, other, age) in steps {
                 let me = PeerName::from_u64(at as u64);
-                let seen = |voter: usize| &history[voter][history[voter].len().saturating_sub(1 + age / 4)];
+                let seen = |voter: usize| {
+                    &history[voter][history[voter].len().saturating_sub(1 + age / 4)]
+                };
                 let mut vote = history[at].last().unwrap().clone();
                 if at == other && age == 0 {
                     vote.propose(me);
@@ -115,10 +119,18 @@ mod tests {
                 vote.follow(seen(other));
                 if let Some(ballot) = vote.promised.filter(|ballot| ballot.proposer == me) {
                     let others = (0..5).filter(|voter| *voter != at).map(seen);
-                    let promises = others.clone().filter(|other| other.promised == Some(ballot));
+                    let promises = others
+                        .clone()
+                        .filter(|other| other.promised == Some(ballot));
+                    let accepted = others.filter(|other| other.accepted_in(ballot).is_some());
                     if vote.accepted_in(ballot).is_none() && promises.clone().count() >= 2 {
-                        vote.fill(promises, Decree { cluster_id: ClusterId::from_bytes(u128::from(ballot.round).to_be_bytes()), members: vec![me] });
-                    } else if others.filter(|other| other.accepted_in(ballot).is_some()).count() >= 2 {
+                        let id = u128::from(ballot.round).to_be_bytes();
+                        let decree = Decree {
+                            cluster_id: ClusterId::from_bytes(id),
+                            members: vec![me],
+                        };
+                        vote.fill(promises, decree);
+                    } else if accepted.count() >= 2 {
                         let decree = vote.accepted_in(ballot).unwrap().clone();
                         prop_assert_eq!(&*decided.get_or_insert_with(|| decree.clone()), &decree);
                     }

@@ -62,7 +62,10 @@ pub enum Obstacle {
         targets: Vec<String>,
     },
     /// Too few voters are reachable. Both numbers include this router.
-    #[error("{reachable} of {voters} expected peers are reachable, but ring bootstrap needs {}", voters / 2 + 1)]
+    #[error(
+        "{reachable} of {voters} expected peers are reachable, but ring bootstrap needs {}",
+        voters / 2 + 1
+    )]
     NoQuorum {
         /// The number of reachable voters.
         reachable: usize,

@@ -67,7 +67,6 @@ impl Election {
         config: &AllocatorConfig,
         now: Instant,
     ) -> Self {
-        let (vote, voters, awaited) = (Vote::default(), BTreeSet::new(), Vec::new());
         Self {
             me,
             nickname,
@@ -76,10 +75,10 @@ impl Election {
             cluster: None,
             range_changed: false,
             listens_until: now + LISTEN_TIME,
-            vote,
-            voters,
+            vote: Vote::default(),
+            voters: BTreeSet::new(),
             expected: 0,
-            awaited,
+            awaited: Vec::new(),
             stuck_at: None,
             gathering_until: None,
         }
@@ -87,18 +86,22 @@ impl Election {
 
     /// Clears the voting state once this router has the ring of `cluster`.
     pub(super) fn end(&mut self, cluster: ClusterId) {
-        (self.cluster, self.range_changed) = (Some(cluster), false);
-        (self.vote, self.stuck_at, self.gathering_until) = (Vote::default(), None, None);
+        self.cluster = Some(cluster);
+        self.range_changed = false;
+        self.vote = Vote::default();
+        self.stuck_at = None;
+        self.gathering_until = None;
         self.voters.clear();
         self.awaited.clear();
     }
 
-    pub(super) fn timers(&self) -> [Option<Instant>; 3] {
-        [
+    pub(super) fn timers(&self) -> impl Iterator<Item = Instant> {
+        let timers = [
             self.stuck_at,
             self.gathering_until,
             Some(self.listens_until),
-        ]
+        ];
+        timers.into_iter().flatten()
     }
 
     /// The members that have the ring that this router needs, each with its cluster.
@@ -127,8 +130,13 @@ impl Election {
         if is_listening || self.pending_join(members).is_some() {
             return None;
         }
+
         let before = self.vote.clone();
-        votes(members).for_each(|(_, vote)| self.vote.follow(vote));
+        for (_, vote) in votes(members) {
+            self.vote.follow(vote);
+        }
+
+        // A new ballot aborts the current one, so leave that alone while it can still succeed.
         let is_stuck = self.vote == before && self.stuck_at.is_none_or(|at| at <= now);
         let may_propose = is_needed && self.state(members) == IpamState::Ready;
         let has_proposer = self.vote.promised.is_some_and(|Ballot { proposer, .. }| {
@@ -141,13 +149,16 @@ impl Election {
             self.vote.propose(self.me);
         }
         if self.vote != before {
+            // The timeout is random, so that two proposers do not keep outbidding each other.
             self.stuck_at = Some(now + Duration::from_millis(rng.random_range(BALLOT_TIMEOUT)));
             self.gathering_until = None;
         }
-        let ballot = self
-            .vote
-            .promised
-            .filter(|ballot| may_propose && ballot.proposer == self.me)?;
+
+        // The rest is the proposer's part.
+        let ballot = self.vote.promised?;
+        if !may_propose || ballot.proposer != self.me {
+            return None;
+        }
         if self.vote.accepted_in(ballot).is_none() {
             self.fill(ballot, members, rng, now);
         }
@@ -155,20 +166,23 @@ impl Election {
         let accepted = votes(members)
             .filter(|(_, vote)| vote.accepted_in(ballot).is_some())
             .count();
+        if !is_majority(1 + accepted, self.voter_count()) {
+            return None;
+        }
         let ring = Ring::divided(self.range.into(), &decree.members)?;
-        is_majority(1 + accepted, self.voter_count())
-            .then_some((self.cluster.unwrap_or(decree.cluster_id), ring))
+        Some((self.cluster.unwrap_or(decree.cluster_id), ring))
     }
 
+    /// Adds the routers with the same address range to the voters, and drops those with another.
     pub(super) fn update_voters(&mut self, members: &Members) {
         for (name, _) in members.iter() {
             if self.voters.len() < VOTER_LIMIT {
                 self.voters.insert(name);
             }
         }
-        members
-            .with_other_range()
-            .for_each(|(name, _)| _ = self.voters.remove(&name));
+        for (name, _) in members.with_other_range() {
+            self.voters.remove(&name);
+        }
     }
 
     /// Proposes a ring shared by the voters that have promised our ballot, once they form a quorum.
@@ -188,6 +202,7 @@ impl Election {
         if now < until && promised < votes(members).count() {
             return;
         }
+
         let mut shares: Vec<_> = promises
             .clone()
             .map(|(name, _)| name)
@@ -198,21 +213,19 @@ impl Election {
         let cluster_id = self
             .cluster
             .unwrap_or_else(|| ClusterId::from_bytes(rng.random()));
-        self.vote.fill(
-            promises.map(|(_, vote)| vote),
-            Decree {
-                cluster_id,
-                members: shares,
-            },
-        );
+        let decree = Decree {
+            cluster_id,
+            members: shares,
+        };
+        self.vote.fill(promises.map(|(_, vote)| vote), decree);
     }
 
     /// The number of routers of which the ring bootstrap needs a majority, including this one.
     fn voter_count(&self) -> usize {
-        self.given_voters
-            .map_or(1 + self.voters.len().max(self.expected), |given| {
-                given.max(1)
-            })
+        match self.given_voters {
+            Some(given) => given.max(1),
+            None => 1 + self.voters.len().max(self.expected),
+        }
     }
 
     /// The state of a router that has no ring and does not vote.
@@ -230,15 +243,14 @@ impl Election {
         if is_majority(reachable, voters) {
             return IpamState::Ready;
         }
-        IpamState::Waiting(
-            match members
-                .reachable()
-                .find(|(_, member)| member.entries.summary.vote.is_none())
-            {
-                Some((_, member)) => Obstacle::PeerHasNoRing(member.nickname.clone()),
-                None => Obstacle::NoQuorum { reachable, voters },
-            },
-        )
+
+        let abstainer = members
+            .reachable()
+            .find(|(_, member)| member.entries.summary.vote.is_none());
+        IpamState::Waiting(match abstainer {
+            Some((_, member)) => Obstacle::PeerHasNoRing(member.nickname.clone()),
+            None => Obstacle::NoQuorum { reachable, voters },
+        })
     }
 
     fn existing_ring(&self, members: &Members) -> Option<Obstacle> {
@@ -259,6 +271,7 @@ impl Election {
         if self.given_voters.is_some() {
             return None;
         }
+
         let others = members
             .iter()
             .map(|(name, member)| (name, &member.nickname, &member.entries.summary.awaited));

@@ -33,10 +33,10 @@ impl Heirs {
     ) -> bool {
         let chain = std::iter::successors(Some(departed), |router| self.0.get(router).copied());
         // A chain with more links than there are tombstones is a cycle.
-        match chain
+        let living = chain
             .take(self.0.len() + 1)
-            .find(|router| !self.has_departed(*router))
-        {
+            .find(|router| !self.has_departed(*router));
+        match living {
             Some(heir) if heir == me => true,
             Some(heir) if members.get(heir).is_some_and(|heir| heir.is_of(cluster)) => false,
             Some(_) | None => members.reachable_in(cluster).all(|(name, _)| me < name),

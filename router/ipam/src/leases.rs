@@ -23,16 +23,17 @@ impl Leases {
         self.by_id.entry(id.to_owned()).or_default().insert(address);
     }
 
-    /// Removes the lease of an address and returns its ID.
-    pub(super) fn remove(&mut self, address: Ipv4Addr) -> Option<String> {
-        let id = self.by_address.remove(&address)?;
+    /// Removes the lease of an address, if it has one.
+    pub(super) fn remove(&mut self, address: Ipv4Addr) {
+        let Some(id) = self.by_address.remove(&address) else {
+            return;
+        };
         if let Some(addresses) = self.by_id.get_mut(&id) {
             addresses.remove(&address);
             if addresses.is_empty() {
                 self.by_id.remove(&id);
             }
         }
-        Some(id)
     }
 
     /// The container ID to which an address is leased.

@@ -29,7 +29,8 @@
 //! | [`arbiter`] | the leases that the records list, and which of two keeps an address |
 //! | `queries`, `sharing` | grants from one owner to another, on request and proactively |
 //! | `heirs` | who inherits the addresses of a router that has left or was removed |
-//! | `pool`, [`space`], `leases`, `released` | the free addresses of this router, and those in use on this host |
+//! | `pool`, [`space`] | the free addresses of this router |
+//! | `leases`, `released` | the addresses in use on this host, and those recently released |
 //!
 //! # Example
 //!

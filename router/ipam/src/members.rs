@@ -31,9 +31,15 @@ impl Member {
         let agrees = |theirs: &Segment| {
             theirs.assignment == segment.assignment && theirs.span.covers(segment.span)
         };
-        self.entries.segments.iter().any(agrees)
+        self.segments().any(agrees)
     }
 
+    /// The segments that the router publishes.
+    pub(super) fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.entries.segments.iter()
+    }
+
+    /// Whether the router has the ring of this cluster.
     pub(super) fn is_of(&self, cluster: ClusterId) -> bool {
         self.entries.summary.cluster == Some(cluster)
     }
@@ -57,14 +63,19 @@ impl Members {
     /// Replaces the state of a router. Returns whether it changed.
     pub(super) fn set(&mut self, name: PeerName, mut member: Option<Member>) -> bool {
         let before = self.all.remove(&name);
-        if let Some(member) = member.as_mut().filter(|member| member.is_reachable()) {
-            member.reachable_since = before
-                .as_ref()
-                .and_then(|before| before.reachable_since)
-                .or(member.reachable_since);
+        // A router that stays reachable keeps the time at which it first was.
+        if let Some(member) = &mut member
+            && let Some(before) = &before
+            && member.is_reachable()
+            && before.is_reachable()
+        {
+            member.reachable_since = before.reachable_since;
         }
+
         let changed = before != member;
-        self.all.extend(member.map(|member| (name, member)));
+        if let Some(member) = member {
+            self.all.insert(name, member);
+        }
         changed
     }
 
@@ -89,6 +100,14 @@ impl Members {
         self.iter().filter(|(_, member)| member.is_reachable())
     }
 
+    /// The members of a cluster, reachable or not.
+    pub(super) fn all_in(
+        &self,
+        cluster: ClusterId,
+    ) -> impl Iterator<Item = (PeerName, &Member)> + Clone {
+        self.iter().filter(move |(_, member)| member.is_of(cluster))
+    }
+
     /// The reachable members of a cluster.
     pub(super) fn reachable_in(
         &self,
@@ -110,15 +129,15 @@ impl Members {
     /// Whether a router is known to have another address range or another cluster, so that it does
     /// not use our ring. While a range is being widened, both ranges share the ring.
     pub(super) fn is_foreign(&self, name: PeerName, cluster: ClusterId) -> bool {
-        self.all.get(&name).is_some_and(|member| {
-            let summary = &member.entries.summary;
-            if summary.cluster.is_none() {
-                return summary.range != self.range;
-            }
-            let is_nested =
-                summary.range.contains(&self.range) || self.range.contains(&summary.range);
-            !is_nested || !member.is_of(cluster)
-        })
+        let Some(member) = self.all.get(&name) else {
+            return false;
+        };
+        let summary = &member.entries.summary;
+        if summary.cluster.is_none() {
+            return summary.range != self.range;
+        }
+        let is_nested = summary.range.contains(&self.range) || self.range.contains(&summary.range);
+        !is_nested || !member.is_of(cluster)
     }
 
     pub(super) fn nickname(&self, name: PeerName) -> Option<&str> {

@@ -34,7 +34,7 @@ const SEGMENT_LIMIT: usize = 64;
 /// The ring of one cluster, and the segments of it that this router publishes.
 #[derive(Clone, Debug)]
 pub(super) struct Ownership {
-    me: PeerName,
+    pub(super) me: PeerName,
     pub(super) cluster: ClusterId,
     ring: Ring,
     declaration: Ring,
@@ -50,12 +50,11 @@ impl Ownership {
         ring: &[Segment],
         declaration: &[Segment],
     ) -> Self {
-        let (ring, declaration) = (Ring::from(ring), Ring::from(declaration));
         Self {
             me,
             cluster,
-            ring,
-            declaration,
+            ring: Ring::from(ring),
+            declaration: Ring::from(declaration),
             reminders: Vec::new(),
             corrections: Vec::new(),
         }
@@ -83,42 +82,28 @@ impl Ownership {
     /// `recalled`. Returns whether the ring changed.
     pub(super) fn follow(&mut self, members: &Members, recalled: &[Segment]) -> bool {
         let mut updates: Vec<_> = recalled.iter().map(|segment| (self.me, segment)).collect();
-        for (author, member) in members
-            .iter()
-            .filter(|(_, member)| member.is_of(self.cluster))
-        {
+        for (author, member) in members.all_in(self.cluster) {
             let newer = member
-                .entries
-                .segments
-                .iter()
+                .segments()
                 .filter(|segment| !self.ring.newer_in(segment).is_empty());
             updates.extend(newer.map(|segment| (author, segment)));
         }
+
         // Apply grants in epoch order, so that each grantor is already known as the owner when its
         // grant is checked.
         updates.sort_by_key(|(_, segment)| segment.assignment.epoch);
         let mut changed = false;
         for (author, segment) in updates {
             for part in self.ring.newer_in(segment) {
+                // `newer_in` splits at the ring's boundaries, so there is at most one.
                 let current = self.ring.segments_in(part.span).pop();
-                let owner = current
-                    .filter(|ours| !ours.is_pending())
-                    .map(|ours| ours.assignment.owner);
-                let is_protected =
-                    owner.is_some_and(|owner| owner == self.me || members.get(owner).is_some());
-                let is_admin = |router| members.get(router).is_some_and(|member| member.is_admin);
-                let next = part.assignment.owner;
-                let is_vouched = is_admin(author) && (next == self.me || is_admin(next));
-                if is_vouched
-                    || !is_protected
-                    || owner == Some(author)
-                    || self.majority_declares(&part, members)
-                {
+                if self.is_credible(author, &part, current, members) {
                     self.accept(part, current);
                     changed = true;
                 }
             }
         }
+
         if changed && self.ring.segments_of(self.me).len() > SEGMENT_LIMIT {
             self.ring.compact(self.me);
             self.declaration.merge(&self.ring.segments_of(self.me));
@@ -126,6 +111,29 @@ impl Ownership {
         self.declare_again(recalled, members);
         self.update_corrections(members);
         changed
+    }
+
+    /// Whether to believe `author` that `part` replaces the `current` assignment of its addresses.
+    fn is_credible(
+        &self,
+        author: PeerName,
+        part: &Segment,
+        current: Option<Segment>,
+        members: &Members,
+    ) -> bool {
+        // Addresses need protection only if a known router owns them and may use them.
+        let Some(current) = current.filter(|current| !current.is_pending()) else {
+            return true;
+        };
+        let owner = current.assignment.owner;
+        if owner != self.me && members.get(owner).is_none() {
+            return true;
+        }
+
+        let is_admin = |router| members.get(router).is_some_and(|member| member.is_admin);
+        let next = part.assignment.owner;
+        let is_vouched = is_admin(author) && (next == self.me || is_admin(next));
+        author == owner || is_vouched || self.majority_declares(part, members)
     }
 
     /// Declares the recalled grants again, because a router that has missed one may believe only
@@ -149,6 +157,7 @@ impl Ownership {
         if is_ours(&part) || current.as_ref().is_some_and(is_ours) {
             self.declaration.merge(&[part]);
         }
+
         // A departed router's grant has arrived after we acknowledged its heir, who may already use
         // the addresses.
         let is_late = current.is_some_and(|acknowledged| {
@@ -156,8 +165,8 @@ impl Ownership {
                 && acknowledged.assignment.epoch.fence == part.assignment.epoch.fence
         });
         if is_late && is_ours(&part) && !part.is_pending() {
-            self.declaration
-                .merge(&self.ring.inherit(vec![part], self.me));
+            let pending = self.ring.inherit(vec![part], self.me);
+            self.declaration.merge(&pending);
         }
     }
 
@@ -167,27 +176,24 @@ impl Ownership {
     fn update_corrections(&mut self, members: &Members) {
         self.corrections.clear();
         for (name, member) in members.reachable_in(self.cluster) {
-            for claimed in member
-                .entries
-                .segments
-                .iter()
-                .filter(|segment| segment.assignment.owner == name)
-            {
-                let ours = self.ring.segments_in(claimed.span).into_iter();
-                let newer = ours.filter(|ours| ours.assignment.beats(&claimed.assignment));
-                self.corrections.extend(newer.filter(|ours| {
-                    members
-                        .get(ours.assignment.owner)
-                        .is_none_or(|owner| !owner.is_admin)
-                }));
+            let claims = member
+                .segments()
+                .filter(|segment| segment.assignment.owner == name);
+            for claimed in claims {
+                for ours in self.ring.segments_in(claimed.span) {
+                    // An admin that owns the addresses now is believed without a majority.
+                    let owner = members.get(ours.assignment.owner);
+                    let needs_majority = owner.is_none_or(|owner| !owner.is_admin);
+                    if needs_majority && ours.assignment.beats(&claimed.assignment) {
+                        self.corrections.push(ours);
+                    }
+                }
             }
         }
     }
 
     fn majority_declares(&self, part: &Segment, members: &Members) -> bool {
-        let all = members
-            .iter()
-            .filter(|(_, member)| member.is_of(self.cluster));
+        let all = members.all_in(self.cluster);
         let agreeing = all.clone().filter(|(_, member)| member.publishes(part));
         is_majority(agreeing.count(), 1 + all.count())
     }
@@ -202,8 +208,9 @@ impl Ownership {
     /// Claims all addresses of a departed router. They are pending until [`Self::confirm`] finds
     /// them acknowledged.
     pub(super) fn inherit(&mut self, departed: PeerName) {
-        self.declaration
-            .merge(&self.ring.inherit(self.ring.segments_of(departed), self.me));
+        let segments = self.ring.segments_of(departed);
+        let pending = self.ring.inherit(segments, self.me);
+        self.declaration.merge(&pending);
     }
 
     /// Makes this router's pending segments usable if all routers have acknowledged them.
@@ -212,7 +219,8 @@ impl Ownership {
         ready.retain(|segment| {
             segment.assignment.owner == self.me && self.awaited(segment, members, heirs).is_empty()
         });
-        self.declaration.merge(&self.ring.confirm(ready, self.me));
+        let confirmed = self.ring.confirm(ready, self.me);
+        self.declaration.merge(&confirmed);
     }
 
     /// The other routers that have yet to acknowledge a pending segment. Owners count even if their
@@ -280,8 +288,8 @@ impl Ownership {
     pub(super) fn update_reminders(&mut self, members: &Members) {
         let is_listed = |segment: &Segment| {
             members
-                .iter()
-                .any(|(_, member)| member.is_of(self.cluster) && member.publishes(segment))
+                .all_in(self.cluster)
+                .any(|(_, member)| member.publishes(segment))
         };
         let mut reminders = self.ring.segments();
         reminders.retain(|segment| {
@@ -309,10 +317,9 @@ impl Ownership {
         else {
             return false;
         };
+        // The owner may have split the segment, or granted parts of it, so add up the overlaps.
         let known = owner
-            .entries
-            .segments
-            .iter()
+            .segments()
             .filter(|theirs| !segment.assignment.beats(&theirs.assignment));
         let covered: u64 = known
             .filter_map(|theirs| theirs.span.intersection(segment.span))

@@ -20,9 +20,10 @@ const SMALLEST_WITH_STATIC: u8 = 20;
 /// that lies wholly inside it.
 #[must_use]
 pub fn static_block(range: Ipv4Net) -> Option<Ipv4Net> {
-    Ipv4Net::new(range.network(), STATIC_LENGTH)
-        .ok()
-        .filter(|_| range.prefix_len() <= SMALLEST_WITH_STATIC)
+    if range.prefix_len() > SMALLEST_WITH_STATIC {
+        return None;
+    }
+    Ipv4Net::new(range.network(), STATIC_LENGTH).ok()
 }
 
 /// The addresses that this router owns, the leases on this host, and the free addresses derived
@@ -83,6 +84,7 @@ impl Pool {
     /// Recomputes the free addresses from `owned`, in time linear in the number of leases.
     pub(super) fn refresh(&mut self, owned: &[Span]) {
         self.owned = Space::new(owned, [].into_iter());
+
         let listed = owned
             .iter()
             .flat_map(|span| self.listed.range(span.first()..=span.last()));
@@ -93,6 +95,7 @@ impl Pool {
             .chain(listed)
             .chain(self.reserved.iter().copied());
         self.free = Space::new(owned, taken.map(Span::single));
+
         self.preferred.clone_from(&self.free);
         let doubtful = owned
             .iter()
@@ -105,9 +108,9 @@ impl Pool {
     /// Returns the addresses of `space` that an allocation from `subnet` may take.
     pub(super) fn dynamic(&self, space: &Space, subnet: Span) -> Space {
         let mut dynamic = space.clone();
-        if let Some(span) = self
-            .static_span
-            .filter(|span| !span.contains(subnet.last()))
+        // The static block starts the range, so a subnet that ends in it lies wholly inside it.
+        if let Some(span) = self.static_span
+            && !span.contains(subnet.last())
         {
             dynamic.remove(span);
         }
@@ -144,6 +147,7 @@ impl Pool {
             Some(keeper) => self.listed.insert(address, keeper),
             None => self.listed.remove(&address),
         };
+        // A record lists the address again, so its use is no longer a guess.
         if before.is_none() && keeper.is_some() {
             self.abandoned.retain(|abandoned| *abandoned != address);
         }
@@ -165,8 +169,9 @@ impl Pool {
     pub(super) fn abandon(&mut self, address: u32) {
         if self.range.contains(address) && !self.abandoned.contains(&address) {
             self.abandoned.push_back(address);
-            self.abandoned
-                .drain(..self.abandoned.len().saturating_sub(ABANDONED_LIMIT));
+            if self.abandoned.len() > ABANDONED_LIMIT {
+                self.abandoned.pop_front();
+            }
         }
     }
 
@@ -176,10 +181,10 @@ impl Pool {
 
     /// Whether a router may have this specific address: it is unused, or that router keeps it.
     pub(super) fn can_give(&self, address: u32, to: PeerName) -> bool {
-        let is_unused = || self.leases.lessee(address.into()).is_none();
-        let is_available = self
-            .keeper(address)
-            .map_or_else(is_unused, |keeper| keeper == to);
+        let is_available = match self.keeper(address) {
+            Some(keeper) => keeper == to,
+            None => self.leases.lessee(address.into()).is_none(),
+        };
         self.owns(address) && is_available
     }
 

@@ -131,7 +131,8 @@ impl AllocatorEntries {
     /// Whether the difference from `other` is too small to gossip: only the number of free
     /// addresses differs, by at most a factor of two.
     pub fn is_similar_to(&self, other: &Self) -> bool {
-        let (one, two) = (self.summary.free, other.summary.free);
+        let one = self.summary.free;
+        let two = other.summary.free;
         let mut same_free = self.clone();
         same_free.summary.free = two;
         one.max(two) <= one.min(two).saturating_mul(2) && same_free == *other
@@ -140,12 +141,8 @@ impl AllocatorEntries {
     /// Publishes these entries in this router's record, replacing the previous ones.
     pub fn write(self, mesh: &mut Mesh, now: Instant) {
         mesh.set(&(), Some(&self.summary), now);
-        mesh.set_all(
-            self.segments
-                .into_iter()
-                .map(|segment| (segment.span.first(), segment)),
-            now,
-        );
+        let segments = self.segments.into_iter();
+        mesh.set_all(segments.map(|segment| (segment.span.first(), segment)), now);
         mesh.set_all(self.queries, now);
         mesh.set_all(self.denials.into_iter().map(|query| (query, Denial)), now);
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  requester                      the owner with the most free addresses
-//!  publishes a query ───────────► grants a block, saves it and publishes the segment; or publishes a denial
-//!  merges the segment ◄─────────┘
+//!  publishes a query ───────────► grants a block, saves it and publishes the segment;
+//!  merges the segment ◄─────────┘ or publishes a denial
 //! ```
 //!
 //! If an owner denies the query or does not answer in time, the next owner is asked as well. The
@@ -41,10 +41,40 @@ pub(super) const QUERY_LIMIT: usize = 256;
 struct OpenQuery {
     number: u64,
     asked: BTreeSet<PeerName>,
+    /// When another owner is asked, if those asked so far have not answered.
     next_owner_at: Instant,
     needed_until: Instant,
     /// Whether every owner that is left to answer is unreachable.
     is_stalled: bool,
+}
+
+/// A reachable owner that has not denied a query.
+struct Donor {
+    name: PeerName,
+    /// The number of free addresses that it reports.
+    free: u64,
+}
+
+impl OpenQuery {
+    /// Asks the next of the `donors`, unless an earlier one still has time to answer. They are
+    /// sorted by their free addresses, the most first.
+    fn ask_next(&mut self, donors: &[Donor], now: Instant) {
+        let (awaited, unasked): (Vec<&Donor>, Vec<&Donor>) = donors
+            .iter()
+            .partition(|donor| self.asked.contains(&donor.name));
+        if !awaited.is_empty() && now < self.next_owner_at {
+            return;
+        }
+        let Some(next) = unasked.first() else { return };
+
+        if next.free == 0 {
+            // None of the rest reports free addresses. Ask them all at once to confirm exhaustion.
+            self.asked.extend(unasked.iter().map(|donor| donor.name));
+        } else {
+            self.asked.insert(next.name);
+            self.next_owner_at = now + ANSWER_TIMEOUT;
+        }
+    }
 }
 
 /// The state of a query.
@@ -67,9 +97,9 @@ impl Queries {
     /// Starts or renews a request for addresses in `goal`, and chooses the owners to ask.
     pub(super) fn ask(
         &mut self,
-        me: PeerName,
         goal: Goal,
-        (ownership, members): (&Ownership, &Members),
+        ownership: &Ownership,
+        members: &Members,
         rng: &mut Xoshiro256PlusPlus,
         now: Instant,
     ) -> Progress {
@@ -79,32 +109,39 @@ impl Queries {
                 asked: Vec::new(),
             };
         }
-        let new = || OpenQuery {
+        let query = self.0.entry(goal).or_insert_with(|| OpenQuery {
             number: rng.random(),
             asked: BTreeSet::new(),
             next_owner_at: now,
             needed_until: now,
             is_stalled: false,
-        };
-        let query = self.0.entry(goal).or_insert_with(new);
+        });
+
+        let me = ownership.me;
         let owners = ownership.ring().owners_in(goal.span());
-        let (mut unreachable, mut willing) = (Vec::new(), Vec::new());
+        let mut unreachable = Vec::new();
+        let mut donors = Vec::new();
         for owner in owners.keys().copied().filter(|owner| *owner != me) {
-            match members
+            let reachable = members
                 .get(owner)
-                .filter(|member| member.is_reachable() && member.is_of(ownership.cluster))
-            {
+                .filter(|member| member.is_reachable() && member.is_of(ownership.cluster));
+            match reachable {
                 Some(member) if member.entries.denials.contains(&(me, query.number)) => {}
-                Some(member) => willing.push((Reverse(member.entries.summary.free), owner)),
+                Some(member) => donors.push(Donor {
+                    name: owner,
+                    free: member.entries.summary.free,
+                }),
                 None => unreachable.push(owner),
             }
         }
-        query.is_stalled = willing.is_empty();
+        query.is_stalled = donors.is_empty();
+
+        // Addresses without a known owner, and pending ones, may still turn out to be free.
         let is_settled = owners.values().sum::<u64>() == goal.span().size()
             && ownership.ring().pending_in(goal.span()).is_empty();
         // An owner's denial is outdated if another owner has granted it addresses since.
         if unreachable.is_empty()
-            && willing.is_empty()
+            && donors.is_empty()
             && is_settled
             && ownership.is_known_to_owners(goal.span(), members)
         {
@@ -120,32 +157,22 @@ impl Queries {
                 query.needed_until = now;
                 return Progress::Denied;
             }
-            (query.number, query.asked) =
-                (rng.random(), owners.into_keys().filter(has_free).collect());
+            query.number = rng.random();
+            query.asked = owners.into_keys().filter(has_free).collect();
         }
+
         query.needed_until = now + DEMAND_TIMEOUT;
-        willing.sort_unstable();
-        let (awaited, unasked): (Vec<_>, Vec<_>) = willing
+        donors.sort_unstable_by_key(|donor| (Reverse(donor.free), donor.name));
+        query.ask_next(&donors, now);
+
+        // Beside an unreachable owner, one that reports no free address is not worth naming.
+        let asked = donors
             .iter()
-            .partition(|(_, owner)| query.asked.contains(owner));
-        match unasked.first() {
-            Some(_) if !awaited.is_empty() && now < query.next_owner_at => {}
-            // None of the owners not yet asked reports free addresses. Ask them all at once to
-            // confirm exhaustion.
-            Some((Reverse(0), _)) => query.asked.extend(unasked.iter().map(|(_, owner)| owner)),
-            Some((_, richest)) => {
-                query.asked.insert(*richest);
-                query.next_owner_at = now + ANSWER_TIMEOUT;
-            }
-            None => {}
-        }
-        let may_have_some = |(Reverse(free), owner): &(Reverse<u64>, PeerName)| {
-            (query.asked.contains(owner) && (*free > 0 || unreachable.is_empty())).then_some(*owner)
-        };
-        Progress::Waiting {
-            asked: willing.iter().filter_map(may_have_some).collect(),
-            unreachable,
-        }
+            .filter(|donor| query.asked.contains(&donor.name))
+            .filter(|donor| donor.free > 0 || unreachable.is_empty())
+            .map(|donor| donor.name)
+            .collect();
+        Progress::Waiting { unreachable, asked }
     }
 
     /// Whether no reachable owner is left to answer the query for `goal`.
@@ -155,9 +182,9 @@ impl Queries {
 
     /// Keeps a query open although it was denied, so that the owner grants it as soon as it can.
     pub(super) fn keep_open(&mut self, goal: Goal, now: Instant) {
-        self.0
-            .entry(goal)
-            .and_modify(|query| query.needed_until = now + DEMAND_TIMEOUT);
+        if let Some(query) = self.0.get_mut(&goal) {
+            query.needed_until = now + DEMAND_TIMEOUT;
+        }
     }
 
     /// Closes the queries that have expired or are satisfied.
@@ -171,25 +198,19 @@ impl Queries {
         });
     }
 
-    pub(super) fn timers(&self) -> impl Iterator<Item = Option<Instant>> {
+    pub(super) fn timers(&self) -> impl Iterator<Item = Instant> {
         self.0
             .values()
-            .flat_map(|query| [Some(query.next_owner_at), Some(query.needed_until)])
+            .flat_map(|query| [query.next_owner_at, query.needed_until])
     }
 
     pub(super) fn published(&self) -> BTreeMap<u64, Query> {
-        self.0
-            .iter()
-            .map(|(goal, open)| {
-                (
-                    open.number,
-                    Query {
-                        goal: *goal,
-                        asked: open.asked.clone(),
-                    },
-                )
-            })
-            .collect()
+        let mut published = BTreeMap::new();
+        for (&goal, open) in &self.0 {
+            let asked = open.asked.clone();
+            published.insert(open.number, Query { goal, asked });
+        }
+        published
     }
 }
 
@@ -207,32 +228,38 @@ impl Answers {
     /// only queries for one specific address are answered.
     pub(super) fn update(
         &mut self,
-        me: PeerName,
         members: &Members,
-        (ownership, pool): (&mut Ownership, &mut Pool),
+        ownership: &mut Ownership,
+        pool: &mut Pool,
         gives_blocks: bool,
     ) {
+        let me = ownership.me;
         let mut open = BTreeSet::new();
         self.denied.clear();
         for (requester, member) in members.reachable_in(ownership.cluster) {
             for (number, goal) in queries_for(me, member) {
-                open.insert((requester, number));
-                let (query, is_block) = ((requester, number), matches!(goal, Goal::Within(_)));
-                if self.granted.contains(&query) {
-                    // The requester may regard the block as abandoned, and then needs an answer to
-                    // go on.
-                    self.denied.extend(is_block.then_some(query));
-                    continue;
-                }
-                if is_block && !gives_blocks {
-                    continue;
-                }
-                if let Some(span) = choose(goal, requester, ownership, pool) {
+                let query = (requester, number);
+                open.insert(query);
+                let is_block = matches!(goal, Goal::Within(_));
+
+                if !self.granted.contains(&query) {
+                    if is_block && !gives_blocks {
+                        continue;
+                    }
+                    let Some(span) = choose(goal, requester, ownership, pool) else {
+                        if is_final(goal, pool) {
+                            self.denied.insert(query);
+                        }
+                        continue;
+                    };
                     ownership.grant(span, me, requester);
                     pool.give_away(span);
                     self.granted.insert(query);
-                    self.denied.extend(is_block.then_some(query));
-                } else if is_final(goal, pool) {
+                }
+
+                // After a grant, a denial says that no more will come. The requester may regard the
+                // block as abandoned, and then needs that answer to go on.
+                if is_block {
                     self.denied.insert(query);
                 }
             }
@@ -264,6 +291,7 @@ fn choose(goal: Goal, requester: PeerName, ownership: &Ownership, pool: &Pool) -
                 .into_iter()
                 .map(Span::size)
                 .sum();
+            // Abandoned and doubtful addresses are granted only if no others are left.
             [&pool.preferred, &pool.free].iter().find_map(|space| {
                 pool.dynamic(space, subnet.into())
                     .donation(subnet.into(), owned.max(FIRST_GRANT))

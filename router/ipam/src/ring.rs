@@ -83,6 +83,7 @@ pub struct Assignment {
 impl Assignment {
     /// Whether this assignment supersedes another one.
     pub fn beats(&self, other: &Self) -> bool {
+        // The owners are swapped, because the lower name wins a tie.
         (self.epoch, other.owner) > (other.epoch, self.owner)
     }
 }
@@ -100,9 +101,7 @@ impl Segment {
     /// Whether the segment lies inside `range` and has a valid epoch.
     pub fn is_valid(&self, range: Span) -> bool {
         let Epoch { fence, grant, bid } = self.assignment.epoch;
-        self.span.first() <= self.span.last()
-            && range.covers(self.span)
-            && fence.max(grant).max(bid) < EPOCH_LIMIT
+        range.covers(self.span) && fence.max(grant).max(bid) < EPOCH_LIMIT
     }
 
     /// Whether the owner has inherited these addresses and may not use them yet.
@@ -156,7 +155,7 @@ impl Ring {
     }
 
     /// The parts of a span that have no owner.
-    pub fn gaps_in(&self, span: Span) -> Vec<Span> {
+    pub(crate) fn gaps_in(&self, span: Span) -> Vec<Span> {
         let span = RangeInclusive::from(span);
         self.assignments
             .gaps(&span)
@@ -170,16 +169,16 @@ impl Ring {
     }
 
     /// The segments that overlap a span, clipped to it.
-    pub fn segments_in(&self, span: Span) -> Vec<Segment> {
+    pub(crate) fn segments_in(&self, span: Span) -> Vec<Segment> {
         let overlapping = self.assignments.overlapping(RangeInclusive::from(span));
-        let cut = |(range, assignment): (&RangeInclusive<u32>, &Assignment)| {
+        let clip = |(range, assignment): (&RangeInclusive<u32>, &Assignment)| {
             let span = Span::new(*range.start(), *range.end())?.intersection(span)?;
             Some(Segment {
                 span,
                 assignment: *assignment,
             })
         };
-        overlapping.filter_map(cut).collect()
+        overlapping.filter_map(clip).collect()
     }
 
     /// The owner of an address; `None` if it is not known.
@@ -199,7 +198,7 @@ impl Ring {
     }
 
     /// The pending segments that overlap a span, clipped to it.
-    pub fn pending_in(&self, span: Span) -> Vec<Segment> {
+    pub(crate) fn pending_in(&self, span: Span) -> Vec<Segment> {
         self.segments_in(span)
             .into_iter()
             .filter(Segment::is_pending)
@@ -207,7 +206,7 @@ impl Ring {
     }
 
     /// The segments that a peer owns.
-    pub fn segments_of(&self, owner: PeerName) -> Vec<Segment> {
+    pub(crate) fn segments_of(&self, owner: PeerName) -> Vec<Segment> {
         self.segments()
             .into_iter()
             .filter(|segment| segment.assignment.owner == owner)
@@ -215,7 +214,7 @@ impl Ring {
     }
 
     /// The number of addresses that each owner has inside a span.
-    pub fn owners_in(&self, span: Span) -> BTreeMap<PeerName, u64> {
+    pub(crate) fn owners_in(&self, span: Span) -> BTreeMap<PeerName, u64> {
         let mut owners = BTreeMap::new();
         for segment in self.segments_in(span) {
             *owners.entry(segment.assignment.owner).or_insert(0) += segment.span.size();
@@ -226,20 +225,16 @@ impl Ring {
     /// Merges the parts of `segments` that are newer than this ring.
     pub fn merge(&mut self, segments: &[Segment]) {
         for segment in segments {
-            self.newer_in(segment)
-                .into_iter()
-                .for_each(|newer| self.assign(newer));
+            for newer in self.newer_in(segment) {
+                self.assign(newer);
+            }
         }
     }
 
     /// The parts of the segment `theirs` that are new to this ring or supersede its assignments.
     /// The result is split so that no part spans two current owners.
-    pub fn newer_in(&self, theirs: &Segment) -> Vec<Segment> {
-        let whole = RangeInclusive::from(theirs.span);
-        let unknown = self
-            .assignments
-            .gaps(&whole)
-            .filter_map(|gap| Span::new(*gap.start(), *gap.end()));
+    pub(crate) fn newer_in(&self, theirs: &Segment) -> Vec<Segment> {
+        let unknown = self.gaps_in(theirs.span).into_iter();
         let older = self
             .segments_in(theirs.span)
             .into_iter()
@@ -255,15 +250,9 @@ impl Ring {
 
     /// Grants the part of `span` that `from` owns to `to`. Returns the changed segments.
     pub fn grant(&mut self, span: Span, from: PeerName, to: PeerName) -> Vec<Segment> {
-        let owned = self
-            .segments_in(span)
-            .into_iter()
-            .filter(|segment| segment.assignment.owner == from);
-        self.reassign(
-            owned.filter(|segment| !segment.is_pending()).collect(),
-            to,
-            Epoch::granted,
-        )
+        let mut usable = self.segments_in(span);
+        usable.retain(|segment| segment.assignment.owner == from && !segment.is_pending());
+        self.reassign(usable, to, Epoch::granted)
     }
 
     /// Assigns segments of this ring to an heir, pending acknowledgement. Returns the changed
@@ -295,12 +284,12 @@ impl Ring {
                 .map(|segment| segment.assignment.epoch)
                 .max()
                 .unwrap_or(Epoch::FIRST);
-            run.iter().for_each(|segment| {
+            for segment in run {
                 self.assign(Segment {
                     span: segment.span,
                     assignment: Assignment { owner, epoch },
-                })
-            });
+                });
+            }
         }
     }
 

@@ -73,20 +73,19 @@ impl Schema for Vote {
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        let accepted = wire.accepted.map(|proposal| {
-            let cluster_id = Schema::from_wire(proposal.cluster)?;
-            let members = Schema::from_wire(proposal.members)?;
-            Ok((
-                required(proposal.ballot)?,
-                Decree {
-                    cluster_id,
-                    members,
-                },
-            ))
-        });
+        let accepted = match wire.accepted {
+            Some(proposal) => {
+                let decree = Decree {
+                    cluster_id: Schema::from_wire(proposal.cluster)?,
+                    members: Schema::from_wire(proposal.members)?,
+                };
+                Some((required(proposal.ballot)?, decree))
+            }
+            None => None,
+        };
         Ok(Self {
             promised: Schema::from_wire(wire.promised)?,
-            accepted: accepted.transpose()?,
+            accepted,
         })
     }
 }

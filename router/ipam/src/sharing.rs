@@ -54,10 +54,8 @@ impl Sharing {
         pool: &Pool,
         now: Instant,
     ) -> Option<(Span, PeerName)> {
-        let (owners, size) = (
-            ownership.ring().owners_in(self.range),
-            pool.free_count() / RESERVE_DIVISOR,
-        );
+        let owners = ownership.ring().owners_in(self.range);
+        let size = pool.free_count() / RESERVE_DIVISOR;
         // Skip routers that own no addresses: they have no containers, or are about to leave.
         let others = members
             .reachable_in(ownership.cluster)
@@ -65,13 +63,16 @@ impl Sharing {
         if size < SMALLEST_RESERVE || others.clone().any(|(name, _)| owners[&name] >= size / 4) {
             return None;
         }
+
         let (since, oldest) = others
             .filter_map(|(name, member)| Some((member.reachable_since?, name)))
             .min()?;
-        let span = pool
-            .dynamic(&pool.free, self.range)
-            .donation(self.range, size)
-            .filter(|_| now >= since + self.reserve_delay)?;
+        if now < since + self.reserve_delay {
+            return None;
+        }
+
+        let free = pool.dynamic(&pool.free, self.range);
+        let span = free.donation(self.range, size)?;
         self.reserve_delay = self.reserve_delay.saturating_mul(4);
         Some((span, oldest))
     }

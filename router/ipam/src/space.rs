@@ -17,8 +17,12 @@ impl Space {
     /// Creates the set of free addresses: those in `owned` minus those in `taken`.
     pub fn new(owned: &[Span], taken: impl Iterator<Item = Span>) -> Self {
         let mut space = Self::default();
-        owned.iter().for_each(|span| space.insert(*span));
-        taken.for_each(|span| space.remove(span));
+        for span in owned {
+            space.insert(*span);
+        }
+        for span in taken {
+            space.remove(span);
+        }
         space
     }
 
@@ -33,14 +37,14 @@ impl Space {
     }
 
     /// The free addresses inside a span, as contiguous runs.
-    pub fn runs_in(&self, span: Span) -> Vec<Span> {
+    fn runs_in(&self, span: Span) -> Vec<Span> {
         let runs = self.free.overlapping(RangeInclusive::from(span));
         runs.filter_map(|run| Span::new(*run.start(), *run.end())?.intersection(span))
             .collect()
     }
 
     /// The addresses inside a span that are not free, as contiguous runs.
-    pub fn gaps_in(&self, span: Span) -> Vec<Span> {
+    pub(crate) fn gaps_in(&self, span: Span) -> Vec<Span> {
         self.free
             .gaps(&span.into())
             .filter_map(|gap| Span::new(*gap.start(), *gap.end()))
@@ -53,18 +57,13 @@ impl Space {
     }
 
     /// The number of free addresses in a span.
-    pub fn count_in(&self, span: Span) -> u64 {
+    pub(crate) fn count_in(&self, span: Span) -> u64 {
         self.runs_in(span).iter().map(|run| run.size()).sum()
-    }
-
-    /// The lowest free address of a subnet, excluding its network and broadcast addresses.
-    pub fn lowest_in(&self, subnet: Span) -> Option<u32> {
-        self.usable_in(subnet).next()
     }
 
     /// The free addresses of a subnet in ascending order, excluding its network and broadcast
     /// addresses.
-    pub fn usable_in(&self, subnet: Span) -> impl Iterator<Item = u32> {
+    pub(crate) fn usable_in(&self, subnet: Span) -> impl Iterator<Item = u32> {
         subnet.interior().into_iter().flat_map(|interior| {
             let runs = self.free.overlapping(RangeInclusive::from(interior));
             runs.flat_map(move |run| {
@@ -76,29 +75,34 @@ impl Space {
     /// Chooses a CIDR block in `subnet` to grant to another peer. The block has at most `most`
     /// addresses and at most half of the free ones, except that the last free address can be
     /// granted. At least one address in it is usable by a container.
-    pub fn donation(&self, subnet: Span, most: u64) -> Option<Span> {
+    pub(crate) fn donation(&self, subnet: Span, most: u64) -> Option<Span> {
         let interior = subnet.interior()?;
         let runs = self.runs_in(subnet);
         let free: u64 = runs.iter().map(|run| run.size()).sum();
         let largest = most.min(free / 2).max(1);
-        (0..=largest.ilog2()).rev().find_map(|bits| {
-            let block_of = |run: &Span| {
-                let block = run.highest_block(1 << bits)?;
-                let useful = block.intersection(interior).is_some();
-                if useful {
-                    Some(block)
-                } else {
-                    run.intersection(interior)?.highest_block(1 << bits)
-                }
-            };
-            // Take the block from the smallest suitable run of free addresses, to avoid fragmenting
-            // large runs.
-            let blocks = runs
+
+        for bits in (0..=largest.ilog2()).rev() {
+            // Take the block from the smallest suitable run, to avoid fragmenting large runs.
+            let best = runs
                 .iter()
-                .filter_map(|run| Some((run.size(), Reverse(block_of(run)?))));
-            blocks.min().map(|(_, Reverse(block))| block)
-        })
+                .filter_map(|run| Some((run.size(), usable_block(*run, 1 << bits, interior)?)))
+                .min_by_key(|(run_size, block)| (*run_size, Reverse(*block)));
+            if let Some((_, block)) = best {
+                return Some(block);
+            }
+        }
+        None
     }
+}
+
+/// The highest CIDR block of `size` addresses in `run` that has an address in `usable`.
+fn usable_block(run: Span, size: u64, usable: Span) -> Option<Span> {
+    let block = run.highest_block(size)?;
+    if block.intersection(usable).is_some() {
+        return Some(block);
+    }
+    // The block is only the subnet's network or broadcast address.
+    run.intersection(usable)?.highest_block(size)
 }
 
 #[cfg(test)]
@@ -151,7 +155,8 @@ mod tests {
     fn network_and_broadcast_addresses_are_never_handed_out() {
         let mut space = Space::new(&[span(0, 7)], std::iter::empty());
         let mut given = Vec::new();
-        while let Some(address) = space.lowest_in(span(0, 7)) {
+        let lowest = |space: &Space| space.usable_in(span(0, 7)).next();
+        while let Some(address) = lowest(&space) {
             given.push(address);
             space.remove(Span::single(address));
         }
@@ -170,25 +175,40 @@ mod tests {
             for (insert, first, extra) in steps {
                 let run = span(first, first + extra);
                 for address in first..=first + extra {
-                    if insert { model.insert(address); } else { model.remove(&address); }
+                    if insert {
+                        model.insert(address);
+                    } else {
+                        model.remove(&address);
+                    }
                 }
-                if insert { space.insert(run) } else { space.remove(run) }
+                if insert {
+                    space.insert(run)
+                } else {
+                    space.remove(run)
+                }
             }
             let subnet = span(subnet.0, subnet.0 + subnet.1);
             for address in 0..100 {
                 prop_assert_eq!(space.contains(address), model.contains(&address));
             }
             let interior = subnet.interior().unwrap();
-            let lowest = model.range(interior.first()..=interior.last()).next().copied();
-            prop_assert_eq!(space.lowest_in(subnet), lowest);
+            let lowest = model
+                .range(interior.first()..=interior.last())
+                .next()
+                .copied();
+            prop_assert_eq!(space.usable_in(subnet).next(), lowest);
             let free = model.range(subnet.first()..=subnet.last()).count() as u64;
             prop_assert_eq!(space.count_in(subnet), free);
             match space.donation(subnet, most) {
                 None => prop_assert_eq!(lowest, None),
                 Some(block) => {
-                    prop_assert!(block.size() == 1 || block.size() * 2 <= free && block.size() <= most);
+                    prop_assert!(
+                        block.size() == 1 || block.size() * 2 <= free && block.size() <= most
+                    );
                     prop_assert_eq!(block.first() % u32::try_from(block.size()).unwrap(), 0);
-                    prop_assert!((block.first()..=block.last()).all(|address| model.contains(&address)));
+                    prop_assert!(
+                        (block.first()..=block.last()).all(|address| model.contains(&address))
+                    );
                     prop_assert!(block.intersection(interior).is_some());
                 }
             }

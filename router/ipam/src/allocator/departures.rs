@@ -27,15 +27,16 @@ impl Allocator {
     /// [`Self::set_departed`], this also works for an owner that cannot get a tombstone because its
     /// record is lost.
     pub fn inherit(&mut self, removed: PeerName, now: Instant) {
-        self.ownership
-            .iter_mut()
-            .for_each(|ownership| ownership.inherit(removed));
+        if let Some(ownership) = &mut self.ownership {
+            ownership.inherit(removed);
+        }
         self.changed(now);
     }
 
     /// The heir for this router's own tombstone: the reachable router that owns the most.
     pub fn heir(&self) -> Option<PeerName> {
-        let (owners, peers) = (self.owners(), self.members.reachable_in(self.cluster()?));
+        let owners = self.owners();
+        let peers = self.members.reachable_in(self.cluster()?);
         peers
             .map(|(name, _)| name)
             .max_by_key(|name| owners.get(name))
@@ -47,12 +48,10 @@ impl Allocator {
         let Some(ownership) = &self.ownership else {
             return false;
         };
-        !ownership.ring().pending_in(Span::ALL).is_empty()
-            || !self.heirs.0.is_empty()
-                && self
-                    .owners()
-                    .into_keys()
-                    .any(|owner| self.has_departed(owner))
+        if !ownership.ring().pending_in(Span::ALL).is_empty() {
+            return true;
+        }
+        !self.heirs.0.is_empty() && self.owners().keys().any(|owner| self.has_departed(*owner))
     }
 
     /// The number of inherited addresses that cannot be used yet, and the routers whose
@@ -62,10 +61,8 @@ impl Allocator {
             .ownership
             .iter()
             .flat_map(|ownership| ownership.ring().pending_in(Span::ALL));
-        (
-            pending.map(|segment| segment.span.size()).sum(),
-            self.awaited_in(Span::ALL),
-        )
+        let addresses = pending.map(|segment| segment.span.size()).sum();
+        (addresses, self.awaited_in(Span::ALL))
     }
 
     /// The routers that have yet to acknowledge the heir of some address in a span.
@@ -83,26 +80,18 @@ impl Allocator {
     /// Claims the addresses of the departed routers whose heir this router is, and confirms
     /// acknowledged claims.
     pub(super) fn follow_tombstones(&mut self) {
-        let Self {
-            me,
-            members,
-            heirs,
-            ownership: Some(ownership),
-            ..
-        } = self
-        else {
+        let Some(ownership) = &mut self.ownership else {
             return;
         };
-        for owner in ownership
-            .ring()
-            .owners_in(Span::ALL)
-            .into_keys()
-            .filter(|owner| owner != me)
-        {
-            if heirs.has_departed(owner) && heirs.is_heir(*me, owner, members, ownership.cluster) {
+        let cluster = ownership.cluster;
+        for owner in ownership.ring().owners_in(Span::ALL).into_keys() {
+            if owner != self.me
+                && self.heirs.has_departed(owner)
+                && self.heirs.is_heir(self.me, owner, &self.members, cluster)
+            {
                 ownership.inherit(owner);
             }
         }
-        ownership.confirm(members, heirs);
+        ownership.confirm(&self.members, &self.heirs);
     }
 }

@@ -36,11 +36,16 @@ impl Allocator {
     /// If the router has joined a cluster while the allocator was founding another, the new ring is
     /// dropped. Its leases are kept, and claimed from their owners in the joined cluster.
     pub fn set_cluster(&mut self, cluster: ClusterId, now: Instant) {
-        if self.election.cluster.replace(cluster) != Some(cluster) {
-            self.changes.must_save |= self.ownership.take().is_some();
-            self.refresh_pool();
-            self.due = now;
+        if self.election.cluster == Some(cluster) {
+            return;
         }
+        self.election.cluster = Some(cluster);
+        if self.ownership.is_some() {
+            self.ownership = None;
+            self.changes.must_save = true;
+        }
+        self.refresh_pool();
+        self.due = now;
     }
 
     /// Sets the number of peers configured at launch, and the targets that this router has not
@@ -52,7 +57,8 @@ impl Allocator {
         if (election.cluster.is_none() || election.range_changed)
             && election.with_ring(&self.members).next().is_none()
         {
-            (election.expected, election.awaited) = (expected, awaited);
+            election.expected = expected;
+            election.awaited = awaited;
             self.due = now;
         }
     }
@@ -69,16 +75,19 @@ impl Allocator {
         self.follow_records();
         let range = self.range();
         self.changed(now);
-        self.ownership
-            .as_mut()
-            .map_or(0, |ownership| ownership.take_unowned(range))
+        match &mut self.ownership {
+            Some(ownership) => ownership.take_unowned(range),
+            None => 0,
+        }
     }
 
     /// Requests a ring bootstrap. Returns an error that says what the bootstrap is waiting for.
     pub(super) fn request_bootstrap(&mut self, now: Instant) -> IpamError {
-        if self.needed_until.replace(now + DEMAND_TIMEOUT).is_none() {
+        if self.needed_until.is_none() {
             self.due = now;
         }
+        self.needed_until = Some(now + DEMAND_TIMEOUT);
+
         IpamError::NotReady(match self.bootstrap_state() {
             IpamState::Waiting(obstacle) => obstacle,
             IpamState::Ready => Obstacle::Undecided,
@@ -87,26 +96,34 @@ impl Allocator {
 
     /// Joins the ring of a reachable member, or takes part in the ring bootstrap.
     pub(super) fn find_ring(&mut self, now: Instant) {
-        self.needed_until.take_if(|until| *until <= now);
+        if self.needed_until.is_some_and(|until| until <= now) {
+            self.needed_until = None;
+        }
         if self.ownership.is_some() {
             return;
         }
+
         let existing = self
             .election
             .with_ring(&self.members)
             .find(|(member, _)| member.is_reachable());
-        let is_needed = self.needed_until.is_some() || self.pool.is_used();
         // One record alone may assign addresses to this router that it granted to a third before it
         // lost its state.
-        if let Some((_, cluster)) = existing.filter(|_| self.startup.catch_up == CatchUp::Done) {
+        if self.startup.catch_up == CatchUp::Done
+            && let Some((_, cluster)) = existing
+        {
             return self.join(cluster, &[]);
         }
+
         self.election.update_voters(&self.members);
-        if self.is_voter()
-            && let Some((cluster, ring)) =
-                self.election
-                    .advance(&self.members, is_needed, &mut self.rng, now)
-        {
+        if !self.is_voter() {
+            return;
+        }
+        let is_needed = self.needed_until.is_some() || self.pool.is_used();
+        let elected = self
+            .election
+            .advance(&self.members, is_needed, &mut self.rng, now);
+        if let Some((cluster, ring)) = elected {
             self.join(cluster, &ring.segments());
         }
     }

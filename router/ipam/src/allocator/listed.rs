@@ -25,10 +25,10 @@ impl Allocator {
         now: Instant,
     ) {
         let mut is_affected = false;
-        for address in changed
-            .into_iter()
-            .filter(|address| self.config.range.contains(address))
-        {
+        for address in changed {
+            if !self.config.range.contains(&address) {
+                continue;
+            }
             let claims = arbiter.claims(address);
             let is_listed = claims.clone().any(|claim| claim.peer != self.me);
             let is_doubtful = is_listed
@@ -51,11 +51,12 @@ impl Allocator {
     /// are allocated last.
     pub fn abandon(&mut self, addresses: &[Ipv4Addr], now: Instant) {
         if !addresses.is_empty() {
-            addresses
-                .iter()
-                .for_each(|address| self.pool.abandon((*address).into()));
+            for address in addresses {
+                self.pool.abandon((*address).into());
+            }
             self.refresh_pool();
-            (self.changes.may_save, self.due) = (true, now);
+            self.changes.may_save = true;
+            self.due = now;
         }
     }
 
@@ -65,11 +66,11 @@ impl Allocator {
             return Ok(address);
         }
         let error = self.ask(Goal::Within(subnet), now);
-        let is_last_resort = self.queries.is_stalled(Goal::Within(subnet));
-        self.pool
-            .last_resort(subnet.into())
-            .filter(|_| is_last_resort)
-            .ok_or(error)
+        // Another host may still use a last resort, so every reachable owner answers first.
+        if !self.queries.is_stalled(Goal::Within(subnet)) {
+            return Err(error);
+        }
+        self.pool.last_resort(subnet.into()).ok_or(error)
     }
 
     /// Checks that this router owns an address and that no record lists it. Otherwise requests it
@@ -84,7 +85,8 @@ impl Allocator {
     }
 
     pub(super) fn in_use(&self, address: u32, user: Option<PeerName>) -> IpamError {
-        let (address, host) = (Ipv4Addr::from(address), self.names(user.as_slice()));
+        let address = Ipv4Addr::from(address);
+        let host = self.names(user.as_slice());
         IpamError::Refused(format!("{address} is in use by a container on {host}"))
     }
 
@@ -103,19 +105,10 @@ impl Allocator {
             return;
         };
         // Leave room for the queries of new containers.
-        for goal in self
-            .pool
-            .unowned(self.me)
-            .take(QUERY_LIMIT / 2)
-            .map(Goal::Exactly)
-        {
-            self.queries.ask(
-                self.me,
-                goal,
-                (ownership, &self.members),
-                &mut self.rng,
-                now,
-            );
+        for address in self.pool.unowned(self.me).take(QUERY_LIMIT / 2) {
+            let goal = Goal::Exactly(address);
+            self.queries
+                .ask(goal, ownership, &self.members, &mut self.rng, now);
             self.queries.keep_open(goal, now);
         }
     }

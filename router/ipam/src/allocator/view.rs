@@ -37,9 +37,7 @@ impl Allocator {
         };
         let span = Span::single(address.into());
         let mut claims = member
-            .entries
-            .segments
-            .iter()
+            .segments()
             .filter(|segment| segment.assignment.owner == peer);
         let has_other_owner = ownership
             .ring()
@@ -94,11 +92,22 @@ impl Allocator {
     /// The current address counts.
     pub fn status(&self) -> IpamStatus {
         let owners = self.owners();
-        let elsewhere = self
-            .cluster()
-            .into_iter()
-            .flat_map(|cluster| self.members.reachable_in(cluster));
-        let free = elsewhere
+        let owned = owners.get(&self.me).copied().unwrap_or(0);
+        let used = self.pool.leases.addresses_in(self.range()).count() as u64;
+        let Some(cluster) = self.cluster() else {
+            return IpamStatus {
+                owned,
+                used,
+                free: self.range().size(),
+                unowned: 0,
+                owners,
+            };
+        };
+
+        // A peer can publish any number, so the sum saturates.
+        let free = self
+            .members
+            .reachable_in(cluster)
             .map(|(_, member)| member.entries.summary.free)
             .fold(self.pool.free_count(), u64::saturating_add);
         let is_known = |owner: PeerName| owner == self.me || self.members.nickname(owner).is_some();
@@ -107,16 +116,11 @@ impl Allocator {
             .filter(|(owner, _)| is_known(**owner))
             .map(|(_, count)| count)
             .sum();
-        let has_ring = self.ownership.is_some();
         IpamStatus {
-            owned: owners.get(&self.me).copied().unwrap_or(0),
-            used: self.pool.leases.addresses_in(self.range()).map(|_| 1).sum(),
-            free: if has_ring { free } else { self.range().size() },
-            unowned: if has_ring {
-                self.range().size() - with_owner
-            } else {
-                0
-            },
+            owned,
+            used,
+            free,
+            unowned: self.range().size() - with_owner,
             owners,
         }
     }

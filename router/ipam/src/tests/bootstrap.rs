@@ -116,9 +116,10 @@ fn a_peers_pending_join_blocks_ring_bootstrap() {
         .allocator(2)
         .set_expectations(2, vec!["quic://192.0.2.1:6783".to_owned()], now);
     world.run(100);
-    assert!(
-        matches!(world.get(0, "a"), Err(IpamError::NotReady(Obstacle::AwaitsTargets { router, .. })) if router == name(2))
-    );
+    assert!(matches!(
+        world.get(0, "a"),
+        Err(IpamError::NotReady(Obstacle::AwaitsTargets { router, .. })) if router == name(2)
+    ));
     let now = world.now;
     world.allocator(2).set_expectations(2, Vec::new(), now);
     assert!(world.get(0, "a").is_ok());
@@ -220,8 +221,9 @@ fn a_new_host_and_one_that_lost_its_state_are_no_majority() {
     lose_state(&mut world, 0);
     let new = world.launch(RANGE, None, 1, 1);
     assert!(matches!(world.get(new, "new"), Err(IpamError::NotReady(_))));
-    assert!(
-        matches!(world.state(new), IpamState::Waiting(Obstacle::PeerHasNoRing(peer)) if peer == "host0")
+    assert_eq!(
+        world.state(new),
+        IpamState::Waiting(Obstacle::PeerHasNoRing("host0".to_owned()))
     );
 }
 

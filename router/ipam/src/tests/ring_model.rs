@@ -66,12 +66,14 @@ fn step() -> impl Strategy<Value = Step> {
     let peer = 0_usize..5;
     let part = (0..SIZE, 1..SIZE);
     prop_oneof![
-        6 => (peer.clone(), peer.clone(), 0..SIZE, 0_u32..5).prop_map(|(from, to, first, bits)| Step::Grant {
-            from, to, first: first >> bits << bits, size: 1 << bits,
-        }),
+        6 => (peer.clone(), peer.clone(), 0..SIZE, 0_u32..5)
+            .prop_map(|(from, to, first, bits)| Step::Grant {
+                from, to, first: first >> bits << bits, size: 1 << bits,
+            }),
         1 => (peer.clone(), peer.clone()).prop_map(|(by, from)| Step::TakeOver { by, from }),
         1 => peer.clone().prop_map(Step::Compact),
-        6 => (peer.clone(), peer, part).prop_map(|(from, to, (first, size))| Step::Gossip { from, to, first, size }),
+        6 => (peer.clone(), peer, part)
+            .prop_map(|(from, to, (first, size))| Step::Gossip { from, to, first, size }),
     ]
 }
 
@@ -199,7 +201,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn the_ring_is_the_model(steps in prop::collection::vec(step(), 1..120), order in Just((0..5).collect::<Vec<usize>>()).prop_shuffle()) {
+    fn the_ring_is_the_model(
+        steps in prop::collection::vec(step(), 1..120),
+        order in Just((0..5).collect::<Vec<usize>>()).prop_shuffle(),
+    ) {
         let names: Vec<PeerName> = (0..5).map(name).collect();
         let start = Ring::divided(range(), &names).unwrap();
         let mut rings = vec![start.clone(); 5];
@@ -208,7 +213,11 @@ proptest! {
             apply(&mut rings, &mut models, step, true)?;
             for (ring, model) in rings.iter().zip(&models) {
                 prop_assert_eq!(&flat(ring), model);
-                prop_assert_eq!(&Ring::from(ring.segments().as_slice()), ring, "the representation is canonical");
+                prop_assert_eq!(
+                    &Ring::from(ring.segments().as_slice()),
+                    ring,
+                    "the representation is canonical"
+                );
             }
         }
         // After all peers have exchanged their rings, all rings are equal and cover the range.
@@ -222,12 +231,17 @@ proptest! {
         }
         for ring in &rings {
             prop_assert_eq!(ring, &rings[0]);
-            prop_assert_eq!(ring.owners_in(range()).values().sum::<u64>(), u64::from(SIZE));
+            prop_assert_eq!(
+                ring.owners_in(range()).values().sum::<u64>(),
+                u64::from(SIZE)
+            );
         }
     }
 
     #[test]
-    fn without_removals_no_address_ever_has_two_owners(steps in prop::collection::vec(step(), 1..120)) {
+    fn without_removals_no_address_ever_has_two_owners(
+        steps in prop::collection::vec(step(), 1..120),
+    ) {
         let names: Vec<PeerName> = (0..5).map(name).collect();
         let start = Ring::divided(range(), &names).unwrap();
         let mut rings = vec![start.clone(); 5];
@@ -235,8 +249,13 @@ proptest! {
         for step in &steps {
             apply(&mut rings, &mut models, step, false)?;
             for address in range().first()..=range().last() {
-                let owners = (0..5).filter(|at| rings[*at].owner_of(address) == Some(name(*at))).count();
-                prop_assert!(owners <= 1, "{owners} peers think that they own {address:x}");
+                let owners = (0..5)
+                    .filter(|at| rings[*at].owner_of(address) == Some(name(*at)))
+                    .count();
+                prop_assert!(
+                    owners <= 1,
+                    "{owners} peers think that they own {address:x}"
+                );
             }
         }
     }
@@ -250,29 +269,60 @@ proptest! {
         let mut one = vec![start.clone(); 5];
         let mut two = one.clone();
         let mut models = vec![flat(&start); 5];
-        for step in &left { apply(&mut one, &mut models, step, true)?; }
+        for step in &left {
+            apply(&mut one, &mut models, step, true)?;
+        }
         let mut models = vec![flat(&start); 5];
-        for step in &right { apply(&mut two, &mut models, step, true)?; }
+        for step in &right {
+            apply(&mut two, &mut models, step, true)?;
+        }
         let (mut one, mut two) = (one.remove(0), two.remove(0));
         let sent = one.segments();
         two.merge(&sent);
-        let answer: Vec<Segment> = two.segments().iter().flat_map(|segment| one.newer_in(segment)).collect();
+        let answer: Vec<Segment> = two
+            .segments()
+            .iter()
+            .flat_map(|segment| one.newer_in(segment))
+            .collect();
         one.merge(&answer);
         prop_assert_eq!(one, two);
     }
 
     #[test]
     fn valid_segments_keep_the_ring_within_its_range(
-        raw in prop::collection::vec((0_u32..140, 0_u32..140, 0_usize..5, any::<u32>(), any::<u32>()), 0..8),
+        raw in prop::collection::vec(
+            (0_u32..140, 0_u32..140, 0_usize..5, any::<u32>(), any::<u32>()),
+            0..8,
+        ),
     ) {
         let start = Ring::divided(range(), &[name(0), name(1)]).unwrap();
-        let segments: Vec<Segment> = raw.iter().filter_map(|(first, last, owner, fence, grant)| Some(Segment {
-            span: Span::new(FIRST - 30 + first, FIRST - 30 + last)?,
-            assignment: Assignment { owner: name(*owner), epoch: Epoch { fence: fence % (1 << 29) * 3, grant: *grant, bid: 0 } },
-        })).collect();
+        let segments: Vec<Segment> = raw
+            .iter()
+            .filter_map(|(first, last, owner, fence, grant)| {
+                Some(Segment {
+                    span: Span::new(FIRST - 30 + first, FIRST - 30 + last)?,
+                    assignment: Assignment {
+                        owner: name(*owner),
+                        epoch: Epoch {
+                            fence: fence % (1 << 29) * 3,
+                            grant: *grant,
+                            bid: 0,
+                        },
+                    },
+                })
+            })
+            .collect();
         let mut ring = start;
-        ring.merge(&segments.into_iter().filter(|segment| segment.is_valid(range())).collect::<Vec<_>>());
-        prop_assert_eq!(ring.owners_in(Span::ALL).values().sum::<u64>(), u64::from(SIZE));
+        ring.merge(
+            &segments
+                .into_iter()
+                .filter(|segment| segment.is_valid(range()))
+                .collect::<Vec<_>>(),
+        );
+        prop_assert_eq!(
+            ring.owners_in(Span::ALL).values().sum::<u64>(),
+            u64::from(SIZE)
+        );
     }
 }
 
