@@ -4,8 +4,8 @@
 //! of the fields and converts them in a `schema.rs` of its own crate. `weft_gossip::schema` says
 //! how addresses and durations are encoded.
 //!
-//! A format only grows: a number is never changed or reused. `docs/upgrading.md` says how to add a
-//! field or a kind.
+//! A format only grows: a number is never changed or reused, so a gap in the numbers means
+//! nothing. "Changing a format" in `docs/protocol.md` says how to add a field or a kind.
 
 #![expect(missing_docs, reason = "the working types document the fields")]
 

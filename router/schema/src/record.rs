@@ -85,8 +85,10 @@ pub struct Endpoint {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct LinkQuality {
+    /// In milliseconds.
     #[prost(uint32, tag = "1")]
     pub round_trip: u32,
+    /// In percent.
     #[prost(uint32, tag = "2")]
     pub loss: u32,
     #[prost(bool, tag = "3")]

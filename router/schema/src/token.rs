@@ -1,5 +1,7 @@
 //! The messages of the join token, which `weft token` prints and `weft join` reads, perhaps in
 //! another version.
+//!
+//! The messages that can hold a secret have `skip_debug`, so that they cannot be logged.
 
 use prost::{Message, Oneof};
 
