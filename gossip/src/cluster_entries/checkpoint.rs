@@ -91,7 +91,7 @@ impl ClusterEntries {
             .authorities()
             .iter()
             .position(|authority| authority.key == body.ca)?;
-        // The newer key wins, then the later renewal, then the earlier of two adoptions.
+        // The newer key wins, then the higher floor, an author with both keys, the earlier time.
         Some((Reverse(key), body.floor, body.had_overlap, Reverse(body.id)))
     }
 
