@@ -3,6 +3,8 @@
 
 use weft_api::PodName;
 
+use crate::error::shown;
+
 /// The arguments that this plugin supports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Arguments {
@@ -24,19 +26,20 @@ impl Arguments {
     /// `IgnoreUnknown` is set.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut arguments = Self::default();
-        let (mut unknown, mut ignore) = (Vec::new(), false);
-        let (mut namespace, mut name) = ("", "");
+        let mut unknown = Vec::new();
+        let mut ignore_unknown = false;
+        let mut namespace = "";
+        let mut name = "";
         for pair in text.split(';').filter(|pair| !pair.is_empty()) {
-            let short: String = pair.chars().take(60).collect();
-            let (key, value) = pair
-                .split_once('=')
-                .ok_or_else(|| format!("{short:?} is not KEY=VALUE"))?;
+            let Some((key, value)) = pair.split_once('=') else {
+                return Err(format!("{} is not KEY=VALUE", shown(pair)));
+            };
             match key {
                 "IP" => arguments.addresses.extend(split_list(value)),
                 "MAC" => arguments.mac = Some(value.to_owned()).filter(|mac| !mac.is_empty()),
                 "IgnoreUnknown" => {
-                    ignore = flag(value)
-                        .ok_or_else(|| format!("{short:?}: the value must be true or false"))?;
+                    let invalid = || format!("{}: the value must be true or false", shown(pair));
+                    ignore_unknown = flag(value).ok_or_else(invalid)?;
                 }
                 "K8S_POD_NAMESPACE" => namespace = value,
                 "K8S_POD_NAME" => name = value,
@@ -44,9 +47,18 @@ impl Arguments {
                 // has none.
                 "K8S_POD_UID" if value.contains('-') => arguments.pod_uid = Some(value.to_owned()),
                 _ if key.starts_with("K8S_") => {}
-                _ => unknown.push(key.chars().take(60).collect::<String>()),
+                _ => unknown.push(key),
             }
         }
+
+        // `IgnoreUnknown` may come after the keys that it covers.
+        if !ignore_unknown && let Some(key) = unknown.first() {
+            return Err(format!(
+                "key {} is unknown, and IgnoreUnknown is not set",
+                shown(key)
+            ));
+        }
+
         match (namespace, name) {
             (_, "") => {}
             ("", name) => arguments.container = Some(name.to_owned()),
@@ -57,12 +69,7 @@ impl Arguments {
                 })
             }
         }
-        match unknown.first() {
-            Some(key) if !ignore => Err(format!(
-                "key {key:?} is unknown, and IgnoreUnknown is not set"
-            )),
-            Some(_) | None => Ok(arguments),
-        }
+        Ok(arguments)
     }
 }
 

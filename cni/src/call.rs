@@ -18,7 +18,7 @@ use weft_api::CniName;
 
 use crate::{
     arguments::Arguments,
-    error::Error,
+    error::{Error, shown},
     result::{CniResult, Dns, Route},
 };
 
@@ -124,13 +124,14 @@ impl CniCall {
             call.name.container = required(
                 "CNI_CONTAINERID",
                 &environment.container,
-                container,
+                check_container_id,
                 &mut errors,
             );
-            call.name.ifname = required("CNI_IFNAME", &environment.ifname, interface, &mut errors);
+            call.name.ifname =
+                required("CNI_IFNAME", &environment.ifname, check_ifname, &mut errors);
         }
         if matches!(verb, Verb::Add | Verb::Check) {
-            call.netns = required("CNI_NETNS", &environment.netns, path, &mut errors);
+            call.netns = required("CNI_NETNS", &environment.netns, check_path, &mut errors);
             match Arguments::parse(environment.args.as_deref().unwrap_or_default()) {
                 Ok(arguments) => call.arguments = arguments,
                 Err(reason) => errors.push(format!("CNI_ARGS is invalid: {reason}")),
@@ -159,7 +160,7 @@ fn required(name: &str, value: &Option<String>, check: Check, errors: &mut Vec<S
 /// Validates a value; the error is the reason why it is invalid.
 type Check = fn(&str) -> Result<(), &'static str>;
 
-fn container(value: &str) -> Result<(), &'static str> {
+fn check_container_id(value: &str) -> Result<(), &'static str> {
     if !is_name(value) {
         Err(NAME_RULE)
     } else if value.len() > CONTAINER_ID_LIMIT {
@@ -169,18 +170,20 @@ fn container(value: &str) -> Result<(), &'static str> {
     }
 }
 
-fn interface(value: &str) -> Result<(), &'static str> {
-    let odd = |c: char| matches!(c, '/' | ':' | '%') || c.is_whitespace() || c.is_control();
+fn check_ifname(value: &str) -> Result<(), &'static str> {
+    // The kernel would treat a name with `%` as a template, such as `eth%d`.
+    let is_forbidden =
+        |c: char| matches!(c, '/' | ':' | '%') || c.is_whitespace() || c.is_control();
     if value.len() > INTERFACE_NAME_LIMIT {
         Err("it is longer than 15 bytes")
-    } else if value == "." || value == ".." || value.contains(odd) {
+    } else if value == "." || value == ".." || value.contains(is_forbidden) {
         Err("it must not be '.' or '..', or contain '/', ':', '%' or whitespace")
     } else {
         Ok(())
     }
 }
 
-fn path(value: &str) -> Result<(), &'static str> {
+fn check_path(value: &str) -> Result<(), &'static str> {
     if !value.starts_with('/') {
         Err("it must be an absolute path")
     } else if value.len() > PATH_LIMIT {
@@ -192,17 +195,8 @@ fn path(value: &str) -> Result<(), &'static str> {
 
 /// Whether a string is a valid container ID or network name (section 1 of the specification).
 fn is_name(value: &str) -> bool {
-    let mut letters = value.bytes();
-    letters
-        .next()
-        .is_some_and(|first| first.is_ascii_alphanumeric())
-        && letters
-            .all(|letter| letter.is_ascii_alphanumeric() || matches!(letter, b'_' | b'.' | b'-'))
-}
-
-/// Truncates and quotes a value for an error message.
-fn shown(value: &str) -> String {
-    format!("{:?}", value.chars().take(60).collect::<String>())
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
+    value.starts_with(|c: char| c.is_ascii_alphanumeric()) && value.chars().all(is_allowed)
 }
 
 /// The network configuration. Unknown fields are ignored, because runtimes and later CNI versions
@@ -234,7 +228,7 @@ pub(crate) struct NetConf {
     #[serde(
         rename = "cni.dev/valid-attachments",
         default,
-        deserialize_with = "given"
+        deserialize_with = "null_as_empty"
     )]
     valid: Option<Vec<ValidAttachment>>,
 }
@@ -283,6 +277,7 @@ struct PortMapping {
 }
 
 impl PortMapping {
+    /// The mapping in the router's syntax: `[HOST_IP:]HOST_PORT:CONTAINER_PORT/PROTOCOL`.
     fn text(&self) -> String {
         let Self {
             host_port,
@@ -306,7 +301,7 @@ struct ValidAttachment {
 
 /// Deserializes an explicit `null` as an empty list, to distinguish it from a missing field
 /// (`None`).
-fn given<'de, D: Deserializer<'de>>(
+fn null_as_empty<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<ValidAttachment>>, D::Error> {
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
@@ -330,11 +325,7 @@ impl NetConf {
                 "ipam type {kind} is not a valid plugin name"
             )));
         }
-        if conf
-            .socket
-            .as_ref()
-            .is_some_and(|socket| !socket.starts_with('/'))
-        {
+        if !conf.socket().starts_with('/') {
             return Err(Error::configuration(
                 "the socket field must be an absolute path",
             ));
@@ -349,7 +340,10 @@ impl NetConf {
 
     /// The delegated IPAM plugin, or `None` if the router allocates addresses.
     pub(crate) fn delegate(&self) -> Option<&str> {
-        Some(self.ipam.kind.as_str()).filter(|kind| !kind.is_empty() && *kind != OWN_IPAM)
+        match self.ipam.kind.as_str() {
+            "" | OWN_IPAM => None,
+            plugin => Some(plugin),
+        }
     }
 
     /// The requested MTU.
@@ -359,21 +353,20 @@ impl NetConf {
 
     /// The requested addresses. Precedence: `runtimeConfig`, then `args.cni`, then `CNI_ARGS`.
     pub(crate) fn addresses(&self, arguments: &[String]) -> Vec<String> {
-        let requested = self
-            .requested()
-            .filter_map(|requested| requested.ips.clone());
-        requested
-            .chain([arguments.to_vec()])
+        self.requested()
+            .filter_map(|section| section.ips.as_deref())
             .find(|ips| !ips.is_empty())
-            .unwrap_or_default()
+            .unwrap_or(arguments)
+            .to_vec()
     }
 
     /// The requested MAC address. Precedence: `runtimeConfig`, then `args.cni`, then `CNI_ARGS`.
     pub(crate) fn mac(&self, argument: Option<&str>) -> Option<String> {
-        let requested = self
-            .requested()
-            .find_map(|requested| requested.mac.clone().filter(|mac| !mac.is_empty()));
-        requested.or_else(|| argument.map(str::to_owned))
+        self.requested()
+            .filter_map(|section| section.mac.as_deref())
+            .find(|mac| !mac.is_empty())
+            .or(argument)
+            .map(str::to_owned)
     }
 
     /// Returns the ports to publish, in the router's syntax. Only `runtimeConfig` is read. Port
@@ -386,6 +379,7 @@ impl NetConf {
             .collect()
     }
 
+    /// The sections that can request addresses, by precedence.
     fn requested(&self) -> impl Iterator<Item = &RuntimeConfig> {
         let older = self.args.as_ref().and_then(|args| args.cni.as_ref());
         self.runtime_config.iter().chain(older)
@@ -394,11 +388,9 @@ impl NetConf {
     /// Parses `prevResult`. In ADD it is the previous plugin's result; in later verbs it is the
     /// result of ADD.
     pub(crate) fn previous(&self) -> Result<Option<CniResult>, Error> {
-        let previous = self
-            .prev_result
+        self.prev_result
             .as_ref()
-            .filter(|previous| !previous.is_null());
-        previous
+            .filter(|previous| !previous.is_null())
             .map(CniResult::parse)
             .transpose()
             .map_err(|error| Error::configuration(format!("prevResult cannot be decoded: {error}")))

@@ -17,6 +17,8 @@ pub(crate) struct Error {
     pub(crate) details: String,
 }
 
+/// The specification's code for "try again later".
+const TRY_AGAIN: u32 = 11;
 /// The plugin-specific error code for an operation that the router or the kernel rejected. The
 /// specification defines no code for this case.
 const REJECTED: u32 = 100;
@@ -60,7 +62,12 @@ impl Error {
 
     /// Error code 11: a transient condition; the runtime should retry later.
     pub(crate) fn try_again(msg: impl Into<String>) -> Self {
-        Self::new(11, msg)
+        Self::new(TRY_AGAIN, msg)
+    }
+
+    /// Whether the error has the code of [`Self::try_again`].
+    pub(crate) fn is_transient(&self) -> bool {
+        self.code == TRY_AGAIN
     }
 
     /// Error code 50: the plugin is not available and cannot serve ADD.
@@ -95,6 +102,11 @@ impl Error {
             error: self,
         })
     }
+}
+
+/// Truncates and quotes a value for an error message.
+pub(crate) fn shown(value: &str) -> String {
+    format!("{:?}", value.chars().take(60).collect::<String>())
 }
 
 impl From<ApiError> for Error {

@@ -20,10 +20,13 @@ pub(crate) fn add(
     conf: &NetConf,
     system: &mut impl System,
 ) -> Result<CniResult, Error> {
+    // An earlier DEL may still be pending. Replay it now, so that it cannot undo this ADD.
     let operation = PendingOperation::Release(call.name.clone());
     system.replay_pending(&operation)?;
+
+    // Each address is one request, in which `None` lets the router choose.
     let asked = conf.addresses(&call.arguments.addresses);
-    let each: Vec<Option<String>> = if asked.is_empty() {
+    let wanted: Vec<Option<String>> = if asked.is_empty() {
         vec![None]
     } else {
         asked.into_iter().map(Some).collect()
@@ -32,7 +35,7 @@ pub(crate) fn add(
         dns: conf.dns.clone().unwrap_or_default(),
         ..CniResult::default()
     };
-    for address in each {
+    for address in wanted {
         let lease = CniLease {
             name: call.name.clone(),
             network: conf.name.clone(),
@@ -45,12 +48,14 @@ pub(crate) fn add(
         fault::reached("asked");
         match leased {
             Ok(Response::Addresses(addresses)) => {
-                let ip = |address: String| {
+                for address in addresses {
+                    let mut ip = Ip::new(address, None, None);
                     // The configured gateway applies to IPv4 only.
-                    let gateway = conf.ipam.gateway.clone().filter(|_| !address.contains(':'));
-                    Ip::new(address, gateway, None)
-                };
-                result.ips.extend(addresses.into_iter().map(ip));
+                    if !ip.is_ipv6() {
+                        ip.gateway.clone_from(&conf.ipam.gateway);
+                    }
+                    result.ips.push(ip);
+                }
             }
             Ok(_) => return Err(unexpected_response()),
             Err(error) => {
@@ -77,16 +82,23 @@ pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) ->
     let Response::Addresses(held) = system.send(&asked)? else {
         return Err(unexpected_response());
     };
-    let bare = |address: &str| address.split('/').next().unwrap_or_default().to_owned();
-    let held: Vec<String> = held.iter().map(|address| bare(address)).collect();
+
+    let without_prefix = |address: &str| address.split('/').next().unwrap_or_default().to_owned();
+    let held: Vec<String> = held.iter().map(|address| without_prefix(address)).collect();
     let previous = conf.previous()?.unwrap_or_default();
     // `prevResult` may also contain addresses from other plugins, so one match with the router's
     // leases is enough.
-    let expected: Vec<String> = previous.ips.iter().map(|ip| bare(&ip.address)).collect();
+    let expected: Vec<String> = previous
+        .ips
+        .iter()
+        .map(|ip| without_prefix(&ip.address))
+        .collect();
     if expected.is_empty() || expected.iter().any(|address| held.contains(address)) {
         return Ok(());
     }
-    let (id, expected, held) = (call.name.lease_id(), expected.join(", "), held.join(", "));
+    let id = call.name.lease_id();
+    let expected = expected.join(", ");
+    let held = held.join(", ");
     Err(Error::rejected(format!(
         "{id} has the addresses {held}, but prevResult has {expected}"
     )))

@@ -35,16 +35,21 @@ fn main() -> ExitCode {
         .collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     if let [_, "netavark", socket, command @ ..] = words.as_slice() {
-        let mut host = io::host::ThisHost::at(socket, netavark::START_TIMEOUT);
-        return match netavark::run(command, stdio::read, &mut host) {
-            Ok(document) => stdio::done(document.as_deref()),
-            Err(error) => stdio::failed(&serde_json::json!({"error": error.msg}).to_string()),
-        };
+        return run_netavark(socket, command);
     }
+
     let mut version = Version::NEWEST;
     match run(&mut version) {
         Ok(document) => stdio::done(document.as_deref()),
         Err(error) => stdio::failed(&error.document(version)),
+    }
+}
+
+fn run_netavark(socket: &str, command: &[&str]) -> ExitCode {
+    let mut host = io::host::ThisHost::at(socket, netavark::START_TIMEOUT);
+    match netavark::run(command, stdio::read, &mut host) {
+        Ok(document) => stdio::done(document.as_deref()),
+        Err(error) => stdio::failed(&serde_json::json!({"error": error.msg}).to_string()),
     }
 }
 
@@ -56,19 +61,21 @@ fn run(version: &mut Version) -> Result<Document, Error> {
         // VERSION must succeed even without a valid configuration.
         return Ok(Some(version::document(&stdio::read().unwrap_or_default())));
     }
-    let call = CniCall::parse(Verb::parse(environment.command.as_deref())?, &environment)?;
+
+    let verb = Verb::parse(environment.command.as_deref())?;
+    let call = CniCall::parse(verb, &environment)?;
     let input = stdio::read()?;
     *version = Version::of(&input)?;
     version.allows(call.verb)?;
     let conf = NetConf::parse(&input)?;
     let mut host = io::host::ThisHost::new(&conf, &environment, input);
     io::fault::reached("parsed");
-    let plugin = if environment.name == "weft-ipam" {
-        run_ipam
+
+    let result = if environment.name == "weft-ipam" {
+        run_ipam(&call, &conf, &mut host)?
     } else {
-        run_net
+        run_net(&call, &conf, &mut host)?
     };
-    let result = plugin(&call, &conf, &mut host)?;
     io::fault::reached("done");
     Ok(result.map(|result| result.document(*version)))
 }

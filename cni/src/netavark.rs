@@ -2,7 +2,7 @@
 //! `weft-net netavark SOCKET COMMAND [NETNS]`.
 //!
 //! ```text
-//! podman network create    create      checks the options, and returns the network that Podman stores
+//! podman network create    create      checks the options; returns the network that Podman stores
 //! a container starts       setup       as CNI's ADD; returns the addresses and the DNS server
 //! a container exits        teardown    as CNI's DEL
 //! ```
@@ -66,15 +66,19 @@ struct PortMapping {
 
 impl PortMapping {
     /// Returns each port in the router's syntax.
-    fn texts(&self) -> impl Iterator<Item = String> {
-        let colon = if self.host_ip.is_empty() { "" } else { ":" };
-        self.protocol.split(',').flat_map(move |protocol| {
-            (0..u32::from(self.range.max(1))).map(move |offset| {
+    fn texts(&self) -> Vec<String> {
+        let host_ip = &self.host_ip;
+        let colon = if host_ip.is_empty() { "" } else { ":" };
+        let mut texts = Vec::new();
+        for protocol in self.protocol.split(',') {
+            // The sums may exceed a `u16`. The router validates them.
+            for offset in 0..u32::from(self.range.max(1)) {
                 let host = u32::from(self.host_port) + offset;
                 let container = u32::from(self.container_port) + offset;
-                format!("{}{colon}{host}:{container}/{protocol}", self.host_ip)
-            })
-        })
+                texts.push(format!("{host_ip}{colon}{host}:{container}/{protocol}"));
+            }
+        }
+        texts
     }
 }
 
@@ -98,6 +102,7 @@ impl Container {
             .flatten()
             .map(String::as_str);
         let short_id = self.container_id.get(..12);
+        // The host name is the alias that follows the short ID.
         let hostname = aliases
             .clone()
             .skip_while(|alias| Some(*alias) != short_id)
@@ -169,7 +174,8 @@ pub(crate) fn run(
         ["setup", netns] => setup(&Container::parse(&read()?)?, netns, system)?,
         ["teardown", _] => {
             let interface = Container::parse(&read()?)?.interface();
-            return verbs::remove(system, &PendingOperation::Del(interface)).map(|()| None);
+            verbs::remove(system, &PendingOperation::Del(interface))?;
+            return Ok(None);
         }
         _ => {
             return Err(Error::environment(
@@ -190,10 +196,11 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
         network_only: names.network_only,
         ..Registration::default()
     };
+
     let mut cause = None;
     loop {
         match attach(&add, &registration, system) {
-            Err(error) if error.code == Error::try_again("").code => {
+            Err(error) if error.is_transient() => {
                 if !system.wait_for_router() {
                     // The deadline has cut this attempt short, so only an earlier one knows the
                     // cause.
@@ -210,27 +217,31 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
     }
 }
 
+/// Makes one attempt. Also returns the router's status, which names its DNS server.
 fn attach(
     add: &CniAdd,
     registration: &Registration,
     system: &mut impl System,
 ) -> Result<(CniAttached, Status), Error> {
     let namespace = system.open(&add.netns)?;
+    // An earlier teardown may still be pending, and must not undo this setup.
     system.replay_pending(&PendingOperation::Del(add.name.clone()))?;
+
     let Response::Status(status) = system.send(&Request::Status)? else {
         return Err(verbs::unexpected_response());
     };
     let name = &add.name;
-    if status
+    let has_other_interface = status
         .attachments
         .iter()
-        .any(|other| other.id == name.container && other.interface != name.ifname)
-    {
+        .any(|other| other.id == name.container && other.interface != name.ifname);
+    if has_other_interface {
         return Err(Error::configuration(
             "a container can join only one Weft network, because all of them share one layer 2 \
              segment: use one network, and separate its services with `weft policy apply`",
         ));
     }
+
     let attached = verbs::attach(system, add.clone(), namespace)?;
     if let Err(error) = register(&name.container, registration, system) {
         // netavark does not tear down a network whose setup has failed.
@@ -251,8 +262,13 @@ fn register(
             registration,
         })
     };
-    send(registration.clone())
-        .or_else(|refusal| send(registration.for_older_router(&refusal).ok_or(refusal)?))
+    match send(registration.clone()) {
+        Ok(response) => Ok(response),
+        Err(refusal) => {
+            let reduced = registration.for_older_router(&refusal).ok_or(refusal)?;
+            send(reduced)
+        }
+    }
 }
 
 /// Returns what Podman shows in `podman inspect`, and writes into the container's `resolv.conf`.

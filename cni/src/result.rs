@@ -4,7 +4,8 @@
 //! 0.1.0, 0.2.0   ip4 {ip, gateway, routes}, ip6 likewise, dns
 //! 0.3.0 – 0.4.0  interfaces, ips {version, interface, address, gateway}, routes, dns
 //! 1.0.0          the same without ips.version
-//! 1.1.0          interfaces also have mtu, socketPath, pciID; routes mtu, advmss, priority, table, scope
+//! 1.1.0          interfaces also have mtu, socketPath, pciID;
+//!                routes also have mtu, advmss, priority, table, scope
 //! ```
 
 use serde::{Deserialize, Serialize};
@@ -13,8 +14,8 @@ use serde_json::{Map, Value};
 use crate::version::Version;
 
 /// The interface and route fields that were added in version 1.1.0.
-const NEW_OF_INTERFACE: [&str; 3] = ["mtu", "socketPath", "pciID"];
-const NEW_OF_ROUTE: [&str; 5] = ["mtu", "advmss", "priority", "table", "scope"];
+const NEW_INTERFACE_FIELDS: [&str; 3] = ["mtu", "socketPath", "pciID"];
+const NEW_ROUTE_FIELDS: [&str; 5] = ["mtu", "advmss", "priority", "table", "scope"];
 
 /// The result of a verb in the newest format.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -50,8 +51,10 @@ pub(crate) struct Interface {
 /// An entry of `ips` in a CNI result: an assigned address and its gateway.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ip {
+    /// `4` or `6`, in results before version 1.0.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) version: Option<String>,
+    /// An index into the result's `interfaces`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) interface: Option<usize>,
     pub(crate) address: String,
@@ -130,6 +133,13 @@ impl Interface {
             ..Self::default()
         }
     }
+
+    fn for_version(&self, version: Version) -> Self {
+        Self {
+            extra: fields_for(&self.extra, &NEW_INTERFACE_FIELDS, version),
+            ..self.clone()
+        }
+    }
 }
 
 impl Ip {
@@ -147,12 +157,27 @@ impl Ip {
     pub(crate) fn is_ipv6(&self) -> bool {
         self.address.contains(':')
     }
+
+    fn for_version(&self, version: Version) -> Self {
+        let family = if self.is_ipv6() { "6" } else { "4" };
+        Self {
+            version: (version < Version::V1_0_0).then(|| family.to_owned()),
+            ..self.clone()
+        }
+    }
 }
 
 impl Route {
     /// Whether the route's destination is an IPv6 network.
     pub(crate) fn is_ipv6(&self) -> bool {
         self.dst.contains(':')
+    }
+
+    fn for_version(&self, version: Version) -> Self {
+        Self {
+            extra: fields_for(&self.extra, &NEW_ROUTE_FIELDS, version),
+            ..self.clone()
+        }
     }
 }
 
@@ -167,14 +192,9 @@ impl CniResult {
             dns,
             ..Self::default()
         };
-        for LegacyIp {
-            ip,
-            gateway,
-            routes,
-        } in ip4.into_iter().chain(ip6)
-        {
-            result.ips.push(Ip::new(ip, gateway, None));
-            result.routes.extend(routes);
+        for family in [ip4, ip6].into_iter().flatten() {
+            result.ips.push(Ip::new(family.ip, family.gateway, None));
+            result.routes.extend(family.routes);
         }
         Ok(result)
     }
@@ -182,6 +202,7 @@ impl CniResult {
     /// Appends this result to `prevResult`. DNS settings in this result, if any, replace the
     /// previous ones.
     pub(crate) fn after(self, mut previous: Self) -> Self {
+        // Addresses refer to interfaces by index, and ours come after the previous ones.
         let shift = previous.interfaces.len();
         let shifted = |ip: Ip| Ip {
             interface: ip.interface.map(|at| at + shift),
@@ -199,13 +220,13 @@ impl CniResult {
     /// Serializes the result in the format of `version`.
     pub(crate) fn document(&self, version: Version) -> String {
         if version <= Version::V0_2_0 {
-            self.in_old_format(version)
+            self.in_legacy_format(version)
         } else {
             self.in_new_format(version)
         }
     }
 
-    fn in_old_format(&self, version: Version) -> String {
+    fn in_legacy_format(&self, version: Version) -> String {
         #[derive(Serialize)]
         #[serde(rename_all = "camelCase")]
         struct Document<'a> {
@@ -218,10 +239,10 @@ impl CniResult {
             dns: &'a Dns,
         }
         // The legacy format holds only one address per address family, so use the first of each.
-        let family = |six: bool| {
-            let ip = self.ips.iter().find(|ip| ip.is_ipv6() == six)?;
-            let routes = self.routes.iter().filter(|route| route.is_ipv6() == six);
-            let routes = routes.map(|route| route.of(version)).collect();
+        let family = |ipv6: bool| {
+            let ip = self.ips.iter().find(|ip| ip.is_ipv6() == ipv6)?;
+            let routes = self.routes.iter().filter(|route| route.is_ipv6() == ipv6);
+            let routes = routes.map(|route| route.for_version(version)).collect();
             Some(LegacyIp {
                 ip: ip.address.clone(),
                 gateway: ip.gateway.clone(),
@@ -250,54 +271,32 @@ impl CniResult {
             #[serde(skip_serializing_if = "Dns::is_empty")]
             dns: &'a Dns,
         }
-        let ip = |ip: &Ip| {
-            let family = if ip.is_ipv6() { "6" } else { "4" };
-            Ip {
-                version: (version < Version::V1_0_0).then(|| family.to_owned()),
-                ..ip.clone()
-            }
-        };
         json(&Document {
             cni_version: version.as_str(),
             interfaces: self
                 .interfaces
                 .iter()
-                .map(|interface| interface.of(version))
+                .map(|interface| interface.for_version(version))
                 .collect(),
-            ips: self.ips.iter().map(ip).collect(),
-            routes: self.routes.iter().map(|route| route.of(version)).collect(),
+            ips: self.ips.iter().map(|ip| ip.for_version(version)).collect(),
+            routes: self
+                .routes
+                .iter()
+                .map(|route| route.for_version(version))
+                .collect(),
             dns: &self.dns,
         })
     }
 }
 
-impl Interface {
-    fn of(&self, version: Version) -> Self {
-        Self {
-            extra: known(&self.extra, &NEW_OF_INTERFACE, version),
-            ..self.clone()
-        }
-    }
-}
-
-impl Route {
-    fn of(&self, version: Version) -> Self {
-        Self {
-            extra: known(&self.extra, &NEW_OF_ROUTE, version),
-            ..self.clone()
-        }
-    }
-}
-
 /// Returns a copy of `extra`. If `version` is older than 1.1.0, the fields listed in `new` are
 /// omitted.
-fn known(extra: &Map<String, Value>, new: &[&str], version: Version) -> Map<String, Value> {
-    let keep = |key: &str| version >= Version::V1_1_0 || !new.contains(&key);
-    extra
-        .iter()
-        .filter(|(key, _)| keep(key))
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect()
+fn fields_for(extra: &Map<String, Value>, new: &[&str], version: Version) -> Map<String, Value> {
+    let mut fields = extra.clone();
+    if version < Version::V1_1_0 {
+        fields.retain(|key, _| !new.contains(&key.as_str()));
+    }
+    fields
 }
 
 /// Writes a document as JSON.

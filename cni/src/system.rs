@@ -40,7 +40,8 @@ pub(crate) trait System {
     /// The names of the interfaces on the host.
     fn host_interfaces(&mut self) -> Result<Vec<String>, Error>;
 
-    /// Reads the state of an interface in a namespace; `None` if it does not exist.
+    /// Reads the state of an interface in a namespace; `None` if it does not exist. The process
+    /// stays in that namespace.
     fn inspect(
         &mut self,
         namespace: Self::Namespace,
@@ -57,6 +58,15 @@ pub(crate) struct InterfaceState {
     pub(crate) mac: String,
     /// The interface's IP addresses in CIDR notation.
     pub(crate) addresses: Vec<String>,
-    /// All routes: destination, prefix length and gateway (`0.0.0.0` or `::` if there is none).
-    pub(crate) routes: Vec<(IpAddr, u8, IpAddr)>,
+    /// All routes of the namespace.
+    pub(crate) routes: Vec<KernelRoute>,
+}
+
+/// A route in a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KernelRoute {
+    pub(crate) destination: IpAddr,
+    pub(crate) prefix_len: u8,
+    /// `0.0.0.0` or `::` for an on-link route.
+    pub(crate) gateway: IpAddr,
 }

@@ -27,7 +27,7 @@ impl Version {
         Self::V1_0_0,
         Self::V1_1_0,
     ];
-    /// The version that is used when none is requested.
+    /// The version of VERSION's response and of errors, unless the configuration names one.
     pub(crate) const NEWEST: Self = Self::V1_1_0;
 
     /// The version as text.
@@ -73,10 +73,11 @@ impl Version {
         if self >= since {
             return Ok(());
         }
-        let (verb, own) = (verb.as_str(), self.as_str());
         Err(Error::incompatible(format!(
-            "{verb} needs cniVersion {} or later, not {own}",
-            since.as_str()
+            "{} needs cniVersion {} or later, not {}",
+            verb.as_str(),
+            since.as_str(),
+            self.as_str()
         )))
     }
 }

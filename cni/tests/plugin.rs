@@ -187,7 +187,12 @@ fn without_a_router_del_stores_one_private_file_and_status_is_50() {
         error(&plugin("STATUS", &[], dir.conf("1.1.0").as_bytes()))["code"],
         50
     );
-    let gc = json!({"cniVersion": "1.1.0", "name": "n", "socket": dir.0.join("none"), "cni.dev/valid-attachments": []});
+    let gc = json!({
+        "cniVersion": "1.1.0",
+        "name": "n",
+        "socket": dir.0.join("none"),
+        "cni.dev/valid-attachments": [],
+    });
     assert_eq!(
         error(&plugin("GC", &[], gc.to_string().as_bytes()))["code"],
         11
@@ -217,7 +222,12 @@ fn a_delegated_plugin_is_found_in_cni_path_and_its_error_is_passed_on() {
     );
     fs::write(&binary, script).unwrap();
     fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
-    let conf = json!({"cniVersion": "1.1.0", "name": "n", "socket": dir.0.join("weft.sock"), "ipam": {"type": "other"}});
+    let conf = json!({
+        "cniVersion": "1.1.0",
+        "name": "n",
+        "socket": dir.0.join("weft.sock"),
+        "ipam": {"type": "other"},
+    });
     let conf = conf.to_string();
     let path = format!("/no/such:{}", dir.0.display());
     let failed = error(&plugin("DEL", &[("CNI_PATH", &path)], conf.as_bytes()));

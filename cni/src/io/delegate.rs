@@ -25,6 +25,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the plugin may take to exit after closing stdout.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Interval between two checks whether the plugin has exited.
+const EXIT_POLL: Duration = Duration::from_millis(2);
+
 /// Runs a delegated IPAM plugin. Only ADD returns a result.
 pub(super) fn run(
     plugin: &str,
@@ -35,15 +38,16 @@ pub(super) fn run(
     let binary = find(plugin, directories.unwrap_or_default())?;
     let failed =
         |error: io::Error| Error::rejected(format!("IPAM plugin {}: {error}", binary.display()));
-    let mut command = Command::new(&binary);
-    command.env("CNI_COMMAND", verb.as_str());
-    let child = command
-        .stdin(Stdio::from(file_of(input).map_err(failed)?))
+    let stdin = memfd_with(input).map_err(failed)?;
+    let child = Command::new(&binary)
+        .env("CNI_COMMAND", verb.as_str())
+        .stdin(stdin)
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
         .spawn()
         .map_err(failed)?;
     let (status, output) = Running(child).finish().map_err(failed)?;
+
     if !status.success() {
         return Err(plugin_error(plugin, status, &output));
     }
@@ -62,18 +66,19 @@ fn find(plugin: &str, directories: &str) -> Result<PathBuf, Error> {
             "CNI_PATH is missing, so IPAM plugin {plugin} cannot be found"
         )));
     }
-    let paths = directories
+    directories
         .split(':')
-        .filter(|directory| directory.starts_with('/'));
-    let mut paths = paths.map(|directory| Path::new(directory).join(plugin));
-    paths.find(|path| path.is_file()).ok_or_else(|| {
-        Error::environment(format!("IPAM plugin {plugin} was not found in CNI_PATH"))
-    })
+        .filter(|directory| directory.starts_with('/'))
+        .map(|directory| Path::new(directory).join(plugin))
+        .find(|path| path.is_file())
+        .ok_or_else(|| {
+            Error::environment(format!("IPAM plugin {plugin} was not found in CNI_PATH"))
+        })
 }
 
 /// Copies `input` to a memfd that serves as the plugin's stdin. Unlike a pipe, a memfd never blocks
 /// the writer.
-fn file_of(input: &[u8]) -> io::Result<OwnedFd> {
+fn memfd_with(input: &[u8]) -> io::Result<OwnedFd> {
     let mut file = std::fs::File::from(memfd_create(c"netconf", MFdFlags::MFD_CLOEXEC)?);
     file.write_all(input)?;
     file.rewind()?;
@@ -86,6 +91,13 @@ struct Running(Child);
 impl Running {
     /// Reads the plugin's stdout and waits for it to exit.
     fn finish(mut self) -> io::Result<(ExitStatus, Vec<u8>)> {
+        let output = self.read_output()?;
+        let status = self.wait_for_exit()?;
+        Ok((status, output))
+    }
+
+    /// Reads on a thread, because a read from a pipe has no timeout.
+    fn read_output(&mut self) -> io::Result<Vec<u8>> {
         let stdout = self.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let (sender, receiver) = mpsc::channel();
         thread::Builder::new()
@@ -96,15 +108,18 @@ impl Running {
                 // Sending fails only if the receiver has already timed out.
                 let _ = sender.send(read.map(|_| output));
             })?;
-        let output = receiver
+        receiver
             .recv_timeout(ANSWER_TIMEOUT)
-            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    }
+
+    fn wait_for_exit(&mut self) -> io::Result<ExitStatus> {
         let mut left = EXIT_TIMEOUT;
         loop {
             if let Some(status) = self.0.try_wait()? {
-                return Ok((status, output));
+                return Ok(status);
             }
-            let step = Duration::from_millis(2).min(left);
+            let step = EXIT_POLL.min(left);
             if step.is_zero() {
                 return Err(io::ErrorKind::TimedOut.into());
             }

@@ -30,7 +30,9 @@ const START_RETRIES: u32 = 60;
 pub(crate) struct ThisHost {
     router: Client,
     socket: PathBuf,
+    /// The value of `CNI_PATH`.
     path: Option<String>,
+    /// The configuration as it was read from stdin.
     input: Vec<u8>,
 }
 
@@ -58,7 +60,11 @@ impl ThisHost {
     fn wait_for_start(&mut self) {
         let socket = weft_api::attach_socket(&self.socket);
         for _ in 0..START_RETRIES {
-            if socket.exists() || !self.wait_for_router() {
+            if socket.exists() {
+                break;
+            }
+            let has_time = self.wait_for_router();
+            if !has_time {
                 break;
             }
         }
@@ -82,17 +88,16 @@ impl System for ThisHost {
     }
 
     fn open(&mut self, path: &str) -> Result<Namespace, Error> {
-        let namespace = Namespace::open(path).map_err(rejected)?;
-        namespace.refuse_own().map_err(rejected)?;
+        let namespace = Namespace::open(path).map_err(netns_error)?;
+        namespace.refuse_own().map_err(netns_error)?;
         Ok(namespace)
     }
 
     fn send_add(&mut self, add: CniAdd, namespace: Namespace) -> Result<Response, Error> {
-        let descriptors = namespace.into_descriptors().map_err(rejected)?;
+        let descriptors = namespace.into_descriptors().map_err(netns_error)?;
         self.wait_for_start();
-        Ok(self
-            .router
-            .call_with_as(&Request::CniAdd(Box::new(add)), &descriptors)?)
+        let request = Request::CniAdd(Box::new(add));
+        Ok(self.router.call_with_as(&request, &descriptors)?)
     }
 
     fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<CniResult>, Error> {
@@ -110,11 +115,8 @@ impl System for ThisHost {
     }
 
     fn replay_pending(&mut self, operation: &PendingOperation) -> Result<(), Error> {
-        Ok(pending::replay(
-            &pending_directory(&self.socket),
-            operation,
-            &self.router,
-        )?)
+        let directory = pending_directory(&self.socket);
+        Ok(pending::replay(&directory, operation, &self.router)?)
     }
 
     fn host_interfaces(&mut self) -> Result<Vec<String>, Error> {
@@ -138,6 +140,6 @@ impl System for ThisHost {
 
 /// Converts a namespace error to a CNI error that names `CNI_NETNS`, the variable that supplied the
 /// path.
-fn rejected(error: NetnsError) -> Error {
+fn netns_error(error: NetnsError) -> Error {
     Error::environment(format!("CNI_NETNS: {error}"))
 }

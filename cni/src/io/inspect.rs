@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     fs, io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{Ipv4Addr, Ipv6Addr},
     os::fd::AsFd,
 };
 
@@ -16,7 +16,7 @@ use nix::{
     sched::{CloneFlags, setns},
 };
 
-use crate::system::InterfaceState;
+use crate::system::{InterfaceState, KernelRoute};
 
 /// The names of the interfaces in the current namespace.
 pub(super) fn interfaces() -> io::Result<Vec<String>> {
@@ -31,43 +31,34 @@ pub(super) fn enter(namespace: &impl AsFd, ifname: &str) -> io::Result<Option<In
     };
     state.routes = routes(&fs::read_to_string("/proc/thread-self/net/route")?);
     // A kernel without IPv6 does not have this file.
-    state.routes.extend(routes6(
-        &fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default(),
-    ));
+    let table = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
+    state.routes.extend(routes6(&table));
     Ok(Some(state))
 }
 
 fn read_interfaces() -> io::Result<BTreeMap<String, InterfaceState>> {
     let mut found: BTreeMap<String, InterfaceState> = BTreeMap::new();
-    for part in getifaddrs()? {
-        let state = found.entry(part.interface_name).or_default();
-        state.up = part.flags.contains(InterfaceFlags::IFF_UP);
-        let Some(address) = part.address else {
+    // An interface has one entry for its link, and one for each of its addresses.
+    for entry in getifaddrs()? {
+        let state = found.entry(entry.interface_name).or_default();
+        state.up = entry.flags.contains(InterfaceFlags::IFF_UP);
+        let Some(address) = entry.address else {
             continue;
         };
         if let Some(mac) = address.as_link_addr().and_then(|link| link.addr()) {
             let [a, b, c, d, e, f] = mac;
             state.mac = format!("{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{f:02x}");
         }
-        if let Some(four) = address.as_sockaddr_in() {
-            let mask = part
-                .netmask
-                .and_then(|mask| mask.as_sockaddr_in().map(|mask| mask.ip().to_bits()));
-            state.addresses.push(format!(
-                "{}/{}",
-                four.ip(),
-                mask.map_or(32, u32::count_ones)
-            ));
+        let netmask = entry.netmask.as_ref();
+        if let Some(ipv4) = address.as_sockaddr_in() {
+            let mask = netmask.and_then(|mask| mask.as_sockaddr_in());
+            let prefix_len = mask.map_or(32, |mask| mask.ip().to_bits().count_ones());
+            state.addresses.push(format!("{}/{prefix_len}", ipv4.ip()));
         }
-        if let Some(six) = address.as_sockaddr_in6() {
-            let mask = part
-                .netmask
-                .and_then(|mask| mask.as_sockaddr_in6().map(|mask| mask.ip().to_bits()));
-            state.addresses.push(format!(
-                "{}/{}",
-                six.ip(),
-                mask.map_or(128, u128::count_ones)
-            ));
+        if let Some(ipv6) = address.as_sockaddr_in6() {
+            let mask = netmask.and_then(|mask| mask.as_sockaddr_in6());
+            let prefix_len = mask.map_or(128, |mask| mask.ip().to_bits().count_ones());
+            state.addresses.push(format!("{}/{prefix_len}", ipv6.ip()));
         }
     }
     Ok(found)
@@ -75,7 +66,7 @@ fn read_interfaces() -> io::Result<BTreeMap<String, InterfaceState>> {
 
 /// Parses `/proc/net/route`: `Iface Destination Gateway Flags RefCnt Use Metric Mask …`, with
 /// addresses in host byte order.
-fn routes(table: &str) -> Vec<(IpAddr, u8, IpAddr)> {
+fn routes(table: &str) -> Vec<KernelRoute> {
     let address = |word: &str| {
         let bits = u32::from_str_radix(word, 16).ok()?;
         Some(Ipv4Addr::from(bits.to_ne_bytes()))
@@ -85,30 +76,28 @@ fn routes(table: &str) -> Vec<(IpAddr, u8, IpAddr)> {
         let [_, destination, gateway, _, _, _, _, mask, ..] = words.as_slice() else {
             return None;
         };
-        let length = u8::try_from(address(mask)?.to_bits().leading_ones()).ok()?;
-        Some((
-            address(destination)?.into(),
-            length,
-            address(gateway)?.into(),
-        ))
+        Some(KernelRoute {
+            destination: address(destination)?.into(),
+            prefix_len: u8::try_from(address(mask)?.to_bits().leading_ones()).ok()?,
+            gateway: address(gateway)?.into(),
+        })
     };
     table.lines().skip(1).filter_map(route).collect()
 }
 
 /// Parses `/proc/net/ipv6_route`: `destination length source length gateway …`, all in hex.
-fn routes6(table: &str) -> Vec<(IpAddr, u8, IpAddr)> {
+fn routes6(table: &str) -> Vec<KernelRoute> {
     let address = |word: &str| Some(Ipv6Addr::from_bits(u128::from_str_radix(word, 16).ok()?));
     let route = |line: &str| {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let [destination, length, _, _, gateway, ..] = words.as_slice() else {
             return None;
         };
-        let length = u8::from_str_radix(length, 16).ok()?;
-        Some((
-            address(destination)?.into(),
-            length,
-            address(gateway)?.into(),
-        ))
+        Some(KernelRoute {
+            destination: address(destination)?.into(),
+            prefix_len: u8::from_str_radix(length, 16).ok()?,
+            gateway: address(gateway)?.into(),
+        })
     };
     table.lines().filter_map(route).collect()
 }
@@ -124,20 +113,28 @@ mod tests {
                      \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                      eth0\t00000000\t0100200A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                      eth0\t0000200A\t00000000\t0001\t0\t0\t0\t0000F0FF\t0\t0\t0\n";
-        let ip = |text: &str| text.parse().unwrap();
-        let none = ip("0.0.0.0");
+        let route = |destination: &str, prefix_len, gateway: &str| KernelRoute {
+            destination: destination.parse().unwrap(),
+            prefix_len,
+            gateway: gateway.parse().unwrap(),
+        };
         assert_eq!(
             routes(table),
-            [(none, 0, ip("10.32.0.1")), (ip("10.32.0.0"), 12, none)]
+            [
+                route("0.0.0.0", 0, "10.32.0.1"),
+                route("10.32.0.0", 12, "0.0.0.0")
+            ]
         );
         let table = "fd00003200000000000000000a200000 6c 00000000000000000000000000000000 00 \
                      00000000000000000000000000000000 00000100 00000001 00000000 00000001 eth0\n\
                      00000000000000000000000000000000 00 00000000000000000000000000000000 00 \
                      fd00003200000000000000000a200001 00000400 00000001 00000000 00000003 eth0\n";
-        let (none, gateway) = (ip("::"), ip("fd00:32::a20:1"));
         assert_eq!(
             routes6(table),
-            [(ip("fd00:32::a20:0"), 108, none), (none, 0, gateway)]
+            [
+                route("fd00:32::a20:0", 108, "::"),
+                route("::", 0, "fd00:32::a20:1")
+            ]
         );
     }
 

@@ -32,23 +32,25 @@ pub(super) fn store(directory: &Path, operation: &PendingOperation) -> io::Resul
         .create(directory)?;
     let path = directory.join(operation.file());
     let temporary = directory.join(format!(".{}", process::id()));
-    let mut options = OpenOptions::new();
-    options
+
+    fault::reached("noting");
+    let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .custom_flags(nix::libc::O_NOFOLLOW);
-    fault::reached("noting");
-    let mut file = options.open(&temporary)?;
+        .custom_flags(nix::libc::O_NOFOLLOW)
+        .open(&temporary)?;
     file.try_lock()?;
     // The router may run as another user. The directory is private.
     file.set_permissions(fs::Permissions::from_mode(0o644))?;
     file.write_all(crate::result::json(operation).as_bytes())?;
     file.sync_all()?;
     fault::reached("noted-aside");
+
     fs::rename(&temporary, &path)?;
     fault::reached("noted");
+    // A rename is durable only once its directory is synced.
     File::open(directory)?.sync_all()
 }
 
@@ -63,6 +65,7 @@ pub(super) fn replay(
     if fs::symlink_metadata(&path).is_err() {
         return Ok(());
     }
+
     let broken = |error: io::Error| ApiError::failed(format!("{}: {error}", path.display()));
     let lock = File::open(directory).map_err(broken)?;
     loop {
@@ -81,6 +84,7 @@ pub(super) fn replay(
             Err(TryLockError::WouldBlock) => thread::sleep(LOCK_RETRY_INTERVAL),
         }
     }
+
     if fs::symlink_metadata(&path).is_err() {
         return Ok(()); // The router has replayed it in the meantime.
     }

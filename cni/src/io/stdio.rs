@@ -48,10 +48,8 @@ pub(crate) fn read() -> Result<Vec<u8>, Error> {
 /// Waits until stdin is readable.
 fn wait(stdin: &impl AsFd) -> Result<(), Error> {
     loop {
-        match poll(
-            &mut [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)],
-            PollTimeout::from(INPUT_TIMEOUT_MS),
-        ) {
+        let mut fds = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
+        match poll(&mut fds, PollTimeout::from(INPUT_TIMEOUT_MS)) {
             Ok(0) => {
                 return Err(Error::unreadable(
                     "timed out after 10 s waiting for the network configuration on stdin",
@@ -70,15 +68,19 @@ fn unreadable(error: &io::Error) -> Error {
 
 /// Prints the result, if there is one, and returns the exit code.
 pub(crate) fn done(document: Option<&str>) -> ExitCode {
-    match document.map(print) {
-        None | Some(Ok(())) => ExitCode::SUCCESS,
+    let Some(document) = document else {
+        return ExitCode::SUCCESS;
+    };
+    match print(document) {
+        Ok(()) => ExitCode::SUCCESS,
         // Printing the result failed. The runtime will treat the pod as failed and delete it.
-        Some(Err(_)) => ExitCode::FAILURE,
+        Err(_) => ExitCode::FAILURE,
     }
 }
 
 /// Prints an error document to stdout and returns the failure exit code.
 pub(crate) fn failed(document: &str) -> ExitCode {
+    // The exit code reports the failure even if stdout is closed.
     let _ = print(document);
     ExitCode::FAILURE
 }

@@ -11,53 +11,61 @@ use crate::error::Error;
 /// The label in which Compose records the project of a network.
 const PROJECT: &str = "com.docker.compose.project";
 
-/// The settings that Weft cannot honour: a JSON pointer into the network, the flag, and the reason.
-const REFUSED: [(&str, &str, &str); 9] = [
-    (
-        "/internal",
-        "--internal",
-        "restrict the containers with an egress policy instead",
-    ),
-    (
-        "/ipv6_enabled",
-        "--ipv6",
-        "to enable IPv6, launch the routers with --ipv6-prefix",
-    ),
-    (
-        "/network_interface",
-        "--interface-name",
-        "all Weft networks use the router's bridge",
-    ),
-    (
-        "/network_dns_servers",
-        "--dns",
-        "the router forwards queries to the host's resolvers",
-    ),
-    (
-        "/routes",
-        "--route",
-        "the host routes the containers' external traffic",
-    ),
-    (
-        "/ipam_options/driver",
-        "--ipam-driver",
-        "the routers allocate the addresses",
-    ),
-    (
-        "/subnets/0/gateway",
-        "--gateway",
-        "each host is the gateway of its containers",
-    ),
-    (
-        "/subnets/0/lease_range",
-        "--ip-range",
-        "use a smaller --subnet instead",
-    ),
-    (
-        "/subnets/1",
-        "the second --subnet",
-        "a Weft network has one",
-    ),
+/// A setting that Weft cannot honour.
+struct Unsupported {
+    /// A JSON pointer into the network.
+    pointer: &'static str,
+    /// The flag of `podman network create` that sets it.
+    flag: &'static str,
+    reason: &'static str,
+}
+
+const UNSUPPORTED: [Unsupported; 9] = [
+    Unsupported {
+        pointer: "/internal",
+        flag: "--internal",
+        reason: "restrict the containers with an egress policy instead",
+    },
+    Unsupported {
+        pointer: "/ipv6_enabled",
+        flag: "--ipv6",
+        reason: "to enable IPv6, launch the routers with --ipv6-prefix",
+    },
+    Unsupported {
+        pointer: "/network_interface",
+        flag: "--interface-name",
+        reason: "all Weft networks use the router's bridge",
+    },
+    Unsupported {
+        pointer: "/network_dns_servers",
+        flag: "--dns",
+        reason: "the router forwards queries to the host's resolvers",
+    },
+    Unsupported {
+        pointer: "/routes",
+        flag: "--route",
+        reason: "the host routes the containers' external traffic",
+    },
+    Unsupported {
+        pointer: "/ipam_options/driver",
+        flag: "--ipam-driver",
+        reason: "the routers allocate the addresses",
+    },
+    Unsupported {
+        pointer: "/subnets/0/gateway",
+        flag: "--gateway",
+        reason: "each host is the gateway of its containers",
+    },
+    Unsupported {
+        pointer: "/subnets/0/lease_range",
+        flag: "--ip-range",
+        reason: "use a smaller --subnet instead",
+    },
+    Unsupported {
+        pointer: "/subnets/1",
+        flag: "the second --subnet",
+        reason: "a Weft network has one",
+    },
 ];
 
 /// The fields of a network that the plugin uses.
@@ -82,17 +90,16 @@ impl Network {
     /// Gives an address the prefix length of the subnet. Without one, the router uses that of its
     /// range.
     pub(super) fn with_prefix(&self, address: &str) -> String {
-        let subnet = self.subnet().and_then(|subnet| subnet.split_once('/'));
-        subnet.map_or_else(
-            || address.to_owned(),
-            |(_, length)| format!("{address}/{length}"),
-        )
+        match self.subnet().and_then(|subnet| subnet.split_once('/')) {
+            Some((_, length)) => format!("{address}/{length}"),
+            None => address.to_owned(),
+        }
     }
 
     /// The namespace of the containers' names.
     pub(super) fn namespace(&self) -> Option<&str> {
-        // Podman cannot edit a stored network. Ignoring its `group` would take its containers out
-        // of their policies.
+        // Older networks call the option `group`, and Podman cannot edit a stored network. Ignoring
+        // it would take their containers out of their policies.
         self.option("namespace").or_else(|| self.option("group"))
     }
 
@@ -114,20 +121,13 @@ pub(super) fn create(input: &[u8]) -> Result<Value, Error> {
         serde_json::from_slice(input).map_err(undecodable)?;
     let mut stored = Value::Object(fields);
     let mut network = Network::deserialize(&stored).map_err(undecodable)?;
-    let unset = [Value::Null, json!(false), json!(""), json!([])];
-    for (pointer, flag, reason) in REFUSED {
-        if stored
-            .pointer(pointer)
-            .is_some_and(|value| !unset.contains(value))
-        {
-            return Err(Error::configuration(format!("remove {flag}: {reason}")));
-        }
-    }
+    refuse_unsupported(&stored)?;
+
     let options = network.options.get_or_insert_default();
-    if let Some(key) = options
+    let unknown = options
         .keys()
-        .find(|key| !["namespace", "mtu"].contains(&key.as_str()))
-    {
+        .find(|key| !matches!(key.as_str(), "namespace" | "mtu"));
+    if let Some(key) = unknown {
         return Err(Error::configuration(format!(
             "remove --opt {key}: Weft has only namespace and mtu"
         )));
@@ -138,17 +138,31 @@ pub(super) fn create(input: &[u8]) -> Result<Value, Error> {
             .entry("namespace".to_owned())
             .or_insert_with(|| project.to_owned());
     }
-    if let Some(namespace) = network
-        .namespace()
-        .filter(|namespace| container_name(namespace).is_none())
+    if let Some(namespace) = network.namespace()
+        && container_name(namespace).is_none()
     {
         return Err(Error::configuration(format!(
             "the namespace {namespace:?} is not a DNS label: set --opt namespace"
         )));
     }
+    // A malformed MTU must fail now, and not when a container starts.
     network.mtu()?;
+
     stored["options"] = json!(network.options);
     // With any other driver than its own, Podman allocates no addresses.
     stored["ipam_options"] = json!({"driver": "weft"});
     Ok(stored)
+}
+
+fn refuse_unsupported(network: &Value) -> Result<(), Error> {
+    let unset = [Value::Null, json!(false), json!(""), json!([])];
+    for setting in UNSUPPORTED {
+        if let Some(value) = network.pointer(setting.pointer)
+            && !unset.contains(value)
+        {
+            let Unsupported { flag, reason, .. } = setting;
+            return Err(Error::configuration(format!("remove {flag}: {reason}")));
+        }
+    }
+    Ok(())
 }

@@ -1,11 +1,12 @@
 //! ADD: attaches a pod.
 //!
 //! ```text
-//! open the namespace ─► get addresses from the delegated IPAM plugin, if any ─► router attaches the pod ─► result
-//!                       release them ◄───────────────────────────────────────── router rejects the pod
+//! open the namespace ─► get addresses from the delegated ─► router attaches the pod ─► result
+//!                       IPAM plugin, if any
+//!                       release them ◄───────────────────── router rejects the pod
 //! ```
 
-use weft_api::{CniAdd, CniAttached, CniName, CniRoute, PendingOperation, container_name};
+use weft_api::{CniAdd, CniAttached, CniRoute, PendingOperation, container_name};
 
 use super::{ADDRESS_TIMEOUT_MS, unexpected_response};
 use crate::{
@@ -34,8 +35,12 @@ pub(crate) fn add(
     // An earlier DEL of this interface may still be pending. Replay it now, so that it cannot undo
     // this ADD.
     system.replay_pending(&PendingOperation::Del(call.name.clone()))?;
+
     let mut ours = match conf.delegate() {
-        None => result(call, attach(system, request(call, conf), namespace)?),
+        None => {
+            let attached = attach(system, request(call, conf), namespace)?;
+            result(call, attached)
+        }
         Some(plugin) => add_delegated(plugin, call, conf, system, namespace)?,
     };
     if let Some(dns) = conf.dns.as_ref().filter(|dns| !dns.is_empty()) {
@@ -52,18 +57,22 @@ fn add_delegated<S: System>(
     system: &mut S,
     namespace: S::Namespace,
 ) -> Result<CniResult, Error> {
-    let given = system.delegate(plugin, Verb::Add)?.unwrap_or_default();
+    let delegated = system.delegate(plugin, Verb::Add)?.unwrap_or_default();
     fault::reached("delegated");
-    match request_with(call, conf, &given).and_then(|request| attach(system, request, namespace)) {
-        Ok(attached) => Ok(with_given(result(call, attached), given)),
-        Err(error) => Err(match system.delegate(plugin, Verb::Del) {
-            Ok(_) => error,
-            Err(other) => error.with_details(format!(
-                "{plugin} did not release its address: {}",
-                other.msg
-            )),
-        }),
+    let attached = match delegated_request(call, conf, &delegated) {
+        Ok(request) => attach(system, request, namespace),
+        Err(error) => Err(error),
+    };
+    let error = match attached {
+        Ok(attached) => return Ok(merge_delegated(result(call, attached), delegated)),
+        Err(error) => error,
+    };
+
+    if let Err(release) = system.delegate(plugin, Verb::Del) {
+        let details = format!("{plugin} did not release its address: {}", release.msg);
+        return Err(error.with_details(details));
     }
+    Err(error)
 }
 
 /// Asks the router to attach the pod.
@@ -76,24 +85,22 @@ pub(crate) fn attach<S: System>(
     fault::reached("asking");
     let response = system.send_add(add, namespace);
     fault::reached("asked");
-    let response = response.inspect_err(|error| remove_if_unanswered(system, &name, error))?;
-    let Response::CniAttached(attached) = response else {
+
+    if response.as_ref().is_err_and(Error::is_transient) {
+        // The router may have attached the pod even though no response arrived, so its deletion is
+        // scheduled. If that fails too, the first error is the one to report.
+        let _ = system.store_pending(&PendingOperation::Del(name));
+    }
+    let Response::CniAttached(attached) = response? else {
         return Err(unexpected_response());
     };
     Ok(*attached)
 }
 
-/// Schedules the pod's deletion after a transient error. The router may have attached the pod even
-/// though no response arrived.
-fn remove_if_unanswered(system: &mut impl System, name: &CniName, error: &Error) {
-    if error.code == Error::try_again("").code {
-        let _ = system.store_pending(&PendingOperation::Del(name.clone()));
-    }
-}
-
 /// Builds the attach request for a pod whose addresses come from the router's built-in IPAM.
 fn request(call: &CniCall, conf: &NetConf) -> CniAdd {
     let routes = conf.ipam.routes.as_ref();
+    let podman_name = call.arguments.container.as_deref().and_then(container_name);
     CniAdd {
         name: call.name.clone(),
         network: conf.name.clone(),
@@ -111,34 +118,32 @@ fn request(call: &CniCall, conf: &NetConf) -> CniAdd {
         timeout_ms: ADDRESS_TIMEOUT_MS,
         pod: call.arguments.pod.clone(),
         pod_uid: call.arguments.pod_uid.clone(),
-        names: call
-            .arguments
-            .container
-            .as_deref()
-            .and_then(container_name)
-            .into_iter()
-            .collect(),
+        names: Vec::from_iter(podman_name),
     }
 }
 
 /// Builds the attach request for a pod whose addresses a delegated IPAM plugin has allocated.
-fn request_with(call: &CniCall, conf: &NetConf, given: &CniResult) -> Result<CniAdd, Error> {
-    if given.ips.is_empty() {
+fn delegated_request(
+    call: &CniCall,
+    conf: &NetConf,
+    delegated: &CniResult,
+) -> Result<CniAdd, Error> {
+    if delegated.ips.is_empty() {
         return Err(Error::configuration("the IPAM plugin returned no address"));
     }
-    if let Some(six) = given.ips.iter().find(|ip| ip.is_ipv6()) {
+    if let Some(ipv6) = delegated.ips.iter().find(|ip| ip.is_ipv6()) {
         return Err(Error::configuration(format!(
             "the IPAM plugin returned {}, but only the router assigns IPv6 addresses \
              (--ipv6-prefix)",
-            six.address
+            ipv6.address
         )));
     }
-    let four = given.routes.iter().filter(|route| !route.is_ipv6());
+    let ipv4_routes = delegated.routes.iter().filter(|route| !route.is_ipv6());
     Ok(CniAdd {
-        addresses: given.ips.iter().map(|ip| ip.address.clone()).collect(),
+        addresses: delegated.ips.iter().map(|ip| ip.address.clone()).collect(),
         subnet: None,
-        gateway: given.ips.iter().find_map(|ip| ip.gateway.clone()),
-        routes: Some(four.map(cni_route).collect()),
+        gateway: delegated.ips.iter().find_map(|ip| ip.gateway.clone()),
+        routes: Some(ipv4_routes.map(cni_route).collect()),
         ..request(call, conf)
     })
 }
@@ -152,14 +157,11 @@ fn cni_route(route: &Route) -> CniRoute {
 
 /// Builds the result: the three interfaces, and the pod's addresses and routes.
 fn result(call: &CniCall, attached: CniAttached) -> CniResult {
-    let ips = attached.with_gateways().map(|(address, gateway)| {
-        Ip::new(
-            address.to_string(),
-            gateway.map(|gateway| gateway.to_string()),
-            Some(POD_INTERFACE),
-        )
-    });
-    let ips = ips.collect();
+    let mut ips = Vec::new();
+    for (address, gateway) in attached.with_gateways() {
+        let gateway = gateway.map(|gateway| gateway.to_string());
+        ips.push(Ip::new(address.to_string(), gateway, Some(POD_INTERFACE)));
+    }
     let route = |CniRoute { dst, gw }| Route {
         dst,
         gw,
@@ -172,9 +174,7 @@ fn result(call: &CniCall, attached: CniAttached) -> CniResult {
             name: call.name.ifname.clone(),
             mac: attached.mac,
             sandbox: call.netns.clone(),
-            extra: [("mtu".to_owned(), attached.mtu.into())]
-                .into_iter()
-                .collect(),
+            extra: serde_json::Map::from_iter([("mtu".to_owned(), attached.mtu.into())]),
         },
     ];
     CniResult {
@@ -185,23 +185,18 @@ fn result(call: &CniCall, attached: CniAttached) -> CniResult {
     }
 }
 
-/// Merges the delegated IPAM plugin's result (`given`) with the router's (`ours`). IPv6 addresses
-/// and routes come from `ours`, because the router derives them from the IPv4 addresses.
-fn with_given(ours: CniResult, given: CniResult) -> CniResult {
-    let given_ips = given.ips.into_iter().map(|ip| Ip {
-        interface: Some(POD_INTERFACE),
-        ..ip
-    });
-    CniResult {
+/// Merges the delegated IPAM plugin's result (`delegated`) with the router's (`ours`). IPv6
+/// addresses and routes come from `ours`, because the router derives them from the IPv4 addresses.
+fn merge_delegated(ours: CniResult, delegated: CniResult) -> CniResult {
+    let mut merged = CniResult {
         interfaces: ours.interfaces,
-        ips: given_ips
-            .chain(ours.ips.into_iter().filter(Ip::is_ipv6))
-            .collect(),
-        routes: given
-            .routes
-            .into_iter()
-            .chain(ours.routes.into_iter().filter(Route::is_ipv6))
-            .collect(),
-        dns: given.dns,
+        ..delegated
+    };
+    for ip in &mut merged.ips {
+        ip.interface = Some(POD_INTERFACE);
     }
+    merged.ips.extend(ours.ips.into_iter().filter(Ip::is_ipv6));
+    let ipv6_routes = ours.routes.into_iter().filter(Route::is_ipv6);
+    merged.routes.extend(ipv6_routes);
+    merged
 }

@@ -11,7 +11,7 @@ use crate::{
     call::{CniCall, NetConf, Verb},
     error::Error,
     response::Response,
-    result::{CniResult, Route},
+    result::{CniResult, Interface, Route},
     system::{InterfaceState, System},
 };
 
@@ -23,38 +23,36 @@ pub(crate) fn check(call: &CniCall, conf: &NetConf, system: &mut impl System) ->
     let Response::Addresses(held) = system.send(&asked)? else {
         return Err(unexpected_response());
     };
-    let ifname = &call.name.ifname;
-    let here = system.host_interfaces()?;
-    let on_host = previous
-        .interfaces
-        .iter()
-        .filter(|interface| interface.sandbox.is_empty());
-    if let Some(gone) = on_host
-        .map(|interface| &interface.name)
-        .find(|name| !here.contains(name))
-    {
-        return Err(Error::rejected(format!(
-            "interface {gone} is missing from the host"
-        )));
+
+    // The host comes first, because `inspect` leaves the host's namespace for good.
+    let on_host = system.host_interfaces()?;
+    for Interface { name, sandbox, .. } in &previous.interfaces {
+        if sandbox.is_empty() && !on_host.contains(name) {
+            return Err(Error::rejected(format!(
+                "interface {name} is missing from the host"
+            )));
+        }
     }
+
+    let ifname = &call.name.ifname;
     let absent = || Error::rejected(format!("interface {ifname} is not in {}", call.netns));
     let actual = system.inspect(namespace, ifname)?.ok_or_else(absent)?;
     let index = previous
         .interfaces
         .iter()
-        .position(|one| one.name == *ifname && one.sandbox == call.netns);
-    let index = index.ok_or_else(|| {
-        Error::configuration(format!(
-            "prevResult has no interface {ifname} in {}",
-            call.netns
-        ))
-    })?;
+        .position(|one| one.name == *ifname && one.sandbox == call.netns)
+        .ok_or_else(|| {
+            Error::configuration(format!(
+                "prevResult has no interface {ifname} in {}",
+                call.netns
+            ))
+        })?;
     compare(ifname, &actual, &previous, index, &held)?;
     run_delegate(system, conf.delegate(), Verb::Check)
 }
 
 /// Compares the interface in the pod with the result of ADD and with the addresses that the router
-/// knows.
+/// knows (`held`). `index` is the position of that interface in `previous`.
 fn compare(
     ifname: &str,
     actual: &InterfaceState,
@@ -65,6 +63,7 @@ fn compare(
     if !actual.up {
         return Err(Error::rejected(format!("interface {ifname} is down")));
     }
+
     let expected = previous
         .interfaces
         .get(index)
@@ -76,6 +75,7 @@ fn compare(
             actual.mac
         )));
     }
+
     let ours = previous
         .ips
         .iter()
@@ -87,15 +87,15 @@ fn compare(
             )));
         }
     }
+
     for route in &previous.routes {
         if !exists(route, actual) {
-            let by = route
-                .gw
-                .as_ref()
-                .map(|gw| format!(" via {gw}"))
-                .unwrap_or_default();
+            let via = match &route.gw {
+                Some(gateway) => format!(" via {gateway}"),
+                None => String::new(),
+            };
             return Err(Error::rejected(format!(
-                "the route to {}{by} is missing",
+                "the route to {}{via} is missing",
                 route.dst
             )));
         }
@@ -116,26 +116,24 @@ fn exists(route: &Route, actual: &InterfaceState) -> bool {
         return false;
     };
     let net = masked(net, length);
-    let by: Option<IpAddr> = route.gw.as_ref().and_then(|gw| gw.parse().ok());
-    let same = |(to, long, via): &(IpAddr, u8, IpAddr)| {
-        *to == net && *long == length && by.is_none_or(|by| by == *via)
-    };
-    actual.routes.iter().any(same)
+    let gateway: Option<IpAddr> = route.gw.as_ref().and_then(|gw| gw.parse().ok());
+    actual.routes.iter().any(|found| {
+        found.destination == net
+            && found.prefix_len == length
+            && gateway.is_none_or(|gateway| gateway == found.gateway)
+    })
 }
 
+/// Clears the host bits of an address, as they are in the destination of a kernel route.
 fn masked(address: IpAddr, length: u8) -> IpAddr {
     match address {
-        IpAddr::V4(four) => {
-            let mask = u32::MAX
-                .checked_shl(32 - u32::from(length.min(32)))
-                .unwrap_or(0);
-            Ipv4Addr::from_bits(four.to_bits() & mask).into()
+        IpAddr::V4(address) => {
+            let host_bits = u32::MAX.unbounded_shr(length.into());
+            Ipv4Addr::from_bits(address.to_bits() & !host_bits).into()
         }
-        IpAddr::V6(six) => {
-            let mask = u128::MAX
-                .checked_shl(128 - u32::from(length.min(128)))
-                .unwrap_or(0);
-            Ipv6Addr::from_bits(six.to_bits() & mask).into()
+        IpAddr::V6(address) => {
+            let host_bits = u128::MAX.unbounded_shr(length.into());
+            Ipv6Addr::from_bits(address.to_bits() & !host_bits).into()
         }
     }
 }

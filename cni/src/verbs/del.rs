@@ -29,9 +29,9 @@ pub(crate) fn remove(system: &mut impl System, operation: &PendingOperation) -> 
     match response {
         Ok(_) => Ok(()),
         Err(error) if error.code == ErrorCode::Usage => Err(error.into()),
-        Err(error) => system.store_pending(operation).map_err(|left| {
+        Err(error) => system.store_pending(operation).map_err(|store_error| {
             // The deletion was neither performed nor stored, so the runtime must retry it.
-            Error::try_again(error.message).with_details(left.msg)
+            Error::try_again(error.message).with_details(store_error.msg)
         }),
     }
 }

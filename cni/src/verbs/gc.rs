@@ -20,5 +20,6 @@ pub(crate) fn collect(conf: &NetConf, system: &mut impl System) -> Result<(), Er
         network: conf.name.clone(),
         valid: conf.valid()?,
     };
-    Ok(system.send(&request).map(drop)?)
+    system.send(&request)?;
+    Ok(())
 }

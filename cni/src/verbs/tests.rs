@@ -11,7 +11,7 @@ use crate::{
     response::Response,
     result::CniResult,
     run_ipam, run_net,
-    system::{InterfaceState, System},
+    system::{InterfaceState, KernelRoute, System},
     version::Version,
 };
 
@@ -184,7 +184,10 @@ fn a_dual_stack_add_returns_a_gateway_and_default_route_per_family() {
         r#"{"interface":2,"address":"fd00:32::a20:5/108","gateway":"fd00:32::a20:1"}],"#,
         r#""routes":[{"dst":"0.0.0.0/0","gw":"10.32.0.1"},{"dst":"::/0","gw":"fd00:32::a20:1"}]"#,
     ];
-    let given = json!({"ips": [{"address": "10.32.0.5/12", "gateway": "10.32.0.1"}], "routes": [{"dst": "0.0.0.0/0", "gw": "10.32.0.1"}]});
+    let given = json!({
+        "ips": [{"address": "10.32.0.5/12", "gateway": "10.32.0.1"}],
+        "routes": [{"dst": "0.0.0.0/0", "gw": "10.32.0.1"}],
+    });
     for ipam in ["", "host-local"] {
         let mut system = system([Ok(attached_twice())]);
         system
@@ -228,7 +231,10 @@ fn a_chained_add_keeps_prev_result_and_offsets_interface_indexes() {
 #[test]
 fn a_failed_add_releases_the_delegated_address() {
     let given = || {
-        let value = json!({"ips": [{"address": "10.22.0.7/16", "gateway": "10.22.0.1"}], "routes": [{"dst": "0.0.0.0/0"}]});
+        let value = json!({
+            "ips": [{"address": "10.22.0.7/16", "gateway": "10.22.0.1"}],
+            "routes": [{"dst": "0.0.0.0/0"}],
+        });
         Ok(Some(CniResult::parse(&value).unwrap()))
     };
     let conf = conf(json!({"ipam": {"type": "host-local"}}));
@@ -319,7 +325,11 @@ fn a_check_finds_each_thing_that_is_missing() {
         up: true,
         mac: "0a:58:0a:20:00:05".into(),
         addresses: vec!["10.32.0.5/12".into(), "192.0.2.1/24".into()],
-        routes: vec![("0.0.0.0".parse().unwrap(), 0, "10.32.0.1".parse().unwrap())],
+        routes: vec![KernelRoute {
+            destination: "0.0.0.0".parse().unwrap(),
+            prefix_len: 0,
+            gateway: "10.32.0.1".parse().unwrap(),
+        }],
     };
     let check = |actual: Option<InterfaceState>, held: &str| {
         let mut system = system([Ok(Response::Addresses(vec![held.into()]))]);
@@ -412,9 +422,9 @@ fn the_status_waits_for_a_router_that_restarts_and_is_50_without_one() {
 #[test]
 fn the_ipam_plugin_returns_addresses_and_no_interfaces() {
     let mut system = system([Ok(Response::Addresses(vec!["10.32.0.9/12".into()]))]);
-    let conf = conf(
-        json!({"ipam": {"type": "weft-ipam", "gateway": "10.32.0.1", "routes": [{"dst": "0.0.0.0/0"}]}}),
-    );
+    let conf = conf(json!({
+        "ipam": {"type": "weft-ipam", "gateway": "10.32.0.1", "routes": [{"dst": "0.0.0.0/0"}]},
+    }));
     let outcome = run_ipam(&call(Verb::Add), &conf, &mut system)
         .unwrap()
         .unwrap();
