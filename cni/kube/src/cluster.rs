@@ -2,7 +2,7 @@
 //! no election.
 //!
 //! ```text
-//!  ConfigMap weft-cluster    the cluster ID, which is written once, and the peer that may found the ring
+//!  ConfigMap weft-cluster    the cluster ID (written once), and the peer that may found the ring
 //!  Node objects              the members: nodes whose router has joined
 //! ```
 //!
@@ -85,12 +85,14 @@ impl Rules {
     ) -> Affiliation {
         let has_joined =
             nodes.get(&self.node).and_then(Node::member) == Some(status.peer.name.as_str());
-        let is_first_guest = members(nodes).next().is_none() && self.has_outside_peers(nodes);
+        // Such a node learns the ID from its peers, so it must join before there can be a record.
+        let joins_external_cluster = !has_members(nodes) && self.has_outside_peers(nodes);
         match (record, &status.cluster_id) {
+            // Without IPAM there is no address that two clusters could both allocate.
             _ if status.ipam.state == IpamState::Off => Affiliation::Ours,
             (Some(record), Some(id)) if record.id == *id => Affiliation::Ours,
             (Some(_), Some(_)) => Affiliation::Other,
-            (None, _) if has_joined || is_first_guest => Affiliation::Ours,
+            (None, _) if has_joined || joins_external_cluster => Affiliation::Ours,
             (_, _) => Affiliation::Unknown,
         }
     }
@@ -102,9 +104,10 @@ impl Rules {
         nodes: &Nodes,
         status: &Status,
     ) -> Option<Step> {
-        let here = nodes
-            .get(&self.node)
-            .filter(|_| status.ipam.state != IpamState::Off)?;
+        if status.ipam.state == IpamState::Off {
+            return None;
+        }
+        let here = nodes.get(&self.node)?;
         let Some(record) = record else {
             return self.new_id(nodes, Some(status)).map(Step::Record);
         };
@@ -114,9 +117,9 @@ impl Rules {
         if *id != record.id {
             return status.attachments.is_empty().then_some(Step::Reset);
         }
-        let may_have_ring = !status.ipam.owners.is_empty()
-            || members(nodes).next().is_some()
-            || self.has_outside_peers(nodes);
+
+        let may_have_ring =
+            !status.ipam.owners.is_empty() || has_members(nodes) || self.has_outside_peers(nodes);
         // The others must see our name on a Node object before they see it in the record.
         if may_have_ring || here.peer.as_ref() != Some(&status.peer.name) {
             return None;
@@ -138,7 +141,7 @@ impl Rules {
         if let Some(id) = &self.configured {
             return Some(NewId::Given(id.clone()));
         }
-        if members(nodes).next().is_some() {
+        if has_members(nodes) {
             return id_shared_with(&members(nodes).collect(), status?);
         }
         (!self.has_outside_peers(nodes)).then_some(NewId::Random)
@@ -147,22 +150,7 @@ impl Rules {
     /// Whether `WEFT_PEERS` names a host that is not a node. That host may have the ring, so no
     /// node founds one.
     fn has_outside_peers(&self, nodes: &Nodes) -> bool {
-        let is_node = |peer: &String| {
-            let peer = peer
-                .split_once("://")
-                .map_or(peer.as_str(), |(_, rest)| rest);
-            let with_port = peer.parse().ok().map(|address: SocketAddr| address.ip());
-            match with_port.or_else(|| peer.parse::<IpAddr>().ok()) {
-                None => peer
-                    .split(':')
-                    .next()
-                    .is_some_and(|host| nodes.contains_key(host)),
-                address => nodes
-                    .values()
-                    .any(|node| node.internal == address || node.external == address),
-            }
-        };
-        !self.peers.iter().all(is_node)
+        self.peers.iter().any(|target| !is_node(target, nodes))
     }
 
     /// Explains why a router of another cluster takes no pods.
@@ -186,20 +174,35 @@ fn members(nodes: &Nodes) -> impl Iterator<Item = &str> {
     nodes.values().filter_map(Node::member)
 }
 
+fn has_members(nodes: &Nodes) -> bool {
+    members(nodes).next().is_some()
+}
+
+/// Whether a target of the form `[SCHEME://]HOST[:PORT]` has the address or the name of a node.
+fn is_node(target: &str, nodes: &Nodes) -> bool {
+    let target = target.split_once("://").map_or(target, |(_, rest)| rest);
+    let address = match target.parse::<SocketAddr>() {
+        Ok(with_port) => Some(with_port.ip()),
+        Err(_) => target.parse::<IpAddr>().ok(),
+    };
+    if address.is_none() {
+        let host = target.split_once(':').map_or(target, |(host, _)| host);
+        return nodes.contains_key(host);
+    }
+    nodes
+        .values()
+        .any(|node| node.internal == address || node.external == address)
+}
+
 /// Returns the router's cluster ID, if it knows most of these peers.
 fn id_shared_with(peers: &BTreeSet<&str>, status: &Status) -> Option<NewId> {
-    let known = status
-        .peers
-        .iter()
-        .map(|peer| &peer.name)
-        .chain([&status.peer.name]);
-    let known: BTreeSet<&str> = known.map(String::as_str).collect();
+    let mut known: BTreeSet<&str> = status.peers.iter().map(|peer| peer.name.as_str()).collect();
+    known.insert(&status.peer.name);
     let knows_most = 2 * known.intersection(peers).count() > peers.len();
-    status
-        .cluster_id
-        .clone()
-        .filter(|_| knows_most)
-        .map(NewId::Given)
+    if !knows_most {
+        return None;
+    }
+    status.cluster_id.clone().map(NewId::Given)
 }
 
 #[cfg(test)]

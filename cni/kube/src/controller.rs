@@ -75,6 +75,7 @@ pub struct Controller {
     lost_since: Option<Instant>,
     /// Since when no router has run on this node.
     down_since: Option<Instant>,
+    /// Whether work is outstanding, so that the next pass comes after [`BUSY_INTERVAL`].
     busy: bool,
 }
 
@@ -155,12 +156,13 @@ impl Controller {
         self.down_since = None;
         if affiliation == Affiliation::Other {
             self.busy = true;
-            return Vec::from_iter(
-                nodes
-                    .get(&self.name)
-                    .and_then(|here| patch(here, status, affiliation)),
-            );
+            // The peers of another cluster are not ours to manage. Only the node is marked.
+            let Some(here) = nodes.get(&self.name) else {
+                return Vec::new();
+            };
+            return Vec::from_iter(patch(here, status, affiliation));
         }
+
         let mut actions = Vec::new();
         let gone = self.update_members(nodes, status, &mut actions);
         self.busy = !gone.is_empty() || !status.ready || affiliation == Affiliation::Unknown;
@@ -169,28 +171,34 @@ impl Controller {
         let Some(here) = nodes.get(&self.name) else {
             return actions;
         };
+
         let file = self.settings.file(&self.name, here, nodes);
         if file != self.file {
             self.file.clone_from(&file);
             actions.push(Action::SaveSettings(file));
         }
-        let role = (self.settings.site(here).to_owned(), here.gateway);
-        if role != (status.peer.site.clone(), status.peer.gateway)
-            && self.restarted_for.as_ref() != Some(&role)
-        {
+        // The router reads its site and its gateway role only when it starts.
+        let site = self.settings.site(here);
+        let role_differs = site != status.peer.site || here.gateway != status.peer.gateway;
+        let role = (site.to_owned(), here.gateway);
+        if role_differs && self.restarted_for.as_ref() != Some(&role) {
             self.restarted_for = Some(role);
             self.busy = true;
             actions.push(Action::RestartRouter);
             return actions;
         }
-        let sent_targets = (
-            status.peer.incarnation,
-            self.settings.targets(&self.name, here, nodes),
-        );
-        if self.sent_targets.as_ref() != Some(&sent_targets) {
-            actions.push(Action::SetTargets(sent_targets.1.clone()));
-            self.sent_targets = Some(sent_targets);
+
+        let targets = self.settings.targets(&self.name, here, nodes);
+        let incarnation = status.peer.incarnation;
+        let are_sent = self
+            .sent_targets
+            .as_ref()
+            .is_some_and(|(sent_to, sent)| *sent_to == incarnation && *sent == targets);
+        if !are_sent {
+            actions.push(Action::SetTargets(targets.clone()));
+            self.sent_targets = Some((incarnation, targets));
         }
+
         if let Some(patch) = patch(here, status, affiliation) {
             self.busy = true;
             actions.push(patch);
@@ -223,9 +231,11 @@ impl Controller {
             .filter(|peer| known.contains(peer.as_str()))
             .cloned()
             .collect();
-        let members = named.union(&gone).cloned().collect();
-        let changed = std::mem::replace(&mut self.members, members) != self.members;
-        if std::mem::take(&mut self.unsaved) || changed {
+
+        let members: BTreeSet<String> = named.union(&gone).cloned().collect();
+        if self.unsaved || members != self.members {
+            self.members = members;
+            self.unsaved = false;
             actions.push(Action::SaveMembers(self.members.clone()));
         }
         gone
@@ -248,11 +258,11 @@ impl Controller {
             .filter(|peer| peer.reachable)
             .map(|peer| peer.name.as_str())
             .collect();
-        let before = |node: &&Node| {
-            let peer = node.peer.as_deref();
-            peer.is_some_and(|peer| peer < status.peer.name.as_str() && reachable.contains(peer))
-        };
-        let rank = u32::try_from(nodes.values().filter(before).count()).unwrap_or(u32::MAX);
+        let me = status.peer.name.as_str();
+        let node_peers = || nodes.values().filter_map(|node| node.peer.as_deref());
+        let ahead = node_peers().filter(|peer| *peer < me && reachable.contains(peer));
+        let rank = u32::try_from(ahead.count()).unwrap_or(u32::MAX);
+
         if gone.iter().all(|peer| reachable.contains(peer.as_str())) {
             self.lost_since = None;
             return (rank == 0 && !gone.is_empty()).then_some(Action::RemoveLost(gone));
@@ -262,22 +272,16 @@ impl Controller {
             return None;
         }
         self.lost_since = Some(now);
+
         // After half of the nodes or more were deleted at once, no majority is left. If every
         // unreachable peer is such a node and every remaining node is reachable, there is no other
         // side of a partition to protect.
-        let mut lost = status
-            .peers
-            .iter()
-            .filter(|peer| !peer.reachable)
-            .map(|peer| &peer.name);
-        let is_here = |peer: &str| peer == status.peer.name || reachable.contains(peer);
-        let is_whole = lost.clone().all(|peer| gone.contains(peer))
-            && nodes
-                .values()
-                .filter_map(|node| node.peer.as_deref())
-                .all(is_here);
-        if is_whole && lost.clone().count() > reachable.len() {
-            return lost.next().cloned().map(Action::RemoveByForce);
+        let lost: Vec<_> = status.peers.iter().filter(|peer| !peer.reachable).collect();
+        let lacks_majority = lost.len() > reachable.len();
+        let all_lost_are_deleted = lost.iter().all(|peer| gone.contains(&peer.name));
+        let all_nodes_answer = node_peers().all(|peer| peer == me || reachable.contains(peer));
+        if lacks_majority && all_lost_are_deleted && all_nodes_answer {
+            return Some(Action::RemoveByForce(lost.first()?.name.clone()));
         }
         Some(Action::RemoveLost(gone))
     }
@@ -289,19 +293,19 @@ impl Controller {
 /// run. Otherwise another node could found a ring that hands out the addresses of those pods.
 fn patch(here: &Node, status: &Status, affiliation: Affiliation) -> Option<Action> {
     let is_same_peer = here.peer.as_ref() == Some(&status.peer.name);
+    let stays_member = is_same_peer || !status.attachments.is_empty();
     let network = match (affiliation, here.network) {
         (Affiliation::Other, _) => Network::OtherCluster,
         (Affiliation::Ours, _) if status.ready => Network::Available,
-        (_, Network::Available | Network::Down)
-            if is_same_peer || !status.attachments.is_empty() =>
-        {
-            here.network
-        }
+        (_, Network::Available | Network::Down) if stays_member => here.network,
         (_, Network::Unknown) => Network::Unknown,
         (_, _) => Network::Joining,
     };
+    if is_same_peer && network == here.network {
+        return None;
+    }
     let peer = status.peer.name.clone();
-    (!is_same_peer || network != here.network).then_some(Action::PatchNode { peer, network })
+    Some(Action::PatchNode { peer, network })
 }
 
 #[cfg(test)]

@@ -20,27 +20,36 @@ struct Entry<'a> {
 
 impl<'a> Entry<'a> {
     fn parse(text: &'a str) -> Result<Self, String> {
-        let (address, labels) = text.split_once(" for ").unwrap_or((text, ""));
+        let (address, selector) = text.split_once(" for ").unwrap_or((text, ""));
+        let address = address.trim();
         let address = address
-            .trim()
             .parse()
-            .map_err(|_| format!("'{:.60}' is not an IP address", address.trim()))?;
-        let label = |text: &'a str| {
-            let (key, value) = text
-                .split_once('=')
-                .ok_or_else(|| format!("'{text:.60}' is not LABEL=VALUE"))?;
-            Ok((key.trim(), value.trim()))
-        };
-        Ok(Self {
-            address,
-            labels: labels
-                .split_terminator(',')
-                .map(label)
-                .collect::<Result<_, String>>()?,
-        })
+            .map_err(|_| format!("'{address:.60}' is not an IP address"))?;
+
+        let mut labels = Vec::new();
+        for label in selector.split_terminator(',') {
+            let Some((key, value)) = label.split_once('=') else {
+                return Err(format!("'{label:.60}' is not LABEL=VALUE"));
+            };
+            labels.push((key.trim(), value.trim()));
+        }
+        Ok(Self { address, labels })
     }
 
-    fn fits(&self, pod: &Pod) -> bool {
+    /// The labels as text, or `*` for an entry that selects all pods.
+    fn selector(&self) -> String {
+        if self.labels.is_empty() {
+            return "*".to_owned();
+        }
+        let labels: Vec<String> = self
+            .labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        labels.join(",")
+    }
+
+    fn selects(&self, pod: &Pod) -> bool {
         self.labels
             .iter()
             .all(|(key, value)| pod.labels.get(*key).is_some_and(|its| its.contains(*value)))
@@ -57,57 +66,40 @@ pub fn of_namespace(
     annotation: &str,
     pods: &[&Pod],
 ) -> Result<Vec<PodEgress>, Box<Problem>> {
-    let texts = annotation
+    let entries: Vec<Entry<'_>> = annotation
         .split(';')
         .map(str::trim)
-        .filter(|text| !text.is_empty());
-    let entries: Vec<Entry<'_>> =
-        texts
-            .map(Entry::parse)
-            .collect::<Result<_, _>>()
-            .map_err(|reason| {
-                let message = format!(
-                    "the annotation {ANNOTATION} of the namespace {namespace} is ignored: {reason}"
-                );
-                let remedy = "write it in this format: `192.0.2.52 for app=billing; 192.0.2.51`";
-                Box::new(Problem::error(
-                    Code::InvalidAnnotation,
-                    namespace,
-                    message,
-                    remedy,
-                ))
-            })?;
-    let egress = |(index, entry): (usize, &Entry<'_>)| {
-        let earlier = || {
+        .filter(|text| !text.is_empty())
+        .map(Entry::parse)
+        .collect::<Result<_, _>>()
+        .map_err(|reason| invalid_annotation(namespace, &reason))?;
+
+    let mut egress = Vec::new();
+    for (index, entry) in entries.iter().enumerate() {
+        let has_earlier_entry = |pod: &Pod| {
             entries[..index]
                 .iter()
-                .filter(|other| other.address.is_ipv4() == entry.address.is_ipv4())
+                .filter(|earlier| earlier.address.is_ipv4() == entry.address.is_ipv4())
+                .any(|earlier| earlier.selects(pod))
         };
-        let takes = |pod: &&&Pod| {
-            pod.namespace == namespace && entry.fits(pod) && !earlier().any(|other| other.fits(pod))
-        };
-        let labels: Vec<String> = entry
-            .labels
+        let selected = pods
             .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
-        let which = if labels.is_empty() {
-            "*".to_owned()
-        } else {
-            labels.join(",")
-        };
-        let pods = pods
-            .iter()
-            .filter(takes)
-            .map(|pod| pod.full_name())
-            .collect();
-        PodEgress {
+            .filter(|pod| pod.namespace == namespace)
+            .filter(|pod| entry.selects(pod) && !has_earlier_entry(pod));
+        egress.push(PodEgress {
             address: entry.address,
-            name: format!("{namespace}/{which}"),
-            pods,
-        }
-    };
-    Ok(entries.iter().enumerate().map(egress).collect())
+            name: format!("{namespace}/{}", entry.selector()),
+            pods: selected.map(|pod| pod.full_name()).collect(),
+        });
+    }
+    Ok(egress)
+}
+
+fn invalid_annotation(namespace: &str, reason: &str) -> Problem {
+    let message =
+        format!("the annotation {ANNOTATION} of the namespace {namespace} is ignored: {reason}");
+    let remedy = "write it in this format: `192.0.2.52 for app=billing; 192.0.2.51`";
+    Problem::error(Code::InvalidAnnotation, namespace, message, remedy)
 }
 
 #[cfg(test)]

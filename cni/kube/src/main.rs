@@ -2,16 +2,13 @@
 //!
 //! ```text
 //!  Node objects ──watch──► Controller ──► router: targets to dial, lost peers to remove
-//!                              ▲     └──► our Node object: the router's peer name; NetworkUnavailable=False
+//!                              ▲     └──► our Node object: the peer name, NetworkUnavailable
 //!        the router's status ──┘
 //!
-//!  ConfigMap weft-cluster, Node objects ──► router: the cluster to join, and whether to found its ring
-//!
-//!  NetworkPolicy, Pod, Namespace objects ──watch──► router: network policies, fixed and egress addresses
-//!
-//!  Service, EndpointSlice objects ──watch──► service status: a VIP from the pool ──► router: serve the VIP
-//!
-//!  service CIDR, kube-proxy, routes ──► the pod range of a new cluster; later, router: conflicts with that range
+//!  ConfigMap weft-cluster, Node ────► router: the cluster to join, and whether to found its ring
+//!  NetworkPolicy, Pod, Namespace ───► router: network policies, fixed and egress addresses
+//!  Service, EndpointSlice ──────────► service status: a VIP from the pool ──► router: serve it
+//!  service CIDR, kube-proxy, routes ► the pod range of a new cluster; later, conflicts with it
 //! ```
 //!
 //! `weft-kube run` saves the router's node-specific settings and then runs the controller.
@@ -117,6 +114,14 @@ struct Args {
     command: Command,
 }
 
+impl Args {
+    fn node_name(&self) -> Result<&str> {
+        self.node
+            .as_deref()
+            .context("the node name is required: set --node or NODE_NAME")
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Take over the node and keep its router running, with the settings that 'run' saves
@@ -141,25 +146,8 @@ fn main() -> ExitCode {
     if matches!(args.command, Command::Ready) {
         return ready(args.pod_dir.map(PodDirectory));
     }
-    // Silence the kube client, which would log every failed attempt during a long API server
-    // outage.
-    let filter =
-        |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
-    let filter = filter(&args.log)
-        .or_else(|_| filter("info"))
-        .unwrap_or_default();
-    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
-    tracing_subscriber::registry()
-        .with(filter)
-        .with(lines)
-        .init();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let result = runtime
-        .map_err(Into::into)
-        .and_then(|runtime| runtime.block_on(run(args)));
-    match result {
+    init_logging(&args.log);
+    match run(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -168,7 +156,21 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the readiness probe. Its output has no time, so that Kubernetes counts equal events as one.
+/// Logs to stderr at `level`, or at `info` if that cannot be parsed.
+fn init_logging(level: &str) {
+    // Silence the kube client, which would log every failed attempt during an API server outage.
+    let parse =
+        |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
+    let filter = parse(level).or_else(|_| parse("info")).unwrap_or_default();
+    let lines = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .init();
+}
+
+/// Runs the readiness probe. Its output has no timestamp, so that Kubernetes counts equal events as
+/// one.
 fn ready(pod: Option<PodDirectory>) -> ExitCode {
     let pod = pod.context("the pod directory is required: set --pod-dir or WEFT_POD_DIR");
     let Err(error) = pod.and_then(|pod| io::probe::ask(&pod.probe_socket())) else {
@@ -178,27 +180,39 @@ fn ready(pod: Option<PodDirectory>) -> ExitCode {
     ExitCode::FAILURE
 }
 
-async fn run(args: Args) -> Result<()> {
-    if matches!(args.command, Command::Wait) {
-        signal(SignalKind::terminate())?.recv().await;
-        return Ok(());
+fn run(args: Args) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    match &args.command {
+        Command::Launch => runtime.block_on(launch(args)),
+        Command::Run => runtime.block_on(run_controllers(args)),
+        Command::Leave { remove } => runtime.block_on(leave(args.node_name()?, remove)),
+        Command::Wait => runtime.block_on(wait()),
+        // `main` has handled it, because it needs neither a log nor a runtime.
+        Command::Ready => Ok(()),
     }
+}
+
+async fn wait() -> Result<()> {
+    signal(SignalKind::terminate())?.recv().await;
+    Ok(())
+}
+
+async fn leave(node: &str, directories: &[PathBuf]) -> Result<()> {
+    let api = ApiServer::new(CONNECT_TIMEOUT).await?;
+    api.unmark_node(node).await?;
+    for directory in directories {
+        files::remove(directory)?;
+    }
+    Ok(())
+}
+
+/// Runs the controllers of nodes, policies, the pod range and services until SIGTERM.
+async fn run_controllers(args: Args) -> Result<()> {
+    let node = args.node_name()?.to_owned();
     let files = Files::new(args.state_dir);
     let pod = args.pod_dir.map(PodDirectory);
-    if matches!(args.command, Command::Launch) {
-        return launch(
-            Launcher {
-                files,
-                range: args.range,
-            },
-            pod,
-            args.socket,
-        )
-        .await;
-    }
-    let node = args
-        .node
-        .context("the node name is required: set --node or NODE_NAME")?;
     let settings = Settings {
         port: args.port,
         site: args.site,
@@ -209,96 +223,93 @@ async fn run(args: Args) -> Result<()> {
             .collect(),
     };
     let api = ApiServer::new(CONNECT_TIMEOUT).await?;
-    match args.command {
-        Command::Run => {
-            let range = RangeController {
-                client: api.client(),
-                files: files.clone(),
-                configured: args.range,
-                bridge: args.bridge,
-            };
-            let rules = Rules {
-                node: node.clone(),
-                configured: args.cluster_id,
-                peers: settings.others.clone(),
-            };
-            let mut cluster = ClusterController::new(api.clone(), files.clone(), rules);
-            if files.settings()?.is_empty() {
-                prepare(&node, &settings, &range, &mut cluster).await?;
-            }
-            let is_ours = watch::Sender::new(false);
-            let keeps_reservations = watch::Sender::new(false);
-            let controller = Controller::new(
-                node.clone(),
-                settings.clone(),
-                files.settings()?,
-                files.members()?,
-            );
-            let router = Router::new(
-                pod.as_ref()
-                    .map_or(args.socket.clone(), PodDirectory::router_socket),
-            );
-            let pods = watch::Sender::new(LocalPods::new());
-            let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
-            let policies = io::policies::serve(
-                api.client(),
-                node.clone(),
-                router.clone(),
-                pod,
-                is_ours.subscribe(),
-                keeps_reservations.subscribe(),
-                pods,
-            );
-            let range_checks = range.clone().serve(router.clone(), is_ours.subscribe());
-            let assigner = Assigner {
-                pool: args.service_pool,
-                needs_class: args.service_class_only,
-            };
-            let services =
-                io::services::serve(api.client(), node.clone(), assigner, router.clone());
-            let shell = Shell {
-                node,
-                api,
-                socket: args.socket,
-                router,
-                files,
-                settings,
-                controller,
-                cluster,
-                range,
-                other_network,
-                is_ours,
-                keeps_reservations,
-                error_log: ErrorLog::default(),
-            };
-            tokio::select! {
-                done = shell.serve() => done,
-                never = policies => match never {},
-                never = range_checks => match never {},
-                never = services => match never {},
-            }
-        }
-        Command::Leave { remove } => {
-            api.unmark_node(&node).await?;
-            remove
-                .iter()
-                .try_for_each(|directory| files::remove(directory))
-        }
-        Command::Launch | Command::Ready | Command::Wait => Ok(()),
+
+    let range = RangeController {
+        client: api.client(),
+        files: files.clone(),
+        configured: args.range,
+        bridge: args.bridge,
+    };
+    let rules = Rules {
+        node: node.clone(),
+        configured: args.cluster_id,
+        peers: settings.others.clone(),
+    };
+    let mut cluster = ClusterController::new(api.clone(), files.clone(), rules);
+    // On a new node, `weft-kube launch` is waiting for the first settings.
+    if files.settings()?.is_empty() {
+        prepare(&node, &settings, &range, &mut cluster).await?;
+    }
+
+    let is_ours = watch::Sender::new(false);
+    let keeps_reservations = watch::Sender::new(false);
+    let controller = Controller::new(
+        node.clone(),
+        settings.clone(),
+        files.settings()?,
+        files.members()?,
+    );
+    let router = match &pod {
+        Some(pod) => Router::new(pod.router_socket()),
+        None => Router::new(args.socket.clone()),
+    };
+    let pods = watch::Sender::new(LocalPods::new());
+    let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
+
+    let policies = io::policies::serve(
+        api.client(),
+        node.clone(),
+        router.clone(),
+        pod,
+        is_ours.subscribe(),
+        keeps_reservations.subscribe(),
+        pods,
+    );
+    let range_checks = range.clone().serve(router.clone(), is_ours.subscribe());
+    let assigner = Assigner {
+        pool: args.service_pool,
+        needs_class: args.service_class_only,
+    };
+    let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
+    let nodes = NodeReconciler {
+        node,
+        api,
+        socket: args.socket,
+        router,
+        files,
+        settings,
+        controller,
+        cluster,
+        range,
+        other_network,
+        is_ours,
+        keeps_reservations,
+        error_log: ErrorLog::default(),
+    };
+
+    tokio::select! {
+        done = nodes.serve() => done,
+        never = policies => match never {},
+        never = range_checks => match never {},
+        never = services => match never {},
     }
 }
 
 /// Supervises the router. In a pod without a directory, the kubelet does, and this process becomes
 /// the router.
-async fn launch(launcher: Launcher, pod: Option<PodDirectory>, socket: PathBuf) -> Result<()> {
+async fn launch(args: Args) -> Result<()> {
+    let launcher = Launcher {
+        files: Files::new(args.state_dir),
+        range: args.range,
+    };
     let mut terminated = signal(SignalKind::terminate())?;
-    if let Some(pod) = pod {
-        return Supervisor::new(launcher, pod, socket, terminated)?
-            .run()
-            .await;
+    if let Some(pod) = args.pod_dir.map(PodDirectory) {
+        let supervisor = Supervisor::new(launcher, pod, args.socket, terminated)?;
+        return supervisor.run().await;
     }
+
     tokio::select! {
-        saved = launcher.files.saved() => saved?,
+        saved = launcher.files.wait_for_settings() => saved?,
         _ = terminated.recv() => return Ok(()),
     }
     Err(launcher.command()?.exec()).context("cannot start the router")
@@ -320,15 +331,16 @@ async fn prepare(
         cluster.prepare(&nodes).await?;
         Ok(settings.file(name, here, &nodes))
     };
-    let (mut error_log, mut failures) = (ErrorLog::default(), 0);
+
+    let mut error_log = ErrorLog::default();
+    let mut failures = 0;
     loop {
-        match attempt(if failures < QUICK_ATTEMPTS {
+        let connect_timeout = if failures < QUICK_ATTEMPTS {
             RETRY
         } else {
             CONNECT_TIMEOUT
-        })
-        .await
-        {
+        };
+        match attempt(connect_timeout).await {
             Ok(file) => return range.files.save_settings(&file),
             Err(error) => error_log.log(format!("the router cannot start yet: {error:#}")),
         }
@@ -338,7 +350,7 @@ async fn prepare(
 }
 
 /// Drives the node controller and applies its actions.
-struct Shell {
+struct NodeReconciler {
     node: String,
     api: ApiServer,
     /// The socket of the node's router, whichever pod runs it.
@@ -357,7 +369,7 @@ struct Shell {
     error_log: ErrorLog,
 }
 
-impl Shell {
+impl NodeReconciler {
     async fn serve(mut self) -> Result<()> {
         let mut terminated = signal(SignalKind::terminate())?;
         let mut watched = self.api.watch();
@@ -374,9 +386,12 @@ impl Shell {
                         Some(nodes) => self.reconcile(nodes).await,
                         None => Ok(()),
                     };
-                    next = Instant::now() + if reconciled.is_ok() { self.controller.interval() } else { RETRY };
-                    if let Err(error) = reconciled {
-                        self.error_log.log(format!("{error:#}"));
+                    match reconciled {
+                        Ok(()) => next = Instant::now() + self.controller.interval(),
+                        Err(error) => {
+                            next = Instant::now() + RETRY;
+                            self.error_log.log(format!("{error:#}"));
+                        }
                     }
                 }
             }
@@ -386,9 +401,13 @@ impl Shell {
     async fn reconcile(&mut self, nodes: &Nodes) -> Result<()> {
         let status = self.status(nodes).await?;
         let (affiliation, step) = self.cluster.check(nodes, &status).await;
+
+        // Every send wakes the policy task for a push, so only a change is sent.
         let is_ours = affiliation == Affiliation::Ours;
-        self.is_ours
-            .send_if_modified(|before| std::mem::replace(before, is_ours) != is_ours);
+        let was_ours = *self.is_ours.borrow();
+        if is_ours != was_ours {
+            self.is_ours.send_replace(is_ours);
+        }
         let is_reachable = |name: &str| {
             status
                 .peers
@@ -396,23 +415,23 @@ impl Shell {
                 .any(|peer| peer.reachable && peer.name == name)
         };
         let is_running = |name: &str| name == status.peer.name || is_reachable(name);
-        self.keeps_reservations.send_replace(
-            status.ipam.reserved > 0 && reservation_keeper(nodes, is_running) == Some(&self.node),
-        );
-        let mut problems = Vec::from_iter(self.settings.shared_address(
-            &self.node,
-            nodes,
-            is_reachable,
-        ));
+        let is_keeper =
+            status.ipam.reserved > 0 && reservation_keeper(nodes, is_running) == Some(&self.node);
+        self.keeps_reservations.send_replace(is_keeper);
+
+        let shared_address = self
+            .settings
+            .shared_address(&self.node, nodes, is_reachable);
+        let mut problems = Vec::from_iter(shared_address);
+        // With a step, the router is about to be reset, and the user has nothing to do.
         if affiliation == Affiliation::Other && step.is_none() {
             problems.extend(self.cluster.problem(&status));
         }
         problems.extend(self.other_network.problems(&status));
         self.router.report(Source::Nodes, problems).await;
-        for action in self
-            .controller
-            .decide(nodes, &status, affiliation, Instant::now().into_std())
-        {
+
+        let now = Instant::now().into_std();
+        for action in self.controller.decide(nodes, &status, affiliation, now) {
             if let Err(error) = self.apply(action.clone()).await {
                 self.controller.failed(&action);
                 return Err(error);
@@ -462,12 +481,11 @@ impl Shell {
             }
             Action::SetTargets(targets) => {
                 tracing::info!(targets = targets.join(" "), "updating the router's targets");
-                self.router
-                    .call(Request::PeerAdd {
-                        peers: targets,
-                        replace: true,
-                    })
-                    .await?;
+                let request = Request::PeerAdd {
+                    peers: targets,
+                    replace: true,
+                };
+                self.router.call(request).await?;
             }
             Action::PatchNode { peer, network } => {
                 self.api.mark_node(&self.node, &peer, network).await?
@@ -477,13 +495,12 @@ impl Shell {
                 let _ = self.router.call(Request::CniInstalled).await;
             }
             Action::RemoveByForce(name) => {
-                self.router
-                    .call(Request::PeerRemove {
-                        name: name.clone(),
-                        force: true,
-                        may_return: true,
-                    })
-                    .await?;
+                let request = Request::PeerRemove {
+                    name: name.clone(),
+                    force: true,
+                    may_return: true,
+                };
+                self.router.call(request).await?;
                 tracing::info!(
                     "removed {name} without a majority: its node was deleted, and all others answer"
                 );

@@ -9,9 +9,9 @@ use weft_api::{Code, Problem};
 /// The annotation with the name of the peer that runs on a node.
 pub const PEER_ANNOTATION: &str = "weft.dev/peer";
 /// The label with the site of a node.
-pub const SITE_LABEL: &str = "weft.dev/site";
+const SITE_LABEL: &str = "weft.dev/site";
 /// The label that marks a node as a gateway to other sites.
-pub const GATEWAY_LABEL: &str = "weft.dev/gateway";
+const GATEWAY_LABEL: &str = "weft.dev/gateway";
 
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -51,9 +51,10 @@ pub enum Network {
 impl Node {
     /// The name of the node's peer, if that has joined the cluster.
     pub fn member(&self) -> Option<&str> {
-        self.peer
-            .as_deref()
-            .filter(|_| matches!(self.network, Network::Available | Network::Down))
+        match self.network {
+            Network::Available | Network::Down => self.peer.as_deref(),
+            Network::Unknown | Network::Joining | Network::OtherCluster => None,
+        }
     }
 
     /// Creates a node with the site and gateway role from its labels.
@@ -91,25 +92,28 @@ impl Settings {
     /// The addresses that the router on this node dials: all nodes of its site and, if it is a
     /// gateway, the gateways of other sites.
     pub fn targets(&self, name: &str, here: &Node, nodes: &Nodes) -> Vec<String> {
-        let nodes = nodes.iter().filter(|(other, _)| *other != name);
-        let target = |node: &Node| {
-            if self.site(node) == self.site(here) {
-                Some(SocketAddr::new(node.internal?, self.port).to_string())
-            } else if node.gateway && here.gateway {
-                let address = SocketAddr::new(node.external.or(node.internal)?, self.port);
-                Some(format!("quic://{address}"))
-            } else {
-                None
-            }
-        };
-        let others = self
+        let in_cluster = nodes
+            .iter()
+            .filter(|(other, _)| *other != name)
+            .filter_map(|(_, node)| self.target(here, node));
+        // QUIC connects sites, which only gateways do.
+        let external = self
             .others
             .iter()
             .filter(|other| here.gateway || !other.starts_with("quic://"));
-        nodes
-            .filter_map(|(_, node)| target(node))
-            .chain(others.cloned())
-            .collect()
+        in_cluster.chain(external.cloned()).collect()
+    }
+
+    /// The address at which `here` dials `node`, if it does.
+    fn target(&self, here: &Node, node: &Node) -> Option<String> {
+        if self.site(node) == self.site(here) {
+            Some(SocketAddr::new(node.internal?, self.port).to_string())
+        } else if node.gateway && here.gateway {
+            let address = SocketAddr::new(node.external.or(node.internal)?, self.port);
+            Some(format!("quic://{address}"))
+        } else {
+            None
+        }
     }
 
     /// Reports the nodes of its site that have the same `InternalIP` as the node `name`.
@@ -148,14 +152,10 @@ impl Settings {
     /// Renders the node-specific config file for `weft launch`.
     pub fn file(&self, name: &str, here: &Node, nodes: &Nodes) -> String {
         // Strings and arrays have the same syntax in JSON and TOML.
-        let (site, peers) = (
-            json!(self.site(here)),
-            json!(self.targets(name, here, nodes)),
-        );
-        format!(
-            "site = {site}\ngateway = {}\npeers = {peers}\n",
-            here.gateway
-        )
+        let site = json!(self.site(here));
+        let peers = json!(self.targets(name, here, nodes));
+        let gateway = here.gateway;
+        format!("site = {site}\ngateway = {gateway}\npeers = {peers}\n")
     }
 }
 

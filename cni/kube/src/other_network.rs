@@ -56,6 +56,7 @@ impl ForeignPods {
             .flat_map(|one| &one.addresses)
             .map(ipnet::IpNet::addr)
             .collect();
+
         let before = std::mem::take(&mut self.0);
         for (name, own) in pods {
             // A pod that has Weft as a second network is attached under its name, with another
@@ -63,8 +64,8 @@ impl ForeignPods {
             let is_attached =
                 names.contains(name) || own.iter().any(|address| addresses.contains(address));
             if !own.is_empty() && !is_attached {
-                self.0
-                    .insert(name.clone(), before.get(name).copied().unwrap_or(now));
+                let since = before.get(name).copied().unwrap_or(now);
+                self.0.insert(name.clone(), since);
             }
         }
 
@@ -113,9 +114,16 @@ mod tests {
     fn a_pod_is_reported_while_it_keeps_an_address_without_an_attachment() {
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let start = Instant::now();
-        let attached = json!([{
-            "id": "1", "netns": "", "interface": "eth0", "mac": "", "addresses": ["10.32.0.2/12"], "state": "ok",
-        }]);
+        let attached = json!([
+            {
+                "id": "1",
+                "netns": "",
+                "interface": "eth0",
+                "mac": "",
+                "addresses": ["10.32.0.2/12"],
+                "state": "ok",
+            },
+        ]);
         let attached: Vec<Attachment> = serde_json::from_value(attached).unwrap();
         let mut pods = LocalPods::from([
             ("a/moved".to_owned(), [[10, 32, 0, 2].into()].into()),

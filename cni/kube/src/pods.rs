@@ -36,6 +36,24 @@ struct ContainerPort {
     protocol: Option<String>,
 }
 
+impl ContainerPort {
+    /// The port as a policy can name it; `None` without a name or a known protocol.
+    fn named(&self) -> Option<NamedPort> {
+        if self.name.is_empty() {
+            return None;
+        }
+        let protocol = self.protocol.as_deref().unwrap_or("TCP");
+        let protocol = Protocol::ALL
+            .into_iter()
+            .find(|known| known.as_str() == protocol)?;
+        Some(NamedPort {
+            name: self.name.clone(),
+            protocol,
+            port: self.container_port,
+        })
+    }
+}
+
 /// The relevant fields of a Pod's `status`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -86,32 +104,18 @@ impl CachedPod {
             .iter()
             .chain(&spec.init_containers)
             .flat_map(|container| &container.ports);
-        let named = ports
-            .filter(|port| !port.name.is_empty())
-            .filter_map(|port| {
-                let protocol = port.protocol.as_deref().unwrap_or("TCP");
-                let protocol = Protocol::ALL
-                    .into_iter()
-                    .find(|known| known.as_str() == protocol)?;
-                Some(NamedPort {
-                    name: port.name.clone(),
-                    protocol,
-                    port: port.container_port,
-                })
-            });
         // Addresses are parsed leniently, so that one malformed pod does not fail the whole list.
-        let addresses = status
+        let addresses: BTreeSet<IpAddr> = status
             .pod_ips
             .iter()
             .map(|one| &one.ip)
-            .chain(&status.pod_ip);
-        let addresses: BTreeSet<IpAddr> = addresses
+            .chain(&status.pod_ip)
             .filter_map(|address| address.parse().ok())
             .collect();
         Some(Self {
             labels: PackedLabels::new(labels),
             addresses: addresses.into_iter().collect(),
-            ports: named.collect(),
+            ports: ports.filter_map(ContainerPort::named).collect(),
             node: spec.node_name.as_str().into(),
             ..Self::default()
         })
@@ -146,6 +150,7 @@ pub fn fixed_address(
         Some(name) => name,
     };
     Some(FixedAddress {
+        // An annotation may be much longer than the 253 characters of a Kubernetes name.
         name: format!("{namespace}/{name:.253}"),
         strict: annotation.is_some(),
     })
@@ -169,8 +174,15 @@ mod tests {
     fn a_pod_has_its_addresses_and_named_ports() {
         let ports =
             json!([{"containerPort": 80, "name": "http", "protocol": "TCP"}, {"containerPort": 9}]);
-        let spec = json!({"containers": [{"name": "a", "ports": ports}, {"name": "b"}], "nodeName": "node1"});
-        let status = json!({"phase": "Running", "podIP": "10.32.0.1", "podIPs": [{"ip": "10.32.0.1"}, {"ip": "fd00::1"}]});
+        let spec = json!({
+            "containers": [{"name": "a", "ports": ports}, {"name": "b"}],
+            "nodeName": "node1",
+        });
+        let status = json!({
+            "phase": "Running",
+            "podIP": "10.32.0.1",
+            "podIPs": [{"ip": "10.32.0.1"}, {"ip": "fd00::1"}],
+        });
         let found = read(spec.clone(), status).unwrap();
         assert_eq!(found.full_name(), "default/web");
         assert_eq!(found.addresses.len(), 2);

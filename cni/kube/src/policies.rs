@@ -1,10 +1,11 @@
 //! Turns changes of policies and pods into updates for the router.
 //!
-//! | What has changed | What the router gets |
-//! |---|---|
-//! | a pod on another node | that pod, with its [`Identity`]; nothing while there is no policy |
-//! | the same, if no pod had that identity | also the resolved policies |
-//! | a policy, a namespace, a node or a local pod | the resolved policies, and the pods whose identity or router differs |
+//! What the router gets depends on what has changed:
+//!
+//! - A pod on another node: that pod with its [`Identity`], and also the resolved policies if no
+//!   pod had that identity. Nothing is sent while there is no policy.
+//! - A policy, a namespace, a node or a local pod: the resolved policies, and the pods whose
+//!   identity or router differs.
 //!
 //! The router gets every pod once, and not only those that its own rules name. A local pod then
 //! starts without a transfer of its peers, and `weft policy test` can answer for any two pods.
@@ -55,7 +56,7 @@ pub struct Updates {
     local: BTreeSet<String>,
     /// The pods that have changed since the last update.
     changed: BTreeSet<String>,
-    /// Whether a policy, a namespace, a node or a local pod has.
+    /// Whether a policy, a namespace, a node or a local pod has changed since the last update.
     must_resolve: bool,
     /// The revision of the last update.
     revision: u64,
@@ -72,6 +73,7 @@ struct Sent {
     pods: BTreeMap<Arc<str>, Identity>,
     /// The peer name of each node.
     peers: BTreeMap<String, String>,
+    /// The policies and nodes that the router has; `None` before the first update.
     resolved: Option<(Policies, Vec<Node>)>,
 }
 
@@ -86,7 +88,9 @@ impl Updates {
 
     /// Notes that a pod has changed, or is gone. Returns whether the router needs an update.
     pub fn pod_changed(&mut self, name: String, pod: Option<&CachedPod>) -> bool {
-        self.must_resolve |= self.local.remove(&name);
+        if self.local.remove(&name) {
+            self.must_resolve = true;
+        }
         if pod.is_some_and(|pod| pod.local_uid.is_some()) {
             self.local.insert(name.clone());
             self.must_resolve = true;
@@ -128,6 +132,7 @@ impl Updates {
     /// pods that may start.
     pub fn poll(&mut self, cluster: &Cluster<'_>, confirmed: BTreeSet<String>) -> PolicyUpdate {
         let has_policies = !cluster.policies.is_empty();
+        // The first policy, and the removal of the last, make the update a complete one.
         let sent = self
             .sent
             .take()
@@ -145,7 +150,8 @@ impl Updates {
             ..PolicyUpdate::default()
         };
 
-        let must_resolve = std::mem::take(&mut self.must_resolve) || since.is_none();
+        let must_resolve = self.must_resolve || since.is_none();
+        self.must_resolve = false;
         let changed = std::mem::take(&mut self.changed);
         if has_policies {
             update.pods = sent.update_pods(cluster, changed, must_resolve);
@@ -153,7 +159,8 @@ impl Updates {
         if must_resolve || sent.identities.is_changed() {
             let resolved = self.resolve(cluster, &mut sent.identities);
             if sent.resolved.as_ref() != Some(&resolved) {
-                let (policies, nodes) = sent.resolved.insert(resolved).clone();
+                let (policies, nodes) = resolved.clone();
+                sent.resolved = Some(resolved);
                 update.policies = Some(policies.into());
                 update.nodes = nodes;
             }
@@ -181,70 +188,77 @@ impl Updates {
                 .collect(),
             policies: cluster.policies.iter().copied().cloned().collect(),
         };
+
+        // Only this node lists its pods. A pod on another node names its peer itself.
         let here = self.local_pods(cluster).next().map(|(_, pod)| &*pod.node);
-        let node = |(name, node): (&String, &CachedNode)| {
+        let mut nodes = Vec::new();
+        for (name, node) in cluster.nodes {
+            let Some(peer) = node.peer.clone() else {
+                continue;
+            };
             let pods = if here == Some(name) {
                 self.local.clone()
             } else {
                 BTreeSet::new()
             };
-            Some(Node {
+            nodes.push(Node {
                 name: node.endpoint.full_name(),
-                peer: node.peer.clone()?,
+                peer,
                 pods,
-            })
-        };
-        (
-            objects.resolve(),
-            cluster.nodes.iter().filter_map(node).collect(),
-        )
+            });
+        }
+        (objects.resolve(), nodes)
     }
 }
 
 impl Sent {
-    /// Returns the changes for the `changed` pods, and for those that `other_objects` may have
-    /// affected.
+    /// Returns the changes for the `changed` pods. If `objects_changed`, also for the pods that a
+    /// policy or a node may have affected.
     fn update_pods(
         &mut self,
         cluster: &Cluster<'_>,
         mut changed: BTreeSet<String>,
-        other_objects: bool,
+        objects_changed: bool,
     ) -> PodChanges {
         let is_first = self.resolved.is_none();
-        let mut has_new_identities = is_first;
-        if other_objects {
-            has_new_identities |= self
-                .identities
-                .set_policies(cluster.policies.iter().copied());
+        let mut identities_are_reset = is_first;
+        if objects_changed {
+            let policies = cluster.policies.iter().copied();
+            if self.identities.set_policies(policies) {
+                identities_are_reset = true;
+            }
             let nodes = self.update_peers(cluster);
             if !is_first && !nodes.is_empty() {
-                let is_affected = |pod: &Option<Box<CachedPod>>| {
-                    pod.as_ref().is_some_and(|pod| nodes.contains(&*pod.node))
-                };
-                changed.extend(
-                    cluster
-                        .pods
-                        .iter()
-                        .filter(|(_, pod)| is_affected(pod))
-                        .map(|(name, _)| name.clone()),
-                );
+                for (name, pod) in cluster.pods {
+                    if pod.as_ref().is_some_and(|pod| nodes.contains(&*pod.node)) {
+                        changed.insert(name.clone());
+                    }
+                }
             }
         }
-        let unchanged = cluster
-            .pods
-            .keys()
-            .take_while(|_| has_new_identities)
-            .filter(|name| !changed.contains(*name));
+
         let mut changes = PodChanges::default();
-        for name in changed.iter().chain(unchanged) {
+        for name in &changed {
             let before = self.pods.remove(name.as_str());
             match self.add(name, cluster) {
-                Some(pod) if before == Some(pod.identity) && !changed.contains(name) => {}
                 Some(pod) => changes.updated.push(pod),
-                None => changes.deleted.extend(before.map(|_| name.as_str().into())),
+                None if before.is_some() => changes.deleted.push(name.as_str().into()),
+                None => {}
             }
-            if let Some(identity) = before.filter(|_| !has_new_identities) {
+            if !identities_are_reset && let Some(identity) = before {
                 self.identities.remove(identity);
+            }
+        }
+
+        // After a reset every other pod is added again too, but sent only if its identity differs.
+        if identities_are_reset {
+            for name in cluster.pods.keys().filter(|name| !changed.contains(*name)) {
+                let before = self.pods.remove(name.as_str());
+                match self.add(name, cluster) {
+                    Some(pod) if before != Some(pod.identity) => changes.updated.push(pod),
+                    None if before.is_some() => changes.deleted.push(name.as_str().into()),
+                    Some(_) | None => {}
+                }
             }
         }
         changes

@@ -4,6 +4,7 @@
 //! And if kube-proxy has a `clusterCIDR`, it masquerades every client outside that range.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::Value;
@@ -12,6 +13,8 @@ use weft_api::{Code, Problem};
 /// The prefix length of candidate pod ranges. Before Kubernetes 1.33, a /12 is also the largest
 /// allowed service CIDR.
 const PREFIX: u8 = 12;
+/// The prefix lengths that the router accepts for its range.
+const ROUTER_PREFIXES: RangeInclusive<u8> = 8..=29;
 /// `fc00::/7` (RFC 4193).
 const UNIQUE_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7);
 
@@ -39,21 +42,15 @@ impl Networks {
     /// /12. `taken` holds the routes of this node and the addresses of all nodes. `None` if every
     /// candidate has a conflict.
     pub fn choose(&self, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
-        let free =
-            |range: &Ipv4Net, taken: &[Ipv4Net]| !taken.iter().any(|other| overlap(*range, *other));
-        let usable = |range: &Ipv4Net| {
-            (8..=29).contains(&range.prefix_len()) && free(range, &self.certain())
-        };
-        let tens = (32..=240).step_by(16).map(|second| [10, second]);
-        let others = tens.chain([[172, 16], [100, 80]]);
-        let others =
-            others.map(|[first, second]| Ipv4Net::new_assert([first, second, 0, 0].into(), PREFIX));
-        let others = others.filter(|range| free(range, &ipv4(&self.possible())));
-        self.proxy
-            .filter(usable)
-            .into_iter()
-            .chain(others)
-            .find(|range| free(range, taken))
+        if let Some(range) = self.proxy
+            && ROUTER_PREFIXES.contains(&range.prefix_len())
+            && is_free(range, &self.certain())
+            && is_free(range, taken)
+        {
+            return Some(range);
+        }
+        let services = ipv4(&self.possible());
+        candidates().find(|range| is_free(*range, &services) && is_free(*range, taken))
     }
 
     /// Returns an error if the service CIDR overlaps this range.
@@ -121,15 +118,24 @@ impl Networks {
     }
 }
 
+/// The default ranges in order of preference: 10.32.0.0/12 to 10.240.0.0/12, 172.16.0.0/12, and
+/// 100.80.0.0/12 in the shared address space (RFC 6598).
+fn candidates() -> impl Iterator<Item = Ipv4Net> {
+    let tens = (32..=240).step_by(16).map(|second| [10, second]);
+    tens.chain([[172, 16], [100, 80]])
+        .map(|[first, second]| Ipv4Net::new_assert([first, second, 0, 0].into(), PREFIX))
+}
+
+fn is_free(range: Ipv4Net, taken: &[Ipv4Net]) -> bool {
+    !taken.iter().any(|other| overlap(range, *other))
+}
+
 fn ipv4(ranges: &[IpNet]) -> Vec<Ipv4Net> {
     ranges
         .iter()
-        .filter_map(|range| {
-            if let IpNet::V4(four) = range {
-                Some(*four)
-            } else {
-                None
-            }
+        .filter_map(|range| match range {
+            IpNet::V4(range) => Some(*range),
+            IpNet::V6(_) => None,
         })
         .collect()
 }
@@ -137,13 +143,20 @@ fn ipv4(ranges: &[IpNet]) -> Vec<Ipv4Net> {
 /// Returns a warning if new nodes would get another range than this one. `recorded` is in the
 /// ConfigMap `weft-range`.
 pub fn differs_from_record(range: &str, recorded: &str) -> Option<Problem> {
+    if range == recorded {
+        return None;
+    }
     let text = format!("this node uses the pod range {range}, but a new node would get {recorded}");
     let remedy = format!(
         "if the other nodes use {range} too, delete the ConfigMap weft-range, which Weft then \
          recreates; otherwise set WEFT_RANGE in the DaemonSet to their range"
     );
-    (range != recorded)
-        .then(|| Problem::warning(Code::RecordedRangeDiffers, recorded, text, remedy))
+    Some(Problem::warning(
+        Code::RecordedRangeDiffers,
+        recorded,
+        text,
+        remedy,
+    ))
 }
 
 fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
@@ -170,31 +183,35 @@ pub fn proxy_range(answer: &Value) -> Option<Ipv4Net> {
 /// Parses the destinations in `/proc/net/route`. Skips routes via our own bridge, default routes,
 /// and the two /1 routes with which VPNs override the default route.
 pub fn routes(table: &str, bridge: &str) -> Vec<Ipv4Net> {
-    /// The first byte of the metric of the `unreachable` route that a router keeps for its range.
-    const GUARD_METRIC: u32 = 0x76;
-    let address = |word: &str| {
-        Some(Ipv4Addr::from(
-            u32::from_str_radix(word, 16).ok()?.to_ne_bytes(),
-        ))
-    };
-    let route = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [device, destination, _, _, _, _, metric, mask, ..] = words[..] else {
-            return None;
-        };
-        let is_ours = device == bridge
-            || metric
-                .parse::<u32>()
-                .is_ok_and(|metric| metric >> 24 == GUARD_METRIC);
-        Ipv4Net::with_netmask(address(destination)?, address(mask)?)
-            .ok()
-            .filter(|_| !is_ours)
-    };
     table
         .lines()
-        .filter_map(route)
+        .filter_map(|line| foreign_route(line, bridge))
         .filter(|route| route.prefix_len() > 1)
         .collect()
+}
+
+/// Parses the destination in one line; `None` for the header and for Weft's own routes.
+fn foreign_route(line: &str, bridge: &str) -> Option<Ipv4Net> {
+    /// The first byte of the metric of the `unreachable` route that a router keeps for its range.
+    const GUARD_METRIC: u32 = 0x76;
+
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let [device, destination, _, _, _, _, metric, mask, ..] = words[..] else {
+        return None;
+    };
+    let is_guard = metric
+        .parse::<u32>()
+        .is_ok_and(|metric| metric >> 24 == GUARD_METRIC);
+    if device == bridge || is_guard {
+        return None;
+    }
+    Ipv4Net::with_netmask(hex_address(destination)?, hex_address(mask)?).ok()
+}
+
+/// The kernel prints the four bytes of an address as one number in the host's byte order.
+fn hex_address(word: &str) -> Option<Ipv4Addr> {
+    let number = u32::from_str_radix(word, 16).ok()?;
+    Some(number.to_ne_bytes().into())
 }
 
 #[cfg(test)]

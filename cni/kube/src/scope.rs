@@ -13,9 +13,9 @@ const LINGER: Duration = Duration::from_secs(300);
 /// The pods that a node watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Its own.
+    /// The pods that are scheduled on it.
     Node,
-    /// All.
+    /// The pods of all nodes.
     Cluster,
 }
 

@@ -5,13 +5,13 @@
 //! the older one keeps it.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv6AddrRange};
 
 /// The `loadBalancerClass` of Weft.
-pub const CLASS: &str = "weft.dev/lan";
+const CLASS: &str = "weft.dev/lan";
 /// The annotation with which a service requests specific addresses, as a comma-separated list.
 pub const ANNOTATION: &str = "weft.dev/addresses";
 /// Maximum number of addresses in a pool, per IP family.
@@ -41,33 +41,14 @@ impl FromStr for Pool {
     /// admission policy must accept the same syntax.
     fn from_str(text: &str) -> Result<Self, PoolError> {
         let mut pool = Vec::new();
-        for part in text
-            .split(',')
-            .map(str::trim)
-            .filter(|part| !part.is_empty())
-        {
-            let ends = match part.split_once('-') {
-                Some((first, last)) => first.parse().ok().map(IpAddr::V4).zip(last.parse().ok()),
-                None => {
-                    let net = part
-                        .parse::<IpNet>()
-                        .or_else(|_| part.parse::<IpAddr>().map(IpNet::from));
-                    net.ok().map(|net| (net.network(), net.broadcast()))
-                }
-            };
-            let range: IpAddrRange = match ends.filter(|(first, last)| first <= last) {
-                Some((IpAddr::V4(first), IpAddr::V4(last))) => {
-                    Ipv4AddrRange::new(first, last).into()
-                }
-                Some((IpAddr::V6(first), IpAddr::V6(last))) => {
-                    Ipv6AddrRange::new(first, last).into()
-                }
-                _ => return Err(PoolError::Malformed(part.to_owned())),
-            };
+        for part in list_items(text) {
+            let range = parse_range(part).ok_or_else(|| PoolError::Malformed(part.to_owned()))?;
+            // One too many is enough for the check below, and an IPv6 prefix can be huge.
             pool.extend(range.take(POOL_LIMIT + 1));
         }
         let ipv4 = pool.iter().filter(|address| address.is_ipv4()).count();
-        if ipv4.max(pool.len() - ipv4) > POOL_LIMIT {
+        let ipv6 = pool.len() - ipv4;
+        if ipv4 > POOL_LIMIT || ipv6 > POOL_LIMIT {
             return Err(PoolError::TooLarge);
         }
         Ok(Self(pool))
@@ -78,6 +59,48 @@ impl Pool {
     /// Whether the pool has no addresses. If so, Weft ignores all services.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+/// Splits a comma-separated list, ignoring spaces and empty items.
+fn list_items(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+}
+
+/// Parses one item of a pool. A CIDR includes its network and broadcast addresses.
+fn parse_range(text: &str) -> Option<IpAddrRange> {
+    if let Some((first, last)) = text.split_once('-') {
+        let first: Ipv4Addr = first.parse().ok()?;
+        let last: Ipv4Addr = last.parse().ok()?;
+        return (first <= last).then(|| Ipv4AddrRange::new(first, last).into());
+    }
+    let net = match text.parse::<IpAddr>() {
+        Ok(address) => IpNet::from(address),
+        Err(_) => text.parse().ok()?,
+    };
+    Some(match net {
+        IpNet::V4(net) => Ipv4AddrRange::new(net.network(), net.broadcast()).into(),
+        IpNet::V6(net) => Ipv6AddrRange::new(net.network(), net.broadcast()).into(),
+    })
+}
+
+/// An IP family of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Family {
+    /// IPv4.
+    Ipv4,
+    /// IPv6.
+    Ipv6,
+}
+
+impl Family {
+    fn of(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(_) => Self::Ipv4,
+            IpAddr::V6(_) => Self::Ipv6,
+        }
     }
 }
 
@@ -98,12 +121,12 @@ pub struct Service {
     pub created: i64,
     /// The service's `loadBalancerClass`.
     pub class: Option<String>,
-    /// One flag per entry of the service's `ipFamilies`: true for IPv6, false for IPv4.
-    pub families: Vec<bool>,
+    /// The service's `ipFamilies`. It gets one VIP of each.
+    pub families: Vec<Family>,
     /// The requested addresses, comma-separated.
     pub requested: String,
     /// The assignment currently recorded in the service's status.
-    pub has: Assignment,
+    pub recorded: Assignment,
 }
 
 /// Decides which service has which addresses.
@@ -119,11 +142,12 @@ impl Assigner {
     /// Whether Weft handles a service. A classless service that another load balancer already
     /// serves is left alone.
     fn serves(&self, service: &Service) -> bool {
-        let is_foreign = service.has.problem.is_none() && !service.has.addresses.is_empty();
-        service
-            .class
-            .as_ref()
-            .map_or(!self.needs_class && !is_foreign, |class| class == CLASS)
+        let is_foreign =
+            service.recorded.problem.is_none() && !service.recorded.addresses.is_empty();
+        match &service.class {
+            Some(class) => class == CLASS,
+            None => !self.needs_class && !is_foreign,
+        }
     }
 
     /// Computes the desired assignment for each of Weft's services, given all services by name.
@@ -134,30 +158,30 @@ impl Assigner {
         let (mut ours, others): (Vec<_>, Vec<_>) =
             services.partition(|(_, service)| self.serves(service));
         ours.sort_by_key(|(name, service)| (service.created, *name));
+
+        // Of the services that have the same VIP, another load balancer's wins, then the oldest.
         let mut owners = BTreeMap::new();
         for (name, service) in others.iter().chain(&ours) {
-            for address in &service.has.addresses {
+            for address in &service.recorded.addresses {
                 owners.entry(*address).or_insert(*name);
             }
         }
+
         let mut assigned = BTreeMap::new();
         for (name, service) in ours {
-            let (mut addresses, mut problems) = (Vec::new(), Vec::new());
-            for is_ipv6 in &service.families {
-                match self.choose(name, service, *is_ipv6, &owners) {
+            let mut addresses = Vec::new();
+            let mut problems = Vec::new();
+            for family in &service.families {
+                match self.choose(name, service, *family, &owners) {
                     Ok(address) => addresses.push(address),
                     Err(problem) => problems.push(problem),
                 }
             }
             owners.extend(addresses.iter().map(|address| (*address, name)));
+            // A malformed request fails alike for both families.
             problems.dedup();
-            assigned.insert(
-                name,
-                Assignment {
-                    addresses,
-                    problem: Some(problems.join("; ")),
-                },
-            );
+            let problem = Some(problems.join("; "));
+            assigned.insert(name, Assignment { addresses, problem });
         }
         assigned
     }
@@ -168,20 +192,15 @@ impl Assigner {
         &self,
         name: &str,
         service: &Service,
-        is_ipv6: bool,
+        family: Family,
         owners: &BTreeMap<IpAddr, &str>,
     ) -> Result<IpAddr, String> {
         let is_free = |address: &IpAddr| owners.get(address).is_none_or(|owner| *owner == name);
-        for text in service
-            .requested
-            .split(',')
-            .map(str::trim)
-            .filter(|text| !text.is_empty())
-        {
+        for text in list_items(&service.requested) {
             let address: IpAddr = text
                 .parse()
                 .map_err(|_| format!("'{text:.60}' is not an IP address"))?;
-            if address.is_ipv6() != is_ipv6 {
+            if Family::of(address) != family {
                 continue;
             }
             if !self.pool.0.contains(&address) {
@@ -195,15 +214,19 @@ impl Assigner {
                 Err(format!("another service has {address}"))
             };
         }
+
         let kept = service
-            .has
+            .recorded
             .addresses
             .iter()
             .filter(|address| self.pool.0.contains(address));
         let found = kept
             .chain(&self.pool.0)
-            .find(|address| address.is_ipv6() == is_ipv6 && is_free(address));
-        let version = if is_ipv6 { "IPv6" } else { "IPv4" };
+            .find(|address| Family::of(**address) == family && is_free(address));
+        let version = match family {
+            Family::Ipv4 => "IPv4",
+            Family::Ipv6 => "IPv6",
+        };
         found.copied().ok_or_else(|| {
             format!("WEFT_SERVICE_POOL of the ConfigMap weft has no free {version} address")
         })
@@ -223,9 +246,9 @@ mod tests {
         Service {
             created,
             class: None,
-            families: vec![false],
+            families: vec![Family::Ipv4],
             requested: requested.into(),
-            has,
+            recorded: has,
         }
     }
 
@@ -276,7 +299,7 @@ mod tests {
     #[test]
     fn a_request_is_met_or_answered_with_the_reason() {
         let dual = Service {
-            families: vec![true, false],
+            families: vec![Family::Ipv6, Family::Ipv4],
             ..service(2, "192.0.2.7", &["192.0.2.2"])
         };
         let services = [
@@ -306,7 +329,7 @@ mod tests {
             ..service(1, "", &[])
         };
         let mut foreign = service(1, "", &["192.0.2.1"]);
-        foreign.has.problem = None;
+        foreign.recorded.problem = None;
         let services = [
             foreign,
             of_class("metallb"),

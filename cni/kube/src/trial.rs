@@ -3,8 +3,10 @@
 //!
 //! ```text
 //!  Pending ── has worked for 10 s in a row ──► Passed
-//!     └────── has not for 15 s, or has a new fault ──► Failed; it can still pass if no other pod takes the node back
+//!     └────── has not for 15 s, or has a new fault ──► Failed
 //! ```
+//!
+//! A router that has failed can still pass, if no other pod takes the node back.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -32,6 +34,7 @@ const FAULTS: [Code; 4] = [
 pub struct Predecessor {
     /// The names of the peers that it reached. Only earlier versions compare them.
     peers: BTreeSet<String>,
+    /// The problems that it had, which are not held against its successor.
     problems: BTreeSet<Code>,
 }
 
@@ -117,6 +120,7 @@ impl Trial {
         }
     }
 
+    /// Describes a fault that the predecessor did not have.
     fn new_fault(&self, status: &Status) -> Option<String> {
         let known = &self.predecessor.as_ref()?.problems;
         let mut faults = status
@@ -128,6 +132,7 @@ impl Trial {
             .map(|fault| fault.message.clone())
     }
 
+    /// Explains why the router does not work at the moment; `None` if it does.
     fn shortfall(&self, status: &Status) -> Option<String> {
         let cause = status.problems.iter().find(|problem| problem.is_error());
         let cause = cause
@@ -157,13 +162,31 @@ mod tests {
     fn status(reached: &str) -> Status {
         let peers = ["a", "b", "c", "d"].map(|name| {
             json!({
-                "name": name, "nickname": name, "site": "default", "role": "admin", "reachable": true, "links": [],
-                "datapath": reached.contains(name).then_some("sleeve"), "rtt_us": 1,
+                "name": name,
+                "nickname": name,
+                "site": "default",
+                "role": "admin",
+                "reachable": true,
+                "links": [],
+                "datapath": reached.contains(name).then_some("sleeve"),
+                "rtt_us": 1,
             })
         });
         let status = json!({
-            "version": "test", "ready": true, "encryption": true, "targets": [], "connections": [], "attachments": [],
-            "peer": {"name": "me", "nickname": "me", "incarnation": 1, "role": "admin", "site": "default"}, "peers": peers,
+            "version": "test",
+            "ready": true,
+            "encryption": true,
+            "targets": [],
+            "connections": [],
+            "attachments": [],
+            "peer": {
+                "name": "me",
+                "nickname": "me",
+                "incarnation": 1,
+                "role": "admin",
+                "site": "default",
+            },
+            "peers": peers,
             "ipam": {"state": "ready", "owned": 0, "used": 0, "owners": []},
         });
         serde_json::from_value(status).unwrap()

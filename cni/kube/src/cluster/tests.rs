@@ -34,9 +34,29 @@ impl Scene {
             )
         };
         let status = serde_json::from_value(json!({
-            "version": "test", "ready": false, "encryption": true, "targets": [], "connections": [], "attachments": [],
-            "peer": {"name": "pa", "nickname": "a", "incarnation": 1, "role": "admin", "site": "default"}, "peers": [], "cluster_id": "ours",
-            "ipam": {"state": "waiting", "reason": null, "range": null, "owned": 0, "used": 0, "owners": []},
+            "version": "test",
+            "ready": false,
+            "encryption": true,
+            "targets": [],
+            "connections": [],
+            "attachments": [],
+            "peer": {
+                "name": "pa",
+                "nickname": "a",
+                "incarnation": 1,
+                "role": "admin",
+                "site": "default",
+            },
+            "peers": [],
+            "cluster_id": "ours",
+            "ipam": {
+                "state": "waiting",
+                "reason": null,
+                "range": null,
+                "owned": 0,
+                "used": 0,
+                "owners": [],
+            },
         }));
         Self {
             rules: Rules {
@@ -54,8 +74,16 @@ impl Scene {
     }
 
     fn know(&mut self, name: &str) {
-        let peer = json!({"name": name, "nickname": name, "role": "admin", "site": "default", "reachable": false, "hops": null,
-            "via": null, "links": []});
+        let peer = json!({
+            "name": name,
+            "nickname": name,
+            "role": "admin",
+            "site": "default",
+            "reachable": false,
+            "hops": null,
+            "via": null,
+            "links": [],
+        });
         self.status
             .peers
             .push(serde_json::from_value(peer).unwrap());
@@ -104,7 +132,8 @@ fn no_ring_is_founded_until_the_last_member_is_gone() {
         scene.set_founder(founder);
         assert_eq!(scene.decide(), (Affiliation::Ours, None));
     }
-    scene.nodes.get_mut("b").unwrap().network = Network::Joining; // it has rebooted without its disk
+    // The node has rebooted without its disk.
+    scene.nodes.get_mut("b").unwrap().network = Network::Joining;
     assert_eq!(scene.decide().1, Some(Step::Claim));
 }
 
@@ -113,7 +142,14 @@ fn the_state_of_another_cluster_is_discarded_only_without_pods() {
     let mut scene = Scene::new("abc");
     scene.status.cluster_id = Some("theirs".to_owned());
     assert_eq!(scene.decide(), (Affiliation::Other, Some(Step::Reset)));
-    let pod = json!({"id": "1", "netns": "/run/netns/1", "interface": "eth0", "mac": "", "addresses": [], "state": "ok"});
+    let pod = json!({
+        "id": "1",
+        "netns": "/run/netns/1",
+        "interface": "eth0",
+        "mac": "",
+        "addresses": [],
+        "state": "ok",
+    });
     scene
         .status
         .attachments

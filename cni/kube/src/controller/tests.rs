@@ -34,9 +34,29 @@ impl Scene {
             others: Vec::new(),
         };
         let status = serde_json::from_value(json!({
-            "version": "test", "ready": true, "encryption": true, "targets": [], "connections": [], "attachments": [],
-            "peer": {"name": peer(me), "nickname": me, "incarnation": 1, "role": "admin", "site": "default"}, "peers": [], "exposed": ["10.32.0.1/12"],
-            "ipam": {"state": "ready", "reason": null, "range": null, "owned": 0, "used": 0, "owners": []},
+            "version": "test",
+            "ready": true,
+            "encryption": true,
+            "targets": [],
+            "connections": [],
+            "attachments": [],
+            "peer": {
+                "name": peer(me),
+                "nickname": me,
+                "incarnation": 1,
+                "role": "admin",
+                "site": "default",
+            },
+            "peers": [],
+            "exposed": ["10.32.0.1/12"],
+            "ipam": {
+                "state": "ready",
+                "reason": null,
+                "range": null,
+                "owned": 0,
+                "used": 0,
+                "owners": [],
+            },
         }));
         let controller = Controller::new(me.to_owned(), settings, String::new(), BTreeSet::new());
         let mut scene = Self {
@@ -71,8 +91,16 @@ impl Scene {
     /// Adds this peer to the router's status.
     fn know(&mut self, name: &str, reachable: bool) {
         self.status.peers.retain(|peer| peer.name != name);
-        let peer = json!({"name": name, "nickname": name, "role": "admin", "site": "default", "reachable": reachable, "hops": null,
-            "via": null, "links": []});
+        let peer = json!({
+            "name": name,
+            "nickname": name,
+            "role": "admin",
+            "site": "default",
+            "reachable": reachable,
+            "hops": null,
+            "via": null,
+            "links": [],
+        });
         self.status
             .peers
             .push(serde_json::from_value(peer).unwrap());

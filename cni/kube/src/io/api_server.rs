@@ -1,17 +1,17 @@
-//! Watches, lists and patches Node objects.
+//! The Kubernetes client: watches, lists and patches Node objects, and finds the API servers.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use k8s_openapi::api::core::v1::{self, ConfigMap};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, ListParams, Object, Patch, PatchParams};
 use kube::{Api, Client, Config, ResourceExt as _};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 use weft_kube::node::{Network, Node, Nodes, PEER_ANNOTATION};
 
 use super::watch_cache::WatchCache;
@@ -19,36 +19,44 @@ use super::watch_cache::WatchCache;
 /// The node condition that network plugins clear. Some clouds set it on new nodes, which blocks
 /// scheduling there.
 const CONDITION: &str = "NetworkUnavailable";
-/// The states of that condition, each with its status, reason and message.
-const STATES: [(Network, &str, &str, &str); 4] = [
-    (
-        Network::Available,
-        "False",
-        "WeftIsReady",
-        "the router of this node is ready",
-    ),
-    (
-        Network::Down,
-        "True",
-        "WeftIsDown",
-        "the router of this node does not run: see the log of its pod",
-    ),
-    (
-        Network::Joining,
-        "True",
-        "WeftIsJoining",
-        "the router of this node has not joined the cluster: see `weft status`",
-    ),
-    (
-        Network::OtherCluster,
-        "True",
-        "WeftIsInAnotherCluster",
-        "the router of this node belongs to another Weft cluster, and joins once the node has no \
-         pods",
-    ),
+/// The states of that condition.
+const STATES: [State; 4] = [
+    State {
+        network: Network::Available,
+        status: "False",
+        reason: "WeftIsReady",
+        message: "the router of this node is ready",
+    },
+    State {
+        network: Network::Down,
+        status: "True",
+        reason: "WeftIsDown",
+        message: "the router of this node does not run: see the log of its pod",
+    },
+    State {
+        network: Network::Joining,
+        status: "True",
+        reason: "WeftIsJoining",
+        message: "the router of this node has not joined the cluster: see `weft status`",
+    },
+    State {
+        network: Network::OtherCluster,
+        status: "True",
+        reason: "WeftIsInAnotherCluster",
+        message: "the router of this node belongs to another Weft cluster, and joins once the node \
+                  has no pods",
+    },
 ];
 /// Timeout for a list or patch request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How [`CONDITION`] spells one value of [`Network`].
+struct State {
+    network: Network,
+    status: &'static str,
+    reason: &'static str,
+    message: &'static str,
+}
 
 /// The fields of a Node object that are deserialized. The rest, such as the image list, is skipped.
 pub(crate) type NodeObject = Object<IgnoredAny, NodeStatus>;
@@ -80,26 +88,24 @@ impl Condition {
     /// The state that Weft has written; `None` for another condition, or one that another network
     /// plugin has set.
     fn network(&self) -> Option<Network> {
-        let is_same =
-            |status, reason| self.status == status && self.reason.as_deref() == Some(reason);
-        let state = STATES
+        if self.kind != CONDITION {
+            return None;
+        }
+        let reason = self.reason.as_deref()?;
+        STATES
             .iter()
-            .find(|(_, status, reason, _)| is_same(*status, *reason));
-        state
-            .filter(|_| self.kind == CONDITION)
-            .map(|(network, ..)| *network)
+            .find(|state| state.status == self.status && state.reason == reason)
+            .map(|state| state.network)
     }
 }
 
 /// Extracts the fields that the controller uses.
 fn node(object: &NodeObject) -> Node {
     let mut status = object.status.clone().unwrap_or_default();
-    if object
-        .labels()
-        .get("kubernetes.io/os")
-        .is_some_and(|system| system != "linux")
-    {
-        status.addresses.clear(); // no router runs there
+    let os = object.labels().get("kubernetes.io/os");
+    if os.is_some_and(|os| os != "linux") {
+        // No router runs there, and a node without addresses is not dialled.
+        status.addresses.clear();
     }
     let address = |kind: &str| {
         status
@@ -145,27 +151,43 @@ pub(crate) async fn addresses(client: &Client) -> Result<Vec<SocketAddr>> {
     let selector = ListParams::default()
         .labels("kubernetes.io/service-name=kubernetes")
         .match_any();
-    let mut addresses = Vec::new();
-    for slice in with_timeout(slices.list(&selector))
+    let slices = with_timeout(slices.list(&selector))
         .await
-        .context("cannot list the API server's endpoints")?
-    {
+        .context("cannot list the API server's endpoints")?;
+
+    let mut addresses = Vec::new();
+    for slice in slices {
         let ports = slice
             .ports
             .iter()
             .flatten()
             .filter_map(|port| u16::try_from(port.port?).ok());
         for port in ports {
-            let listed = slice
+            let ips = slice
                 .endpoints
                 .iter()
-                .flat_map(|endpoint| &endpoint.addresses);
-            addresses.extend(
-                listed.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))),
-            );
+                .flat_map(|endpoint| &endpoint.addresses)
+                .filter_map(|address| address.parse().ok());
+            addresses.extend(ips.map(|ip| SocketAddr::new(ip, port)));
         }
     }
     Ok(addresses)
+}
+
+/// Creates an immutable ConfigMap with one key, in the namespace of this pod. Fails if it exists
+/// with another value, so the first writer wins.
+pub(crate) async fn record_once(client: Client, name: &str, key: &str, value: &str) -> Result<()> {
+    // RBAC can restrict `apply` to one resource name, which is not possible for `create`.
+    let record = Patch::Apply(json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": name},
+        "immutable": true,
+        "data": {key: value},
+    }));
+    let config_maps = Api::<ConfigMap>::default_namespaced(client);
+    with_timeout(config_maps.patch(name, &PatchParams::apply("weft-kube"), &record)).await?;
+    Ok(())
 }
 
 /// The Node API of the cluster that this pod runs in, or of the one in `KUBECONFIG`.
@@ -184,17 +206,13 @@ impl ApiServer {
         // minutes.
         config.default_retry = false;
         let client = Client::try_from(config).context("cannot create the Kubernetes client")?;
-        let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&());
+        let resource = ApiResource::erase::<v1::Node>(&());
         Ok(Self(Api::all_with(client, &resource)))
     }
 
     /// Returns a watch cache of all nodes.
     pub(crate) fn watch(&self) -> WatchCache<NodeObject, Node> {
-        WatchCache::new(
-            &self.client(),
-            &ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&()),
-            node,
-        )
+        WatchCache::new(&self.client(), &ApiResource::erase::<v1::Node>(&()), node)
     }
 
     /// The underlying client, for other resource kinds.
@@ -215,36 +233,34 @@ impl ApiServer {
     /// Annotates a node with its peer name and, unless `network` is unknown, sets its condition.
     pub(crate) async fn mark_node(&self, name: &str, peer: &str, network: Network) -> Result<()> {
         let now = Timestamp::now().to_string();
-        let state = STATES.iter().find(|(state, ..)| *state == network);
-        let conditions = Vec::from_iter(state.map(|(_, status, reason, message)| {
-            json!({
-                "type": CONDITION, "status": status, "reason": reason, "message": message,
-                "lastHeartbeatTime": now, "lastTransitionTime": now,
-            })
-        }));
-        let annotations = BTreeMap::from([(PEER_ANNOTATION, peer)]);
-        self.patch(
-            name,
-            json!({"metadata": {"annotations": annotations}, "status": {"conditions": conditions}}),
-        )
-        .await
+        let mut conditions = Vec::new();
+        if let Some(state) = STATES.iter().find(|state| state.network == network) {
+            conditions.push(json!({
+                "type": CONDITION,
+                "status": state.status,
+                "reason": state.reason,
+                "message": state.message,
+                "lastHeartbeatTime": now,
+                "lastTransitionTime": now,
+            }));
+        }
+        self.patch(name, Some(peer), &conditions).await
     }
 
     /// Removes the annotation and the condition that `mark_node` wrote.
     pub(crate) async fn unmark_node(&self, name: &str) -> Result<()> {
-        let annotations = BTreeMap::from([(PEER_ANNOTATION, None::<&str>)]);
-        let conditions = json!([{"type": CONDITION, "$patch": "delete"}]);
-        self.patch(
-            name,
-            json!({"metadata": {"annotations": annotations}, "status": {"conditions": conditions}}),
-        )
-        .await
+        let deletion = json!({"type": CONDITION, "$patch": "delete"});
+        self.patch(name, None, &[deletion]).await
     }
 
     /// Patches a node through its status subresource. RBAC access to `nodes/status` is enough to
-    /// change annotations, but does not allow changing taints.
-    async fn patch(&self, name: &str, patch: serde_json::Value) -> Result<()> {
-        let patch = Patch::Strategic(patch);
+    /// change annotations, but does not allow changing taints. A `peer` of `None` deletes the
+    /// annotation.
+    async fn patch(&self, name: &str, peer: Option<&str>, conditions: &[Value]) -> Result<()> {
+        let patch = Patch::Strategic(json!({
+            "metadata": {"annotations": {PEER_ANNOTATION: peer}},
+            "status": {"conditions": conditions},
+        }));
         with_timeout(self.0.patch_status(name, &PatchParams::default(), &patch)).await?;
         Ok(())
     }
@@ -291,8 +307,15 @@ mod tests {
 
     #[test]
     fn host_names_are_skipped_in_node_addresses() {
-        let list = json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"}]);
-        let object = json!({"metadata": {"name": "a"}, "spec": {}, "status": {"addresses": list, "phase": "?"}});
+        let list = json!([
+            {"type": "InternalIP", "address": "192.0.2.1"},
+            {"type": "Hostname", "address": "a"},
+        ]);
+        let object = json!({
+            "metadata": {"name": "a"},
+            "spec": {},
+            "status": {"addresses": list, "phase": "?"},
+        });
         let found = endpoint(&serde_json::from_value(object).unwrap());
         assert_eq!(
             (found.full_name(), found.addresses),

@@ -13,7 +13,7 @@ use weft_api::{Problem, Request, Status};
 use weft_kube::cluster::{Affiliation, CONFIG_MAP, NewId, Record, Rules, Step};
 use weft_kube::node::Nodes;
 
-use super::api_server::{ApiServer, with_timeout};
+use super::api_server::{ApiServer, record_once, with_timeout};
 use super::error_log::ErrorLog;
 use super::files::Files;
 use super::router::Router;
@@ -41,7 +41,6 @@ pub(crate) struct ClusterController {
 
 impl ClusterController {
     pub(crate) fn new(api: ApiServer, files: Files, rules: Rules) -> Self {
-        let error_log = ErrorLog::default();
         Self {
             api,
             files,
@@ -50,7 +49,7 @@ impl ClusterController {
             version: None,
             read_at: None,
             has_restarted: false,
-            error_log,
+            error_log: ErrorLog::default(),
         }
     }
 
@@ -70,34 +69,39 @@ impl ClusterController {
         nodes: &Nodes,
         status: &Status,
     ) -> (Affiliation, Option<Step>) {
-        let step = self.next_step(nodes, status).await.unwrap_or_else(|error| {
-            self.error_log.log(format!("{error:#}"));
-            None
-        });
-        (
-            self.rules.affiliation(self.record.as_ref(), nodes, status),
-            step,
-        )
+        let step = match self.next_step(nodes, status).await {
+            Ok(step) => step,
+            Err(error) => {
+                self.error_log.log(format!("{error:#}"));
+                None
+            }
+        };
+        let affiliation = self.rules.affiliation(self.record.as_ref(), nodes, status);
+        (affiliation, step)
     }
 
     async fn next_step(&mut self, nodes: &Nodes, status: &Status) -> Result<Option<Step>> {
         let is_recent = self.read_at.is_some_and(|at| at.elapsed() < INTERVAL);
-        let has_step = |this: &Self| {
-            this.rules
-                .next_step(this.record.as_ref(), nodes, status)
-                .is_some()
-        };
-        if !is_recent || !status.ready || self.record.is_none() || has_step(self) {
+        let is_settled =
+            status.ready && self.record.is_some() && self.step(nodes, status).is_none();
+        if !is_recent || !is_settled {
             self.read().await?;
         }
-        if !has_step(self) {
+        if self.step(nodes, status).is_none() {
             return Ok(None);
         }
-        // The watch may lag, and a step cannot be undone.
-        let step = self
-            .rules
-            .next_step(self.record.as_ref(), &self.api.list().await?, status);
-        Ok(step.filter(|step| *step != Step::Restart || !self.has_restarted))
+
+        // The watch may lag, and a step cannot be undone, so a fresh list must confirm it.
+        let nodes = self.api.list().await?;
+        match self.step(&nodes, status) {
+            Some(Step::Restart) if self.has_restarted => Ok(None),
+            step => Ok(step),
+        }
+    }
+
+    /// The step that follows from the record as last read.
+    fn step(&self, nodes: &Nodes, status: &Status) -> Option<Step> {
+        self.rules.next_step(self.record.as_ref(), nodes, status)
     }
 
     pub(crate) async fn apply(
@@ -122,13 +126,15 @@ impl ClusterController {
                 router.call(Request::Reset { force: true }).await?;
             }
             Step::Claim => {
-                let metadata = json!({"resourceVersion": self.version, "annotations": {FOUNDER: status.peer.name}});
-                let claim = Patch::Merge(json!({"metadata": metadata}));
-                with_timeout(
-                    self.config_maps()
-                        .patch(CONFIG_MAP, &PatchParams::default(), &claim),
-                )
-                .await?;
+                // The `resourceVersion` makes the patch a compare-and-swap.
+                let claim = Patch::Merge(json!({
+                    "metadata": {
+                        "resourceVersion": self.version,
+                        "annotations": {FOUNDER: status.peer.name},
+                    },
+                }));
+                let params = PatchParams::default();
+                with_timeout(self.config_maps().patch(CONFIG_MAP, &params, &claim)).await?;
             }
             Step::Found => {
                 tracing::info!("founding the ring, because no node has one");
@@ -155,11 +161,8 @@ impl ClusterController {
             if self.files.cluster_id()? != *id {
                 self.files.save_cluster_id(id)?;
             }
-            if self
-                .rules
-                .configured
-                .as_ref()
-                .is_some_and(|configured| configured != id)
+            if let Some(configured) = &self.rules.configured
+                && configured != id
             {
                 self.error_log.log(format!(
                     "WEFT_CLUSTER_ID is ignored, because the ConfigMap {CONFIG_MAP} names {id}: \
@@ -179,17 +182,7 @@ impl ClusterController {
             NewId::Random => format!("{:032x}", rand::random::<u128>()),
             NewId::Given(id) => id,
         };
-        // Use `apply` because RBAC can restrict it to one resource name, which is not possible for
-        // `create`.
-        let record = Patch::Apply(json!({
-            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}, "immutable": true, "data": {"id": id},
-        }));
-        with_timeout(self.config_maps().patch(
-            CONFIG_MAP,
-            &PatchParams::apply("weft-kube"),
-            &record,
-        ))
-        .await?;
+        record_once(self.api.client(), CONFIG_MAP, "id", &id).await?;
         tracing::info!("recorded the cluster ID {id}");
         self.read().await
     }
@@ -202,18 +195,18 @@ impl ClusterController {
 /// Parses a cluster ID into the form that the router shows.
 pub(crate) fn parse_id(text: &str) -> Result<String, &'static str> {
     let is_valid = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_valid
-        .then(|| text.to_ascii_lowercase())
-        .ok_or("a cluster ID has 32 hex digits")
+    if !is_valid {
+        return Err("a cluster ID has 32 hex digits");
+    }
+    Ok(text.to_ascii_lowercase())
 }
 
 fn parse(found: &ConfigMap) -> Result<Record> {
     let id = found
         .data
         .as_ref()
-        .and_then(|data| parse_id(data.get("id")?).ok());
-    let id =
-        id.with_context(|| format!("the ConfigMap {CONFIG_MAP} has no valid `id`: delete it"))?;
+        .and_then(|data| parse_id(data.get("id")?).ok())
+        .with_context(|| format!("the ConfigMap {CONFIG_MAP} has no valid `id`: delete it"))?;
     Ok(Record {
         id,
         founder: found.annotations().get(FOUNDER).cloned(),

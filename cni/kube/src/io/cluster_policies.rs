@@ -25,14 +25,17 @@ const INTERVAL: Duration = Duration::from_secs(20);
 
 /// A policy of either kind.
 pub(super) type PolicyObject = Object<Value, IgnoredAny>;
-type Served = Option<(Api<PolicyObject>, Vec<PolicyObject>)>;
+
+/// A version of the CRD that the API server serves, and the result of listing it.
+struct Served {
+    api: Api<PolicyObject>,
+    policies: Vec<PolicyObject>,
+}
 
 /// Returns all policies; none without the CRD.
 pub(super) async fn list(client: Client) -> kube::Result<Vec<PolicyObject>> {
-    Ok(find(client, ListParams::default())
-        .await?
-        .map(|(_, policies)| policies)
-        .unwrap_or_default())
+    let served = find(client, ListParams::default()).await?;
+    Ok(served.map(|served| served.policies).unwrap_or_default())
 }
 
 /// Watches the policies. After an error it looks for the version again.
@@ -40,8 +43,9 @@ pub(super) fn events(client: Client) -> Events<PolicyObject> {
     let versions =
         stream::repeat(client).then(|client| find(client, ListParams::default().limit(1)));
     let events = versions.flat_map(|served| match served {
-        Ok(Some((api, _))) => until_error(watch(api, None)),
+        Ok(Some(served)) => until_error(watch(served.api, None)),
         Ok(None) => {
+            // A missing CRD counts as an empty list, so that the cache becomes complete.
             let pause = tokio::time::sleep(INTERVAL)
                 .into_stream()
                 .filter_map(|()| ready(None));
@@ -66,40 +70,38 @@ fn until_error(events: Events<PolicyObject>) -> Events<PolicyObject> {
 }
 
 /// Lists the policies in the best version that is served.
-async fn find(client: Client, params: ListParams) -> kube::Result<Served> {
+async fn find(client: Client, params: ListParams) -> kube::Result<Option<Served>> {
     // Discovery may lag behind a new CRD, so the known versions are asked for directly.
-    if let Some(served) = first_served(&client, VERSIONS.map(str::to_owned).into(), &params).await?
-    {
+    let known = VERSIONS.map(str::to_owned).into();
+    if let Some(served) = first_served(&client, known, &params).await? {
         return Ok(Some(served));
     }
-    let request = kube::core::Request::new("/apis").get(GROUP, &GetParams::default());
-    let versions = match client
-        .request::<APIGroup>(request.map_err(kube::Error::BuildRequest)?)
-        .await
-    {
+
+    let discovery = kube::core::Request::new("/apis")
+        .get(GROUP, &GetParams::default())
+        .map_err(kube::Error::BuildRequest)?;
+    let group = match client.request::<APIGroup>(discovery).await {
         Err(error) if is_missing(&error) => return Ok(None),
-        group => group?
-            .versions
-            .into_iter()
-            .map(|served| served.version)
-            .collect(),
+        group => group?,
     };
-    first_served(&client, versions, &params).await
+    let discovered = group.versions.into_iter().map(|served| served.version);
+    first_served(&client, discovered.collect(), &params).await
 }
 
 async fn first_served(
     client: &Client,
     versions: Vec<String>,
     params: &ListParams,
-) -> kube::Result<Served> {
+) -> kube::Result<Option<Served>> {
     for version in versions {
         let kind = GroupVersionKind::gvk(GROUP, &version, "ClusterNetworkPolicy");
         let resource = ApiResource::from_gvk_with_plural(&kind, "clusternetworkpolicies");
         let api = Api::<PolicyObject>::all_with(client.clone(), &resource);
-        match api.list(params).await {
-            Err(error) if is_missing(&error) => {}
-            list => return Ok(Some((api, list?.items))),
-        }
+        let policies = match api.list(params).await {
+            Err(error) if is_missing(&error) => continue,
+            list => list?.items,
+        };
+        return Ok(Some(Served { api, policies }));
     }
     Ok(None)
 }

@@ -16,8 +16,12 @@ const MEMBERS: &str = "members";
 /// Polling interval while waiting for the first config file.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// The names and contents of the files that depend on a pod's settings.
-pub(crate) struct Snapshot([(&'static str, String); 2]);
+/// The contents of the files that depend on a pod's settings. The pod restores them if it takes the
+/// node back from another.
+pub(crate) struct Snapshot {
+    settings: String,
+    range: String,
+}
 
 /// The state directory.
 #[derive(Clone, Debug)]
@@ -39,7 +43,7 @@ impl Files {
     }
 
     /// Waits until the config file exists.
-    pub(crate) async fn saved(&self) -> Result<()> {
+    pub(crate) async fn wait_for_settings(&self) -> Result<()> {
         if self.settings()?.is_empty() {
             tracing::info!(
                 "waiting for the first settings; if this lasts, see the log of the container `kube`"
@@ -83,36 +87,33 @@ impl Files {
     }
 
     pub(crate) fn save_members(&self, members: &BTreeSet<String>) -> Result<()> {
-        self.write(
-            MEMBERS,
-            &members
-                .iter()
-                .flat_map(|member| [member.as_str(), "\n"])
-                .collect::<String>(),
-        )
+        let lines: String = members
+            .iter()
+            .flat_map(|member| [member.as_str(), "\n"])
+            .collect();
+        self.write(MEMBERS, &lines)
     }
 
     pub(crate) fn snapshot(&self) -> Result<Snapshot> {
-        Ok(Snapshot([
-            (SETTINGS, self.settings()?),
-            (RANGE, self.range()?),
-        ]))
+        Ok(Snapshot {
+            settings: self.settings()?,
+            range: self.range()?,
+        })
     }
 
     pub(crate) fn restore(&self, snapshot: &Snapshot) -> Result<()> {
-        snapshot
-            .0
-            .iter()
-            .try_for_each(|(name, text)| self.write(name, text))
+        self.save_settings(&snapshot.settings)?;
+        self.save_range(&snapshot.range)
     }
 
     /// Replaces a file atomically, because the router may read it at any time.
     fn write(&self, name: &str, text: &str) -> Result<()> {
-        let (path, new) = (self.0.join(name), self.0.join(format!("{name}.new")));
-        let written = fs::create_dir_all(&self.0)
-            .and_then(|()| fs::write(&new, text))
-            .and_then(|()| fs::rename(&new, &path));
-        written.with_context(|| format!("cannot write {}", path.display()))
+        let path = self.0.join(name);
+        let temporary = self.0.join(format!("{name}.new"));
+        let failure = || format!("cannot write {}", path.display());
+        fs::create_dir_all(&self.0).with_context(failure)?;
+        fs::write(&temporary, text).with_context(failure)?;
+        fs::rename(&temporary, &path).with_context(failure)
     }
 }
 
@@ -124,6 +125,7 @@ pub(crate) fn remove(directory: &Path) -> Result<()> {
     }
 }
 
+/// Reads a file. A missing one counts as empty.
 fn read(path: &Path) -> Result<String> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),

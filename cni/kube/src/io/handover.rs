@@ -50,29 +50,30 @@ impl Handover {
 
     /// Waits until this pod may run the router. It may until it closes the returned file.
     pub(crate) async fn acquire(&self, role: Role, pod: &PodDirectory) -> Result<File> {
-        let mut place = None;
+        // Holding the lock of its role is how a pod shows the others that it is waiting.
+        let mut role_lock = None;
         loop {
-            if place.is_none() {
-                place = match role {
+            if role_lock.is_none() {
+                role_lock = match role {
                     Role::Successor if pod.is_synced() => self.try_lock(SUCCESSOR)?,
                     Role::Standby => self.try_lock(STANDBY)?,
                     Role::Successor | Role::LastResort => None,
                 };
             }
             let is_next = match role {
-                Role::Successor if place.is_some() => true,
+                Role::Successor if role_lock.is_some() => true,
                 Role::Standby => !self.has_successor(),
                 Role::Successor | Role::LastResort => !self.has_successor() && !self.has_standby(),
             };
             if is_next && let Some(lock) = self.try_lock(ROUTER)? {
                 return Ok(lock);
             }
-            tokio::time::sleep(if place.is_some() {
+            let interval = if role_lock.is_some() {
                 QUICK_POLL
             } else {
                 SLOW_POLL
-            })
-            .await;
+            };
+            tokio::time::sleep(interval).await;
         }
     }
 
@@ -91,7 +92,8 @@ impl Handover {
     pub(crate) fn save_predecessor(&self, predecessor: &Predecessor) {
         let path = self.0.join(PREDECESSOR);
         if let Err(error) = fs::write(&path, serde_json::json!(predecessor).to_string()) {
-            tracing::warn!(%error, "cannot write {}, so the next router has no trial", path.display());
+            let path = path.display();
+            tracing::warn!(%error, "cannot write {path}, so the next router has no trial");
         }
     }
 
@@ -102,7 +104,7 @@ impl Handover {
     fn try_lock(&self, name: &str) -> Result<Option<File>> {
         let path = self.0.join(name);
         let failure = || format!("cannot lock {}", path.display());
-        // Any user who can open a file can lock it.
+        // The mode is private, because any user who can open a file can lock it.
         let file = File::options()
             .create(true)
             .append(true)
@@ -118,7 +120,9 @@ impl Handover {
 
     /// Tests with a shared lock, so that two tests do not see each other.
     fn is_locked(&self, name: &str) -> bool {
-        let file = File::open(self.0.join(name));
-        file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+        let Ok(file) = File::open(self.0.join(name)) else {
+            return false;
+        };
+        matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
     }
 }

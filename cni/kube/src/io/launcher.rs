@@ -23,7 +23,11 @@ impl Launcher {
         // The file has this node's peers and site. The variables, which are the cluster's, would
         // override them.
         command.env_remove("WEFT_PEERS").env_remove("WEFT_SITE");
-        let range = self.range.clone().map_or_else(|| self.files.range(), Ok)?;
+
+        let range = match &self.range {
+            Some(configured) => configured.clone(),
+            None => self.files.range()?,
+        };
         // Without IPAM there is no ring to found, and no address that two clusters could both
         // allocate.
         let id = self.files.cluster_id()?;
@@ -42,9 +46,10 @@ impl Launcher {
             .command()?
             .arg("--check")
             .stdout(Stdio::null())
-            .status();
+            .status()
+            .context("cannot start the router")?;
         ensure!(
-            status.context("cannot start the router")?.success(),
+            status.success(),
             "this pod does not take over the node: correct the settings or the Secret weft, or \
              roll back"
         );

@@ -45,15 +45,13 @@ fn first_configuration(directory: &Path) -> Option<(String, String)> {
         .ok()?
         .flatten()
         .map(|entry| entry.path());
-    let is_configuration = |path: &PathBuf| {
-        path.is_file()
-            && path
-                .extension()
-                .is_some_and(|found| EXTENSIONS.iter().any(|known| found == *known))
-    };
-    let first = paths.filter(is_configuration).min()?;
-    Some((
-        first.file_name()?.to_string_lossy().into_owned(),
-        fs::read_to_string(&first).ok()?,
-    ))
+    let first = paths.filter(|path| is_configuration(path)).min()?;
+    let name = first.file_name()?.to_string_lossy().into_owned();
+    let text = fs::read_to_string(&first).ok()?;
+    Some((name, text))
+}
+
+fn is_configuration(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default();
+    path.is_file() && EXTENSIONS.iter().any(|known| extension == *known)
 }

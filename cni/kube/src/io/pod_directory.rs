@@ -9,7 +9,7 @@
 //! ```
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -44,10 +44,8 @@ impl PodDirectory {
 
     /// Gives the other containers the router on `socket`.
     pub(crate) fn link_router(&self, socket: &Path) -> Result<()> {
-        self.changed(std::os::unix::fs::symlink(
-            std::path::absolute(socket)?,
-            self.router_socket(),
-        ))
+        let target = std::path::absolute(socket)?;
+        std::os::unix::fs::symlink(target, self.router_socket()).with_context(|| self.failure())
     }
 
     /// Takes the router away from the other containers.
@@ -55,7 +53,7 @@ impl PodDirectory {
         for path in [self.router_socket(), self.0.join(SERVING)] {
             match fs::remove_file(path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
-                removed => self.changed(removed)?,
+                removed => removed.with_context(|| self.failure())?,
             }
         }
         Ok(())
@@ -64,13 +62,12 @@ impl PodDirectory {
     fn mark(&self, name: &str) -> Result<()> {
         let path = self.0.join(name);
         if path.exists() {
-            Ok(())
-        } else {
-            self.changed(fs::write(path, ""))
+            return Ok(());
         }
+        fs::write(path, "").with_context(|| self.failure())
     }
 
-    fn changed(&self, result: io::Result<()>) -> Result<()> {
-        result.with_context(|| format!("cannot write to {}", self.0.display()))
+    fn failure(&self) -> String {
+        format!("cannot write to {}", self.0.display())
     }
 }

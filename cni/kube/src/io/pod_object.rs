@@ -40,11 +40,14 @@ impl PodObject {
             annotation,
             is_stateful,
         );
-        pod.local_uid = self.uid().filter(|_| *pod.node == *node);
+        if *pod.node == *node {
+            pod.local_uid = self.uid();
+        }
         Some(Box::new(pod))
     }
 }
 
+/// Deserializes only the fields that are used, into the `ObjectMeta` that [`Resource`] requires.
 fn metadata<'de, D: Deserializer<'de>>(fields: D) -> Result<ObjectMeta, D::Error> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -58,23 +61,15 @@ fn metadata<'de, D: Deserializer<'de>>(fields: D) -> Result<ObjectMeta, D::Error
         owner_references: Option<Vec<OwnerReference>>,
     }
 
-    let Metadata {
-        name,
-        namespace,
-        uid,
-        resource_version,
-        labels,
-        annotations,
-        owner_references,
-    } = Metadata::deserialize(fields)?;
+    let metadata = Metadata::deserialize(fields)?;
     Ok(ObjectMeta {
-        name,
-        namespace,
-        uid,
-        resource_version,
-        labels,
-        annotations,
-        owner_references,
+        name: metadata.name,
+        namespace: metadata.namespace,
+        uid: metadata.uid,
+        resource_version: metadata.resource_version,
+        labels: metadata.labels,
+        annotations: metadata.annotations,
+        owner_references: metadata.owner_references,
         ..ObjectMeta::default()
     })
 }

@@ -82,44 +82,62 @@ pub(crate) async fn serve(
     keeps_reservations: watch::Receiver<bool>,
     pods_here: watch::Sender<LocalPods>,
 ) -> Infallible {
-    let mut known = Caches::watch(&client, node);
+    let mut caches = Caches::watch(&client, node);
     let mut confirmations = Confirmations::default();
     let mut reads = JoinSet::<(String, Result<Snapshot>)>::new();
     let mut pusher = Pusher::new(router);
     let mut report_at = Instant::now();
     loop {
-        known.update_scope(*keeps_reservations.borrow(), &mut pusher.updates);
+        caches.update_scope(*keeps_reservations.borrow(), &mut pusher.updates);
         tokio::select! {
-            changed = known.changed(&mut pusher.updates) => match changed {
+            changed = caches.changed(&mut pusher.updates) => match changed {
                 Ok(true) => pusher.push_within(DEBOUNCE),
                 Ok(false) => {}
-                Err(error) => pusher.error_log.log(format!("network policies: watch failed: {error:#}")),
+                Err(error) => {
+                    pusher.error_log.log(format!("network policies: watch failed: {error:#}"));
+                }
             },
             Ok(()) = is_ours.changed() => pusher.push_within(Duration::ZERO),
             Some(Ok((namespace, read))) = reads.join_next() => {
-                let read = read.map_err(|error| pusher.error_log.log(format!("cannot read network policies, so new pods cannot start yet: {error:#}")));
-                let confirmed = confirmations.handle_read(&namespace, read.ok().as_ref(), &known.snapshot(&namespace));
+                if let Err(error) = &read {
+                    pusher.error_log.log(format!(
+                        "cannot read network policies, so new pods cannot start yet: {error:#}"
+                    ));
+                }
+                let watched = caches.snapshot(&namespace);
+                let confirmed = confirmations.handle_read(&namespace, read.as_ref().ok(), &watched);
+                // A push also starts the next read for pods that are still unconfirmed.
                 pusher.push_within(if confirmed { Duration::ZERO } else { RETRY });
             }
             () = sleep_until(report_at) => {
-                pusher.router.report(Source::Policies, known.problem()).await;
+                pusher.router.report(Source::Policies, caches.problem()).await;
                 report_at = Instant::now() + REPORT_INTERVAL;
             }
             () = sleep_until(pusher.next) => {
                 pusher.next = Instant::now() + HEARTBEAT_INTERVAL;
-                let Some(cluster) = known.cluster() else { continue };
-                if let Some(Err(error)) = pod.as_ref().map(PodDirectory::mark_synced) {
+                let Some(cluster) = caches.cluster() else { continue };
+                if let Some(pod) = &pod
+                    && let Err(error) = pod.mark_synced()
+                {
                     pusher.error_log.log(format!("{error:#}"));
                 }
                 if !pusher.updates.are_only_remote() {
                     pods_here.send_replace(status_addresses(&pusher.updates, &cluster));
                 }
-                let pods = if *is_ours.borrow() { local_pods(&pusher.updates, &cluster) } else { Vec::new() };
+
+                let pods = if *is_ours.borrow() {
+                    local_pods(&pusher.updates, &cluster)
+                } else {
+                    Vec::new()
+                };
                 for namespace in confirmations.handle_pods(&pods) {
                     let client = client.clone();
-                    reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
+                    reads.spawn(async move {
+                        let read = read_snapshot(client, &namespace).await;
+                        (namespace, read)
+                    });
                 }
-                pusher.push(&cluster, known.scope, confirmations.confirmed()).await;
+                pusher.push(&cluster, caches.scope, confirmations.confirmed()).await;
             }
         }
     }
@@ -132,6 +150,7 @@ struct Pusher {
     updates: Updates,
     /// When the router last got addresses, and those of the local pods among them.
     addresses: Option<(Instant, PodAddresses)>,
+    /// When the next push is due.
     next: Instant,
 }
 
@@ -155,11 +174,14 @@ impl Pusher {
     async fn push(&mut self, cluster: &Cluster<'_>, scope: Scope, confirmed: &BTreeSet<String>) {
         if !self.router.exists() {
             self.start_over();
-            return self.push_within(ROUTER_INTERVAL);
+            self.push_within(ROUTER_INTERVAL);
+            return;
         }
+
         let has_failed_before = self.addresses.is_none();
         let Err(error) = self.send(cluster, scope, confirmed).await else {
-            return self.error_log.clear();
+            self.error_log.clear();
+            return;
         };
         self.start_over();
         if error.code == ErrorCode::NotNow && !has_failed_before {
@@ -184,10 +206,9 @@ impl Pusher {
     ) -> Result<(), ApiError> {
         self.send_addresses(cluster, scope).await?;
         let update = self.updates.poll(cluster, confirmed.clone());
-        self.router
-            .call(Request::UpdatePolicies(Box::new(update)))
-            .await
-            .map(drop)
+        let request = Request::UpdatePolicies(Box::new(update));
+        self.router.call(request).await?;
+        Ok(())
     }
 
     /// Sends the fixed and egress addresses, if they are due or those of the local pods have
@@ -212,17 +233,18 @@ impl Pusher {
         if recent.is_some_and(|(_, sent)| *sent == local) {
             return Ok(());
         }
-        let fixed = cluster
+
+        // The request also has the fixed addresses of the pods on other nodes.
+        let mut all = local.clone();
+        all.fixed = cluster
             .pods
             .iter()
-            .filter_map(|(name, pod)| Some((name, pod.as_ref()?.fixed.clone()?)));
-        let fixed = fixed.map(|(name, fixed)| (name.clone(), fixed)).collect();
-        self.router
-            .call(Request::SetPodAddresses(PodAddresses {
-                fixed,
-                ..local.clone()
-            }))
-            .await?;
+            .filter_map(|(name, pod)| {
+                let fixed = pod.as_ref()?.fixed.clone()?;
+                Some((name.clone(), fixed))
+            })
+            .collect();
+        self.router.call(Request::SetPodAddresses(all)).await?;
         self.addresses = Some((Instant::now(), local));
         Ok(())
     }
@@ -248,7 +270,8 @@ fn local_addresses(updates: &Updates, cluster: &Cluster<'_>) -> PodAddresses {
         if name == "kube-system" {
             addresses.cluster.clone_from(&namespace.uid);
         }
-        match egress::of_namespace(name, namespace.egress.as_deref().unwrap_or_default(), &pods) {
+        let annotation = namespace.egress.as_deref().unwrap_or_default();
+        match egress::of_namespace(name, annotation, &pods) {
             Ok(egress) => addresses.egress.extend(egress),
             Err(problem) => addresses.problems.push(*problem),
         }
@@ -256,6 +279,7 @@ fn local_addresses(updates: &Updates, cluster: &Cluster<'_>) -> PodAddresses {
     addresses
 }
 
+/// Returns the addresses that the kubelet has reported for the pods on our node.
 fn status_addresses(updates: &Updates, cluster: &Cluster<'_>) -> LocalPods {
     updates
         .local_pods(cluster)
@@ -306,16 +330,10 @@ impl Caches {
 
     /// Lists the pods again if the features in use need another scope.
     fn update_scope(&mut self, keeps_reservations: bool, updates: &mut Updates) {
-        let has_policies = self
-            .policies
-            .values()
-            .chain(self.cluster_policies.values())
-            .next()
-            .is_some();
-        let scope = self.demand.update(
-            has_policies || keeps_reservations,
-            Instant::now().into_std(),
-        );
+        let has_policies = self.policies.values().next().is_some()
+            || self.cluster_policies.values().next().is_some();
+        let needs_all = has_policies || keeps_reservations;
+        let scope = self.demand.update(needs_all, Instant::now().into_std());
         if scope == self.scope {
             return;
         }
@@ -349,9 +367,10 @@ impl Caches {
         let had_pods = self.pods.all.is_some();
         tokio::select! {
             changed = self.pods.changed() => {
+                // The end of the initial list counts, even if the list is empty.
                 let mut needs_push = !had_pods;
                 for name in changed? {
-                    let pod = self.pods.all.as_ref().and_then(|all| all.get(&name)?.as_deref());
+                    let pod = self.pods.get(&name).and_then(Option::as_deref);
                     needs_push |= updates.pod_changed(name, pod);
                 }
                 return Ok(needs_push);
@@ -367,17 +386,13 @@ impl Caches {
 
     /// Returns all objects; `None` until every initial list is complete.
     fn cluster(&self) -> Option<Cluster<'_>> {
-        let policies = self
-            .policies
-            .all
-            .as_ref()?
-            .values()
-            .chain(self.cluster_policies.all.as_ref()?.values());
+        let namespaced = self.policies.all.as_ref()?.values();
+        let cluster_wide = self.cluster_policies.all.as_ref()?.values();
         Some(Cluster {
             pods: self.pods.all.as_ref()?,
             namespaces: self.namespaces.all.as_ref()?,
             nodes: self.nodes.all.as_ref()?,
-            policies: policies.collect(),
+            policies: namespaced.chain(cluster_wide).collect(),
         })
     }
 
@@ -387,13 +402,8 @@ impl Caches {
             .policies
             .values()
             .filter(|policy| policy.namespace == namespace);
-        let object = self
-            .namespaces
-            .all
-            .as_ref()
-            .and_then(|all| all.get(namespace));
         Snapshot::new(
-            object.cloned(),
+            self.namespaces.get(namespace).cloned(),
             own.chain(self.cluster_policies.values()).cloned(),
         )
     }
@@ -417,17 +427,16 @@ async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
         namespace,
         &ApiResource::erase::<NetworkPolicy>(&()),
     );
-    let (every, named) = (
-        ListParams::default(),
-        ListParams::default().fields(&format!("metadata.name={namespace}")),
+
+    let all = ListParams::default();
+    let by_name = ListParams::default().fields(&format!("metadata.name={namespace}"));
+    let lists = try_join3(
+        namespaces.list(&by_name),
+        policies.list(&all),
+        cluster_policies::list(client),
     );
-    let cluster_policies = cluster_policies::list(client);
-    let (namespaces, own, cluster) = with_timeout(try_join3(
-        namespaces.list(&named),
-        policies.list(&every),
-        cluster_policies,
-    ))
-    .await?;
+    let (namespaces, own, cluster) = with_timeout(lists).await?;
+
     let own = own.iter().map(|object| policy(Kind::NetworkPolicy, object));
     let cluster = cluster
         .iter()

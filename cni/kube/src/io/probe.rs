@@ -15,7 +15,7 @@ use tokio::sync::watch;
 const READY: &str = "ready";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sets what the probe is told.
+/// Sets the answer to the readiness probe.
 pub(crate) struct Probe {
     answer: watch::Sender<String>,
     event: watch::Sender<String>,
@@ -53,14 +53,15 @@ async fn answer_probes(
     answers: watch::Receiver<String>,
     mut events: watch::Receiver<String>,
 ) {
-    let mut is_event = false;
+    let mut last_was_event = false;
     loop {
         let Ok((mut stream, _)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
-        // Several failures in a row would make the pod unready.
-        is_event = !is_event && events.has_changed().unwrap_or(false);
+        // At most every other answer is an event: several failures in a row make the pod unready.
+        let is_event = !last_was_event && events.has_changed().unwrap_or(false);
+        last_was_event = is_event;
         let text = if is_event {
             events.borrow_and_update().clone()
         } else {

@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
-use kube::api::{ApiResource, GetParams, GroupVersionKind, ListParams, Object, Patch, PatchParams};
+use kube::api::{ApiResource, GetParams, GroupVersionKind, ListParams, Object};
 use kube::{Api, Client, Config};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weft_api::Request;
@@ -32,8 +32,9 @@ const CONFIG_MAP: &str = "weft-range";
 /// The address of kube-proxy's `/configz` endpoint, unless its `metricsBindAddress` was changed.
 const PROXY: &str = "http://127.0.0.1:10249";
 const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval between checks of the pod range, and the retry interval after a failed check.
+/// The interval between checks of the pod range.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// Retry interval after a failed check.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// The spec of a `ServiceCIDR`.
@@ -57,13 +58,13 @@ impl RangeController {
     /// Saves the range for the router's first start on the node `name`. The caller retries on
     /// error.
     pub(crate) async fn prepare(&self, name: &str, nodes: &Nodes) -> Result<()> {
-        let is_new = nodes
+        let is_new_cluster = nodes
             .iter()
             .all(|(other, node)| other == name || node.member().is_none());
         if let Some(configured) = &self.configured {
             // A node that joins a running cluster must use the cluster's range, even if that range
             // has a conflict.
-            if is_new
+            if is_new_cluster
                 && let Ok(range) = configured.parse()
                 && let Some(collision) = self.networks().await?.collision(range)
             {
@@ -76,7 +77,10 @@ impl RangeController {
         }
         let range = match self.recorded().await? {
             Some(range) => range,
-            None if is_new => self.record(&self.choose(nodes).await?.to_string()).await?,
+            None if is_new_cluster => {
+                let chosen = self.choose(nodes).await?;
+                self.record(&chosen.to_string()).await?
+            }
             None => bail!(
                 "waiting for another node to record the pod range in the ConfigMap {CONFIG_MAP}; \
                  if all other nodes are gone, set WEFT_RANGE"
@@ -105,6 +109,8 @@ impl RangeController {
         }
     }
 
+    /// Reports conflicts with the range, and sends the router the service CIDR and the addresses of
+    /// the API servers.
     async fn check(&self, router: &Router) -> Result<()> {
         let Some(range) = router.status().await?.ipam.range else {
             return Ok(());
@@ -114,12 +120,12 @@ impl RangeController {
         if self.files.range()? != text {
             self.files.save_range(&text)?;
         }
+
         let networks = self.networks().await?;
-        let mut problems = Vec::from_iter(
-            networks
-                .collision(range)
-                .or(networks.outside_cluster_cidr(range)),
-        );
+        let conflict = networks
+            .collision(range)
+            .or(networks.outside_cluster_cidr(range));
+        let mut problems = Vec::from_iter(conflict);
         if self.configured.is_none() {
             let recorded = match self.recorded().await? {
                 Some(recorded) => recorded,
@@ -128,16 +134,11 @@ impl RangeController {
             problems.extend(range::differs_from_record(&text, &recorded));
         }
         router.report(Source::Range, problems).await;
-        router
-            .call(Request::SetServiceRanges {
-                ranges: networks.possible(),
-            })
-            .await?;
-        router
-            .call(Request::SetApiServers {
-                addresses: api_server::addresses(&self.client).await?,
-            })
-            .await?;
+
+        let ranges = networks.possible();
+        router.call(Request::SetServiceRanges { ranges }).await?;
+        let addresses = api_server::addresses(&self.client).await?;
+        router.call(Request::SetApiServers { addresses }).await?;
         Ok(())
     }
 
@@ -145,12 +146,11 @@ impl RangeController {
         let table =
             std::fs::read_to_string("/proc/net/route").context("cannot read /proc/net/route")?;
         let mut taken = range::routes(&table, &self.bridge);
-        for address in nodes
-            .values()
-            .flat_map(|node| [node.internal, node.external])
-        {
-            if let Some(IpAddr::V4(address)) = address {
-                taken.push(address.into());
+        for node in nodes.values() {
+            for address in [node.internal, node.external] {
+                if let Some(IpAddr::V4(address)) = address {
+                    taken.push(address.into());
+                }
             }
         }
         let chosen = self.networks().await?.choose(&taken);
@@ -161,23 +161,15 @@ impl RangeController {
     }
 
     async fn recorded(&self) -> Result<Option<String>> {
-        let record = with_timeout(
-            Api::<ConfigMap>::default_namespaced(self.client.clone()).get_opt(CONFIG_MAP),
-        )
-        .await?;
+        let config_maps = Api::<ConfigMap>::default_namespaced(self.client.clone());
+        let record = with_timeout(config_maps.get_opt(CONFIG_MAP)).await?;
         Ok(record.and_then(|record| record.data?.remove("range")))
     }
 
     /// Writes a range to the ConfigMap and returns it. Fails if a different range was recorded
     /// first.
     async fn record(&self, range: &str) -> Result<String> {
-        // Use `apply` because RBAC can restrict it to one resource name, which is not possible for
-        // `create`.
-        let record = Patch::Apply(json!({
-            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}, "immutable": true, "data": {"range": range},
-        }));
-        let all = Api::<ConfigMap>::default_namespaced(self.client.clone());
-        with_timeout(all.patch(CONFIG_MAP, &PatchParams::apply("weft-kube"), &record)).await?;
+        api_server::record_once(self.client.clone(), CONFIG_MAP, "range", range).await?;
         Ok(range.to_owned())
     }
 
@@ -189,11 +181,8 @@ impl RangeController {
     }
 
     async fn services(&self) -> kube::Result<ServiceCidr> {
-        let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
-            "networking.k8s.io",
-            "v1",
-            "ServiceCIDR",
-        ));
+        let kind = GroupVersionKind::gvk("networking.k8s.io", "v1", "ServiceCIDR");
+        let kind = ApiResource::from_gvk(&kind);
         let all = Api::<Object<ServiceRanges, IgnoredAny>>::all_with(self.client.clone(), &kind);
         match all.list(&ListParams::default()).await {
             Ok(list) => {
@@ -202,6 +191,7 @@ impl RangeController {
                     ranges.filter_map(|range| range.parse().ok()).collect(),
                 ))
             }
+            // Kubernetes serves this version of the kind only since 1.33.
             Err(error) if is_missing(&error) => {
                 let service = Api::<Service>::namespaced(self.client.clone(), "default")
                     .get("kubernetes")
@@ -218,7 +208,8 @@ impl RangeController {
 /// kube-proxy.
 async fn proxy_range() -> Result<Option<Ipv4Net>> {
     let mut config = Config::new(PROXY.parse()?);
-    config.root_cert = Some(Vec::new()); // avoids loading the system's CA certificates, which the image lacks
+    // This avoids loading the system's CA certificates, which the image lacks.
+    config.root_cert = Some(Vec::new());
     let client = Client::try_from(config)?;
     let request = kube::core::Request::new("").get("configz", &GetParams::default())?;
     let answer = timeout(PROXY_TIMEOUT, client.request::<Value>(request)).await;

@@ -40,6 +40,7 @@ impl Router {
     /// Replaces the problems of one task in the router's status. If no router answers, the next
     /// report has them too.
     pub(crate) async fn report(&self, source: Source, problems: impl IntoIterator<Item = Problem>) {
+        // The lock is held during the call, so that an older list cannot overwrite a newer one.
         let mut all = self.problems.lock().await;
         all.insert(source, problems.into_iter().collect());
         let problems = all.values().flatten().cloned().collect();

@@ -1,7 +1,7 @@
 //! Reconciles `LoadBalancer` services: writes their VIPs to their status, and sends the recorded
 //! VIPs to the router.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 use weft_api::{Request, ServiceAddress};
-use weft_kube::services::{ANNOTATION, Assigner, Assignment, Service};
+use weft_kube::services::{ANNOTATION, Assigner, Assignment, Family, Service};
 
 use super::api_server::with_timeout;
 use super::error_log::ErrorLog;
@@ -40,7 +40,9 @@ struct CachedService {
     /// The service's `resourceVersion`, which makes a status write fail if the object has changed
     /// in the meantime.
     version: Option<String>,
+    /// The number and the lower-case protocol of each port.
     ports: Vec<(u16, String)>,
+    /// Whether the `externalTrafficPolicy` is `Local`.
     is_local: bool,
 }
 
@@ -60,33 +62,33 @@ pub(crate) async fn serve(
     assigner: Assigner,
     router: Router,
 ) -> Infallible {
-    let mut objects = Caches {
+    let mut caches = Caches {
         services: WatchCache::new(&client, &kind(), read_service),
         slices: WatchCache::new(&client, &(), move |slice| served_here(slice, &node)),
     };
     let is_off = assigner.pool.is_empty();
     if is_off {
-        (objects.services.all, objects.slices.all) = (Some([].into()), Some([].into()));
+        // The watches are never polled, so their lists are declared complete and empty.
+        caches.services.all = Some(BTreeMap::new());
+        caches.slices.all = Some(BTreeMap::new());
     }
-    let (mut push_at, mut write_at, mut error_log) =
-        (Instant::now(), Instant::now(), ErrorLog::default());
+
+    let mut error_log = ErrorLog::default();
+    let mut push_at = Instant::now();
+    let mut write_at = Instant::now();
     let mut report_at = Instant::now();
     loop {
         let changed = tokio::select! {
-            changed = objects.services.changed(), if !is_off => changed,
-            changed = objects.slices.changed(), if !is_off => changed,
+            changed = caches.services.changed(), if !is_off => changed,
+            changed = caches.slices.changed(), if !is_off => changed,
             () = sleep_until(push_at) => {
-                let pushed = match objects.held(&assigner) {
-                    Some(services) => router.call(Request::SetServices { services }).await.map(drop),
-                    None => Ok(()),
-                };
-                push_at = next_time(pushed.map_err(Into::into), &mut error_log);
+                push_at = next_time(caches.push(&assigner, &router).await, &mut error_log);
                 continue;
             }
             () = sleep_until(write_at) => {
                 // A pod that has not taken over may have another pool.
                 write_at = if router.exists() {
-                    next_time(objects.write(&assigner, &client).await, &mut error_log)
+                    next_time(caches.write(&assigner, &client).await, &mut error_log)
                 } else {
                     Instant::now() + RETRY
                 };
@@ -94,7 +96,8 @@ pub(crate) async fn serve(
             }
             () = sleep_until(report_at), if !is_off => {
                 let effect = "this node keeps its last known VIPs";
-                router.report(Source::Services, objects.services.problem(effect).or(objects.slices.problem(effect))).await;
+                let stale = caches.services.problem(effect).or(caches.slices.problem(effect));
+                router.report(Source::Services, stale).await;
                 report_at = Instant::now() + REPORT_INTERVAL;
                 continue;
             }
@@ -130,53 +133,62 @@ impl Caches {
                 .all
                 .iter()
                 .flatten()
-                .filter_map(|(name, known)| Some((name.as_str(), known.as_ref()?)))
+                .filter_map(|(name, cached)| Some((name.as_str(), cached.as_ref()?)))
         };
-        let mut assigned = assigner.assign(all().map(|(name, known)| (name, &known.service)));
-        all()
-            .filter_map(|(name, known)| Some((name, known, assigned.remove(name)?)))
-            .collect()
+        let mut assigned = assigner.assign(all().map(|(name, cached)| (name, &cached.service)));
+        let mut ours = Vec::new();
+        for (name, cached) in all() {
+            if let Some(assignment) = assigned.remove(name) {
+                ours.push((name, cached, assignment));
+            }
+        }
+        ours
+    }
+
+    /// Sends the recorded VIPs to the router, once they are known.
+    async fn push(&self, assigner: &Assigner, router: &Router) -> Result<()> {
+        if let Some(services) = self.vips(assigner) {
+            router.call(Request::SetServices { services }).await?;
+        }
+        Ok(())
     }
 
     /// Returns the VIPs that are both in a service's status and still assigned to that service;
     /// `None` until the initial lists of services and endpoint slices are complete.
-    fn held(&self, assigner: &Assigner) -> Option<Vec<ServiceAddress>> {
-        self.services.all.as_ref()?;
-        let served: BTreeSet<&str> = self
-            .slices
-            .all
-            .as_ref()?
-            .values()
-            .flatten()
-            .map(String::as_str)
-            .collect();
-        let mut held = Vec::new();
-        for (name, known, assignment) in self.assigned(assigner) {
+    fn vips(&self, assigner: &Assigner) -> Option<Vec<ServiceAddress>> {
+        if self.services.all.is_none() || self.slices.all.is_none() {
+            return None;
+        }
+        let served: BTreeSet<&str> = self.slices.values().flatten().map(String::as_str).collect();
+
+        let mut vips = Vec::new();
+        for (name, cached, assignment) in self.assigned(assigner) {
             let kept = assignment
                 .addresses
                 .into_iter()
-                .filter(|address| known.service.has.addresses.contains(address));
-            held.extend(kept.map(|address| ServiceAddress {
+                .filter(|address| cached.service.recorded.addresses.contains(address));
+            vips.extend(kept.map(|address| ServiceAddress {
                 address,
                 name: name.to_owned(),
-                ports: known.ports.clone(),
-                is_local: known.is_local,
-                has_pods: known.is_local && served.contains(name),
+                ports: cached.ports.clone(),
+                is_local: cached.is_local,
+                has_pods: cached.is_local && served.contains(name),
             }));
         }
-        Some(held)
+        Some(vips)
     }
 
     /// Patches every service whose status differs from its assignment. A rejected patch does not
     /// block the others.
     async fn write(&self, assigner: &Assigner, client: &Client) -> Result<()> {
         let mut result = Ok(());
-        for (name, known, assignment) in self.assigned(assigner) {
-            if assignment == known.service.has {
+        for (name, cached, assignment) in self.assigned(assigner) {
+            if assignment == cached.service.recorded {
                 continue;
             }
-            match with_timeout(write_status(client, name, known, assignment)).await {
+            match with_timeout(write_status(client, name, cached, assignment)).await {
                 Ok(true) => {}
+                // The cache is behind, so the remaining assignments may be wrong too.
                 Ok(false) => break,
                 Err(error) => result = Err(error.context(name.to_owned())),
             }
@@ -190,7 +202,7 @@ impl Caches {
 async fn write_status(
     client: &Client,
     name: &str,
-    known: &CachedService,
+    cached: &CachedService,
     assignment: Assignment,
 ) -> kube::Result<bool> {
     let (namespace, name) = name.split_once('/').unwrap_or_default();
@@ -210,21 +222,25 @@ async fn write_status(
         .map(|address| json!({"ip": address}))
         .collect();
     let patch = json!({
-        "metadata": {"resourceVersion": known.version},
+        "metadata": {"resourceVersion": cached.version},
         "status": {"loadBalancer": {"ingress": ingress}, "conditions": [condition]},
     });
     let api = Api::<ServiceObject>::namespaced_with(client.clone(), namespace, &kind());
-    match api
-        .patch_status(name, &PatchParams::default(), &Patch::Strategic(patch))
-        .await
-    {
+    let params = PatchParams::default();
+    let patch = Patch::Strategic(patch);
+    match api.patch_status(name, &params, &patch).await {
         Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(false),
         written => written.map(|_| true),
     }
 }
 
+/// Converts a service for the cache; `None` unless it is a `LoadBalancer`.
 fn read_service(object: &ServiceObject) -> Option<CachedService> {
-    let spec = Some(&object.spec).filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
+    let spec = &object.spec;
+    if spec.type_.as_deref() != Some("LoadBalancer") {
+        return None;
+    }
+
     let status = object.status.clone().unwrap_or_default();
     let ingress = status
         .load_balancer
@@ -235,61 +251,59 @@ fn read_service(object: &ServiceObject) -> Option<CachedService> {
         .into_iter()
         .flatten()
         .find(|condition| condition.type_ == CONDITION);
-    let port = |port: &v1::ServicePort| {
-        Some((
-            u16::try_from(port.port).ok()?,
-            port.protocol.as_deref().unwrap_or("TCP").to_lowercase(),
-        ))
+    let recorded = Assignment {
+        addresses: ingress
+            .into_iter()
+            .filter_map(|one| one.ip?.parse().ok())
+            .collect(),
+        problem: condition.map(|condition| condition.message),
     };
+
+    let families = spec
+        .ip_families
+        .iter()
+        .flatten()
+        .map(|family| match family.as_str() {
+            "IPv6" => Family::Ipv6,
+            _ => Family::Ipv4,
+        });
+    let annotation = object.annotations().get(ANNOTATION);
+    let requested = annotation.or(spec.load_balancer_ip.as_ref());
     let service = Service {
         created: object
             .creation_timestamp()
             .map_or(0, |time| time.0.as_second()),
         class: spec.load_balancer_class.clone(),
-        families: spec
-            .ip_families
-            .iter()
-            .flatten()
-            .map(|family| family == "IPv6")
-            .collect(),
-        requested: object
-            .annotations()
-            .get(ANNOTATION)
-            .or(spec.load_balancer_ip.as_ref())
-            .cloned()
-            .unwrap_or_default(),
-        has: Assignment {
-            addresses: ingress
-                .into_iter()
-                .filter_map(|one| one.ip?.parse().ok())
-                .collect(),
-            problem: condition.map(|condition| condition.message),
-        },
+        families: families.collect(),
+        requested: requested.cloned().unwrap_or_default(),
+        recorded,
     };
     Some(CachedService {
         service,
         version: object.resource_version(),
-        ports: spec.ports.iter().flatten().filter_map(port).collect(),
+        ports: spec.ports.iter().flatten().filter_map(read_port).collect(),
         is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
     })
+}
+
+fn read_port(port: &v1::ServicePort) -> Option<(u16, String)> {
+    let number = u16::try_from(port.port).ok()?;
+    let protocol = port.protocol.as_deref().unwrap_or("TCP");
+    Some((number, protocol.to_lowercase()))
 }
 
 /// Returns the service that an `EndpointSlice` belongs to, if the slice has a ready pod on this
 /// node.
 fn served_here(slice: &EndpointSlice, node: &str) -> Option<String> {
-    let mut here = slice
-        .endpoints
-        .iter()
-        .filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
-    here.find(|endpoint| {
-        endpoint
-            .conditions
-            .as_ref()
-            .is_none_or(|conditions| conditions.ready != Some(false))
-    })?;
-    Some(format!(
-        "{}/{}",
-        slice.namespace()?,
-        slice.labels().get("kubernetes.io/service-name")?
-    ))
+    let has_ready_pod = slice.endpoints.iter().any(|endpoint| {
+        // The API defines a missing condition as ready.
+        let ready = endpoint.conditions.as_ref().and_then(|all| all.ready);
+        endpoint.node_name.as_deref() == Some(node) && ready.unwrap_or(true)
+    });
+    if !has_ready_pod {
+        return None;
+    }
+    let namespace = slice.namespace()?;
+    let service = slice.labels().get("kubernetes.io/service-name")?;
+    Some(format!("{namespace}/{service}"))
 }

@@ -2,10 +2,10 @@
 //! to pod.
 //!
 //! ```text
-//!  check the settings ─► Successor ─► on trial ── passes ──► serving ◄──────────────────┐
-//!                                      ▲   │ fails              │ a successor asks      │ it fails, or dies
-//!                 no other pod is left │   ▼                    ▼                       │
-//!                                    LastResort              Standby ───────────────────┘
+//!  check the settings ─► Successor ─► on trial ── passes ──► serving ◄───────────┐
+//!                                      ▲   │ fails              │ a successor    │ it fails,
+//!                 no other pod is left │   ▼                    ▼ asks           │ or dies
+//!                                    LastResort              Standby ────────────┘
 //! ```
 //!
 //! A standby stays ready. Kubernetes deletes an old pod that is not, and then goes on to the next
@@ -31,8 +31,9 @@ use super::pod_directory::PodDirectory;
 use super::probe::Probe;
 use super::router::Router;
 
-/// The longest and the shortest interval between two checks of the router.
+/// The longest interval between two checks of the router.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest one, while the router starts.
 const START_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the router may take to answer a call, or to stop.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,8 +48,11 @@ const SHORT_RUN: Duration = Duration::from_secs(10);
 
 /// Why this pod stops running the router.
 enum Release {
+    /// Kubernetes has deleted this pod.
     Terminated,
+    /// Another pod has asked for the node.
     Replaced,
+    /// The router has failed its trial for this reason, and a standby can take over.
     Failed(String),
 }
 
@@ -82,7 +86,9 @@ pub(crate) struct Supervisor {
     deadline: Option<Instant>,
     /// `None` once the router has passed.
     trial: Option<Trial>,
+    /// How often the router has exited with a failure in this container.
     crashes: u64,
+    /// The number of runs in a row that were shorter than [`SHORT_RUN`].
     short_runs: u32,
 }
 
@@ -93,6 +99,7 @@ impl Supervisor {
         socket: PathBuf,
         terminated: Signal,
     ) -> Result<Self> {
+        // An earlier container of this pod may have left its link.
         pod.unlink_router()?;
         Ok(Self {
             probe: Probe::serve(&pod.probe_socket())?,
@@ -115,10 +122,11 @@ impl Supervisor {
         self.probe
             .set_unready("waiting for the container `kube` to read the cluster: see its log");
         tokio::select! {
-            saved = self.launcher.files.saved() => saved?,
+            saved = self.launcher.files.wait_for_settings() => saved?,
             _ = self.terminated.recv() => return Ok(()),
         }
         self.launcher.check()?;
+
         let mut role = Role::Successor;
         let mut own_settings = None;
         loop {
@@ -127,9 +135,12 @@ impl Supervisor {
                 _ = self.terminated.recv() => return Ok(()),
             };
             // The other pod has saved its own settings, which may be why it failed.
-            if let Some(Err(error)) = own_settings.map(|own| self.launcher.files.restore(&own)) {
+            if let Some(own) = &own_settings
+                && let Err(error) = self.launcher.files.restore(own)
+            {
                 tracing::warn!("{error:#}");
             }
+
             let release = self.serve().await;
             self.pod.unlink_router()?;
             own_settings = self.launcher.files.snapshot().ok();
@@ -139,6 +150,7 @@ impl Supervisor {
                 Release::Replaced => self.give_up("another pod has asked for the node"),
                 Release::Failed(reason) => self.give_up(&reason),
             };
+            // A deleted pod does not wait for the node again.
             if self.deadline.is_some() {
                 return Ok(());
             }
@@ -165,19 +177,20 @@ impl Supervisor {
     async fn serve(&mut self) -> Result<Release> {
         tracing::info!("this pod runs the router of the node");
         self.stop_unsupervised().await;
-        match &mut self.trial {
-            Some(trial) => {
-                *trial = Trial::new(self.handover.predecessor(), Instant::now().into_std())
-            }
-            None => self.handover.forget_predecessor(),
+        if self.trial.is_some() {
+            let predecessor = self.handover.predecessor();
+            self.trial = Some(Trial::new(predecessor, Instant::now().into_std()));
+        } else {
+            self.handover.forget_predecessor();
         }
         self.pod.link_router(&self.socket)?;
+
         loop {
-            let mut command = Command::from(self.launcher.command()?);
-            command
+            let mut child = Command::from(self.launcher.command()?)
                 .env("WEFT_POD_CRASHES", self.crashes.to_string())
-                .kill_on_drop(true);
-            let mut child = command.spawn().context("cannot start the router")?;
+                .kill_on_drop(true)
+                .spawn()
+                .context("cannot start the router")?;
             let mut run = Run {
                 start: Instant::now(),
                 last_answer: None,
@@ -190,27 +203,39 @@ impl Supervisor {
                         stop(&mut child).await?;
                         return Ok(release);
                     }
-                    tracing::error!("the router has not answered for {SILENCE_LIMIT:?}: killing it");
+                    tracing::error!(
+                        "the router has not answered for {SILENCE_LIMIT:?}: killing it"
+                    );
                     child.start_kill()?;
                     child.wait().await?
                 }
             };
-            if let Some(release) = self.handle_exit(exit, &run).or_else(|| self.poll_release()) {
+
+            if let Some(release) = self.handle_exit(exit, &run) {
                 return Ok(release);
             }
-            self.short_runs = if run.start.elapsed() < SHORT_RUN {
-                self.short_runs.saturating_add(1)
-            } else {
-                0
-            };
-            if self.short_runs > QUICK_RESTARTS {
-                ensure!(
-                    run.last_answer.is_some(),
-                    "the router does not start ({exit})"
-                );
-                sleep(INTERVAL).await;
+            if let Some(release) = self.poll_release() {
+                return Ok(release);
             }
+            self.back_off(exit, &run).await?;
         }
+    }
+
+    /// Delays the restart of a router that keeps ending. Fails if it does not even answer.
+    async fn back_off(&mut self, exit: ExitStatus, run: &Run) -> Result<()> {
+        self.short_runs = if run.start.elapsed() < SHORT_RUN {
+            self.short_runs.saturating_add(1)
+        } else {
+            0
+        };
+        if self.short_runs > QUICK_RESTARTS {
+            ensure!(
+                run.last_answer.is_some(),
+                "the router does not start ({exit})"
+            );
+            sleep(INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Stops the router of a pod that takes no lock, because it has no pod directory.
@@ -226,12 +251,10 @@ impl Supervisor {
     }
 
     async fn save_predecessor(&self) {
-        let predecessor = self
-            .status()
-            .await
-            .as_ref()
-            .map(Predecessor::from)
-            .unwrap_or_default();
+        let predecessor = match self.status().await {
+            Ok(status) => Predecessor::from(&status),
+            Err(_) => Predecessor::default(),
+        };
         self.handover.save_predecessor(&predecessor);
     }
 
@@ -240,12 +263,17 @@ impl Supervisor {
     async fn watch(&mut self, run: &mut Run) -> Result<Option<Release>> {
         loop {
             sleep(run.interval()).await;
-            let verdict = self.check(run).await?;
-            let release = verdict
-                .and_then(|verdict| self.handle_verdict(verdict))
-                .or_else(|| self.poll_release());
-            if release.is_some() || run.last_answer.unwrap_or(run.start).elapsed() > SILENCE_LIMIT {
-                return Ok(release);
+            if let Some(verdict) = self.check(run).await?
+                && let Some(release) = self.handle_verdict(verdict)
+            {
+                return Ok(Some(release));
+            }
+            if let Some(release) = self.poll_release() {
+                return Ok(Some(release));
+            }
+            let silence = run.last_answer.unwrap_or(run.start).elapsed();
+            if silence > SILENCE_LIMIT {
+                return Ok(None);
             }
         }
     }
@@ -258,8 +286,9 @@ impl Supervisor {
             return Ok(self.handle_outage("the router does not answer".to_owned()));
         };
         run.last_answer = Some(Instant::now());
-        // The old plugin stays for as long as the old router may return. Otherwise pods do not wait
-        // for the trial.
+
+        // The old CNI plugin stays for as long as the old router may return. Otherwise pods do not
+        // wait for the trial.
         if obstacles.is_empty() && (self.trial.is_none() || !self.handover.has_standby()) {
             self.pod.mark_serving()?;
         }
@@ -270,13 +299,16 @@ impl Supervisor {
             }
             return Ok(None);
         }
-        Ok(match self.status().await {
-            Ok(status) => self
-                .trial
-                .as_mut()
-                .map(|trial| trial.handle_status(&status, Instant::now().into_std())),
-            Err(error) => self.handle_outage(error.to_string()),
-        })
+
+        let status = match self.status().await {
+            Ok(status) => status,
+            Err(error) => return Ok(self.handle_outage(error.to_string())),
+        };
+        let Some(trial) = &mut self.trial else {
+            return Ok(None);
+        };
+        let verdict = trial.handle_status(&status, Instant::now().into_std());
+        Ok(Some(verdict))
     }
 
     async fn status(&self) -> Result<Status> {
@@ -287,11 +319,8 @@ impl Supervisor {
 
     fn handle_outage(&mut self, reason: String) -> Option<Verdict> {
         self.probe.set_unready(&reason);
-        Some(
-            self.trial
-                .as_mut()?
-                .handle_outage(reason, Instant::now().into_std()),
-        )
+        let trial = self.trial.as_mut()?;
+        Some(trial.handle_outage(reason, Instant::now().into_std()))
     }
 
     fn handle_verdict(&mut self, verdict: Verdict) -> Option<Release> {
@@ -299,6 +328,7 @@ impl Supervisor {
             Verdict::Failed(reason) if self.handover.has_standby() => {
                 return Some(Release::Failed(reason));
             }
+            // Without a standby, a router that has failed is better than none.
             Verdict::Failed(reason) | Verdict::Pending(reason) => self.probe.set_unready(reason),
             Verdict::Passed => {
                 self.trial = None;
@@ -322,29 +352,36 @@ impl Supervisor {
             self.probe.record_event(text);
         }
         let verdict = self.handle_outage(reason.clone())?;
+        // A trial tolerates one crash, but only of a router that had come up.
         let is_broken = !exit.success() && (run.last_answer.is_none() || self.crashes > 1);
-        self.handle_verdict(if is_broken {
-            Verdict::Failed(reason)
-        } else {
-            verdict
-        })
+        if is_broken {
+            return self.handle_verdict(Verdict::Failed(reason));
+        }
+        self.handle_verdict(verdict)
     }
 
     /// Returns whether Kubernetes or another pod wants this one to stop its router.
     fn poll_release(&mut self) -> Option<Release> {
-        if self.deadline.is_none() && self.terminated.recv().now_or_never().is_some() {
+        self.poll_sigterm();
+        if let Some(deadline) = self.deadline
+            && (deadline <= Instant::now() || self.handover.has_standby())
+        {
+            return Some(Release::Terminated);
+        }
+        self.handover.has_successor().then_some(Release::Replaced)
+    }
+
+    /// Sets the deadline at the first SIGTERM.
+    fn poll_sigterm(&mut self) {
+        if self.deadline.is_some() {
+            return;
+        }
+        if self.terminated.recv().now_or_never().is_some() {
             tracing::info!(
                 "this pod is ending; its router waits up to {LINGER:?} for a replacement"
             );
             self.deadline = Some(Instant::now() + LINGER);
         }
-        if self
-            .deadline
-            .is_some_and(|deadline| deadline <= Instant::now() || self.handover.has_standby())
-        {
-            return Some(Release::Terminated);
-        }
-        self.handover.has_successor().then_some(Release::Replaced)
     }
 }
 

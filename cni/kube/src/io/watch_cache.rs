@@ -40,12 +40,14 @@ pub(crate) struct WatchCache<K, T> {
     /// has in the same form is `None`, so that a new list does not double the memory.
     listed: BTreeMap<String, Option<T>>,
     events: Events<K>,
+    /// Extracts the value to cache from an object.
     read: Box<dyn Fn(&K) -> T>,
     /// The name of the resource, such as `pods`.
     resource: String,
     /// When the API server last completed a list or accepted a watch.
     renewed: Sender<Instant>,
     last_error: Option<(Instant, String)>,
+    /// The end of the pause after an error. As a field, it survives a cancelled call.
     paused_until: Instant,
 }
 
@@ -66,7 +68,8 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
         )
     }
 
-    /// Follows the events that `events` gets through the client that it is given.
+    /// Like [`Self::new`], with a custom watch. `events` must use the client that it is given,
+    /// because that one tracks the age of the cache.
     pub(crate) fn with_events(
         client: &Client,
         resource: &str,
@@ -89,9 +92,12 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
     /// Reports a cache that may have missed changes. `effect` says what that means for the user.
     pub(crate) fn problem(&self, effect: &str) -> Option<Problem> {
         let renewed = *self.renewed.borrow();
-        let age = Some(renewed.elapsed())
-            .filter(|age| *age > MAX_AGE)?
-            .as_secs();
+        let age = renewed.elapsed();
+        if age <= MAX_AGE {
+            return None;
+        }
+
+        let age = age.as_secs();
         let error = self.last_error.as_ref().filter(|(at, _)| *at >= renewed);
         let cause = error.map_or("the API server does not answer", |(_, error)| error);
         Some(Problem::error(
@@ -104,6 +110,11 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
             "let this node reach the Service `kubernetes`; if the request is forbidden, apply \
              Weft's manifest again; if it is unauthorized, delete Weft's pod on this node",
         ))
+    }
+
+    /// Looks up an object by its key in [`Self::all`].
+    pub(crate) fn get(&self, name: &str) -> Option<&T> {
+        self.all.as_ref()?.get(name)
     }
 
     /// All objects; empty until the initial list is complete.
@@ -148,11 +159,13 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
                 }
             }
             Event::Delete(object) => {
-                let removed = self
-                    .all
-                    .as_mut()
-                    .and_then(|all| all.remove_entry(&full_name(&object)));
-                return Vec::from_iter(removed.map(|(name, _)| name));
+                let name = full_name(&object);
+                let Some(all) = &mut self.all else {
+                    return Vec::new();
+                };
+                if all.remove(&name).is_some() {
+                    return vec![name];
+                }
             }
         }
         Vec::new()
@@ -161,11 +174,9 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
     /// Returns the name of an object, and its value unless the cache has that.
     fn compare(&self, object: &K) -> (String, Option<T>) {
         let name = full_name(object);
-        let old = self.all.as_ref().and_then(|all| all.get(&name));
-        (
-            name,
-            Some((self.read)(object)).filter(|new| Some(new) != old),
-        )
+        let new = (self.read)(object);
+        let has_changed = self.get(&name) != Some(&new);
+        (name, has_changed.then_some(new))
     }
 
     /// Replaces the cache by the listed objects. Returns the names of those that have changed.
