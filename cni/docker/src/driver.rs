@@ -12,7 +12,7 @@
 //! 2 segment. `Join` returns no gateway, so Docker provides published ports and external
 //! connectivity through `docker_gwbridge`.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::DerefMut;
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ use weft_api::{
 };
 
 use crate::messages::{
-    CreateEndpoint, CreateNetwork, Endpoint, ReleaseAddress, RequestAddress, RequestPool,
+    CreateEndpoint, CreateNetwork, Endpoint, NetworkPool, ReleaseAddress, RequestAddress,
+    RequestPool,
 };
 use crate::pool::{ANY_SUBNET, Pool};
 use crate::sandboxes::Sandboxes;
@@ -51,6 +52,9 @@ const ADDRESS_TIMEOUT_MS: u64 = 10_000;
 /// The multicast and broadcast prefixes. Containers get on-link routes for them, so that this
 /// traffic goes to the other containers and not to the default gateway.
 const MULTICAST: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
+
+/// Docker's `RouteType` for a route without a next hop.
+const ON_LINK: u8 = 1;
 
 /// A response to Docker, or an error message that Docker shows to the user.
 type Answer = Result<Value, String>;
@@ -82,9 +86,10 @@ pub(crate) fn answer(method: &str, body: &[u8], system: &impl System) -> Option<
             Ok(json!({"Scope": "local", "ConnectivityScope": "global"}))
         }
         "IpamDriver.GetCapabilities" => Ok(json!({"RequiresMACAddress": true})),
-        "IpamDriver.GetDefaultAddressSpaces" => Ok(
-            json!({"LocalDefaultAddressSpace": ADDRESS_SPACE, "GlobalDefaultAddressSpace": ADDRESS_SPACE}),
-        ),
+        "IpamDriver.GetDefaultAddressSpaces" => Ok(json!({
+            "LocalDefaultAddressSpace": ADDRESS_SPACE,
+            "GlobalDefaultAddressSpace": ADDRESS_SPACE,
+        })),
         "IpamDriver.RequestPool" => parse(body).and_then(|request| request_pool(&request, system)),
         "IpamDriver.RequestAddress" => {
             parse(body).and_then(|request| request_address(&request, system))
@@ -132,14 +137,17 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
         ));
     }
     let status = status(system, COMMAND_TIMEOUT)?;
-    let range = status.ipam.range;
-    let range = range.ok_or("IPAM is disabled on this router (--range none)")?;
+    let range = status
+        .ipam
+        .range
+        .ok_or("IPAM is disabled on this router (--range none)")?;
     let pool = Pool::new(&request.subnet, &request.ip_range, range)?;
+
     // Docker reserves a gateway address on each host. Report the subnet's network address as the
     // gateway, so that no usable address is wasted.
     let data = json!({"com.docker.network.gateway": pool.subnet});
     // The host has a route to the range. Without `--subnet`, Docker before version 27 rejects a
-    // pool that overlaps a route, and keeps requesting another one. It makes one exception.
+    // pool that overlaps a route, and keeps requesting another one. It exempts only 0.0.0.0/0.
     let shown = if request.subnet.is_empty() {
         ANY_SUBNET.to_owned()
     } else {
@@ -157,11 +165,13 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
                 .to_owned(),
         );
     }
-    let id = id(request.mac().unwrap_or(&request.address));
+
+    // Only a request for a container has a MAC address.
+    let id = attachment_id(request.mac().unwrap_or(&request.address));
     let timeout_ms = ADDRESS_TIMEOUT_MS;
     let request = if request.address.is_empty() {
         if let Some(address) = claim_former_address(&id, pool, system)? {
-            return Ok(json!({"Address": format!("{address}/{}", pool.subnet.prefix_len())}));
+            return Ok(address_response(address.into(), pool));
         }
         Request::IpamAllocate {
             id,
@@ -175,14 +185,32 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
             timeout_ms,
         }
     };
-    let Response::Addresses(addresses) = system.send(&request, START_TIMEOUT).map_err(text)? else {
+
+    let Response::Addresses(addresses) = system.send(&request, START_TIMEOUT).map_err(message)?
+    else {
         return Err(unexpected());
     };
     let address = addresses
         .first()
         .and_then(|address| address.parse::<IpNet>().ok())
         .ok_or_else(unexpected)?;
-    Ok(json!({"Address": format!("{}/{}", address.addr(), pool.subnet.prefix_len())}))
+    Ok(address_response(address.addr(), pool))
+}
+
+/// The address gets the prefix length of the subnet, even if it comes from a smaller `--ip-range`.
+fn address_response(address: IpAddr, pool: Pool) -> Value {
+    json!({"Address": format!("{address}/{}", pool.subnet.prefix_len())})
+}
+
+/// Lists the stopped containers that had an address of this pool.
+fn stopped_containers(pool: Pool, system: &impl System) -> Result<Vec<StoppedContainer>, String> {
+    let cidr = pool.ip_range.to_string();
+    match system.send(&Request::IpamStopped { cidr }, START_TIMEOUT) {
+        Ok(Response::Stopped(stopped)) => Ok(stopped),
+        Err(error) if is_transient(&error) => Err(message(error)),
+        // An older router remembers none.
+        _ => Ok(Vec::new()),
+    }
 }
 
 /// Claims the address that the starting container had before. Returns `None` for a new container.
@@ -194,22 +222,10 @@ fn claim_former_address(
     pool: Pool,
     system: &impl System,
 ) -> Result<Option<Ipv4Addr>, String> {
-    let list = || match system.send(
-        &Request::IpamStopped {
-            cidr: pool.ip_range.to_string(),
-        },
-        START_TIMEOUT,
-    ) {
-        Ok(Response::Stopped(stopped)) => Ok(stopped),
-        Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => {
-            Err(text(error))
-        }
-        _ => Ok(Vec::new()), // An older router remembers none.
-    };
-    let mut starting = system.starting(list()?);
+    let mut starting = system.starting(stopped_containers(pool, system)?);
     if starting.len() > 1 {
         // Those that have asked earlier have their addresses by now.
-        let waiting = list()?;
+        let waiting = stopped_containers(pool, system)?;
         starting.retain(|container| waiting.contains(container));
     }
     tracing::debug!(
@@ -217,12 +233,14 @@ fn claim_former_address(
         ?starting,
         "looked for the container that asks for an address"
     );
-    if starting
+
+    let are_interchangeable = starting
         .windows(2)
-        .any(|two| two[0].namespace != two[1].namespace || two[0].network != two[1].network)
-    {
+        .all(|pair| pair[0].namespace == pair[1].namespace && pair[0].network == pair[1].network);
+    if !are_interchangeable {
         return Ok(None);
     }
+
     starting.sort_by_key(|container| container.address);
     for StoppedContainer { address, .. } in starting {
         let claim = Request::IpamClaim {
@@ -235,7 +253,7 @@ fn claim_former_address(
             Err(error) if error.code == ErrorCode::Failed => {
                 tracing::debug!(%error, "a former address is taken")
             }
-            Err(error) => return Err(text(error)),
+            Err(error) => return Err(message(error)),
         }
     }
     Ok(None)
@@ -245,10 +263,10 @@ fn claim_former_address(
 /// MAC address instead, and has already been released by `DeleteEndpoint`.
 fn release_address(request: &ReleaseAddress, system: &impl System) -> Answer {
     let request = Request::IpamRelease {
-        id: id(&request.address),
+        id: attachment_id(&request.address),
         cidr: None,
     };
-    system.send(&request, COMMAND_TIMEOUT).map_err(text)?;
+    system.send(&request, COMMAND_TIMEOUT).map_err(message)?;
     Ok(json!({}))
 }
 
@@ -264,23 +282,14 @@ fn create_network(request: &CreateNetwork) -> Answer {
     if pools.len() > 1 {
         return Err("remove the second --subnet: a Weft network allocates from one".to_owned());
     }
-    if pools
-        .iter()
-        .any(|pool| pool.auxiliary.iter().flatten().next().is_some())
-    {
+    if pools.iter().any(NetworkPool::has_auxiliary_addresses) {
         return Err(
             "remove --aux-address (in a Compose file: aux_addresses): only one host can hold an \
              address, so reserve it there with `weft ipam claim`"
                 .to_owned(),
         );
     }
-    if let Some((key, _)) = request
-        .options
-        .iter()
-        .flat_map(|options| &options.generic)
-        .flatten()
-        .next()
-    {
+    if let Some(key) = request.first_option() {
         return Err(format!(
             "remove --opt {key} (in a Compose file: driver_opts): all Weft networks share the \
              router's bridge, whose MTU `weft init --mtu` sets"
@@ -290,7 +299,8 @@ fn create_network(request: &CreateNetwork) -> Answer {
 }
 
 fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
-    let (id, netns) = (id(&request.interface.mac), netns(&request.endpoint));
+    let id = attachment_id(&request.interface.mac);
+    let netns = netns(&request.endpoint);
     let attachments = status(system, START_TIMEOUT)?.attachments;
     if attachments
         .iter()
@@ -301,6 +311,7 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
             request.interface.mac
         ));
     }
+
     let add = CniAdd {
         name: CniName {
             container: id.clone(),
@@ -316,6 +327,7 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
         addresses: vec![request.interface.address.clone()],
         subnet: None,
         gateway: None,
+        // Docker adds the routes itself, after `Join`.
         routes: Some(Vec::new()),
         ip_masq: false,
         timeout_ms: ADDRESS_TIMEOUT_MS,
@@ -323,32 +335,34 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
         pod_uid: None,
         names: Vec::new(),
     };
-    match system.connect(&add, &host_name(&request.endpoint), START_TIMEOUT) {
+    match system.connect(&add, &host_ifname(&request.endpoint), START_TIMEOUT) {
         Ok(attached) => {
             // Docker already knows the IPv4 address. Report only the IPv6 address, which the router
             // derives from the IPv4 address if an IPv6 prefix is configured.
-            let six = attached
+            let ipv6 = attached
                 .addresses
-                .into_iter()
-                .find(|address| address.addr().is_ipv6());
-            Ok(
-                json!({"Interface": {"AddressIPv6": six.map(|address| address.to_string()).unwrap_or_default()}}),
-            )
+                .iter()
+                .find(|address| address.addr().is_ipv6())
+                .map(ToString::to_string);
+            Ok(json!({"Interface": {"AddressIPv6": ipv6.unwrap_or_default()}}))
         }
         Err(error) => {
+            // `ReleaseAddress` would not find this lease, which is keyed by the MAC address.
             let undone = detach(&request.endpoint, system);
             let released = system.send(&Request::IpamRelease { id, cidr: None }, COMMAND_TIMEOUT);
             if let Err(error) = undone.and(released) {
-                tracing::warn!(%error, "cannot release the address of a container that failed to \
-                                        attach");
+                tracing::warn!(
+                    %error,
+                    "cannot release the address of a container that failed to attach"
+                );
             }
-            Err(text(error))
+            Err(message(error))
         }
     }
 }
 
 /// Handles `Join`: tells Docker which interface to move into the container, and which on-link
-/// routes (`RouteType` 1) to add.
+/// routes to add.
 fn join(request: &Endpoint, system: &impl System) -> Answer {
     // Docker would fail to bind the port, and say only that it is in use.
     if request.publishes_everywhere(DNS_PORT) && status(system, START_TIMEOUT)?.dns.is_some() {
@@ -364,14 +378,14 @@ fn join(request: &Endpoint, system: &impl System) -> Answer {
                 .to_owned(),
         );
     }
-    let on_link = MULTICAST
-        .map(str::to_owned)
+
+    let dns = format!("{DNS_ADDRESS}/32");
+    let routes: Vec<Value> = MULTICAST
         .into_iter()
-        .chain([format!("{DNS_ADDRESS}/32")]);
-    let routes: Vec<Value> = on_link
-        .map(|net| json!({"Destination": net, "RouteType": 1}))
+        .chain([dns.as_str()])
+        .map(|net| json!({"Destination": net, "RouteType": ON_LINK}))
         .collect();
-    let name = json!({"SrcName": host_name(&request.endpoint), "DstPrefix": "eth"});
+    let name = json!({"SrcName": host_ifname(&request.endpoint), "DstPrefix": "eth"});
     Ok(json!({"InterfaceName": name, "StaticRoutes": routes}))
 }
 
@@ -384,25 +398,23 @@ fn leave(request: &Endpoint, system: &impl System) -> Value {
 
 fn delete_endpoint(request: &Endpoint, system: &impl System) -> Answer {
     system.sandboxes().leave(&request.endpoint); // Docker skips `Leave` after some failures.
-    detach(&request.endpoint, system).map_err(text)?;
+    detach(&request.endpoint, system).map_err(message)?;
     Ok(json!({}))
 }
 
 /// Removes an endpoint's veth pair and releases its address. If the router is down, `reconcile`
 /// cleans up later.
 fn detach(endpoint: &str, system: &impl System) -> Result<Response, ApiError> {
-    system.send(
-        &Request::Detach {
-            id: None,
-            netns: netns(endpoint),
-            netns_inode: None,
-        },
-        COMMAND_TIMEOUT,
-    )
+    let request = Request::Detach {
+        id: None,
+        netns: netns(endpoint),
+        netns_inode: None,
+    };
+    system.send(&request, COMMAND_TIMEOUT)
 }
 
 fn status(system: &impl System, timeout: Duration) -> Result<Status, String> {
-    let Response::Status(status) = system.send(&Request::Status, timeout).map_err(text)? else {
+    let Response::Status(status) = system.send(&Request::Status, timeout).map_err(message)? else {
         return Err(unexpected());
     };
     Ok(*status)
@@ -411,7 +423,7 @@ fn status(system: &impl System, timeout: Duration) -> Result<Status, String> {
 /// Returns the ID under which the router stores an attachment and its address lease. The ID is
 /// based on the MAC address, because Docker passes the endpoint ID to the network driver but not to
 /// the IPAM driver.
-fn id(mac: &str) -> String {
+fn attachment_id(mac: &str) -> String {
     format!("docker-{mac}")
 }
 
@@ -423,7 +435,7 @@ pub(crate) fn netns(endpoint: &str) -> String {
 
 /// Returns the name of a container's interface before Docker moves it off the host. Linux limits
 /// names to 15 bytes.
-fn host_name(endpoint: &str) -> String {
+fn host_ifname(endpoint: &str) -> String {
     format!("wd{}", short(endpoint))
 }
 
@@ -432,7 +444,13 @@ fn short(endpoint: &str) -> &str {
     endpoint.get(..12).unwrap_or(endpoint)
 }
 
-fn text(error: ApiError) -> String {
+/// Whether the router is down or not ready, so that a later attempt may succeed.
+pub(crate) fn is_transient(error: &ApiError) -> bool {
+    matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow)
+}
+
+/// The text that Docker shows to the user for an error of the router.
+fn message(error: ApiError) -> String {
     match error.code {
         ErrorCode::NoRouter => format!("{error}: 'weft status' says how to start it"),
         ErrorCode::Failed | ErrorCode::Usage | ErrorCode::NotNow => error.message,

@@ -32,13 +32,12 @@ struct Check {
 
 impl State {
     pub(crate) fn health(&self) -> Health {
-        match (
-            self.status.as_str(),
-            self.health.as_ref().map(|check| check.status.as_str()),
-        ) {
+        let check = self.health.as_ref().map(|check| check.status.as_str());
+        match (self.status.as_str(), check) {
             ("paused", _) => Health::Paused,
             ("running", Some("unhealthy")) => Health::Unhealthy,
-            ("running", check) if check != Some("starting") => Health::Ready,
+            ("running", Some("starting")) => Health::Starting,
+            ("running", _) => Health::Ready,
             _ => Health::Starting,
         }
     }
@@ -75,9 +74,11 @@ fn signal_number(text: &str) -> Option<i32> {
     if let Some(offset) = name.strip_prefix("RTMIN") {
         return FIRST_REAL_TIME_SIGNAL.checked_add(offset.parse().unwrap_or_default());
     }
-    name.parse()
-        .ok()
-        .or_else(|| Some(format!("SIG{name}").parse::<Signal>().ok()? as i32))
+    if let Ok(number) = name.parse() {
+        return Some(number);
+    }
+    let signal: Signal = format!("SIG{name}").parse().ok()?;
+    Some(signal as i32)
 }
 
 #[cfg(test)]

@@ -49,37 +49,48 @@ impl Listed {
                 .find(|network| network.name == name || network.id == name)
         };
         let is_ours = |name: &str| find(name).is_some_and(|network| network.driver == driver);
-        let mut connections = self
-            .network_settings
-            .iter()
-            .flat_map(|settings| &settings.networks)
-            .flatten();
+        let is_gone = |name: &str| find(name).is_none();
+
         let is_running = matches!(self.state.as_str(), "running" | "paused");
         let (network, netns) = if !is_running {
-            (connections.find(|(name, _)| find(name).is_none())?.0, None)
-        } else if connections.clone().next().is_some() {
-            let (name, connection) = connections.find(|(name, _)| is_ours(name))?;
+            // A stopped container matters only if it cannot start, because a network is gone.
+            let (name, _) = self.connections().find(|(name, _)| is_gone(name))?;
+            (name, None)
+        } else if self.connections().next().is_some() {
+            let (name, connection) = self.connections().find(|(name, _)| is_ours(name))?;
             (name, Some(netns(&connection.endpoint)))
         } else {
+            // It runs without any connection, so only `--network` says where it belongs.
             let mode = &self.host_config.network_mode;
             let names_network = !mode.is_empty() && mode != "default" && !mode.contains(':');
-            let is_gone = names_network && find(mode).is_none();
-            ((is_ours(mode) || is_gone).then_some(mode)?, None)
+            let is_relevant = is_ours(mode) || (names_network && is_gone(mode));
+            if !is_relevant {
+                return None;
+            }
+            (mode, None)
         };
-        // The other names are those of links.
-        let name = self
-            .names
-            .iter()
-            .flatten()
-            .min_by_key(|name| name.matches('/').count())?;
-        let name = name.trim_start_matches('/').to_owned();
         Some(DockerContainer {
             id: self.id.clone(),
-            name,
+            name: self.name()?.to_owned(),
             network: network.clone(),
             is_running,
             netns,
         })
+    }
+
+    /// The container's connections, each with the name of its network.
+    fn connections(&self) -> impl Iterator<Item = (&String, &Connection)> {
+        self.network_settings
+            .iter()
+            .flat_map(|settings| &settings.networks)
+            .flatten()
+    }
+
+    /// The container's own name. Docker lists it as `/db`, among those of links such as `/web/db`.
+    fn name(&self) -> Option<&str> {
+        let names = self.names.as_ref()?;
+        let own = names.iter().min_by_key(|name| name.matches('/').count())?;
+        Some(own.trim_start_matches('/'))
     }
 }
 

@@ -2,9 +2,11 @@
 //!
 //! ```text
 //!            /run/docker/plugins/weft.sock
-//!  dockerd ──► driver ──► router: allocate an address; create a veth pair whose end dockerd moves into the container
+//!  dockerd ──► driver ──► router: allocate an address; create a veth pair, one end of which
+//!     │                           dockerd moves into the container
 //!     │
-//!     └─ Docker API ──► reconcile ──► router: register names and health; remove stale attachments; heartbeats
+//!     └─ Docker API ──► reconcile ──► router: register names and health; remove stale
+//!                                             attachments; heartbeats
 //! ```
 //!
 //! The plugin saves no state. Docker gives every endpoint (a container's connection to a network)
@@ -64,17 +66,10 @@ fn main() -> ExitCode {
         .with(filter)
         .with(lines)
         .init();
-    umask(Mode::from_bits_truncate(0o077)); // Only root may use the socket.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let result = runtime.map_err(Into::into).and_then(|runtime| {
-        let result = runtime.block_on(run(args));
-        // Do not wait for requests that are still blocked on the router.
-        runtime.shutdown_background();
-        result
-    });
-    match result {
+
+    // Only root may use the socket.
+    umask(Mode::from_bits_truncate(0o077));
+    match run(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -83,13 +78,24 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(args: Args) -> Result<()> {
+fn run(args: Args) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let result = runtime.block_on(serve(args));
+    // Do not wait for requests that are still blocked on the router.
+    runtime.shutdown_background();
+    result
+}
+
+async fn serve(args: Args) -> Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     let mut interrupted = signal(SignalKind::interrupt())?;
     let docker = Docker::new(args.docker);
     let host = Host::new(args.socket, docker.clone());
     let server = Server::bind(&args.plugin)?;
     tracing::info!(socket = %args.plugin.display(), "listening for Docker requests");
+
     // Docker names a plugin after its socket.
     let driver = args
         .plugin

@@ -1,4 +1,5 @@
-//! Compares the router's attachments with the containers that the Docker API lists.
+//! Networks and containers as the Docker API describes them, and the attachments that it no longer
+//! lists.
 
 mod image;
 mod options;
@@ -23,6 +24,7 @@ pub(crate) use options::Neighbours;
 
 /// The label in which Compose records the project of a container.
 const PROJECT: &str = "com.docker.compose.project";
+/// The label in which Compose records the service of a container.
 const SERVICE: &str = "com.docker.compose.service";
 
 /// How long Docker must not list a container that it has listed before, until its attachment is
@@ -77,9 +79,10 @@ impl Network {
         } else {
             &pool.subnet
         };
-        text.parse()
-            .ok()
-            .or_else(|| Some(text.parse::<Ipv4Addr>().ok()?.into()))
+        match text.parse::<Ipv4Addr>() {
+            Ok(address) => Some(address.into()),
+            Err(_) => text.parse().ok(),
+        }
     }
 
     /// Returns the subnets from which the network allocates addresses.
@@ -141,25 +144,26 @@ impl Unlisted {
         members: &Members,
         now: Instant,
     ) -> Vec<String> {
-        let unlisted = attachments
-            .iter()
-            .filter(|known| known.is_docker() && !members.contains_key(&known.netns));
-        let with_deadline = |known: &Attachment| {
-            let delay = if known.names.is_empty() {
+        let unlisted = attachments.iter().filter(|attachment| {
+            attachment.is_docker() && !members.contains_key(&attachment.netns)
+        });
+
+        let before = std::mem::take(&mut self.0);
+        for attachment in unlisted {
+            let delay = if attachment.names.is_empty() {
                 NEVER_STARTED_AFTER
             } else {
                 GONE_AFTER
             };
-            (
-                known.netns.clone(),
-                self.0.get(&known.netns).copied().unwrap_or(now + delay),
-            )
-        };
-        self.0 = unlisted.map(with_deadline).collect();
-        self.0
-            .extract_if(.., |_, deadline| *deadline <= now)
-            .map(|(netns, _)| netns)
-            .collect()
+            let deadline = before
+                .get(&attachment.netns)
+                .copied()
+                .unwrap_or(now + delay);
+            self.0.insert(attachment.netns.clone(), deadline);
+        }
+
+        let stale = self.0.extract_if(.., |_, deadline| *deadline <= now);
+        stale.map(|(netns, _)| netns).collect()
     }
 
     /// Returns when the next attachment becomes stale.
@@ -269,56 +273,56 @@ struct Requested {
 }
 
 impl Container {
-    /// Returns the container's name, host name, short ID and network aliases. `of` selects the
-    /// endpoint, by the placeholder that the router stores as its namespace path. `None` until
-    /// Docker lists that endpoint.
-    pub(crate) fn names(&self, of: &str) -> Option<RuntimeNames> {
-        let (_, connection) = self.connection(of)?;
-        let Config {
-            hostname, domain, ..
-        } = &self.config;
-        let short_id = self.id.get(..12);
-        let hostname =
-            Some(hostname.as_str()).filter(|name| !name.is_empty() && Some(*name) != short_id);
-        let qualified = hostname
-            .filter(|_| !domain.is_empty())
-            .map(|name| format!("{name}.{domain}"));
+    /// Returns the container's name, host name, short ID and network aliases; `None` until Docker
+    /// lists the endpoint. `endpoint` is the placeholder that [`netns`] makes of its ID.
+    pub(crate) fn names(&self, endpoint: &str) -> Option<RuntimeNames> {
+        let (_, connection) = self.connection(endpoint)?;
         let name = Some(self.name.trim_start_matches('/'));
+        let short_id = self.id.get(..12);
+        // Without `--hostname`, Docker uses the short ID.
+        let hostname = Some(self.config.hostname.as_str())
+            .filter(|name| !name.is_empty() && Some(*name) != short_id);
+        let domain = &self.config.domain;
+        let qualified = match hostname {
+            Some(hostname) if !domain.is_empty() => Some(format!("{hostname}.{domain}")),
+            _ => None,
+        };
+
+        // Reverse lookups prefer the own names, in this order.
         let own = [qualified.as_deref(), hostname, name];
-        let others = connection
+        let aliases = connection
             .aliases
             .iter()
             .chain(&connection.dns_names)
             .flatten()
             .map(String::as_str);
-        let others = short_id.into_iter().chain(others);
+        let others = short_id.into_iter().chain(aliases);
         let namespace = self.namespace();
-        let service = self.label(SERVICE).filter(|_| namespace.is_some());
         let names = RuntimeNames::new(own.into_iter().flatten(), others, namespace.as_deref());
+
+        // A service counts only as part of a project.
+        let service = namespace.and(self.label(SERVICE));
         Some(names.confine_except(&[name, short_id, service]))
     }
 
-    /// Returns the name of the network of the endpoint `of`, as in [`Self::names`].
-    pub(crate) fn network(&self, of: &str) -> Option<String> {
-        Some(network_name(self.connection(of)?.0))
+    /// Returns the name of the network of `endpoint`, as in [`Self::names`].
+    pub(crate) fn network(&self, endpoint: &str) -> Option<String> {
+        let (network, _) = self.connection(endpoint)?;
+        Some(network_name(network))
     }
 
-    fn connection(&self, of: &str) -> Option<(&String, &Connection)> {
+    fn connection(&self, endpoint: &str) -> Option<(&String, &Connection)> {
         self.settings
             .networks
             .iter()
-            .find(|(_, one)| netns(&one.endpoint) == of)
+            .find(|(_, one)| netns(&one.endpoint) == endpoint)
     }
 
-    /// Whether the endpoint `of`, as in [`Self::names`], has a static address.
-    pub(crate) fn has_static_address(&self, of: &str) -> bool {
-        let here = self
-            .settings
-            .networks
-            .values()
-            .filter(|connection| netns(&connection.endpoint) == of);
-        here.filter_map(|connection| connection.requested.as_ref())
-            .any(|requested| !requested.address.is_empty())
+    /// Whether `endpoint`, as in [`Self::names`], has a static address.
+    pub(crate) fn has_static_address(&self, endpoint: &str) -> bool {
+        self.connection(endpoint)
+            .and_then(|(_, connection)| connection.requested.as_ref())
+            .is_some_and(|requested| !requested.address.is_empty())
     }
 
     /// Returns what Docker says about the container. Docker does not show that a container is
@@ -330,13 +334,10 @@ impl Container {
     /// Returns the published ports, as `ADDRESS:HOST_PORT:CONTAINER_PORT/PROTOCOL`.
     pub(crate) fn published_ports(&self) -> Vec<String> {
         let mut ports = Vec::new();
-        for (inner, bindings) in self.settings.ports.iter().flatten() {
-            ports.extend(
-                bindings
-                    .iter()
-                    .flatten()
-                    .map(|Binding { address, port }| format!("{address}:{port}:{inner}")),
-            );
+        for (container_port, bindings) in self.settings.ports.iter().flatten() {
+            for Binding { address, port } in bindings.iter().flatten() {
+                ports.push(format!("{address}:{port}:{container_port}"));
+            }
         }
         ports
     }
@@ -354,11 +355,12 @@ impl Container {
             return Default::default();
         };
         let kept = selectable_labels(all);
-        let reduced = all
+        let not_selectable = all
             .iter()
-            .filter(|(key, value)| kept.get(*key) != Some(value));
-        let reduced = reduced.map(|(key, _)| key.as_str()).collect();
-        (kept, reduced)
+            .filter(|(key, value)| kept.get(*key) != Some(value))
+            .map(|(key, _)| key.as_str())
+            .collect();
+        (kept, not_selectable)
     }
 
     /// Whether the container was started with the router's DNS server.
@@ -385,13 +387,14 @@ impl Container {
 
     /// Returns the paths of the container's network namespace. The first is visible only in
     /// Docker's mount namespace, and the second needs the right to trace the container.
-    pub(crate) fn namespaces(&self) -> [PathBuf; 2] {
+    pub(crate) fn netns_paths(&self) -> [PathBuf; 2] {
         [
             self.settings.sandbox.clone(),
             format!("/proc/{}/ns/net", self.state.pid).into(),
         ]
     }
 
+    /// Returns the value of a label. An empty one counts as unset.
     fn label(&self, key: &str) -> Option<&str> {
         self.config
             .labels
@@ -493,10 +496,19 @@ mod tests {
 
     #[test]
     fn a_container_has_its_name_and_the_aliases_it_has_on_this_network() {
-        let container = json!({"Name": "/shop-web-1", "NetworkSettings": {"Networks": {
-            "shop_default": {"EndpointID": "e1", "Aliases": ["web", "1a2b3c4d5e6f", "web.example"], "DNSNames": null},
-            "other": {"EndpointID": "e9", "Aliases": ["elsewhere"]},
-        }}});
+        let container = json!({
+            "Name": "/shop-web-1",
+            "NetworkSettings": {
+                "Networks": {
+                    "shop_default": {
+                        "EndpointID": "e1",
+                        "Aliases": ["web", "1a2b3c4d5e6f", "web.example"],
+                        "DNSNames": null,
+                    },
+                    "other": {"EndpointID": "e9", "Aliases": ["elsewhere"]},
+                },
+            },
+        });
         let container: Container = serde_json::from_value(container).unwrap();
         let names = container.names("docker/e1").unwrap();
         assert_eq!(

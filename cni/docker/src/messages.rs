@@ -64,15 +64,22 @@ pub(crate) struct CreateNetwork {
     #[serde(rename = "IPv4Data")]
     pub(crate) pools: Option<Vec<NetworkPool>>,
     #[serde(rename = "Options")]
-    pub(crate) options: Option<NetworkOptions>,
+    options: Option<NetworkOptions>,
+}
+
+impl CreateNetwork {
+    /// The key of the first `--opt`, if there is one.
+    pub(crate) fn first_option(&self) -> Option<&String> {
+        self.options.as_ref()?.generic.as_ref()?.keys().next()
+    }
 }
 
 /// The options of a network.
 #[derive(Debug, Deserialize)]
-pub(crate) struct NetworkOptions {
+struct NetworkOptions {
     /// The values of `docker network create --opt`.
     #[serde(rename = "com.docker.network.generic")]
-    pub(crate) generic: Option<BTreeMap<String, serde_json::Value>>,
+    generic: Option<BTreeMap<String, serde_json::Value>>,
 }
 
 /// An address pool of a network.
@@ -83,7 +90,13 @@ pub(crate) struct NetworkPool {
     pub(crate) space: String,
     /// The values of `docker network create --aux-address`.
     #[serde(rename = "AuxAddresses")]
-    pub(crate) auxiliary: Option<BTreeMap<String, String>>,
+    auxiliary: Option<BTreeMap<String, String>>,
+}
+
+impl NetworkPool {
+    pub(crate) fn has_auxiliary_addresses(&self) -> bool {
+        self.auxiliary.as_ref().is_some_and(|all| !all.is_empty())
+    }
 }
 
 /// `NetworkDriver.CreateEndpoint`: a container is being connected.
@@ -126,8 +139,10 @@ impl Endpoint {
             .iter()
             .flat_map(|options| &options.ports)
             .flatten();
-        ports.any(|one| {
-            one.first == port && one.last <= port && ["", "0.0.0.0"].contains(&one.address.as_str())
+        ports.any(|range| {
+            // `last` is 0 if Docker omits it.
+            let is_only_port = range.first == port && range.last <= port;
+            is_only_port && matches!(range.address.as_str(), "" | "0.0.0.0")
         })
     }
 }

@@ -24,27 +24,32 @@ impl Pool {
     /// Validates a requested pool. The subnet defaults to the router's whole range, and `ip_range`
     /// to the whole subnet.
     pub(crate) fn new(subnet: &str, ip_range: &str, range: Ipv4Net) -> Result<Self, String> {
-        let inside = |text: &str, of: Ipv4Net, whose: &str, flag: &str| match text {
-            "" | ANY_SUBNET => Ok(of),
-            _ => {
-                let net = text
-                    .parse::<Ipv4Net>()
-                    .map_err(|_| format!("{text} is not an IPv4 subnet"))?;
-                let inside = of.contains(&net).then(|| net.trunc());
-                inside.ok_or_else(|| {
-                    format!(
-                        "{text} is not inside {of}, the {whose}: use {flag} {of} or a part of it, \
-                         and move static addresses there"
-                    )
-                })
-            }
-        };
-        let subnet = inside(subnet, range, "range of the router", "--subnet")?;
-        Ok(Self {
-            subnet,
-            ip_range: inside(ip_range, subnet, "subnet of the network", "--ip-range")?,
-        })
+        let subnet = parse_within(subnet, range, "range of the router", "--subnet")?;
+        let ip_range = parse_within(ip_range, subnet, "subnet of the network", "--ip-range")?;
+        Ok(Self { subnet, ip_range })
     }
+}
+
+/// Parses the value of `flag`, which must lie within `outer` and defaults to all of it.
+fn parse_within(
+    text: &str,
+    outer: Ipv4Net,
+    outer_name: &str,
+    flag: &str,
+) -> Result<Ipv4Net, String> {
+    if text.is_empty() || text == ANY_SUBNET {
+        return Ok(outer);
+    }
+    let net: Ipv4Net = text
+        .parse()
+        .map_err(|_| format!("{text} is not an IPv4 subnet"))?;
+    if !outer.contains(&net) {
+        return Err(format!(
+            "{text} is not inside {outer}, the {outer_name}: use {flag} {outer} or a part of it, \
+             and move static addresses there"
+        ));
+    }
+    Ok(net.trunc())
 }
 
 impl fmt::Display for Pool {
@@ -57,13 +62,12 @@ impl FromStr for Pool {
     type Err = String;
 
     fn from_str(id: &str) -> Result<Self, String> {
-        let parsed = id.split_once(' ').and_then(|(subnet, ip_range)| {
-            Some(Self {
-                subnet: subnet.parse().ok()?,
-                ip_range: ip_range.parse().ok()?,
-            })
-        });
-        parsed.ok_or_else(|| format!("{id} is not a Weft pool ID"))
+        let invalid = || format!("{id} is not a Weft pool ID");
+        let (subnet, ip_range) = id.split_once(' ').ok_or_else(invalid)?;
+        Ok(Self {
+            subnet: subnet.parse().map_err(|_| invalid())?,
+            ip_range: ip_range.parse().map_err(|_| invalid())?,
+        })
     }
 }
 

@@ -14,15 +14,16 @@ impl Sandboxes {
     /// Records that an endpoint joins a sandbox. Returns false, and records nothing, if another
     /// endpoint is in it.
     pub(crate) fn join(&mut self, endpoint: &str, sandbox: &str) -> bool {
-        let is_free = sandbox.is_empty()
-            || self
-                .0
-                .iter()
-                .all(|(other, its)| other == endpoint || its != sandbox);
-        if is_free {
-            self.0.insert(endpoint.to_owned(), sandbox.to_owned());
+        let is_taken = self
+            .0
+            .iter()
+            .any(|(other, joined)| other != endpoint && joined == sandbox);
+        // Requests without a `SandboxKey` cannot be compared.
+        if is_taken && !sandbox.is_empty() {
+            return false;
         }
-        is_free
+        self.0.insert(endpoint.to_owned(), sandbox.to_owned());
+        true
     }
 
     pub(crate) fn leave(&mut self, endpoint: &str) {

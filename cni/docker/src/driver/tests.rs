@@ -23,10 +23,32 @@ struct Fake {
 
 impl Fake {
     fn new() -> Self {
-        let peer = json!({"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 1, "role": "admin", "site": "default"});
-        let ipam = json!({"state": "ready", "reason": null, "range": "10.32.0.0/12", "owned": 9, "used": 0, "owners": []});
-        let status = json!({"version": "0.1.0", "ready": true, "peer": peer, "encryption": false, "targets": [],
-            "connections": [], "peers": [], "ipam": ipam, "attachments": []});
+        let peer = json!({
+            "name": "8c1f0a3be27d9954",
+            "nickname": "host1",
+            "incarnation": 1,
+            "role": "admin",
+            "site": "default",
+        });
+        let ipam = json!({
+            "state": "ready",
+            "reason": null,
+            "range": "10.32.0.0/12",
+            "owned": 9,
+            "used": 0,
+            "owners": [],
+        });
+        let status = json!({
+            "version": "0.1.0",
+            "ready": true,
+            "peer": peer,
+            "encryption": false,
+            "targets": [],
+            "connections": [],
+            "peers": [],
+            "ipam": ipam,
+            "attachments": [],
+        });
         Self {
             status,
             connects: true,
@@ -76,8 +98,17 @@ impl System for Fake {
                 "no router answers on /run/weft/weft.sock",
             ));
         }
-        let attached = json!({"bridge": "weft", "bridge_mac": "", "host_interface": "wv1", "host_mac": "", "mac": MAC,
-            "mtu": 1450, "addresses": ["10.32.5.1/24", "fd00:32::a20:501/108"], "gateway": null, "routes": []});
+        let attached = json!({
+            "bridge": "weft",
+            "bridge_mac": "",
+            "host_interface": "wv1",
+            "host_mac": "",
+            "mac": MAC,
+            "mtu": 1450,
+            "addresses": ["10.32.5.1/24", "fd00:32::a20:501/108"],
+            "gateway": null,
+            "routes": [],
+        });
         Ok(serde_json::from_value(attached).unwrap())
     }
 

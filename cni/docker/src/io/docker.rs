@@ -51,10 +51,11 @@ const CONFIG: &str = "/etc/docker/daemon.json";
 /// Whether Docker's configuration gives DNS servers to the containers without `--dns`. Its API does
 /// not say.
 pub(crate) fn has_default_dns() -> bool {
-    let config = std::fs::read(CONFIG)
-        .ok()
-        .and_then(|text| serde_json::from_slice(&text).ok());
-    config.is_some_and(|config: serde_json::Value| config["dns"][0].is_string())
+    let Ok(text) = std::fs::read(CONFIG) else {
+        return false;
+    };
+    let config: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
+    config["dns"][0].is_string()
 }
 
 /// A client for Docker's unix socket. Every request opens its own connection.
@@ -98,22 +99,18 @@ impl Event {
     /// The ID of the container that the event changes: its subject, or the one that joins or leaves
     /// a network.
     pub(crate) fn container(&self) -> &str {
-        let is_connection = matches!(self.action.as_str(), "connect" | "disconnect");
-        self.actor
-            .attributes
-            .get("container")
-            .filter(|_| is_connection)
-            .unwrap_or(&self.actor.id)
+        match (self.action.as_str(), self.actor.attributes.get("container")) {
+            ("connect" | "disconnect", Some(container)) => container,
+            _ => self.subject(),
+        }
     }
 
     /// The signal that Docker has sent to the container, if this is a `kill` event.
     pub(crate) fn signal(&self) -> Option<i32> {
-        self.actor
-            .attributes
-            .get("signal")
-            .filter(|_| self.action == "kill")?
-            .parse()
-            .ok()
+        if self.action != "kill" {
+            return None;
+        }
+        self.actor.attributes.get("signal")?.parse().ok()
     }
 }
 
@@ -162,6 +159,7 @@ impl Docker {
 
     /// Returns all networks with their containers.
     pub(crate) async fn networks(&self) -> Result<Vec<Network>> {
+        // The list lacks the containers, so each network is inspected too.
         let networks: Vec<Network> = self.read("/networks").await?;
         let paths: Vec<String> = networks
             .iter()
@@ -175,6 +173,7 @@ impl Docker {
         self.read("/containers/json?all=1").await
     }
 
+    /// Inspects a container, and drops a Compose project that only its image names.
     pub(crate) async fn container(&self, id: &str) -> Result<Container> {
         let mut container: Container = self.read(&format!("/containers/{id}/json")).await?;
         if let Some(image) = container.image_to_compare() {
@@ -196,6 +195,7 @@ impl Docker {
         if stopped.is_empty() {
             return stopped;
         }
+
         let asked_at = Instant::now();
         let mut limit = BLOCKED_AFTER;
         if let Ok(listed) = self.read::<Vec<Listed>>(LIST_STOPPED).await {
@@ -203,14 +203,18 @@ impl Docker {
                 .retain(|container| listed.iter().any(|item| item.id.starts_with(&container.id)));
             limit += asked_at.elapsed(); // A busy daemon is slow for all requests.
         }
-        let mut pending =
-            BTreeMap::from_iter(stopped.iter().map(|container| (&container.id, container)));
-        let mut answers = FuturesUnordered::from_iter(stopped.iter().map(async |container| {
-            let _ = self
-                .get(&format!("/containers/{}/json", container.id))
-                .await; // An error is an answer too.
-            &container.id
-        }));
+
+        let mut pending = BTreeMap::new();
+        let mut answers = FuturesUnordered::new();
+        for container in &stopped {
+            pending.insert(&container.id, container);
+            answers.push(async move {
+                let path = format!("/containers/{}/json", container.id);
+                // An error also shows that the container is not locked.
+                let _ = self.get(&path).await;
+                &container.id
+            });
+        }
         while let Ok(Some(id)) = timeout(limit, answers.next()).await {
             pending.remove(id);
         }
@@ -228,29 +232,31 @@ impl Docker {
     async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let answered = async {
             let (body, _sender) = self.get(path).await?;
-            Ok(serde_json::from_slice(
-                &to_bytes(body, ANSWER_LIMIT).await?,
-            )?)
+            let bytes = to_bytes(body, ANSWER_LIMIT).await?;
+            Ok(serde_json::from_slice(&bytes)?)
         };
         timeout(TIMEOUT, answered)
             .await
             .with_context(|| format!("Docker API request {path} timed out"))?
     }
 
+    /// Sends a request on a new connection. The caller must keep the sender while it reads the
+    /// body.
     async fn get(&self, path: &str) -> Result<(Body, SendRequest<Body>)> {
-        let stream = UnixStream::connect(&self.socket).await;
-        let stream = stream
+        let stream = UnixStream::connect(&self.socket)
+            .await
             .with_context(|| format!("cannot connect to Docker at {}", self.socket.display()))?;
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
+
         let request = Request::get(path)
             .header(header::HOST, "docker")
             .body(Body::empty())?;
         let response = sender.send_request(request).await?;
         if !response.status().is_success() {
-            return Err(
-                anyhow!(response.status()).context(format!("Docker API request {path} failed"))
-            );
+            // The status is the cause, so that `image` can downcast to it.
+            let error = anyhow!(response.status());
+            return Err(error.context(format!("Docker API request {path} failed")));
         }
         Ok((Body::new(response.into_body()), sender))
     }

@@ -1,4 +1,4 @@
-//! A client for the local router, with retries.
+//! The driver's [`System`] on a real host: calls to the local router, with retries, and to Docker.
 
 use std::ops::DerefMut;
 use std::path::PathBuf;
@@ -6,13 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use weft_api::{
-    ApiError, Client, CniAdd, CniAttached, ErrorCode, Request, Response, StoppedContainer,
-};
+use weft_api::{ApiError, Client, CniAdd, CniAttached, Request, Response, StoppedContainer};
 
 use super::docker::Docker;
 use super::interface;
-use crate::driver::System;
+use crate::driver::{System, is_transient};
 use crate::sandboxes::Sandboxes;
 
 /// Interval between retries of a request to the router.
@@ -48,7 +46,7 @@ impl Host {
 
     /// Retries a call while the router is down or reports a transient error, until `timeout` has
     /// passed.
-    fn repeat<T>(
+    fn retry<T>(
         &self,
         timeout: Duration,
         call: impl Fn(&Client) -> Result<T, ApiError>,
@@ -57,9 +55,7 @@ impl Host {
         let mut cause = None;
         loop {
             let error = match call(&client) {
-                Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => {
-                    error
-                }
+                Err(error) if is_transient(&error) => error,
                 result => return result,
             };
             if !client.has_time() {
@@ -78,7 +74,7 @@ impl Host {
 
 impl System for Host {
     fn send(&self, request: &Request, timeout: Duration) -> Result<Response, ApiError> {
-        self.repeat(timeout, |client| client.call(request))
+        self.retry(timeout, |client| client.call(request))
     }
 
     fn connect(
@@ -87,10 +83,11 @@ impl System for Host {
         name: &str,
         timeout: Duration,
     ) -> Result<CniAttached, ApiError> {
-        self.repeat(timeout, |client| interface::connect(client, add, name))
+        self.retry(timeout, |client| interface::connect(client, add, name))
     }
 
     fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
+        // The driver runs on a blocking thread, so this does not stall the runtime.
         tokio::runtime::Handle::current().block_on(self.docker.starting(stopped))
     }
 
@@ -109,7 +106,7 @@ mod tests {
     fn the_deadline_does_not_hide_what_the_router_has_said() {
         let host = Host::new(PathBuf::new(), Docker::new(PathBuf::new()));
         let errors = std::cell::Cell::new(0);
-        let result = host.repeat::<()>(Duration::from_secs(1), |client| {
+        let result = host.retry::<()>(Duration::from_secs(1), |client| {
             let is_answered = errors.replace(errors.get() + 1) == 0 || client.has_time();
             Err(ApiError::not_now(if is_answered {
                 "host2 is unreachable"

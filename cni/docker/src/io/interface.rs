@@ -5,8 +5,13 @@
 //! out of it:
 //!
 //! ```text
-//! router's bridge ── veth ── eth0 (new namespace) ──► wd0123456789ab (host) ──► eth0 (container, moved by Docker)
+//! router's bridge ── veth ── eth0             in a temporary namespace
+//!                             ▼ the plugin moves it
+//!                            wd0123456789ab   on the host
+//!                             ▼ Docker moves it
+//!                            eth0             in the container
 //! ```
+//!
 //! The router also announces the IP address from the temporary namespace, so that other containers
 //! replace their stale ARP entries.
 
@@ -21,29 +26,37 @@ use weft_api::{ApiError, Client, CniAdd, CniAttached, Namespace, Request, Respon
 
 /// Attaches a new interface, moves it into the namespace of this process and renames it to `name`.
 pub(super) fn connect(client: &Client, add: &CniAdd, name: &str) -> Result<CniAttached, ApiError> {
-    let failed = |error: io::Error| {
-        ApiError::failed(format!("cannot create an interface for Docker: {error}"))
-    };
     let host = File::open("/proc/self/ns/net").map_err(failed)?;
-    let inside = || {
-        unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
-        let descriptors = Namespace::open("/proc/thread-self/ns/net")?.into_descriptors()?;
-        let response = client.call_with(&Request::CniAdd(Box::new(add.clone())), &descriptors)?;
-        move_out(&host, &add.name.ifname, name).map_err(failed)?;
-        let Response::CniAttached(attached) = response else {
-            return Err(ApiError::failed("unexpected response to an attach request"));
-        };
-        Ok(*attached)
-    };
+    // `unshare` moves only the calling thread, so a new thread leaves all others on the host.
     thread::scope(|scope| {
-        let ended = thread::Builder::new()
+        let worker = thread::Builder::new()
             .name("interface".to_owned())
-            .spawn_scoped(scope, inside);
-        let ended = ended.map_err(failed)?;
-        ended
+            .spawn_scoped(scope, || attach_in_new_namespace(client, add, &host, name))
+            .map_err(failed)?;
+        worker
             .join()
             .unwrap_or_else(|_| Err(ApiError::failed("the interface setup thread panicked")))
     })
+}
+
+fn attach_in_new_namespace(
+    client: &Client,
+    add: &CniAdd,
+    host: &File,
+    name: &str,
+) -> Result<CniAttached, ApiError> {
+    unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+    let descriptors = Namespace::open("/proc/thread-self/ns/net")?.into_descriptors()?;
+    let response = client.call_with(&Request::CniAdd(Box::new(add.clone())), &descriptors)?;
+    move_out(host, &add.name.ifname, name).map_err(failed)?;
+    let Response::CniAttached(attached) = response else {
+        return Err(ApiError::failed("unexpected response to an attach request"));
+    };
+    Ok(*attached)
+}
+
+fn failed(error: io::Error) -> ApiError {
+    ApiError::failed(format!("cannot create an interface for Docker: {error}"))
 }
 
 /// Moves an interface from the namespace of this thread into the host's, and renames it.
@@ -51,6 +64,7 @@ fn move_out(host: &File, from: &str, to: &str) -> io::Result<()> {
     let link = LinkUnspec::new_with_index(if_nametoindex(from)?)
         .name(to)
         .setns_by_fd(host.as_raw_fd());
+    // A netlink socket belongs to the namespace that it is opened in, so this thread opens its own.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .build()?;

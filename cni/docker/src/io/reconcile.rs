@@ -23,6 +23,7 @@ use weft_api::{
 use super::docker::{Docker, Event, has_default_dns};
 use super::host::Host;
 use super::resolver::{Redirects, Resolver};
+use crate::listed::Listed;
 use crate::members::{Container, Members, Neighbours, Network, Unlisted, members, outsiders};
 
 /// Retry interval while Docker or the router is down.
@@ -53,13 +54,14 @@ pub(crate) async fn send_heartbeats(host: &Host, mut findings: watch::Receiver<F
             mut heartbeat,
             resolvers,
         } = findings.borrow_and_update().clone();
-        heartbeat.with_host_resolver = resolvers.iter().map(|one| one.id.clone()).collect();
+        heartbeat.with_host_resolver = resolvers.iter().map(|entry| entry.id.clone()).collect();
         match host.call(Request::DockerHeartbeat(heartbeat)).await {
             Ok(Response::RestrictedDns(ids)) => redirects.update(&resolvers, &ids),
             Ok(_) => redirects.update(&resolvers, &BTreeSet::new()),
             Err(error) => tracing::debug!(%error, "cannot send a heartbeat to the router"),
         }
-        let _ = timeout(DockerHeartbeat::INTERVAL, findings.changed()).await; // Either is a reason to send.
+        // A change and a timeout are both reasons to send.
+        let _ = timeout(DockerHeartbeat::INTERVAL, findings.changed()).await;
     }
 }
 
@@ -74,6 +76,7 @@ struct Inspected {
     network: Option<String>,
     /// Whether all its networks are internal.
     is_internal: bool,
+    /// When Docker last sent it a stop signal.
     stopping_since: Option<Instant>,
     /// What the router was last sent.
     sent: Option<Registration>,
@@ -163,6 +166,7 @@ impl Reconciler {
 
     async fn listen(&self) -> Result<Infallible> {
         let mut events = self.docker.events().await?;
+        // Events from before the subscription are lost.
         self.rescan_all();
         loop {
             let event = events.next().await?;
@@ -179,13 +183,14 @@ impl Reconciler {
         let mut inspected = self.inspected.lock().await;
         let found = inspected
             .values_mut()
-            .find(|one| one.container_id == event.subject());
-        let Some(one) = found.filter(|one| one.container.stop().is_requested_by(signal)) else {
+            .find(|entry| entry.container_id == event.subject());
+        let Some(entry) = found else { return };
+        if !entry.container.stop().is_requested_by(signal) {
             return;
-        };
-        one.stopping_since = Some(Instant::now());
-        if let Err(error) = self.send_registration(one).await {
-            tracing::debug!(id = one.id, %error, "cannot report that a container is stopping");
+        }
+        entry.stopping_since = Some(Instant::now());
+        if let Err(error) = self.send_registration(entry).await {
+            tracing::debug!(id = entry.id, %error, "cannot report that a container is stopping");
         }
     }
 
@@ -202,18 +207,20 @@ impl Reconciler {
                     // Docker sends an event before it updates its list of containers, so look again
                     // soon.
                     let pause = if follows_event { RETRY_INTERVAL } else { pause };
-                    let next = unlisted.poll_timeout().map(Instant::from).into_iter();
-                    let next = next.fold(Instant::now() + pause, Instant::min);
+                    let mut next = Instant::now() + pause;
+                    if let Some(stale_at) = unlisted.poll_timeout() {
+                        next = next.min(stale_at.into());
+                    }
                     follows_event = timeout_at(next, self.needs_scan.notified()).await.is_ok();
                 }
                 Err(error) => {
+                    // Only an unbroken series of scans can declare an attachment stale.
                     unlisted = Unlisted::default();
                     let text = format!("{error:#}");
-                    if !error.is::<ApiError>() {
-                        self.note_docker_failure(
-                            &text,
-                            failing_since.get_or_insert_with(Instant::now).elapsed(),
-                        );
+                    let is_router_error = error.is::<ApiError>();
+                    if !is_router_error {
+                        let since = *failing_since.get_or_insert_with(Instant::now);
+                        self.note_docker_failure(&text, since.elapsed());
                     }
                     if text != last_error {
                         tracing::info!(error = text, "cannot register container names; retrying");
@@ -239,63 +246,37 @@ impl Reconciler {
         let Response::Status(status) = self.host.call(Request::Status).await? else {
             bail!(ApiError::failed("unexpected response to a status request"));
         };
-        let networks = self.docker.networks().await?;
-        let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
-        let ours = networks
-            .iter()
-            .filter(|network| network.driver == self.driver);
-        let weft_networks = ours.clone().map(|network| network.name.clone()).collect();
-        let subnets = ours
-            .clone()
-            .filter_map(|network| Some((network.name.clone(), network.subnet()?)))
-            .collect();
-        let listed = self.docker.containers().await?;
-        let containers = listed
-            .iter()
-            .filter_map(|one| one.to_compare(&networks, &self.driver))
-            .collect();
-        let pools = ours.flat_map(Network::pools).cloned().collect();
-        let internal = networks.iter().filter(|network| network.is_internal);
-        self.internal
-            .replace(internal.map(|network| network.name.clone()).collect());
         let attachments = status.attachments;
+        let networks = self.docker.networks().await?;
+        let listed = self.docker.containers().await?;
+
+        let mut heartbeat = self.network_findings(&networks, &listed);
+        let internal = networks.iter().filter(|network| network.is_internal);
+        *self.internal.borrow_mut() = internal.map(|network| network.name.clone()).collect();
         let outsiders = outsiders(&networks, &self.driver);
         let members = members(networks);
+
         let is_complete = self.register_all(&attachments, &members).await;
         self.inspect_outsiders(&outsiders).await;
-        let mut heartbeat = DockerHeartbeat {
-            has_networks,
-            pools,
-            subnets,
-            containers,
-            ..self.container_findings().await
-        };
-        for (name, ignored) in self
-            .outsiders
-            .borrow()
-            .values()
-            .filter_map(|one| one.left_out(&weft_networks))
-        {
-            heartbeat.ignored_options.insert(name, vec![ignored]);
-        }
-        heartbeat.networks = weft_networks;
+
+        self.add_container_findings(&mut heartbeat).await;
         let resolvers = self.host_resolvers(&attachments).await;
         self.findings.send_replace(Findings {
             heartbeat,
             resolvers,
         });
+
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
             tracing::info!(
                 netns,
                 "removing a stale attachment: Docker no longer lists its container"
             );
-            self.host
-                .call(Request::Detach {
-                    id: None,
-                    netns,
-                    netns_inode: None,
-                })
-                .await?;
+            let request = Request::Detach {
+                id: None,
+                netns,
+                netns_inode: None,
+            };
+            self.host.call(request).await?;
         }
         Ok(if is_complete {
             SCAN_INTERVAL
@@ -319,43 +300,67 @@ impl Reconciler {
             .extend(inspected.into_iter().flatten());
     }
 
-    /// Returns the part of a heartbeat that is about single containers.
-    async fn container_findings(&self) -> DockerHeartbeat {
+    /// Starts a heartbeat with Weft's networks, and the containers that belong on them.
+    fn network_findings(&self, networks: &[Network], listed: &[Listed]) -> DockerHeartbeat {
+        let ours = || {
+            networks
+                .iter()
+                .filter(|network| network.driver == self.driver)
+        };
+        DockerHeartbeat {
+            has_networks: Some(ours().next().is_some()),
+            networks: ours().map(|network| network.name.clone()).collect(),
+            pools: ours().flat_map(Network::pools).cloned().collect(),
+            subnets: ours()
+                .filter_map(|network| Some((network.name.clone(), network.subnet()?)))
+                .collect(),
+            containers: listed
+                .iter()
+                .filter_map(|container| container.to_compare(networks, &self.driver))
+                .collect(),
+            ..DockerHeartbeat::default()
+        }
+    }
+
+    /// Adds what the inspection of each container has shown.
+    async fn add_container_findings(&self, heartbeat: &mut DockerHeartbeat) {
         let inspected = self.inspected.lock().await;
-        let containers = inspected.values().map(|one| &one.container).collect();
+        let containers = inspected.values().map(|entry| &entry.container).collect();
         let internal_networks = self.internal.borrow();
         let neighbours = Neighbours {
             containers,
             internal_networks: &internal_networks,
         };
-        let mut findings = DockerHeartbeat::default();
-        for (netns, one) in &*inspected {
-            findings.with_static_address.extend(
-                one.container
-                    .has_static_address(netns)
-                    .then(|| one.id.clone()),
-            );
-            findings
-                .without_dns
-                .extend((!one.container.uses_router_dns()).then(|| one.id.clone()));
-            if !one.names.unusable.is_empty() {
-                findings
-                    .unusable_names
-                    .insert(one.id.clone(), one.names.unusable.clone());
+
+        for (netns, entry) in &*inspected {
+            let Inspected { id, container, .. } = entry;
+            if container.has_static_address(netns) {
+                heartbeat.with_static_address.insert(id.clone());
             }
-            findings
-                .namespaces
-                .insert(one.id.clone(), one.container.namespaces().into());
-            let ports = one.container.published_ports();
+            if !container.uses_router_dns() {
+                heartbeat.without_dns.insert(id.clone());
+            }
+            if !entry.names.unusable.is_empty() {
+                let names = entry.names.unusable.clone();
+                heartbeat.unusable_names.insert(id.clone(), names);
+            }
+            let paths = container.netns_paths();
+            heartbeat.namespaces.insert(id.clone(), paths.into());
+            let ports = container.published_ports();
             if !ports.is_empty() {
-                findings.ports.insert(one.id.clone(), ports);
+                heartbeat.ports.insert(id.clone(), ports);
             }
-            let ignored = one.container.ignored_options(netns, &neighbours);
+            let ignored = container.ignored_options(netns, &neighbours);
             if !ignored.is_empty() {
-                findings.ignored_options.insert(one.id.clone(), ignored);
+                heartbeat.ignored_options.insert(id.clone(), ignored);
             }
         }
-        findings
+
+        for container in self.outsiders.borrow().values() {
+            if let Some((name, ignored)) = container.left_out(&heartbeat.networks) {
+                heartbeat.ignored_options.insert(name, vec![ignored]);
+            }
+        }
     }
 
     /// Lists the containers that have no DNS server of their own.
@@ -364,19 +369,19 @@ impl Reconciler {
             return Vec::new();
         }
         let inspected = self.inspected.lock().await;
-        let resolver = |known: &Attachment| {
-            let one = inspected
-                .get(&known.netns)
-                .filter(|one| !one.container.has_dns())?;
-            let IpNet::V4(address) = known.addresses.first()? else {
+        let resolver = |attachment: &Attachment| {
+            let entry = inspected
+                .get(&attachment.netns)
+                .filter(|entry| !entry.container.has_dns())?;
+            let IpNet::V4(address) = attachment.addresses.first()? else {
                 return None;
             };
             Some(Resolver {
-                id: one.id.clone(),
-                endpoint: known.netns.clone(),
+                id: entry.id.clone(),
+                endpoint: attachment.netns.clone(),
                 address: address.addr(),
-                namespaces: one.container.namespaces(),
-                is_internal: one.is_internal,
+                namespaces: entry.container.netns_paths(),
+                is_internal: entry.is_internal,
             })
         };
         attachments.iter().filter_map(resolver).collect()
@@ -392,57 +397,66 @@ impl Reconciler {
         self.unchanged
             .borrow_mut()
             .retain(|id| members.values().any(|member| member == id));
-        let listed = attachments
-            .iter()
-            .filter_map(|known| Some((known, members.get(&known.netns)?)));
-        let attempts = listed.map(async |(known, container_id)| {
-            let Err(error) = self.register(known, container_id).await else {
-                return true;
-            };
-            tracing::debug!(
-                id = known.id,
-                error = format!("{error:#}"),
-                "cannot register a container yet"
-            );
-            self.unchanged.borrow_mut().remove(container_id);
-            false
-        });
-        !join_all(attempts).await.contains(&false)
+
+        // The attempts run concurrently, because Docker blocks the inspection of a starting
+        // container.
+        let mut attempts = Vec::new();
+        for attachment in attachments {
+            if let Some(container_id) = members.get(&attachment.netns) {
+                attempts.push(self.try_register(attachment, container_id));
+            }
+        }
+        let results = join_all(attempts).await;
+        results.into_iter().all(|succeeded| succeeded)
+    }
+
+    /// Returns whether the container is registered. If not, the next scan inspects it again.
+    async fn try_register(&self, attachment: &Attachment, container_id: &str) -> bool {
+        let Err(error) = self.register(attachment, container_id).await else {
+            return true;
+        };
+        tracing::debug!(
+            id = attachment.id,
+            error = format!("{error:#}"),
+            "cannot register a container yet"
+        );
+        self.unchanged.borrow_mut().remove(container_id);
+        false
     }
 
     /// Sends the router what it lacks about a container. The health goes first, because the names
     /// make it a backend.
-    async fn register(&self, known: &Attachment, container_id: &str) -> Result<()> {
+    async fn register(&self, attachment: &Attachment, container_id: &str) -> Result<()> {
+        // The mark is set before the inspection, so that an event in the meantime clears it again.
         let has_changed = self.unchanged.borrow_mut().insert(container_id.to_owned());
-        let is_new = !self.inspected.lock().await.contains_key(&known.netns);
+        let is_new = !self.inspected.lock().await.contains_key(&attachment.netns);
         if has_changed || is_new {
-            self.inspect(known, container_id).await?;
+            self.inspect(attachment, container_id).await?;
         }
+
         let mut inspected = self.inspected.lock().await;
-        let one = inspected
-            .get_mut(&known.netns)
+        let entry = inspected
+            .get_mut(&attachment.netns)
             .context("the container is not inspected")?;
-        let registration = one.registration();
-        let is_lost = known.health != registration.health || known.network != registration.network;
-        if is_lost || one.sent != Some(registration) {
-            self.send_registration(one).await?;
+        let registration = entry.registration();
+        let router_differs =
+            attachment.health != registration.health || attachment.network != registration.network;
+        if router_differs || entry.sent != Some(registration) {
+            self.send_registration(entry).await?;
         }
-        if known
-            .names
-            .iter()
-            .ne(&weft_api::best_name_first(&one.names.full))
-        {
-            let names = Vec::from_iter(one.names.full.clone());
-            let (labels, not_selectable) = one.container.labels();
-            self.host
-                .call(Request::SetNames {
-                    id: known.id.clone(),
-                    names: names.clone(),
-                    labels,
-                })
-                .await?;
+
+        let expected = weft_api::best_name_first(&entry.names.full);
+        if attachment.names.iter().ne(&expected) {
+            let names = Vec::from_iter(entry.names.full.clone());
+            let (labels, not_selectable) = entry.container.labels();
+            let request = Request::SetNames {
+                id: attachment.id.clone(),
+                names: names.clone(),
+                labels,
+            };
+            self.host.call(request).await?;
             tracing::info!(
-                id = known.id,
+                id = attachment.id,
                 ?names,
                 ?not_selectable,
                 "registered container names and labels"
@@ -451,22 +465,23 @@ impl Reconciler {
         Ok(())
     }
 
-    async fn inspect(&self, known: &Attachment, container_id: &str) -> Result<()> {
+    async fn inspect(&self, attachment: &Attachment, container_id: &str) -> Result<()> {
         let container = self.docker.container(container_id).await?;
         let names = container
-            .names(&known.netns)
+            .names(&attachment.netns)
             .context("Docker does not list the endpoint yet")?;
         let mut inspected = self.inspected.lock().await;
-        let (stopping_since, sent) = match inspected.remove(&known.netns) {
+        let (stopping_since, sent) = match inspected.remove(&attachment.netns) {
             Some(before) => (before.stopping_since, before.sent),
             // Only the router remembers a stop that began before this process did.
-            None => ((known.health == Health::Stopping).then(Instant::now), None),
+            None if attachment.health == Health::Stopping => (Some(Instant::now()), None),
+            None => (None, None),
         };
         let container_id = container_id.to_owned();
-        let network = container.network(&known.netns);
+        let network = container.network(&attachment.netns);
         let is_internal = container.is_only_on(&self.internal.borrow());
-        let one = Inspected {
-            id: known.id.clone(),
+        let entry = Inspected {
+            id: attachment.id.clone(),
             container_id,
             container,
             names,
@@ -475,15 +490,15 @@ impl Reconciler {
             stopping_since,
             sent,
         };
-        inspected.insert(known.netns.clone(), one);
+        inspected.insert(attachment.netns.clone(), entry);
         Ok(())
     }
 
-    async fn send_registration(&self, one: &mut Inspected) -> Result<(), ApiError> {
-        let mut registration = one.registration();
+    async fn send_registration(&self, entry: &mut Inspected) -> Result<(), ApiError> {
+        let mut registration = entry.registration();
         let register = |registration| {
             self.host.call(Request::Register {
-                id: one.id.clone(),
+                id: entry.id.clone(),
                 registration,
             })
         };
@@ -491,7 +506,7 @@ impl Reconciler {
             registration = registration.for_older_router(&refusal).ok_or(refusal)?;
             register(registration.clone()).await?;
         }
-        one.sent = Some(registration);
+        entry.sent = Some(registration);
         Ok(())
     }
 }

@@ -44,6 +44,7 @@ impl Server {
             fs::create_dir_all(directory)
                 .with_context(|| format!("cannot create {}", directory.display()))?;
         }
+        // There may be no file. If one remains, `bind` reports that.
         let _ = fs::remove_file(path);
         let listener =
             UnixListener::bind(path).with_context(|| format!("cannot listen on {shown}"))?;

@@ -30,36 +30,33 @@ struct Config {
 
 impl Image {
     fn label(&self, key: &str) -> Option<&str> {
-        self.config
-            .as_ref()?
-            .labels
-            .as_ref()?
-            .get(key)
-            .map(String::as_str)
+        let labels = self.config.as_ref()?.labels.as_ref()?;
+        labels.get(key).map(String::as_str)
     }
 }
 
 impl Container {
     /// Returns the ID of the container's image, if the project may come from there.
     pub(crate) fn image_to_compare(&self) -> Option<&str> {
-        self.label(PROJECT)?;
-        Some(self.image.as_str()).filter(|id| self.label(IMAGE_ID) != Some(id))
+        let is_from_compose = self.label(IMAGE_ID) == Some(self.image.as_str());
+        if self.label(PROJECT).is_none() || is_from_compose {
+            return None;
+        }
+        Some(&self.image)
     }
 
     /// Removes the project if it may come from the image, which is `None` if Docker no longer has
     /// it.
     pub(crate) fn drop_inherited_project(&mut self, image: Option<&Image>) {
-        let is_given = |key| {
-            self.label(key)
-                .zip(image)
-                .is_some_and(|(own, image)| image.label(key) != Some(own))
+        let differs_from_image = |key| match (self.label(key), image) {
+            (Some(own), Some(image)) => image.label(key) != Some(own),
+            _ => false,
         };
-        if !is_given(PROJECT) && !is_given(CONFIG_HASH) {
-            self.inherited_project = self
-                .config
-                .labels
-                .as_mut()
-                .and_then(|labels| labels.remove(PROJECT));
+        if differs_from_image(PROJECT) || differs_from_image(CONFIG_HASH) {
+            return;
+        }
+        if let Some(labels) = &mut self.config.labels {
+            self.inherited_project = labels.remove(PROJECT);
         }
     }
 

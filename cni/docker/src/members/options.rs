@@ -10,6 +10,8 @@ use weft_api::{DNS_ADDRESS, IgnoredOption};
 
 use super::{Connection, Container, PROJECT, SERVICE};
 
+/// The label in which Compose numbers the containers of a service.
+const NUMBER: &str = "com.docker.compose.container-number";
 /// The only option of an endpoint that Docker applies itself, since version 27.
 const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
 
@@ -20,14 +22,24 @@ pub(crate) struct Neighbours<'a> {
     pub(crate) internal_networks: &'a BTreeSet<String>,
 }
 
+impl Neighbours<'_> {
+    /// Whether the container with this name exists, and has this alias.
+    fn has_alias(&self, name: &str, alias: &str) -> bool {
+        self.containers
+            .iter()
+            .find(|container| last_part(&container.name) == name)
+            .is_some_and(|container| container.has_alias(alias))
+    }
+}
+
 impl Container {
-    /// Returns the options that do not work for the endpoint `of`, as in [`Self::names`].
+    /// Returns the options that do not work for `endpoint`, as in [`Self::names`].
     pub(crate) fn ignored_options(
         &self,
-        of: &str,
+        endpoint: &str,
         neighbours: &Neighbours<'_>,
     ) -> Vec<IgnoredOption> {
-        let Some((_, connection)) = self.connection(of) else {
+        let Some((_, connection)) = self.connection(endpoint) else {
             return Vec::new();
         };
         let found = [
@@ -48,18 +60,14 @@ impl Container {
         &self,
         weft_networks: &BTreeSet<String>,
     ) -> Option<(String, IgnoredOption)> {
-        let is_meant = self.namespace().is_some() && self.uses_router_dns();
-        let is_left_out = self
-            .settings
-            .networks
-            .keys()
-            .all(|name| !weft_networks.contains(name));
-        let network = self
-            .settings
-            .networks
-            .keys()
-            .next()
-            .filter(|_| is_meant && is_left_out)?;
+        let networks = &self.settings.networks;
+        let is_meant_for_weft = self.namespace().is_some() && self.uses_router_dns();
+        let is_on_weft = networks.keys().any(|name| weft_networks.contains(name));
+        if !is_meant_for_weft || is_on_weft {
+            return None;
+        }
+
+        let network = networks.keys().next()?;
         let ignored = IgnoredOption {
             option: format!("--network {network}"),
             reason: "it is no Weft network, so the containers of other hosts cannot reach this one"
@@ -74,19 +82,13 @@ impl Container {
     /// Finds a link whose alias only Docker knows, so that it ends when the target moves to another
     /// host.
     fn link(&self, connection: &Connection, neighbours: &Neighbours<'_>) -> Option<IgnoredOption> {
-        let links = connection
+        let (target, alias) = connection
             .links
             .iter()
             .flatten()
-            .filter_map(|link| link.split_once(':'));
-        let mut links = links.map(|(target, alias)| (last_part(target), last_part(alias)));
-        let (target, alias) = links.find(|&(target, alias)| {
-            let found = neighbours
-                .containers
-                .iter()
-                .find(|one| last_part(&one.name) == target);
-            alias != target && !found.is_some_and(|one| one.has_alias(alias))
-        })?;
+            .filter_map(|link| link.split_once(':'))
+            .map(|(target, alias)| (last_part(target), last_part(alias)))
+            .find(|&(target, alias)| alias != target && !neighbours.has_alias(target, alias))?;
         Some(IgnoredOption {
             option: format!("--link {target}:{alias}"),
             reason: format!("{alias} resolves only while both containers are on one host"),
@@ -97,23 +99,8 @@ impl Container {
         })
     }
 
-    /// Whether this is an alias of the container, or one that Compose adds to each link:
-    /// `[PROJECT-]SERVICE-NUMBER`.
+    /// Whether this is the host name or an alias of the container.
     fn has_alias(&self, name: &str) -> bool {
-        let numbered = || {
-            let project = self.label(PROJECT)?;
-            let service = self.label(SERVICE)?;
-            let number = self.label("com.docker.compose.container-number")?;
-            let names = [
-                format!("{service}-{number}"),
-                format!("{project}-{service}-{number}"),
-            ];
-            Some(
-                names
-                    .iter()
-                    .any(|one| one.replace('_', "-") == name.replace('_', "-")),
-            )
-        };
         let mut aliases = self
             .settings
             .networks
@@ -121,13 +108,32 @@ impl Container {
             .flat_map(|one| one.aliases.iter().flatten());
         name == self.config.hostname
             || aliases.any(|alias| alias == name)
-            || numbered() == Some(true)
+            || self.has_compose_alias(name)
+    }
+
+    /// Whether this is an alias that Compose adds to each link: `[PROJECT-]SERVICE-NUMBER`.
+    fn has_compose_alias(&self, name: &str) -> bool {
+        let (Some(project), Some(service), Some(number)) =
+            (self.label(PROJECT), self.label(SERVICE), self.label(NUMBER))
+        else {
+            return false;
+        };
+        // Compose 1 joins the parts with underscores.
+        let name = name.replace('_', "-");
+        let aliases = [
+            format!("{service}-{number}"),
+            format!("{project}-{service}-{number}"),
+        ];
+        aliases.iter().any(|alias| alias.replace('_', "-") == name)
     }
 
     /// Finds a resolver that is asked before the router's. Its NXDOMAIN ends the lookup.
     fn late_resolver(&self) -> Option<IgnoredOption> {
         let first = self.host_config.dns.as_ref()?.first()?;
-        (self.uses_router_dns() && first.parse() != Ok(DNS_ADDRESS)).then(|| IgnoredOption {
+        if !self.uses_router_dns() || first.parse() == Ok(DNS_ADDRESS) {
+            return None;
+        }
+        Some(IgnoredOption {
             option: format!("--dns {DNS_ADDRESS}"),
             reason: format!(
                 "{first} is asked first, and does not know the containers of other hosts"
@@ -142,12 +148,10 @@ impl Container {
         let config = &self.host_config;
         let publishes =
             config.publishes_all || config.ports.as_ref().is_some_and(|ports| !ports.is_empty());
-        let is_internal = self
-            .settings
-            .networks
-            .keys()
-            .all(|name| neighbours.internal_networks.contains(name));
-        (publishes && is_internal).then(|| IgnoredOption {
+        if !publishes || !self.is_only_on(neighbours.internal_networks) {
+            return None;
+        }
+        Some(IgnoredOption {
             option: "--publish".to_owned(),
             reason: "Docker opens no ports for an internal network".to_owned(),
             remedy: "remove the ports, or use a network without --internal".to_owned(),
@@ -156,12 +160,8 @@ impl Container {
 }
 
 fn link_local_address(connection: &Connection) -> Option<IgnoredOption> {
-    let address = connection
-        .requested
-        .as_ref()?
-        .link_local
-        .as_ref()?
-        .first()?;
+    let requested = connection.requested.as_ref()?;
+    let address = requested.link_local.as_ref()?.first()?;
     Some(IgnoredOption {
         option: format!("--link-local-ip {address}"),
         reason: "a container may send only from the addresses that Weft has given it".to_owned(),
@@ -171,11 +171,8 @@ fn link_local_address(connection: &Connection) -> Option<IgnoredOption> {
 }
 
 fn driver_option(connection: &Connection) -> Option<IgnoredOption> {
-    let key = connection
-        .driver_options
-        .as_ref()?
-        .keys()
-        .find(|key| *key != SYSCTLS)?;
+    let options = connection.driver_options.as_ref()?;
+    let key = options.keys().find(|key| *key != SYSCTLS)?;
     Some(IgnoredOption {
         option: format!("driver-opt {key}"),
         reason: "Weft's driver has no options".to_owned(),
@@ -205,7 +202,11 @@ mod tests {
     /// Returns the ignored options of a container with this endpoint, beside the service `db` of a
     /// Compose project.
     fn ignored(mut endpoint: Value) -> Vec<String> {
-        let labels = json!({PROJECT: "shop", "com.docker.compose.service": "db", "com.docker.compose.container-number": "1"});
+        let labels = json!({
+            PROJECT: "shop",
+            "com.docker.compose.service": "db",
+            "com.docker.compose.container-number": "1",
+        });
         let db = json!({"Name": "/postgres", "Config": {"Labels": labels},
             "NetworkSettings": {"Networks": {"n": {"EndpointID": "e2", "Aliases": ["db"]}}}});
         let db: Container = serde_json::from_value(db).unwrap();
@@ -243,8 +244,12 @@ mod tests {
     fn only_a_compose_service_with_our_resolver_is_reported_for_lacking_a_weft_network() {
         let is_reported = |labels: Value, dns: &str, other: &str| {
             let networks = json!({"back": {"EndpointID": "e1"}, other: {"EndpointID": ""}});
-            let db = json!({"Name": "/db", "Config": {"Labels": labels}, "HostConfig": {"Dns": [dns]},
-                "NetworkSettings": {"Networks": networks}});
+            let db = json!({
+                "Name": "/db",
+                "Config": {"Labels": labels},
+                "HostConfig": {"Dns": [dns]},
+                "NetworkSettings": {"Networks": networks},
+            });
             let db: Container = serde_json::from_value(db).unwrap();
             db.left_out(&["weft".to_owned()].into()).is_some()
         };
