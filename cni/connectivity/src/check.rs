@@ -86,19 +86,25 @@ impl Check {
         if self.attempts.is_empty() {
             return Outcome::skipped(self.name, self.skip_reason);
         }
-        let (mut failures, mut unknown, mut good) = (Vec::new(), None, 0);
+
+        let mut failures = Vec::new();
+        let mut inconclusive = None;
+        let mut has_passed = false;
         for (attempt, found) in self.attempts.iter().zip(found) {
             match evaluate(&attempt.expect, found) {
-                Evaluation::Pass => good += usize::from(attempt.expect != Expect::Anything),
+                // An attempt that only generates traffic proves nothing.
+                Evaluation::Pass if attempt.expect == Expect::Anything => {}
+                Evaluation::Pass => has_passed = true,
                 Evaluation::Fail(found) => failures.push(Failure {
                     tried: attempt.tried.clone(),
                     found,
                 }),
-                Evaluation::Inconclusive(why) => unknown = Some(why),
+                Evaluation::Inconclusive(why) => inconclusive = Some(why),
             }
         }
-        match unknown {
-            Some(why) if failures.is_empty() && good == 0 => Outcome::skipped(self.name, why),
+
+        match inconclusive {
+            Some(why) if failures.is_empty() && !has_passed => Outcome::skipped(self.name, why),
             _ => Outcome::evaluated(self.name, self.description, failures, self.advice),
         }
     }
@@ -106,144 +112,135 @@ impl Check {
 
 /// Compares a result with its expectation.
 fn evaluate(expect: &Expect, found: &ActionResult) -> Evaluation {
+    use ActionResult::{Addresses, Answers, Captured, Done, Failed, Many, PathMtu};
     use Evaluation::{Fail, Inconclusive, Pass};
-    let check = |good: bool, text: &dyn Fn() -> String| if good { Pass } else { Fail(text()) };
+
     match (expect, found) {
-        (
-            _,
-            ActionResult::Failed {
-                why: ActionError::NotPermitted,
-                ..
-            },
-        ) => Inconclusive(ActionError::NotPermitted.to_string()),
-        (Expect::Anything, _) => Pass,
-        (
-            Expect::Refused,
-            ActionResult::Failed {
-                why: ActionError::Refused | ActionError::Unreachable,
-                after,
-            },
-        ) => check(*after <= REJECT_LIMIT_MS, &|| {
-            format!("refused too slowly, after {after} ms")
-        }),
-        (
-            Expect::Refused,
-            ActionResult::Failed {
-                why: ActionError::Timeout,
-                ..
-            },
-        ) => Fail("timed out instead of being refused".to_owned()),
-        (
-            Expect::NoAnswer,
-            ActionResult::Failed {
-                why: ActionError::Timeout | ActionError::Refused | ActionError::Unreachable,
-                ..
-            },
-        ) => Pass,
-        (_, ActionResult::Failed { why, after }) => Fail(format!(
-            "{why} after {}.{} s",
-            after / 1000,
-            after % 1000 / 100
-        )),
-        (Expect::Refused | Expect::NoAnswer, ActionResult::Answers(answers)) => {
+        (_, Failed { why, after }) => evaluate_error(expect, why, *after),
+        (Expect::Anything, _) | (Expect::Answer(None), Answers(_)) | (Expect::Done, Done) => Pass,
+        (Expect::Refused | Expect::NoAnswer, Answers(answers)) => {
             Fail(format!("answered by {}", pods(answers)))
         }
-        (Expect::Answer(None), ActionResult::Answers(_)) | (Expect::Done, ActionResult::Done) => {
-            Pass
-        }
-        (Expect::Answer(Some(pod)), ActionResult::Answers(answers)) => {
-            check(answers.iter().all(|answer| answer.pod == *pod), &|| {
-                format!("answered by the wrong pod: {}", pods(answers))
-            })
-        }
-        (Expect::SourceIn(sources), ActionResult::Answers(answers)) => source(
+        (Expect::Answer(Some(pod)), Answers(answers)) => require(
+            answers.iter().all(|answer| answer.pod == *pod),
+            format!("answered by the wrong pod: {}", pods(answers)),
+        ),
+        (Expect::SourceIn(sources), Answers(answers)) => evaluate_source(
             answers,
             |source| sources.contains(&source),
             &format!("instead of {}", list(sources)),
         ),
-        (Expect::SourceNotIn(sources), ActionResult::Answers(answers)) => source(
+        (Expect::SourceNotIn(sources), Answers(answers)) => evaluate_source(
             answers,
             |source| !sources.contains(&source),
             "which should have been masqueraded",
         ),
-        (Expect::AnswersOf(all), ActionResult::Answers(answers)) => {
-            let missing: Vec<&str> = all
-                .iter()
-                .filter(|pod| !answers.iter().any(|one| one.pod == **pod))
-                .map(String::as_str)
-                .collect();
-            check(missing.is_empty(), &|| {
-                format!("no answer from {}", missing.join(", "))
-            })
-        }
+        (Expect::AnswersOf(all), Answers(answers)) => evaluate_responders(all, answers),
         (
             Expect::Pods(least, most),
-            ActionResult::Many {
+            Many {
                 answered,
                 failed,
                 why,
             },
         ) => {
             let total = answered.values().sum::<u32>() + failed;
-            if let (Some(why), true) = (why, *failed > 0) {
+            if *failed > 0
+                && let Some(why) = why
+            {
                 return Fail(format!("{failed} of {total} connections failed: {why}"));
             }
-            check((*least..=*most).contains(&answered.len()), &|| {
-                format!(
-                    "{total} connections were answered by {} pods",
-                    answered.len()
-                )
-            })
+            let pods = answered.len();
+            require(
+                (*least..=*most).contains(&pods),
+                format!("{total} connections were answered by {pods} pods"),
+            )
         }
-        (Expect::FullSize, ActionResult::PathMtu { mtu, arrived, .. }) => {
-            check(arrived >= mtu, &|| {
-                format!("packets of {mtu} bytes are lost; the largest that arrived had {arrived}")
-            })
+        (Expect::FullSize, PathMtu { mtu, arrived, .. }) => require(
+            arrived >= mtu,
+            format!("packets of {mtu} bytes are lost; the largest that arrived had {arrived}"),
+        ),
+        (Expect::NothingLarger, PathMtu { refused_beyond, .. }) if *refused_beyond => Pass,
+        (Expect::NothingLarger, PathMtu { mtu, .. }) => {
+            Fail(format!("the kernel sent a packet of more than {mtu} bytes"))
         }
-        (
-            Expect::NothingLarger,
-            ActionResult::PathMtu {
-                mtu,
-                refused_beyond,
-                ..
-            },
-        ) => check(*refused_beyond, &|| {
-            format!("the kernel sent a packet of more than {mtu} bytes")
-        }),
-        (Expect::Addresses(expected), ActionResult::Addresses(found)) => {
-            let (mut expected, mut found) = (expected.clone(), found.clone());
-            expected.sort_unstable();
-            found.sort_unstable();
-            found.dedup();
-            check(expected.is_empty() || expected == found, &|| {
-                format!("found {} instead of {}", list(&found), list(&expected))
-            })
+        (Expect::Addresses(expected), Addresses(found)) => {
+            evaluate_addresses(expected.clone(), found.clone())
         }
-        (Expect::Encrypted, ActionResult::Captured { secret: 1.., .. }) => {
+        (Expect::Encrypted, Captured { secret: 1.., .. }) => {
             Fail("pod traffic was captured in plaintext".to_owned())
         }
-        (
-            Expect::Encrypted,
-            ActionResult::Captured {
-                control: 0,
-                packets,
-                ..
-            },
-        ) => Inconclusive(format!(
+        (Expect::Encrypted, Captured { control: 1.., .. }) => Pass,
+        (Expect::Encrypted, Captured { packets, .. }) => Inconclusive(format!(
             "the capture missed the control marker ({packets} packets seen)"
         )),
-        (Expect::Encrypted, ActionResult::Captured { .. }) => Pass,
         (_, other) => Fail(format!("unexpected result: {other:?}")),
     }
 }
 
-fn source(answers: &[Answer], allowed: impl Fn(IpAddr) -> bool, instead: &str) -> Evaluation {
+/// Evaluates an action that has failed, which some checks expect.
+fn evaluate_error(expect: &Expect, why: &ActionError, after_ms: u32) -> Evaluation {
+    use ActionError::{NotPermitted, Refused, Timeout, Unreachable};
+    use Evaluation::{Fail, Inconclusive, Pass};
+
+    match (expect, why) {
+        // A missing permission says nothing about the network.
+        (_, NotPermitted) => Inconclusive(why.to_string()),
+        (Expect::Anything, _) | (Expect::NoAnswer, Timeout | Refused | Unreachable) => Pass,
+        (Expect::Refused, Refused | Unreachable) => require(
+            after_ms <= REJECT_LIMIT_MS,
+            format!("refused too slowly, after {after_ms} ms"),
+        ),
+        (Expect::Refused, Timeout) => Fail("timed out instead of being refused".to_owned()),
+        _ => {
+            let seconds = after_ms / 1000;
+            let tenths = after_ms % 1000 / 100;
+            Fail(format!("{why} after {seconds}.{tenths} s"))
+        }
+    }
+}
+
+fn evaluate_responders(expected: &[String], answers: &[Answer]) -> Evaluation {
+    let missing: Vec<&str> = expected
+        .iter()
+        .filter(|pod| !answers.iter().any(|answer| answer.pod == **pod))
+        .map(String::as_str)
+        .collect();
+    require(
+        missing.is_empty(),
+        format!("no answer from {}", missing.join(", ")),
+    )
+}
+
+fn evaluate_addresses(mut expected: Vec<IpAddr>, mut found: Vec<IpAddr>) -> Evaluation {
+    expected.sort_unstable();
+    found.sort_unstable();
+    found.dedup();
+    require(
+        expected.is_empty() || expected == found,
+        format!("found {} instead of {}", list(&found), list(&expected)),
+    )
+}
+
+fn evaluate_source(
+    answers: &[Answer],
+    allowed: impl Fn(IpAddr) -> bool,
+    instead: &str,
+) -> Evaluation {
     match answers.iter().find(|answer| !allowed(answer.source)) {
         Some(answer) => Evaluation::Fail(format!(
             "{} saw the source address {}, {instead}",
             answer.pod, answer.source
         )),
         None => Evaluation::Pass,
+    }
+}
+
+fn require(holds: bool, failure: String) -> Evaluation {
+    if holds {
+        Evaluation::Pass
+    } else {
+        Evaluation::Fail(failure)
     }
 }
 
@@ -256,14 +253,11 @@ fn pods(answers: &[Answer]) -> String {
 }
 
 fn list(addresses: &[IpAddr]) -> String {
-    match addresses {
-        [] => "nothing".to_owned(),
-        [_, ..] => addresses
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", "),
+    if addresses.is_empty() {
+        return "nothing".to_owned();
     }
+    let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    texts.join(", ")
 }
 
 #[cfg(test)]

@@ -30,6 +30,9 @@ const NEIGHBOURS: usize = 10;
 /// The size of ordinary datagrams, in bytes.
 const SMALL: u16 = 64;
 
+/// Why the checks between nodes are skipped.
+const ONE_NODE: &str = "there is only one node";
+
 /// The checks that are fast and put little load on the network.
 pub(crate) fn quick(cluster: &Cluster) -> Vec<Check> {
     [pods::checks(cluster), services::checks(cluster)].concat()
@@ -50,53 +53,57 @@ pub(crate) fn skip_external_if_offline(cluster: &Cluster, outcomes: &mut [Outcom
     let cut_off = hosts.is_some_and(|hosts| {
         hosts.verdict == Verdict::Failed && hosts.failures.len() == cluster.hosts.len()
     });
-    for outcome in outcomes
-        .iter_mut()
-        .filter(|outcome| cut_off && services::is_outside(outcome.name))
-    {
-        *outcome = Outcome::skipped(
-            outcome.name,
-            "no node reaches the external target (see --outside)",
-        );
+    if !cut_off {
+        return;
+    }
+
+    let reason = "no node reaches the external target (see --outside)";
+    for outcome in outcomes {
+        if services::is_outside(outcome.name) {
+            *outcome = Outcome::skipped(outcome.name, reason);
+        }
     }
 }
 
-/// Pairs each pod in `from` with up to [`NEIGHBOURS`] pods in `to` that run on other nodes. The
-/// nodes are taken in name order, starting after the pod's own node and wrapping around.
+/// Returns those of `pods` that run on other nodes than `from`. The nodes are taken in name order,
+/// starting after the node of `from` and wrapping around.
+fn neighbours<'a>(from: &TestPod, pods: &'a [TestPod]) -> impl Iterator<Item = &'a TestPod> {
+    let next = pods.iter().position(|pod| pod.node > from.node);
+    let (before, after) = pods.split_at(next.unwrap_or(0));
+    after
+        .iter()
+        .chain(before)
+        .filter(|pod| pod.node != from.node)
+}
+
+/// Pairs each pod in `from` with up to [`NEIGHBOURS`] of its [`neighbours`] in `to`.
 fn on_other_nodes<'a>(from: &'a [TestPod], to: &'a [TestPod]) -> Vec<(&'a TestPod, &'a TestPod)> {
-    let pairs = from.iter().flat_map(|from| {
-        let start = to.iter().position(|to| to.node > from.node).unwrap_or(0);
-        let ring = to[start..].iter().chain(&to[..start]);
-        ring.filter(|to| to.node != from.node)
-            .take(NEIGHBOURS)
-            .map(move |to| (from, to))
-    });
-    pairs.collect()
+    let mut pairs = Vec::new();
+    for client in from {
+        for server in neighbours(client, to).take(NEIGHBOURS) {
+            pairs.push((client, server));
+        }
+    }
+    pairs
 }
 
 /// Pairs of pods on the same node.
 fn on_same_node<'a>(from: &'a [TestPod], to: &'a [TestPod]) -> Vec<(&'a TestPod, &'a TestPod)> {
-    from.iter()
-        .flat_map(|from| {
-            to.iter()
-                .filter(|to| to.node == from.node)
-                .map(move |to| (from, to))
-        })
-        .collect()
+    let mut pairs = Vec::new();
+    for client in from {
+        for server in to.iter().filter(|server| server.node == client.node) {
+            pairs.push((client, server));
+        }
+    }
+    pairs
 }
 
 /// Builds an attempt from one test pod to another.
 fn between(from: &TestPod, to: &TestPod, action: Action, expect: Expect) -> Attempt {
-    let tried = format!("{} → {} ({})", from.node, to.node, destination(&action));
-    Attempt {
-        from: from.name.clone(),
-        tried,
-        action,
-        expect,
-    }
+    towards(from, &to.node, action, expect)
 }
 
-/// An attempt to reach a destination that is not a test pod.
+/// Builds an attempt to reach a destination, which the report calls `what`.
 fn towards(from: &TestPod, what: &str, action: Action, expect: Expect) -> Attempt {
     let tried = format!("{} → {what} ({})", from.node, destination(&action));
     Attempt {

@@ -27,7 +27,7 @@ pub(crate) struct Cluster {
     /// The target of the external connectivity checks.
     pub(crate) outside: Option<SocketAddr>,
     /// `Ok` if pod traffic should be encrypted on the underlay, or else the reason why not.
-    pub(crate) secret: Result<(), &'static str>,
+    pub(crate) encryption: Result<(), &'static str>,
 }
 
 /// A running test pod.
@@ -37,6 +37,7 @@ pub(crate) struct TestPod {
     pub(crate) node: String,
     /// The underlay address of the pod's node.
     pub(crate) node_address: Option<IpAddr>,
+    /// The pod's addresses, the primary one first. Never empty.
     pub(crate) addresses: Vec<IpAddr>,
 }
 
@@ -47,7 +48,10 @@ impl TestPod {
             .iter()
             .find(|node| node.metadata.name == pod.spec.node_name);
         let addresses = pod.addresses();
-        (!addresses.is_empty()).then(|| Self {
+        if addresses.is_empty() {
+            return None;
+        }
+        Some(Self {
             name: pod.metadata.name.clone(),
             node: pod.spec.node_name.clone(),
             node_address: node.and_then(Node::address),

@@ -9,3 +9,10 @@ pub(crate) mod server;
 #[expect(unsafe_code, reason = "one socket option that no safe wrapper offers")]
 mod sys;
 mod wire;
+
+use std::time::Instant;
+
+#[expect(clippy::disallowed_methods, reason = "io/ reads the clock")]
+fn now() -> Instant {
+    Instant::now()
+}

@@ -1,7 +1,7 @@
 //! `weft connectivity-test`: end-to-end network checks for a Kubernetes cluster.
 //!
 //! ```text
-//!  kubectl get ──► Cluster ──► checks ──► actions per test pod ──► kubectl exec ──► evaluate ──► Report
+//!  kubectl get ─► Cluster ─► checks ─► actions per test pod ─► kubectl exec ─► evaluate ─► Report
 //! ```
 //!
 //! The command runs wherever `kubectl` works. In a new namespace it starts two pods on every node,

@@ -33,10 +33,10 @@ struct Args {
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// External TCP endpoint for the egress check, or 'none'
-    #[arg(long, value_name = "ADDR", default_value = "1.1.1.1:443", value_parser = outside)]
+    #[arg(long, value_name = "ADDR", default_value = "1.1.1.1:443", value_parser = parse_outside)]
     outside: Outside,
     /// Maximum time to wait for the test pods to start
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = timeout)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_timeout)]
     timeout: Duration,
     /// Do not delete the test pods afterwards
     #[arg(long)]
@@ -77,7 +77,7 @@ enum PodCommand {
 /// A server outside the cluster. The alias keeps clap from taking the flag for optional.
 type Outside = Option<SocketAddr>;
 
-fn outside(text: &str) -> Result<Outside, &'static str> {
+fn parse_outside(text: &str) -> Result<Outside, &'static str> {
     if text == "none" {
         return Ok(None);
     }
@@ -86,7 +86,7 @@ fn outside(text: &str) -> Result<Outside, &'static str> {
         .map_err(|_| "expected ADDRESS:PORT or 'none'")
 }
 
-fn timeout(text: &str) -> Result<Duration, &'static str> {
+fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
     let digits = text.trim_end_matches(char::is_alphabetic);
     let time = match (digits.parse::<u32>(), &text[digits.len()..]) {
         (Ok(number), "ms") => Duration::from_millis(1) * number,
@@ -99,7 +99,7 @@ fn timeout(text: &str) -> Result<Duration, &'static str> {
 
 fn main() -> ExitCode {
     run(Args::parse()).unwrap_or_else(|error| {
-        say(&format!("weft: {error:#}"));
+        print_stderr(&format!("weft: {error:#}"));
         ExitCode::FAILURE
     })
 }
@@ -115,38 +115,27 @@ fn run(args: Args) -> Result<ExitCode> {
 
 fn test(args: Args) -> Result<ExitCode> {
     let mut flags = Vec::new();
-    for (flag, value) in [
-        ("--kubeconfig", args.kubeconfig),
-        ("--context", args.context),
-    ] {
-        flags.extend(value.into_iter().flat_map(|value| [flag.into(), value]));
+    if let Some(kubeconfig) = args.kubeconfig {
+        flags.extend(["--kubeconfig".into(), kubeconfig]);
     }
-    let Args {
-        kubectl,
-        image,
-        keep,
-        outside,
-        timeout,
-        ..
-    } = args;
-    let report = weft_connectivity::run(
-        &Options {
-            kubectl,
-            flags,
-            image,
-            keep,
-            outside,
-            timeout,
-        },
-        &mut say,
-    )?;
+    if let Some(context) = args.context {
+        flags.extend(["--context".into(), context]);
+    }
+    let options = Options {
+        kubectl: args.kubectl,
+        flags,
+        image: args.image,
+        keep: args.keep,
+        outside: args.outside,
+        timeout: args.timeout,
+    };
+    let report = weft_connectivity::run(&options, &mut print_stderr)?;
+
     if args.json || args.output == Format::Json {
         print(&(serde_json::to_string_pretty(&report)? + "\n"))?;
     } else {
-        print(&weft_connectivity::text(
-            &report,
-            comfy_table::Table::new().width(),
-        ))?;
+        let terminal_width = comfy_table::Table::new().width();
+        print(&weft_connectivity::text(&report, terminal_width))?;
     }
     Ok(if report.ok {
         ExitCode::SUCCESS
@@ -158,12 +147,13 @@ fn test(args: Args) -> Result<ExitCode> {
 /// Writes to stdout, without colours if `NO_COLOR` is set.
 fn print(text: &str) -> Result<()> {
     match anstream::stdout().write_all(text.as_bytes()) {
+        // The reader, such as `head`, has seen enough.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written.context("cannot write the output"),
     }
 }
 
 /// Writes a line to stderr. A failure to do so cannot be reported.
-fn say(line: &str) {
+fn print_stderr(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }

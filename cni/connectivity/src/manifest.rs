@@ -21,79 +21,88 @@ pub(crate) struct Plan {
     pub(crate) host_port: u16,
 }
 
+/// The network of a test pod.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Network {
+    Pod,
+    Host,
+}
+
 impl Plan {
     /// Returns all objects as one `List` for `kubectl create`.
     pub(crate) fn objects(&self) -> Value {
-        let mut items = vec![
-            json!({
-                "apiVersion": "v1", "kind": "Namespace",
-                "metadata": {"name": self.namespace, "labels": {
-                    "app.kubernetes.io/managed-by": "weft-connectivity-test",
-                    // The test pods that use the host network need the `privileged` Pod Security
-                    // level.
-                    "pod-security.kubernetes.io/enforce": "privileged",
-                }},
-            }),
-            // Create a service account: in a new namespace the `default` account appears only after
-            // a delay, and the API server rejects pods whose account does not exist.
+        // Tolerate all taints, so that nodes that accept no ordinary pods are tested too.
+        let all_taints = json!([{"operator": "Exists"}]);
+        let mut with_host_port = self.pod_spec(Network::Pod, &all_taints);
+        with_host_port["containers"][0]["ports"] = json!([
+            {"containerPort": PORT, "hostPort": self.host_port + 1, "protocol": "TCP"},
+        ]);
+        let local = json!({"type": "NodePort", "externalTrafficPolicy": "Local"});
+
+        let items = [
+            self.namespace_object(),
+            // In a new namespace the `default` account appears only after a delay, and the API
+            // server rejects pods whose account does not exist.
             self.object("v1", "ServiceAccount", "test", json!({})),
-            self.on_every_node("pods", self.pod(PORT, false, &json!([{"operator": "Exists"}]))),
-            // Tolerate all taints, so that nodes that accept no ordinary pods are tested too.
-            self.on_every_node("hosts", self.pod(self.host_port, true, &json!([{"operator": "Exists"}]))),
-            self.object("v1", "Pod", "single", json!({
-                "metadata": {"name": "single", "namespace": self.namespace, "labels": {"weft-test": "single"}},
-                "spec": self.pod(PORT, false, &json!([
-                    {"key": "node-role.kubernetes.io/master", "operator": "Exists"},
-                    {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"},
-                ])),
-            })),
+            self.daemon_set("pods", &with_host_port),
+            self.daemon_set("hosts", &self.pod_spec(Network::Host, &all_taints)),
+            self.single_pod(),
+            self.service("pods", "pods", json!({})),
+            self.service("headless", "pods", json!({"clusterIP": "None"})),
+            self.service("sticky", "pods", json!({"sessionAffinity": "ClientIP"})),
+            self.service("single", "single", json!({"type": "NodePort"})),
+            self.service("local", "single", local),
+            self.service("empty", "nobody", json!({})),
         ];
-        let services = [
-            ("pods", "pods", json!({})),
-            ("headless", "pods", json!({"clusterIP": "None"})),
-            ("sticky", "pods", json!({"sessionAffinity": "ClientIP"})),
-            ("single", "single", json!({"type": "NodePort"})),
-            (
-                "local",
-                "single",
-                json!({"type": "NodePort", "externalTrafficPolicy": "Local"}),
-            ),
-            ("empty", "nobody", json!({})),
-        ];
-        items.extend(
-            services
-                .into_iter()
-                .map(|(name, pods, spec)| self.service(name, pods, spec)),
-        );
         json!({"apiVersion": "v1", "kind": "List", "items": items})
     }
 
+    fn namespace_object(&self) -> Value {
+        let labels = json!({
+            "app.kubernetes.io/managed-by": "weft-connectivity-test",
+            // The test pods that use the host network need this Pod Security level.
+            "pod-security.kubernetes.io/enforce": "privileged",
+        });
+        json!({
+            "apiVersion": "v1",
+            "kind": "Namespace",
+            "metadata": {"name": self.namespace, "labels": labels},
+        })
+    }
+
+    /// The only backend of the services `single` and `local`.
+    fn single_pod(&self) -> Value {
+        let tolerations = json!([
+            {"key": "node-role.kubernetes.io/master", "operator": "Exists"},
+            {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"},
+        ]);
+        let spec = self.pod_spec(Network::Pod, &tolerations);
+        let mut pod = self.object("v1", "Pod", "single", json!({"spec": spec}));
+        pod["metadata"]["labels"] = json!({"weft-test": "single"});
+        pod
+    }
+
+    /// Completes `rest` to an object in the test namespace.
     fn object(&self, version: &str, kind: &str, name: &str, mut rest: Value) -> Value {
         rest["apiVersion"] = version.into();
         rest["kind"] = kind.into();
-        if rest["metadata"].is_null() {
-            rest["metadata"] = json!({"name": name, "namespace": self.namespace});
-        }
+        rest["metadata"] = json!({"name": name, "namespace": self.namespace});
         rest
     }
 
-    fn on_every_node(&self, name: &str, mut pod: Value) -> Value {
-        if name == "pods" {
-            let port =
-                json!({"containerPort": PORT, "hostPort": self.host_port + 1, "protocol": "TCP"});
-            pod["containers"][0]["ports"] = json!([port]);
-        }
+    fn daemon_set(&self, name: &str, pod: &Value) -> Value {
         let template = json!({"metadata": {"labels": {"weft-test": name}}, "spec": pod});
         let spec = json!({"selector": {"matchLabels": {"weft-test": name}}, "template": template});
         self.object("apps/v1", "DaemonSet", name, json!({"spec": spec}))
     }
 
-    fn pod(&self, port: u16, host: bool, tolerations: &Value) -> Value {
-        let named = |name: &str, field: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": field}}});
+    fn pod_spec(&self, network: Network, tolerations: &Value) -> Value {
+        let host = network == Network::Host;
+        let port = if host { self.host_port } else { PORT };
         let container = json!({
             "name": "test", "image": self.image, "imagePullPolicy": "IfNotPresent",
             "command": ["weft", "connectivity-test", "serve", port.to_string()],
-            "env": [named("POD", "metadata.name")],
+            "env": [{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
             "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}},
             "terminationMessagePolicy": "FallbackToLogsOnError",
         });
@@ -110,10 +119,13 @@ impl Plan {
         })
     }
 
+    /// A service for the pods whose label `weft-test` has the value `pods`.
     fn service(&self, name: &str, pods: &str, mut spec: Value) -> Value {
-        let port = |protocol: &str| json!({"name": protocol.to_lowercase(), "protocol": protocol, "port": SERVICE_PORT, "targetPort": PORT});
         spec["selector"] = json!({"weft-test": pods});
-        spec["ports"] = json!([port("TCP"), port("UDP")]);
+        spec["ports"] = json!([
+            {"name": "tcp", "protocol": "TCP", "port": SERVICE_PORT, "targetPort": PORT},
+            {"name": "udp", "protocol": "UDP", "port": SERVICE_PORT, "targetPort": PORT},
+        ]);
         self.object("v1", "Service", name, json!({"spec": spec}))
     }
 }

@@ -146,14 +146,11 @@ pub(crate) struct Involved {
 impl Node {
     /// Returns the node's `InternalIP`.
     pub(crate) fn address(&self) -> Option<IpAddr> {
-        let internal = self
-            .status
+        self.status
             .addresses
             .iter()
-            .filter(|address| address.kind == "InternalIP");
-        internal
-            .filter_map(|address| address.address.parse().ok())
-            .next()
+            .filter(|address| address.kind == "InternalIP")
+            .find_map(|address| address.address.parse().ok())
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -168,14 +165,10 @@ impl Pod {
 
     /// Returns all addresses of the pod, the primary one first.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
-        let mut all: Vec<IpAddr> = self.status.pod_ip.into_iter().collect();
-        all.extend(
-            self.status
-                .pod_ips
-                .iter()
-                .map(|ip| ip.ip)
-                .filter(|ip| Some(*ip) != self.status.pod_ip),
-        );
+        let primary = self.status.pod_ip;
+        let listed = self.status.pod_ips.iter().map(|entry| entry.ip);
+        let mut all = Vec::from_iter(primary);
+        all.extend(listed.filter(|ip| Some(*ip) != primary));
         all
     }
 
@@ -187,9 +180,10 @@ impl Pod {
             .container_statuses
             .iter()
             .find_map(|status| status.state.waiting.as_ref())?;
-        let ordinary =
-            ["ContainerCreating", "PodInitializing", ""].contains(&waiting.reason.as_str());
-        (!ordinary).then(|| format!("{}: {}", waiting.reason, waiting.message))
+        match waiting.reason.as_str() {
+            "ContainerCreating" | "PodInitializing" | "" => None,
+            reason => Some(format!("{reason}: {}", waiting.message)),
+        }
     }
 }
 

@@ -65,13 +65,12 @@ impl Report {
 
 impl Outcome {
     pub(crate) fn skipped(name: &'static str, why: impl Into<String>) -> Self {
-        let (failures, advice) = (Vec::new(), None);
         Self {
             name,
             verdict: Verdict::Skipped,
             message: why.into(),
-            failures,
-            advice,
+            failures: Vec::new(),
+            advice: None,
         }
     }
 

@@ -20,25 +20,17 @@ pub fn text(report: &Report, width: Option<u16>) -> String {
         vec![verdict, cell(check.name), cell(&check.message)]
     });
     let mut text = table(rows, width);
-    for check in report
-        .checks
-        .iter()
-        .filter(|check| check.verdict == Verdict::Failed)
-    {
-        text.push_str(&format!(
-            "\n{}: {}\n{}",
-            check.name,
-            check.message,
-            details(check, width)
-        ));
+
+    for check in &report.checks {
+        if check.verdict == Verdict::Failed {
+            text.push_str(&format!("\n{}: {}\n", check.name, check.message));
+            text.push_str(&details(check, width));
+        }
     }
+
+    let result = if report.ok { "passed" } else { "failed" };
     text.push_str(&format!(
-        "\n{}: {} passed, {} failed, {} skipped; {} nodes, {} s\n",
-        if report.ok {
-            "Connectivity test passed"
-        } else {
-            "Connectivity test failed"
-        },
+        "\nConnectivity test {result}: {} passed, {} failed, {} skipped; {} nodes, {} s\n",
         report.count(Verdict::Passed),
         report.count(Verdict::Failed),
         report.count(Verdict::Skipped),

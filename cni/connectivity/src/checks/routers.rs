@@ -17,8 +17,7 @@ pub(crate) struct Router {
 pub(crate) fn evaluate(nodes: &[String], routers: &[Router]) -> Vec<Outcome> {
     let missing = nodes
         .iter()
-        .filter(|node| !routers.iter().any(|router| router.node == **node));
-    let missing = missing
+        .filter(|node| !routers.iter().any(|router| router.node == **node))
         .map(|node| failure(node, "no router pod is ready on this node"))
         .collect();
     let mut outcomes = vec![Outcome::evaluated(
@@ -27,6 +26,7 @@ pub(crate) fn evaluate(nodes: &[String], routers: &[Router]) -> Vec<Outcome> {
         missing,
         "See 'kubectl describe pod' and the log of the router pod on that node.",
     )];
+    // The other checks cover the routers that have reported a status, by the name of their node.
     let known: Vec<(&str, &Status)> = routers
         .iter()
         .filter_map(|router| Some((router.node.as_str(), router.status.as_ref().ok()?)))
@@ -79,78 +79,81 @@ fn failure(tried: &str, found: impl Into<String>) -> Failure {
 }
 
 fn ready(routers: &[Router]) -> Outcome {
-    let failures = routers.iter().filter_map(|router| match &router.status {
-        Ok(status) if status.ready => None,
-        Ok(status) => {
-            let reason = status
-                .ipam
-                .reason
-                .as_deref()
-                .unwrap_or("the bridge is not set up");
-            Some(failure(&router.node, format!("not ready: {reason}")))
+    let mut failures = Vec::new();
+    for router in routers {
+        match &router.status {
+            Ok(status) if status.ready => {}
+            Ok(status) => {
+                let reason = status.ipam.reason.as_deref();
+                let reason = reason.unwrap_or("the bridge is not set up");
+                failures.push(failure(&router.node, format!("not ready: {reason}")));
+            }
+            Err(error) => failures.push(failure(&router.node, error)),
         }
-        Err(error) => Some(failure(&router.node, error)),
-    });
+    }
     Outcome::evaluated(
         "routers-ready",
         "every router is ready to attach pods",
-        failures.collect(),
+        failures,
         "Run 'weft doctor' in the router pod on that node to see what is missing.",
     )
 }
 
 fn reach(nodes: &[String], known: &[(&str, &Status)]) -> Outcome {
-    let failures = known.iter().flat_map(|(node, status)| {
-        let lost = status
-            .peers
-            .iter()
-            .filter(|peer| !peer.reachable && nodes.contains(&peer.nickname));
-        lost.map(move |peer| failure(&format!("{node} → {}", peer.nickname), "not reachable"))
-    });
+    let mut failures = Vec::new();
+    for (node, status) in known {
+        for peer in &status.peers {
+            // Peers that are not ready nodes of this cluster are outside the test.
+            if !peer.reachable && nodes.contains(&peer.nickname) {
+                let pair = format!("{node} → {}", peer.nickname);
+                failures.push(failure(&pair, "not reachable"));
+            }
+        }
+    }
     Outcome::evaluated(
         "routers-reach",
         "every router reaches all others",
-        failures.collect(),
+        failures,
         "Routers gossip over TCP 6783. Look for a firewall between the nodes, and check the logs \
          of both routers.",
     )
 }
 
 fn datapaths(known: &[(&str, &Status)]) -> Outcome {
-    let failures = known.iter().flat_map(|(node, status)| {
-        let without = status
-            .peers
-            .iter()
-            .filter(|peer| peer.reachable && peer.datapath.is_none());
-        without.map(move |peer| {
-            let reason = peer.reason.as_deref().unwrap_or("no datapath works");
-            failure(&format!("{node} → {}", peer.nickname), reason)
-        })
-    });
+    let mut failures = Vec::new();
+    for (node, status) in known {
+        for peer in &status.peers {
+            if peer.reachable && peer.datapath.is_none() {
+                let pair = format!("{node} → {}", peer.nickname);
+                let reason = peer.reason.as_deref().unwrap_or("no datapath works");
+                failures.push(failure(&pair, reason));
+            }
+        }
+    }
     Outcome::evaluated(
         "routers-datapaths",
         "frames pass between all routers",
-        failures.collect(),
+        failures,
         "Frames travel over UDP 6784 (VXLAN) or 6783 (encrypted). Look for a firewall between the \
          nodes.",
     )
 }
 
 fn addresses(known: &[(&str, &Status)]) -> Outcome {
-    let failures = known.iter().filter_map(|(node, status)| {
-        let ipam = &status.ipam;
-        let reason = ipam.reason.clone().unwrap_or_default();
+    let mut failures = Vec::new();
+    for (node, Status { ipam, .. }) in known {
         match ipam.state {
-            IpamState::Off | IpamState::Ready => None,
+            IpamState::Off | IpamState::Ready => {}
             IpamState::Waiting | IpamState::Split | IpamState::Unknown => {
-                Some(failure(node, format!("{}: {reason}", ipam.state)))
+                let reason = ipam.reason.as_deref().unwrap_or_default();
+                failures.push(failure(node, format!("{}: {reason}", ipam.state)));
             }
         }
-    });
+    }
     Outcome::evaluated(
         "routers-addresses",
         "every router can allocate addresses",
-        failures.collect(),
+        failures,
         "'weft status ipam' in a router pod shows which peers own addresses. Remove permanently \
          lost nodes with 'weft peer remove'.",
     )
@@ -177,24 +180,24 @@ fn encryption(known: &[(&str, &Status)]) -> Outcome {
 }
 
 fn doctor(routers: &[Router]) -> Outcome {
-    let failures = routers.iter().flat_map(|router| match &router.doctor {
-        Ok(diagnosis) => diagnosis
-            .problems
-            .iter()
-            .filter(|problem| problem.is_error())
-            .map(|problem| {
-                failure(
-                    &format!("{}, {}", router.node, problem.code),
-                    format!("{} → {}", problem.message, problem.remedy),
-                )
-            })
-            .collect(),
-        Err(error) => vec![failure(&router.node, error)],
-    });
+    let mut failures = Vec::new();
+    for router in routers {
+        match &router.doctor {
+            Ok(Diagnosis { problems, .. }) => {
+                for problem in problems.iter().filter(|problem| problem.is_error()) {
+                    failures.push(Failure {
+                        tried: format!("{}, {}", router.node, problem.code),
+                        found: format!("{} → {}", problem.message, problem.remedy),
+                    });
+                }
+            }
+            Err(error) => failures.push(failure(&router.node, error)),
+        }
+    }
     Outcome::evaluated(
         "routers-doctor",
         "'weft doctor' reports no errors",
-        failures.collect(),
+        failures,
         "Follow the advice on each line. 'weft doctor' in the router pod shows them all.",
     )
 }

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use super::{between, on_other_nodes, towards};
+use super::{ONE_NODE, between, neighbours, towards};
 use crate::action::Action;
 use crate::check::{Attempt, Check, Expect};
 use crate::cluster::{Cluster, TestPod};
@@ -24,92 +24,93 @@ const MANY: u16 = 200;
 /// limit.
 const SENDERS: usize = 3;
 
-const SIZE: &str = "The underlay MTU between these nodes is smaller than the routers assume. \
-                    Launch them with a smaller --mtu (WEFT_MTU) or raise the underlay MTU, then \
-                    restart the pods.";
+const MTU_ADVICE: &str = "\
+    The underlay MTU between these nodes is smaller than the routers assume. Launch them with a \
+    smaller --mtu (WEFT_MTU) or raise the underlay MTU, then restart the pods.";
 
-const LOAD: &str = "Small packets arrive, so check what depends on size or load: the MTU between \
-                    the nodes, dropped frames in 'weft status', and rules that limit connections.";
-
-const ONE_NODE: &str = "there is only one node";
+const LOAD_ADVICE: &str = "\
+    Small packets arrive, so check what depends on size or load: the MTU between the nodes, \
+    dropped frames in 'weft status', and rules that limit connections.";
 
 pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
     let Cluster { pods, hosts, .. } = cluster;
-    // Each node sends to the test pod on the next node in name order, so every node is both client
-    // and server.
-    let next = |from: &[TestPod], expect: Expect, action: &dyn Fn(SocketAddr) -> Action| {
-        let neighbours = from.iter().filter_map(|from| {
-            on_other_nodes(std::slice::from_ref(from), pods)
-                .first()
-                .map(|(_, to)| (from.clone(), (*to).clone()))
-        });
-        neighbours
-            .map(|(from, to)| between(&from, &to, action(to.server()), expect.clone()))
-            .collect::<Vec<Attempt>>()
+    let path_mtu = |to| Action::PathMtu { to };
+    let large_datagram = |to| Action::Udp { to, size: LARGE };
+    let bulk = |to| Action::Stream {
+        to,
+        bytes: BULK_BYTES,
     };
-    let check = |name, description, advice, attempts| Check {
-        name,
-        description,
-        advice,
-        attempts,
-        skip_reason: ONE_NODE,
-    };
-    let size = |to| Action::PathMtu { to };
+    let many = |to| Action::Many { to, times: MANY };
     vec![
-        check(
-            "size-pods",
-            "packets of the full MTU arrive at pods",
-            SIZE,
-            next(pods, Expect::FullSize, &size),
-        ),
-        check(
-            "size-hosts",
-            "full-MTU packets from nodes arrive at pods",
-            SIZE,
-            next(hosts, Expect::FullSize, &size),
-        ),
-        check(
-            "size-limit",
-            "the kernel rejects packets above the MTU",
-            "The pod's interface has a larger MTU than the overlay: delete the pod so that it is \
-             recreated.",
-            next(pods, Expect::NothingLarger, &size),
-        ),
-        check(
-            "udp-large",
-            "datagrams of 32 kB arrive in fragments",
-            LOAD,
-            next(pods, Expect::Answer(None), &|to| Action::Udp {
-                to,
-                size: LARGE,
-            }),
-        ),
-        check(
-            "tcp-large",
-            "8 MB arrive over TCP and come back",
-            LOAD,
-            next(pods, Expect::Done, &|to| Action::Stream {
-                to,
-                bytes: BULK_BYTES,
-            }),
-        ),
-        check(
-            "tcp-many",
-            "200 connections in a row succeed",
-            LOAD,
-            next(pods, Expect::Pods(1, 1), &|to| Action::Many {
-                to,
-                times: MANY,
-            }),
-        ),
-        check(
-            "multicast",
-            "multicast reaches pods on all nodes",
-            "Weft sends multicast to every node with a member: see 'weft status peers' for nodes \
-             without a datapath, and 'weft status' for dropped frames.",
-            multicast(cluster),
-        ),
+        Check {
+            name: "size-pods",
+            description: "packets of the full MTU arrive at pods",
+            advice: MTU_ADVICE,
+            attempts: to_next_node(pods, pods, &Expect::FullSize, path_mtu),
+            skip_reason: ONE_NODE,
+        },
+        Check {
+            name: "size-hosts",
+            description: "full-MTU packets from nodes arrive at pods",
+            advice: MTU_ADVICE,
+            attempts: to_next_node(hosts, pods, &Expect::FullSize, path_mtu),
+            skip_reason: ONE_NODE,
+        },
+        Check {
+            name: "size-limit",
+            description: "the kernel rejects packets above the MTU",
+            advice: "The pod's interface has a larger MTU than the overlay: delete the pod so that \
+                     it is recreated.",
+            attempts: to_next_node(pods, pods, &Expect::NothingLarger, path_mtu),
+            skip_reason: ONE_NODE,
+        },
+        Check {
+            name: "udp-large",
+            description: "datagrams of 32 kB arrive in fragments",
+            advice: LOAD_ADVICE,
+            attempts: to_next_node(pods, pods, &Expect::Answer(None), large_datagram),
+            skip_reason: ONE_NODE,
+        },
+        Check {
+            name: "tcp-large",
+            description: "8 MB arrive over TCP and come back",
+            advice: LOAD_ADVICE,
+            attempts: to_next_node(pods, pods, &Expect::Done, bulk),
+            skip_reason: ONE_NODE,
+        },
+        Check {
+            name: "tcp-many",
+            description: "200 connections in a row succeed",
+            advice: LOAD_ADVICE,
+            attempts: to_next_node(pods, pods, &Expect::Pods(1, 1), many),
+            skip_reason: ONE_NODE,
+        },
+        Check {
+            name: "multicast",
+            description: "multicast reaches pods on all nodes",
+            advice: "Weft sends multicast to every node with a member: see 'weft status peers' for \
+                     nodes without a datapath, and 'weft status' for dropped frames.",
+            attempts: multicast(cluster),
+            skip_reason: ONE_NODE,
+        },
     ]
+}
+
+/// Builds an attempt from each client to the server on the next node in name order, so that every
+/// node is both client and server.
+fn to_next_node(
+    clients: &[TestPod],
+    servers: &[TestPod],
+    expect: &Expect,
+    action: fn(SocketAddr) -> Action,
+) -> Vec<Attempt> {
+    let mut attempts = Vec::new();
+    for from in clients {
+        if let Some(to) = neighbours(from, servers).next() {
+            attempts.push(between(from, to, action(to.server()), expect.clone()));
+        }
+    }
+    attempts
 }
 
 fn multicast(cluster: &Cluster) -> Vec<Attempt> {

@@ -62,7 +62,7 @@ fn cluster(nodes: u8) -> Cluster {
         has_dns: true,
         api_server: Some("10.96.0.99:443".parse().unwrap()),
         outside: Some("192.0.2.1:443".parse().unwrap()),
-        secret: Ok(()),
+        encryption: Ok(()),
     }
 }
 

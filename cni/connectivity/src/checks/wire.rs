@@ -6,15 +6,16 @@
 //! string (the control marker) outside the overlay. The check passes if the capture contains the
 //! control marker but not the secret marker.
 
-use super::{between, on_other_nodes, towards};
+use super::{ONE_NODE, between, neighbours, towards};
 use crate::action::Action;
 use crate::check::{Attempt, Check, Expect};
-use crate::cluster::{Cluster, TestPod};
+use crate::cluster::Cluster;
 
+/// How long the markers are sent and captured.
 const SECONDS: u8 = 4;
 
 pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
-    let attempts = if cluster.secret.is_ok() && cluster.hosts.len() > 1 {
+    let attempts = if cluster.encryption.is_ok() && cluster.hosts.len() > 1 {
         attempts(cluster)
     } else {
         Vec::new()
@@ -25,51 +26,35 @@ pub(super) fn checks(cluster: &Cluster) -> Vec<Check> {
         advice: "Frames leave that node unencrypted. Check the datapath with 'weft status peers' \
                  in its router pod, and check whether packets bypass the bridge 'weft'.",
         attempts,
-        skip_reason: cluster.secret.err().unwrap_or("there is only one node"),
+        skip_reason: cluster.encryption.err().unwrap_or(ONE_NODE),
     }]
 }
 
 fn attempts(cluster: &Cluster) -> Vec<Attempt> {
     let Cluster { pods, hosts, .. } = cluster;
-    let [secret, control] =
-        ["secret", "control"].map(|marker| format!("{marker}-{}", cluster.namespace));
+    let secret = format!("secret-{}", cluster.namespace);
+    let control = format!("control-{}", cluster.namespace);
     let send_marker = |to, marker: &str| Action::SendMarker {
         to,
         marker: marker.to_owned(),
         seconds: SECONDS,
     };
-    let next = |from: &TestPod, to: &[TestPod]| {
-        on_other_nodes(std::slice::from_ref(from), to)
-            .first()
-            .map(|(_, to)| (*to).clone())
-    };
+
     let mut all = Vec::new();
     for from in pods.iter().chain(hosts) {
-        if let Some(to) = next(from, pods) {
-            all.push(between(
-                from,
-                &to,
-                send_marker(to.server(), &secret),
-                Expect::Anything,
-            ));
+        if let Some(to) = neighbours(from, pods).next() {
+            let action = send_marker(to.server(), &secret);
+            all.push(between(from, to, action, Expect::Anything));
         }
         if let Some(to) = cluster.service("single") {
-            all.push(towards(
-                from,
-                "service 'single'",
-                send_marker(to, &secret),
-                Expect::Anything,
-            ));
+            let action = send_marker(to, &secret);
+            all.push(towards(from, "service 'single'", action, Expect::Anything));
         }
     }
     for host in hosts {
-        if let Some(to) = next(host, hosts) {
-            all.push(between(
-                host,
-                &to,
-                send_marker(cluster.host_server(&to), &control),
-                Expect::Anything,
-            ));
+        if let Some(to) = neighbours(host, hosts).next() {
+            let action = send_marker(cluster.host_server(to), &control);
+            all.push(between(host, to, action, Expect::Anything));
         }
         if let Some(at) = host.node_address {
             let capture = Action::Capture {

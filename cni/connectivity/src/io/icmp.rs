@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 /// Timeout for the reply to one echo request.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// The ICMP types.
 const REQUEST: u8 = 8;
 const REPLY: u8 = 0;
 
@@ -20,11 +21,13 @@ const REPLY: u8 = 0;
 /// OS error.
 pub(super) async fn ping(to: IpAddr) -> io::Result<()> {
     if to.is_ipv6() {
+        // This kind of error makes the attempt inconclusive instead of failed.
         return Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
             "only IPv4 is supported",
         ));
     }
+
     // Prefer an unprivileged ping socket, where the kernel sets the identifier. A raw socket needs
     // CAP_NET_RAW.
     let open = |kind| Socket::new(Domain::IPV4, kind, Some(Protocol::ICMPV4));
@@ -32,19 +35,25 @@ pub(super) async fn ping(to: IpAddr) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     // For sendto and recvfrom, an ICMP socket behaves like a UDP socket.
     let socket = UdpSocket::from_std(socket.into())?;
+
     // A raw socket also receives the replies to other pings, so use a unique payload to recognise
     // ours.
     let payload = format!("weft {} {:p}", std::process::id(), &raw const socket).into_bytes();
-    for number in 0..3 {
-        socket.send_to(&request(number, &payload), (to, 0)).await?;
-        if timeout(TIMEOUT, answered(&socket, &payload)).await.is_ok() {
+    for sequence in 0..3 {
+        socket
+            .send_to(&request(sequence, &payload), (to, 0))
+            .await?;
+        if timeout(TIMEOUT, wait_for_reply(&socket, &payload))
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
     }
     Err(io::ErrorKind::TimedOut.into())
 }
 
-async fn answered(socket: &UdpSocket, payload: &[u8]) {
+async fn wait_for_reply(socket: &UdpSocket, payload: &[u8]) {
     let mut buffer = [0; 2048];
     loop {
         let Ok((size, _)) = socket.recv_from(&mut buffer).await else {
@@ -65,8 +74,9 @@ async fn answered(socket: &UdpSocket, payload: &[u8]) {
     }
 }
 
-fn request(number: u8, payload: &[u8]) -> Vec<u8> {
-    let mut packet = vec![REQUEST, 0, 0, 0, 0x57, 0x65, 0, number];
+fn request(sequence: u8, payload: &[u8]) -> Vec<u8> {
+    // Type, code, checksum (2 bytes), identifier (2) and sequence number (2).
+    let mut packet = vec![REQUEST, 0, 0, 0, 0x57, 0x65, 0, sequence];
     packet.extend(payload);
     let sum = checksum(&packet).to_be_bytes();
     packet[2..4].copy_from_slice(&sum);

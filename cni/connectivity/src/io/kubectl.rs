@@ -51,23 +51,24 @@ pub(super) struct Kubectl {
 impl Kubectl {
     /// Runs a command to completion, and returns its output regardless of the exit code.
     async fn output(&self, words: &[&str], input: &[u8]) -> Result<Output, KubectlError> {
-        let mut command = Command::new(&self.binary);
-        command.args(&self.flags).args(words).kill_on_drop(true);
-        // Run kubectl in its own process group, so that Ctrl-C cannot kill it while it deletes the
-        // test namespace.
-        command
+        let spawned = Command::new(&self.binary)
+            .args(&self.flags)
+            .args(words)
+            .kill_on_drop(true)
+            // In its own process group, Ctrl-C cannot kill it while it deletes the test namespace.
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(|error| {
-            let missing = error.kind() == ErrorKind::NotFound;
-            if missing {
-                KubectlError::Missing(self.binary.clone())
-            } else {
-                KubectlError::System(error)
+            .stderr(Stdio::piped())
+            .spawn();
+        let mut child = match spawned {
+            Ok(child) => child,
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Err(KubectlError::Missing(self.binary.clone()));
             }
-        })?;
+            Err(error) => return Err(KubectlError::System(error)),
+        };
+
         let ended = async {
             if let Some(mut stdin) = child.stdin.take() {
                 // Ignore write errors: if kubectl closes stdin early, its exit code reports the
@@ -76,17 +77,12 @@ impl Kubectl {
             }
             child.wait_with_output().await
         };
-        let late = |_| {
-            std::io::Error::new(
-                ErrorKind::TimedOut,
-                format!("timed out after {} s", TIMEOUT.as_secs()),
-            )
+        let Ok(output) = timeout(TIMEOUT, ended).await else {
+            let message = format!("timed out after {} s", TIMEOUT.as_secs());
+            let error = std::io::Error::new(ErrorKind::TimedOut, message);
+            return Err(KubectlError::System(error));
         };
-        timeout(TIMEOUT, ended)
-            .await
-            .map_err(late)
-            .and_then(|done| done)
-            .map_err(KubectlError::System)
+        output.map_err(KubectlError::System)
     }
 
     /// Runs a `kubectl` command and returns its stdout. A non-zero exit code is an error.
@@ -124,8 +120,7 @@ impl Kubectl {
             .await
             .map_err(|error| error.to_string())?;
         serde_json::from_slice(&output.stdout).map_err(|error| {
-            let success = output.status.success();
-            if success {
+            if output.status.success() {
                 format!("cannot parse the output of 'weft': {error}")
             } else {
                 last_error_line(&output)
@@ -134,7 +129,7 @@ impl Kubectl {
     }
 }
 
-/// The first words of a command, for error messages.
+/// The first words of a command without its flags, such as `-o json`, for error messages.
 fn verb(words: &[&str]) -> String {
     words
         .iter()

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt::IpMtu};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -11,7 +11,7 @@ use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::{icmp, sys, wire};
+use super::{icmp, now, sys, wire};
 use crate::action::{Action, ActionError, ActionResult, Answer};
 
 /// Timeout for one request. It leaves time to retransmit a lost packet.
@@ -29,6 +29,11 @@ const CONCURRENCY: usize = 8;
 const HEADERS: u16 = 28;
 /// The packet size that every IPv4 host must accept, in bytes (RFC 791).
 const SMALLEST: u16 = 576;
+/// The precision of a measured path MTU, in bytes.
+const MTU_PRECISION: u16 = 8;
+/// The length of the pattern in a bulk transfer. It is prime, so a lost or duplicated segment
+/// misaligns the pattern and is detected.
+const PATTERN_LENGTH: u32 = 65_521;
 
 /// Runs a JSON list of actions, and returns their results as JSON, in the same order.
 ///
@@ -57,23 +62,40 @@ pub fn probe(actions: &str) -> io::Result<String> {
 
 async fn execute(action: Action) -> ActionResult {
     let begin = now();
-    let found = match action {
-        Action::Tcp { to } => within(TIMEOUT, hello(to, ""))
-            .await
-            .map(|answer| ActionResult::Answers(vec![answer])),
-        Action::Udp { to, size } => ask(to, "", size)
-            .await
-            .map(|answer| ActionResult::Answers(vec![answer])),
-        Action::Ping { to } => icmp::ping(to).await.map(|()| ActionResult::Done),
-        Action::Connect { to } => within(TIMEOUT, TcpStream::connect(to))
-            .await
-            .map(|_| ActionResult::Done),
+    match try_execute(action).await {
+        Ok(result) => result,
+        Err(error) => ActionResult::Failed {
+            after: u32::try_from(begin.elapsed().as_millis()).unwrap_or(u32::MAX),
+            why: action_error(&error),
+        },
+    }
+}
+
+async fn try_execute(action: Action) -> io::Result<ActionResult> {
+    match action {
+        Action::Tcp { to } => {
+            let answer = within(TIMEOUT, ask_tcp(to, "")).await?;
+            Ok(ActionResult::Answers(vec![answer]))
+        }
+        Action::Udp { to, size } => {
+            let answer = ask_udp(to, "", size).await?;
+            Ok(ActionResult::Answers(vec![answer]))
+        }
+        Action::Ping { to } => {
+            icmp::ping(to).await?;
+            Ok(ActionResult::Done)
+        }
+        Action::Connect { to } => {
+            within(TIMEOUT, TcpStream::connect(to)).await?;
+            Ok(ActionResult::Done)
+        }
         Action::Many { to, times } => Ok(many(to, times).await),
-        Action::Stream { to, bytes } => within(LONG_TIMEOUT, echo(to, bytes))
-            .await
-            .map(|()| ActionResult::Done),
-        Action::PathMtu { to } => largest(to).await,
-        Action::Multicast { to, answers } => group(to, answers).await,
+        Action::Stream { to, bytes } => {
+            within(LONG_TIMEOUT, echo(to, bytes)).await?;
+            Ok(ActionResult::Done)
+        }
+        Action::PathMtu { to } => path_mtu(to).await,
+        Action::Multicast { to, answers } => ask_group(to, answers).await,
         Action::Resolve { name } => within(NAME_TIMEOUT, look_up(&name)).await,
         Action::SendMarker {
             to,
@@ -87,27 +109,10 @@ async fn execute(action: Action) -> ActionResult {
             seconds,
         } => {
             let time = Duration::from_secs(seconds.into());
-            let watching = spawn_blocking(move || wire::capture(at, &secret, &control, time));
-            watching
-                .await
-                .unwrap_or_else(|error| Err(io::Error::other(error)))
+            let capture = spawn_blocking(move || wire::capture(at, &secret, &control, time));
+            capture.await.map_err(io::Error::other)?
         }
-    };
-    found.unwrap_or_else(|error| {
-        let after = u32::try_from(begin.elapsed().as_millis()).unwrap_or(u32::MAX);
-        ActionResult::Failed {
-            why: action_error(&error),
-            after,
-        }
-    })
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the shell in io/ reads the clock"
-)]
-fn now() -> Instant {
-    Instant::now()
+    }
 }
 
 async fn within<T>(time: Duration, action: impl Future<Output = io::Result<T>>) -> io::Result<T> {
@@ -116,26 +121,21 @@ async fn within<T>(time: Duration, action: impl Future<Output = io::Result<T>>) 
         .unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }
 
+#[expect(clippy::wildcard_enum_match_arm, reason = "`ErrorKind` is open-ended")]
 fn action_error(error: &io::Error) -> ActionError {
-    let known = [
-        (ErrorKind::TimedOut, ActionError::Timeout),
-        (ErrorKind::ConnectionRefused, ActionError::Refused),
-        (ErrorKind::HostUnreachable, ActionError::Unreachable),
-        (ErrorKind::NetworkUnreachable, ActionError::Unreachable),
-        (ErrorKind::InvalidData, ActionError::Corrupt),
-        (ErrorKind::UnexpectedEof, ActionError::Corrupt),
-        (ErrorKind::PermissionDenied, ActionError::NotPermitted),
-        (ErrorKind::NotFound, ActionError::NoSuchName),
-    ];
-    let found = known.into_iter().find(|(kind, _)| *kind == error.kind());
-    found.map_or_else(
-        || ActionError::Other(error.to_string()),
-        |(_, action_error)| action_error,
-    )
+    match error.kind() {
+        ErrorKind::TimedOut => ActionError::Timeout,
+        ErrorKind::ConnectionRefused => ActionError::Refused,
+        ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => ActionError::Unreachable,
+        ErrorKind::InvalidData | ErrorKind::UnexpectedEof => ActionError::Corrupt,
+        ErrorKind::PermissionDenied => ActionError::NotPermitted,
+        ErrorKind::NotFound => ActionError::NoSuchName,
+        _ => ActionError::Other(error.to_string()),
+    }
 }
 
 /// Requests a server's identity over TCP.
-async fn hello(to: SocketAddr, marker: &str) -> io::Result<Answer> {
+async fn ask_tcp(to: SocketAddr, marker: &str) -> io::Result<Answer> {
     let mut stream = TcpStream::connect(to).await?;
     stream
         .write_all(format!("hello {marker}\n").as_bytes())
@@ -148,14 +148,15 @@ async fn hello(to: SocketAddr, marker: &str) -> io::Result<Answer> {
 /// Opens `times` TCP connections to a test server, a few at a time, and counts the responses per
 /// pod.
 async fn many(to: SocketAddr, times: u16) -> ActionResult {
-    let (mut answered, mut failed, mut why) = (BTreeMap::new(), 0, None);
+    let mut answered = BTreeMap::new();
+    let mut failed = 0;
+    let mut why = None;
+    let mut remaining = times;
     let mut running = JoinSet::new();
-    for number in 0..usize::from(times) + CONCURRENCY {
-        if number < usize::from(times) {
-            running.spawn(within(TIMEOUT, async move { hello(to, "").await }));
-        }
-        if number + 1 < CONCURRENCY {
-            continue;
+    loop {
+        while remaining > 0 && running.len() < CONCURRENCY {
+            running.spawn(within(TIMEOUT, ask_tcp(to, "")));
+            remaining -= 1;
         }
         match running.join_next().await {
             Some(Ok(Ok(answer))) => *answered.entry(answer.pod).or_insert(0) += 1,
@@ -177,12 +178,12 @@ async fn many(to: SocketAddr, times: u16) -> ActionResult {
 /// Sends a byte pattern to a test server over TCP and verifies that the echoed data is identical.
 async fn echo(to: SocketAddr, bytes: u32) -> io::Result<()> {
     let (mut reader, mut writer) = TcpStream::connect(to).await?.into_split();
-    // The pattern length is prime, so a lost or duplicated segment misaligns the pattern and is
-    // detected.
-    let pattern: Vec<u8> = (0..65_521_u32)
+    let pattern: Vec<u8> = (0..PATTERN_LENGTH)
         .map(|number| number.wrapping_mul(number).to_be_bytes()[2])
         .collect();
-    let rounds = bytes.div_ceil(65_521);
+    let rounds = bytes.div_ceil(PATTERN_LENGTH);
+
+    // Both directions run at once, or the echo would fill the socket buffers and stall the sender.
     let sending = async {
         writer.write_all(b"echo\n").await?;
         for _ in 0..rounds {
@@ -203,7 +204,7 @@ async fn echo(to: SocketAddr, bytes: u32) -> io::Result<()> {
     tokio::try_join!(sending, receiving).map(|_| ())
 }
 
-async fn datagrams(to: SocketAddr) -> io::Result<UdpSocket> {
+async fn bind_udp(to: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = if to.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
@@ -220,12 +221,13 @@ fn request(marker: &str, size: u16) -> Vec<u8> {
 }
 
 /// Requests a server's identity over UDP, with retransmissions.
-async fn ask(to: SocketAddr, marker: &str, size: u16) -> io::Result<Answer> {
-    let socket = datagrams(to).await?;
+async fn ask_udp(to: SocketAddr, marker: &str, size: u16) -> io::Result<Answer> {
+    let socket = bind_udp(to).await?;
     socket.connect(to).await?;
     exchange(&socket, marker, size, TIMEOUT / DATAGRAMS, DATAGRAMS).await
 }
 
+/// Sends a request up to `times` times, and waits `pause` for the response to each.
 async fn exchange(
     socket: &UdpSocket,
     marker: &str,
@@ -248,41 +250,20 @@ async fn exchange(
 }
 
 /// Measures the path MTU: finds the largest packet that completes a round trip with the DF bit set.
-async fn largest(to: SocketAddr) -> io::Result<ActionResult> {
+async fn path_mtu(to: SocketAddr) -> io::Result<ActionResult> {
     if to.is_ipv6() {
+        // This kind of error makes the attempt inconclusive instead of failed.
         return Err(io::Error::new(
             ErrorKind::PermissionDenied,
             "only IPv4 is supported",
         ));
     }
-    let socket = datagrams(to).await?;
+    let socket = bind_udp(to).await?;
     socket.connect(to).await?;
     sys::forbid_fragments(&socket)?;
     let mtu = u16::try_from(getsockopt(&socket, IpMtu)?).unwrap_or(u16::MAX);
-    let arrives = async |size: u16| {
-        let pause = Duration::from_millis(400);
-        exchange(&socket, "", size - HEADERS, pause, 3)
-            .await
-            .is_ok()
-    };
     let refused_beyond = socket.send(&request("", mtu - HEADERS + 1)).await.is_err();
-    let mut arrived = if arrives(mtu).await { mtu } else { 0 };
-    if arrived == 0 {
-        if !arrives(SMALLEST).await {
-            return Err(ErrorKind::TimedOut.into());
-        }
-        // Binary search between a size that arrives and one that is lost.
-        let mut lost = mtu;
-        arrived = SMALLEST;
-        while lost - arrived > 8 {
-            let middle = arrived.midpoint(lost);
-            if arrives(middle).await {
-                arrived = middle
-            } else {
-                lost = middle
-            }
-        }
-    }
+    let arrived = largest_delivered(&socket, mtu).await?;
     Ok(ActionResult::PathMtu {
         mtu,
         arrived,
@@ -290,20 +271,48 @@ async fn largest(to: SocketAddr) -> io::Result<ActionResult> {
     })
 }
 
+/// Returns the size of the largest packet that gets a response, up to `mtu`.
+async fn largest_delivered(socket: &UdpSocket, mtu: u16) -> io::Result<u16> {
+    let arrives = async |size: u16| {
+        let pause = Duration::from_millis(400);
+        exchange(socket, "", size - HEADERS, pause, 3).await.is_ok()
+    };
+    if arrives(mtu).await {
+        return Ok(mtu);
+    }
+    if !arrives(SMALLEST).await {
+        return Err(ErrorKind::TimedOut.into());
+    }
+
+    // Binary search between a size that arrives and one that is lost.
+    let mut arrived = SMALLEST;
+    let mut lost = mtu;
+    while lost - arrived > MTU_PRECISION {
+        let middle = arrived.midpoint(lost);
+        if arrives(middle).await {
+            arrived = middle;
+        } else {
+            lost = middle;
+        }
+    }
+    Ok(arrived)
+}
+
 /// Sends to a multicast group until `wanted` members have responded, or the timeout expires.
-async fn group(to: SocketAddr, wanted: usize) -> io::Result<ActionResult> {
-    let socket = datagrams(to).await?;
-    let end = tokio::time::Instant::now() + TIMEOUT;
+async fn ask_group(to: SocketAddr, wanted: usize) -> io::Result<ActionResult> {
+    let socket = bind_udp(to).await?;
+    let start = tokio::time::Instant::now();
     let mut answers: BTreeMap<String, Answer> = BTreeMap::new();
     let mut buffer = [0; 2048];
     for number in 1..=DATAGRAMS {
         socket.send_to(&request("", 64), to).await?;
-        let next = end - TIMEOUT / DATAGRAMS * (DATAGRAMS - number);
+        let next = start + TIMEOUT / DATAGRAMS * number;
         while answers.len() < wanted {
             let Ok(received) = timeout_at(next, socket.recv_from(&mut buffer)).await else {
                 break;
             };
-            if let Ok(answer) = serde_json::from_slice::<Answer>(&buffer[..received?.0]) {
+            let (size, _) = received?;
+            if let Ok(answer) = serde_json::from_slice::<Answer>(&buffer[..size]) {
                 answers.insert(answer.pod.clone(), answer);
             }
         }
@@ -331,8 +340,8 @@ async fn send_marker(to: SocketAddr, marker: &str, time: Duration) -> io::Result
     let begin = now();
     while begin.elapsed() < time {
         // Errors are ignored, because other checks cover reachability.
-        let _ = within(Duration::from_secs(1), hello(to, marker)).await;
-        let _ = within(Duration::from_secs(1), ask(to, marker, 200)).await;
+        let _ = within(Duration::from_secs(1), ask_tcp(to, marker)).await;
+        let _ = within(Duration::from_secs(1), ask_udp(to, marker, 200)).await;
         sleep(Duration::from_millis(100)).await;
     }
     Ok(ActionResult::Done)

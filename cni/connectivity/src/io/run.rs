@@ -8,11 +8,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::kubectl::{Kubectl, KubectlError};
+use super::now;
 use crate::action::{Action, ActionError, ActionResult};
 use crate::check::Check;
 use crate::checks::{self, routers::Router};
@@ -98,14 +100,6 @@ pub fn run(options: &Options, progress: &mut dyn FnMut(&str)) -> Result<Report, 
     })
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the shell in io/ reads the clock"
-)]
-fn now() -> Instant {
-    Instant::now()
-}
-
 /// One test run: its options, and the cluster state that was read before the test pods were
 /// created.
 struct Test {
@@ -144,58 +138,47 @@ impl Test {
             return Err(Error::NoNode);
         }
         let routers = routers.items;
-        let container = |pod: &Pod| {
-            Some(
-                pod.spec
-                    .containers
-                    .iter()
-                    .find(|one| one.name == container_of(pod))?
-                    .image
-                    .clone(),
-            )
-        };
         let image = options
             .image
             .clone()
-            .or_else(|| routers.iter().find_map(container))
+            .or_else(|| routers.iter().find_map(image_of))
             .ok_or(Error::NoRouter)?;
-        let api_server = api.spec.cluster_ip.parse().ok().zip(api.spec.ports.first());
-        let (suffix, host_port) = choose();
+        let api_server = match (api.spec.cluster_ip.parse(), api.spec.ports.first()) {
+            (Ok(ip), Some(port)) => Some(SocketAddr::new(ip, port.port)),
+            _ => None,
+        };
         Ok(Self {
             kubectl,
-            plan: Plan {
-                namespace: format!("weft-test-{suffix}"),
-                image,
-                host_port,
-            },
+            plan: unique_plan(image),
             keep: options.keep,
             outside: options.outside,
             timeout: options.timeout,
             nodes,
             routers,
             has_dns: !dns.items.is_empty(),
-            api_server: api_server.map(|(ip, port)| SocketAddr::new(ip, port.port)),
+            api_server,
             begin,
         })
     }
 
     async fn run(&self, progress: &mut dyn FnMut(&str)) -> Result<Report, Error> {
+        // Two DaemonSets, and the pod `single`.
         let expected = 2 * self.nodes.len() + 1;
         progress(&format!(
             "starting {expected} pods on {} nodes, in namespace {}",
             self.nodes.len(),
             self.plan.namespace
         ));
+        let objects = self.plan.objects().to_string();
         self.kubectl
-            .run(
-                &["create", "-f", "-"],
-                self.plan.objects().to_string().as_bytes(),
-            )
+            .run(&["create", "-f", "-"], objects.as_bytes())
             .await?;
+
         // Query the routers while the pods start.
         let (routers, started) = tokio::join!(self.ask_routers(), self.start(expected, progress));
         let (pods, started) = started?;
         let cluster = self.cluster(&pods, &routers).await?;
+
         let names: Vec<String> = self
             .nodes
             .iter()
@@ -203,14 +186,12 @@ impl Test {
             .collect();
         let mut outcomes = checks::routers::evaluate(&names, &routers);
         outcomes.push(started);
-        for (what, checks) in [
-            ("connectivity", checks::quick(&cluster)),
-            ("large transfers and encryption", checks::thorough(&cluster)),
-        ] {
-            progress(&format!("checking {what}"));
-            outcomes.extend(self.execute(&checks, progress).await);
-        }
+        progress("checking connectivity");
+        outcomes.extend(self.execute(&checks::quick(&cluster), progress).await);
+        progress("checking large transfers and encryption");
+        outcomes.extend(self.execute(&checks::thorough(&cluster), progress).await);
         checks::skip_external_if_offline(&cluster, &mut outcomes);
+
         Ok(Report {
             ok: outcomes
                 .iter()
@@ -226,9 +207,10 @@ impl Test {
     async fn clean_up(&self, progress: &mut dyn FnMut(&str)) {
         let namespace = &self.plan.namespace;
         if self.keep {
-            return progress(&format!(
+            progress(&format!(
                 "keeping the test pods: 'kubectl delete namespace {namespace}' removes them"
             ));
+            return;
         }
         let words = [
             "delete",
@@ -247,6 +229,7 @@ impl Test {
 
     /// Runs `weft status` and `weft doctor` in every ready router pod.
     async fn ask_routers(&self) -> Vec<Router> {
+        // Each router takes two `kubectl` processes.
         let limit = Semaphore::new(CONCURRENCY / 2);
         let ask = async |pod: &Pod| {
             // `acquire` cannot fail, because the semaphore is never closed.
@@ -279,86 +262,84 @@ impl Test {
         expected: usize,
         progress: &mut dyn FnMut(&str),
     ) -> Result<(Vec<Pod>, Outcome), Error> {
-        let namespace = ["-n", self.plan.namespace.as_str()];
+        let pods = self.wait_for_pods(expected, progress).await?;
+        let mut failures = Vec::new();
+        if pods.len() < expected {
+            failures.push(Failure {
+                tried: "test pods".to_owned(),
+                found: format!("only {} of {expected} pods were created", pods.len()),
+            });
+        }
+        let (ready, late): (Vec<Pod>, Vec<Pod>) = pods.into_iter().partition(Pod::is_ready);
+        if !late.is_empty() {
+            failures.extend(self.explain_late(&late).await?);
+        }
+
+        if ready.is_empty() {
+            let why = match failures.first() {
+                Some(failure) => failure.found.as_str(),
+                None => "see 'kubectl get events -A'",
+            };
+            return Err(Error::NoPod(why.to_owned()));
+        }
+        let advice = "Run again with --keep and see 'kubectl describe pod'. The checks below skip \
+                      these pods.";
+        let description = "test pods start on every node";
+        let outcome = Outcome::evaluated("pods-start", description, failures, advice);
+        Ok((ready, outcome))
+    }
+
+    /// Returns all test pods, once the `expected` number is ready or the timeout has passed.
+    async fn wait_for_pods(
+        &self,
+        expected: usize,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<Vec<Pod>, Error> {
         let begin = now();
-        let pods = loop {
-            let pods = self
-                .kubectl
-                .get::<List<Pod>>(&[&["pods"][..], &namespace].concat())
-                .await?
-                .items;
+        loop {
+            let pods: Vec<Pod> = self.list(&["pods"]).await?;
             let ready = pods.iter().filter(|pod| pod.is_ready()).count();
             if ready >= expected || begin.elapsed() > self.timeout {
                 progress(&format!(
                     "{ready} of {expected} pods are ready after {:.1} s",
                     begin.elapsed().as_secs_f64()
                 ));
-                break pods;
+                return Ok(pods);
             }
             sleep(POLL_INTERVAL).await;
-        };
-        let (ready, late): (Vec<Pod>, Vec<Pod>) = pods.into_iter().partition(Pod::is_ready);
+        }
+    }
+
+    /// Says why each of these pods is not ready, from its status or else its last warning.
+    async fn explain_late(&self, late: &[Pod]) -> Result<Vec<Failure>, Error> {
+        let words = ["events", "--field-selector", "type=Warning"];
+        let events: Vec<Event> = self.list(&words).await?;
         let mut failures = Vec::new();
-        if ready.len() + late.len() < expected {
-            let found = format!(
-                "only {} of {expected} pods were created",
-                ready.len() + late.len()
-            );
+        for pod in late {
+            let event = events
+                .iter()
+                .rfind(|event| event.involved_object.name == pod.metadata.name);
+            let why = pod
+                .waiting_reason()
+                .or_else(|| event.map(|event| event.message.clone()));
             failures.push(Failure {
-                tried: "test pods".to_owned(),
-                found,
+                tried: format!("{} on {}", pod.metadata.name, pod.spec.node_name),
+                found: why.unwrap_or_else(|| "still starting".to_owned()),
             });
         }
-        if !late.is_empty() {
-            let words = [
-                &["events", "--field-selector", "type=Warning"][..],
-                &namespace,
-            ]
-            .concat();
-            let events = self.kubectl.get::<List<Event>>(&words).await?.items;
-            for pod in &late {
-                let event = events
-                    .iter()
-                    .rev()
-                    .find(|event| event.involved_object.name == pod.metadata.name);
-                let why = pod
-                    .waiting_reason()
-                    .or_else(|| event.map(|event| event.message.clone()));
-                let tried = format!("{} on {}", pod.metadata.name, pod.spec.node_name);
-                failures.push(Failure {
-                    tried,
-                    found: why.unwrap_or_else(|| "still starting".to_owned()),
-                });
-            }
-        }
-        if ready.is_empty() {
-            let why = failures
-                .first()
-                .map_or("see 'kubectl get events -A'", |failure| {
-                    failure.found.as_str()
-                });
-            return Err(Error::NoPod(why.to_owned()));
-        }
-        let advice = "Run again with --keep and see 'kubectl describe pod'. The checks below skip \
-                      these pods.";
-        Ok((
-            ready,
-            Outcome::evaluated(
-                "pods-start",
-                "test pods start on every node",
-                failures,
-                advice,
-            ),
-        ))
+        Ok(failures)
+    }
+
+    /// Lists objects in the test namespace.
+    async fn list<T: DeserializeOwned>(&self, words: &[&str]) -> Result<Vec<T>, Error> {
+        let words = [words, &["-n", self.plan.namespace.as_str()]].concat();
+        Ok(self.kubectl.get::<List<T>>(&words).await?.items)
     }
 
     /// Collects the inputs of the checks.
     async fn cluster(&self, pods: &[Pod], routers: &[Router]) -> Result<Cluster, Error> {
-        let services = self
-            .kubectl
-            .get::<List<Service>>(&["services", "-n", &self.plan.namespace])
-            .await?;
-        let called = |name: &str| {
+        let services: Vec<Service> = self.list(&["services"]).await?;
+        let with_prefix = |name: &str| {
             let mut found: Vec<TestPod> = pods
                 .iter()
                 .filter(|pod| pod.metadata.name.starts_with(name))
@@ -368,11 +349,10 @@ impl Test {
             found
         };
         Ok(Cluster {
-            pods: called("pods-"),
-            hosts: called("hosts-"),
-            single: called("single").pop(),
+            pods: with_prefix("pods-"),
+            hosts: with_prefix("hosts-"),
+            single: with_prefix("single").pop(),
             services: services
-                .items
                 .into_iter()
                 .map(|one| (one.metadata.name.clone(), one))
                 .collect(),
@@ -381,13 +361,13 @@ impl Test {
             has_dns: self.has_dns,
             api_server: self.api_server,
             outside: self.outside,
-            secret: checks::routers::expects_encryption(routers),
+            encryption: checks::routers::expects_encryption(routers),
         })
     }
 
     /// Runs checks, and retries the failed ones once.
     async fn execute(&self, checks: &[Check], progress: &mut dyn FnMut(&str)) -> Vec<Outcome> {
-        let mut outcomes = self.once(checks).await;
+        let mut outcomes = self.execute_once(checks).await;
         let failed = |outcome: &Outcome| outcome.verdict == Verdict::Failed;
         let again: Vec<Check> = checks
             .iter()
@@ -395,25 +375,23 @@ impl Test {
             .filter(|(_, outcome)| failed(outcome))
             .map(|(check, _)| check.clone())
             .collect();
-        if !again.is_empty() {
-            let have = if again.len() == 1 {
-                "check has"
-            } else {
-                "checks have"
-            };
-            progress(&format!("{} {have} failed; trying again", again.len()));
-            sleep(RETRY_DELAY).await;
-            let mut second = self.once(&again).await.into_iter();
-            for outcome in outcomes.iter_mut().filter(|outcome| failed(outcome)) {
-                if let Some(second) = second.next() {
-                    *outcome = second;
-                }
-            }
+        let have = match again.len() {
+            0 => return outcomes,
+            1 => "check has",
+            _ => "checks have",
+        };
+
+        progress(&format!("{} {have} failed; trying again", again.len()));
+        sleep(RETRY_DELAY).await;
+        let retried = self.execute_once(&again).await;
+        let to_replace = outcomes.iter_mut().filter(|outcome| failed(outcome));
+        for (outcome, retried) in to_replace.zip(retried) {
+            *outcome = retried;
         }
         outcomes
     }
 
-    async fn once(&self, checks: &[Check]) -> Vec<Outcome> {
+    async fn execute_once(&self, checks: &[Check]) -> Vec<Outcome> {
         // Checks that share an action run it only once.
         let mut work: BTreeMap<String, BTreeSet<Action>> = BTreeMap::new();
         for attempt in checks.iter().flat_map(|check| &check.attempts) {
@@ -421,6 +399,7 @@ impl Test {
                 .or_default()
                 .insert(attempt.action.clone());
         }
+
         let limit = Semaphore::new(CONCURRENCY);
         let probing = work.into_iter().map(|(pod, actions)| {
             let limit = &limit;
@@ -430,33 +409,19 @@ impl Test {
             }
         });
         let findings: Findings = join_all(probing).await.into_iter().flatten().collect();
-        let nothing = || ActionResult::Failed {
-            why: ActionError::Other("action was not run".to_owned()),
-            after: 0,
-        };
-        let evaluate = |check: &Check| {
-            let found = check.attempts.iter().map(|attempt| {
-                findings
-                    .get(&(attempt.from.clone(), attempt.action.clone()))
-                    .cloned()
-                    .unwrap_or_else(nothing)
-            });
-            check.evaluate(&found.collect::<Vec<_>>())
-        };
-        checks.iter().map(evaluate).collect()
+        checks
+            .iter()
+            .map(|check| evaluate(check, &findings))
+            .collect()
     }
 
     /// Runs actions in one test pod.
-    async fn probe(
-        &self,
-        pod: String,
-        actions: Vec<Action>,
-    ) -> Vec<((String, Action), ActionResult)> {
-        let order = serde_json::json!(actions).to_string();
+    async fn probe(&self, pod: String, actions: Vec<Action>) -> Findings {
+        let request = serde_json::json!(actions).to_string();
         let target = ["-n", self.plan.namespace.as_str(), pod.as_str()];
         let found = self
             .kubectl
-            .weft::<Vec<ActionResult>>(&target, &["connectivity-test", "probe", &order])
+            .weft::<Vec<ActionResult>>(&target, &["connectivity-test", "probe", &request])
             .await;
         let found = match found {
             Ok(found) if found.len() == actions.len() => found,
@@ -464,11 +429,7 @@ impl Test {
                 let why = other
                     .err()
                     .unwrap_or_else(|| "the test pod runs a different version of Weft".to_owned());
-                let failed = ActionResult::Failed {
-                    why: ActionError::Other(format!("kubectl exec: {why}")),
-                    after: 0,
-                };
-                vec![failed; actions.len()]
+                vec![not_run(format!("kubectl exec: {why}")); actions.len()]
             }
         };
         actions
@@ -477,6 +438,30 @@ impl Test {
             .zip(found)
             .collect()
     }
+}
+
+fn evaluate(check: &Check, findings: &Findings) -> Outcome {
+    let mut results = Vec::new();
+    for attempt in &check.attempts {
+        let key = (attempt.from.clone(), attempt.action.clone());
+        let result = findings.get(&key).cloned();
+        results.push(result.unwrap_or_else(|| not_run("action was not run".to_owned())));
+    }
+    check.evaluate(&results)
+}
+
+fn not_run(reason: String) -> ActionResult {
+    ActionResult::Failed {
+        why: ActionError::Other(reason),
+        after: 0,
+    }
+}
+
+/// Returns Weft's image in a router pod.
+fn image_of(pod: &Pod) -> Option<String> {
+    let name = container_of(pod);
+    let container = pod.spec.containers.iter().find(|one| one.name == name)?;
+    Some(container.image.clone())
 }
 
 /// Returns the name of the container that runs `weft` in a router pod.
@@ -489,18 +474,24 @@ fn container_of(pod: &Pod) -> &str {
     named.map_or("weft", |container| container.name.as_str())
 }
 
-/// Chooses a namespace suffix and a host port, so that concurrent runs do not collide.
-fn choose() -> (String, u16) {
+/// Derives a namespace and host ports from the time, so that concurrent runs do not collide.
+fn unique_plan(image: String) -> Plan {
+    /// Without vowels, a suffix cannot spell a word.
+    const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+
     let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     let mut number = since.as_secs().wrapping_mul(1_000_000) + u64::from(since.subsec_micros());
-    let port = 21_000 + u16::try_from(number % 4_000).unwrap_or_default() * 2;
-    let mut suffix = String::new();
+    // A run takes two ports in a row, below the NodePorts, which start at 30000.
+    let host_port = 21_000 + u16::try_from(number % 4_000).unwrap_or_default() * 2;
+    let mut namespace = "weft-test-".to_owned();
     for _ in 0..5 {
-        // No vowels, so the suffix cannot spell a word.
-        suffix.push(char::from(
-            b"bcdfghjklmnpqrstvwxz2456789"[usize::try_from(number % 27).unwrap_or_default()],
-        ));
+        let digit = usize::try_from(number % 27).unwrap_or_default();
+        namespace.push(char::from(ALPHABET[digit]));
         number /= 27;
     }
-    (suffix, port)
+    Plan {
+        namespace,
+        image,
+        host_port,
+    }
 }

@@ -2,7 +2,8 @@
 //! echoes data.
 //!
 //! ```text
-//! TCP:  "hello MARKER\n"  ──►  one line of JSON        "echo\n" followed by data  ──►  the same data
+//! TCP:  "hello MARKER\n"  ──►  one line of JSON
+//!       "echo\n" DATA     ──►  the same data
 //! UDP:  "MARKER\n……"      ──►  one line of JSON, padded to the size of the request
 //! ```
 
@@ -37,20 +38,16 @@ pub fn serve(port: u16) -> io::Result<()> {
     runtime.block_on(async {
         let pod: Arc<str> = std::env::var("POD").unwrap_or_default().into();
         let tcp = listen(port).await?;
-        let v4 = datagrams(
-            Domain::IPV4,
-            SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port),
-        )?;
+        let v4 = bind_udp((Ipv4Addr::UNSPECIFIED, port).into())?;
         // Ignore errors: joining the group fails on a host without a multicast route, as in some
         // clouds.
         let _ = v4.join_multicast_v4(GROUP, Ipv4Addr::UNSPECIFIED);
         tokio::spawn(answer_datagrams(v4, Arc::clone(&pod)));
-        if let Ok(v6) = datagrams(
-            Domain::IPV6,
-            SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port),
-        ) {
+        // The host may have no IPv6.
+        if let Ok(v6) = bind_udp((Ipv6Addr::UNSPECIFIED, port).into()) {
             tokio::spawn(answer_datagrams(v6, Arc::clone(&pod)));
         }
+
         // The server is PID 1 of its container, and PID 1 ignores SIGTERM unless it installs a
         // handler.
         let mut end = signal(SignalKind::terminate())?;
@@ -59,6 +56,7 @@ pub fn serve(port: u16) -> io::Result<()> {
                 _ = end.recv() => return Ok(()),
                 accepted = tcp.accept() => match accepted {
                     Ok((stream, from)) => {
+                        // The dual-stack listener shows IPv4 clients as mapped addresses.
                         let answering = answer(stream, from.ip().to_canonical(), Arc::clone(&pod));
                         tokio::spawn(timeout(LIFETIME, answering));
                     }
@@ -77,9 +75,10 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-fn datagrams(domain: Domain, at: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
-    if domain == Domain::IPV6 {
+fn bind_udp(at: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(at), Type::DGRAM, Some(Protocol::UDP))?;
+    if at.is_ipv6() {
+        // IPv4 has its own socket on this port.
         socket.set_only_v6(true)?;
     }
     socket.set_nonblocking(true)?;
@@ -122,6 +121,7 @@ async fn answer_datagrams(socket: UdpSocket, pod: Arc<str>) {
         let request = String::from_utf8_lossy(&buffer[..size.min(256)]).into_owned();
         let mut answer = line(&pod, from.ip(), request.lines().next().unwrap_or_default());
         answer.resize(answer.len().max(size), b' ');
+        // The client sends its request again if it gets no response.
         let _ = socket.send_to(&answer, from).await;
     }
 }

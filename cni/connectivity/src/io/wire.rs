@@ -3,22 +3,24 @@
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{
-    AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, SockaddrLike, SockaddrStorage,
-    recvfrom, setsockopt, socket, sockopt,
+    AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, SockaddrStorage, recvfrom,
+    setsockopt, socket, sockopt,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
+use super::now;
 use crate::action::ActionResult;
 
 /// The number of bytes captured of each packet. This suffices because the markers are near the
 /// start of a packet.
 const LENGTH: usize = 2048;
+/// The requested size of the socket's receive buffer, in bytes.
 const BUFFER: usize = 16 << 20;
 
 /// Captures on the interface that has the address `at`. Blocks the thread for `time`.
@@ -38,13 +40,19 @@ pub(super) fn capture(
         SockFlag::SOCK_CLOEXEC,
         SockProtocol::EthAll,
     )?;
+    // The timeout lets the loop end on a silent host.
     setsockopt(&fd, sockopt::ReceiveTimeout, &TimeVal::milliseconds(100))?;
+    // The default buffer works too, but loses more packets.
     let _ = setsockopt(&fd, sockopt::RcvBuf, &BUFFER);
-    let (mut packets, mut secrets, mut controls) = (0, 0, 0);
+
+    let mut packets = 0;
+    let mut secrets = 0;
+    let mut controls = 0;
     let mut buffer = vec![0; LENGTH];
     let begin = now();
     while begin.elapsed() < time {
         match recvfrom::<LinkAddr>(fd.as_raw_fd(), &mut buffer) {
+            // The socket is not bound, so it sees the packets of all interfaces.
             Ok((size, Some(from))) if from.ifindex() == index => {
                 let contains = |marker: &str| {
                     buffer[..size.min(LENGTH)]
@@ -66,38 +74,21 @@ pub(super) fn capture(
     })
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the shell in io/ reads the clock"
-)]
-fn now() -> Instant {
-    Instant::now()
-}
-
 /// Returns the index of the interface that has the address `at`.
 fn interface(at: IpAddr) -> io::Result<usize> {
-    let has = |address: &SockaddrStorage| match address.family() {
-        Some(AddressFamily::Inet) => {
-            address
-                .as_sockaddr_in()
-                .map(|address| IpAddr::V4(address.ip()))
-                == Some(at)
+    for interface in getifaddrs()? {
+        if interface.address.as_ref().and_then(ip_of) == Some(at) {
+            let index = if_nametoindex(interface.interface_name.as_str())?;
+            return usize::try_from(index).map_err(io::Error::other);
         }
-        Some(AddressFamily::Inet6) => {
-            address
-                .as_sockaddr_in6()
-                .map(|address| IpAddr::V6(address.ip()))
-                == Some(at)
-        }
-        _ => false,
-    };
-    let found = getifaddrs()?.find(|interface| interface.address.as_ref().is_some_and(has));
-    let missing = || {
-        io::Error::new(
-            io::ErrorKind::NotFound,
-            format!("no interface has the address {at}"),
-        )
-    };
-    let index = if_nametoindex(found.ok_or_else(missing)?.interface_name.as_str())?;
-    usize::try_from(index).map_err(io::Error::other)
+    }
+    let message = format!("no interface has the address {at}");
+    Err(io::Error::new(io::ErrorKind::NotFound, message))
+}
+
+fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
+    match address.as_sockaddr_in() {
+        Some(ipv4) => Some(ipv4.ip().into()),
+        None => Some(address.as_sockaddr_in6()?.ip().into()),
+    }
 }
