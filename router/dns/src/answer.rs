@@ -60,41 +60,50 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
     let Ok(asked) = query.sole_question() else {
         return Reply::Answer(error(&query, OptRcode::FORMERR));
     };
+
     let name = asked.qname().to_string().to_ascii_lowercase();
     let Some(found) = zone.find_nearest(&name, scope) else {
         return Reply::Forward;
     };
+
+    // These checks follow the lookup, so that they do not apply to forwarded queries.
     if query.opt().is_some_and(|opt| opt.version() != 0) {
         return Reply::Answer(error(&query, OptRcode::BADVERS));
     }
     let kind = asked.qtype();
-    if matches!(kind, Rtype::AXFR | Rtype::IXFR)
-        || !matches!(asked.qclass(), Class::IN | Class::ANY)
-    {
+    let is_zone_transfer = matches!(kind, Rtype::AXFR | Rtype::IXFR);
+    if is_zone_transfer || !matches!(asked.qclass(), Class::IN | Class::ANY) {
         return Reply::Answer(error(&query, OptRcode::REFUSED));
     }
+
+    let answer = authoritative(&query, &name, kind, &found, transport);
+    Reply::Answer(answer.unwrap_or_else(|_| error(&query, OptRcode::SERVFAIL)))
+}
+
+/// Builds the response with the records of the type `kind` that were found for `name`.
+fn authoritative(
+    query: &Message<&[u8]>,
+    name: &str,
+    kind: Rtype,
+    found: &Found<'_>,
+    transport: Transport,
+) -> Result<Vec<u8>, EncodeError> {
+    let mut records = records(name, found)?;
+    records.retain(|record| kind == Rtype::ANY || kind == record.rtype());
+    if matches!(kind, Rtype::A | Rtype::AAAA) && !records.is_empty() {
+        // Most clients use the first address. Query IDs are random, so rotating by the ID spreads
+        // the load evenly.
+        let first = usize::from(query.header().id()) % records.len();
+        records.rotate_left(first);
+    }
+
     let rcode = if found.exists {
         OptRcode::NOERROR
     } else {
         OptRcode::NXDOMAIN
     };
-    let answer = records(&name, &found).and_then(|mut records| {
-        records.retain(|record| kind == Rtype::ANY || kind == record.rtype());
-        if matches!(kind, Rtype::A | Rtype::AAAA) {
-            // Most clients use the first address. Query IDs are random, so rotating by the ID
-            // spreads the load evenly.
-            let first = usize::from(query.header().id()) % records.len().max(1);
-            records.rotate_left(first);
-        }
-        compose(
-            &query,
-            rcode,
-            &records,
-            Some(found.zone),
-            max_size(&query, transport),
-        )
-    });
-    Reply::Answer(answer.unwrap_or_else(|_| error(&query, OptRcode::SERVFAIL)))
+    let max_size = max_size(query, transport);
+    compose(query, rcode, &records, Some(found.zone), max_size)
 }
 
 /// Builds the SERVFAIL response for a query that could not be forwarded or got no upstream
@@ -118,15 +127,17 @@ pub(crate) fn refusal(query: &[u8]) -> Vec<u8> {
 /// Whether a message from an upstream resolver is the response to this query.
 #[must_use]
 pub(crate) fn is_answer(message: &[u8], query: &[u8]) -> bool {
-    let messages = Message::from_octets(message)
-        .ok()
-        .zip(Message::from_octets(query).ok());
-    messages.is_some_and(|(message, query)| {
-        // Some error responses omit the question section.
-        let blank =
-            message.header_counts().qdcount() == 0 && message.header().id() == query.header().id();
-        message.is_answer(&query) || blank && message.header().qr()
-    })
+    let Ok(message) = Message::from_octets(message) else {
+        return false;
+    };
+    let Ok(query) = Message::from_octets(query) else {
+        return false;
+    };
+    // Some error responses omit the question section.
+    if message.header_counts().qdcount() == 0 {
+        return message.header().qr() && message.header().id() == query.header().id();
+    }
+    message.is_answer(&query)
 }
 
 /// Whether an upstream response ends the lookup. Like glibc, the server tries the next resolver
@@ -154,14 +165,13 @@ pub(crate) fn is_truncated(response: &[u8]) -> bool {
 /// Truncates a complete response to the answer records that fit the UDP size of `query`; `None` if
 /// either is malformed.
 pub(crate) fn truncate(response: &[u8], query: &[u8]) -> Option<Vec<u8>> {
-    let (whole, query) = (
-        Message::from_octets(response).ok()?,
-        Message::from_octets(query).ok()?,
-    );
+    let whole = Message::from_octets(response).ok()?;
+    let query = Message::from_octets(query).ok()?;
     let builder = MessageBuilder::from_target(StaticCompressor::new(Vec::new())).ok()?;
     let mut answer = builder.start_answer(&query, whole.header().rcode()).ok()?;
     *answer.header_mut() = whole.header();
     answer.header_mut().set_tc(true);
+
     answer.set_push_limit(max_size(&query, Transport::Udp) + 1); // The limit is exclusive.
     for record in whole.answer().ok()?.limit_to::<AllRecordData<_, _>>() {
         if answer.push(record.ok()?).is_err() {
@@ -186,12 +196,13 @@ impl From<PushError> for EncodeError {
 fn records(name: &str, found: &Found<'_>) -> Result<Vec<Data>, EncodeError> {
     let mut records: Vec<Data> = Vec::new();
     records.extend(found.addresses.iter().map(|address| match address {
-        IpAddr::V4(four) => Data::A(A::new(*four)),
-        IpAddr::V6(six) => Data::Aaaa(Aaaa::new(*six)),
+        IpAddr::V4(ipv4) => Data::A(A::new(*ipv4)),
+        IpAddr::V6(ipv6) => Data::Aaaa(Aaaa::new(*ipv6)),
     }));
     if let Some(target) = &found.name {
         records.push(Ptr::new(parse(target)?).into());
     }
+    // Only the apex of a zone has SOA and NS records.
     if name == found.zone {
         records.extend([
             start_of_authority(found.zone)?,
@@ -203,18 +214,12 @@ fn records(name: &str, found: &Found<'_>) -> Result<Vec<Data>, EncodeError> {
 
 /// Returns the SOA record of a zone, with the values that RFC 6303 gives for locally served zones.
 fn start_of_authority(zone: &str) -> Result<Data, EncodeError> {
-    let seconds = Ttl::from_secs;
-    let (refresh, retry, expire) = (seconds(3600), seconds(1200), seconds(604_800));
-    Ok(Soa::new(
-        parse(zone)?,
-        parse("nobody.invalid")?,
-        Serial(1),
-        refresh,
-        retry,
-        expire,
-        TTL,
-    )
-    .into())
+    let primary = parse(zone)?;
+    let mailbox = parse("nobody.invalid")?;
+    let refresh = Ttl::from_secs(3600);
+    let retry = Ttl::from_secs(1200);
+    let expire = Ttl::from_secs(604_800);
+    Ok(Soa::new(primary, mailbox, Serial(1), refresh, retry, expire, TTL).into())
 }
 
 fn parse(name: &str) -> Result<Name<Vec<u8>>, EncodeError> {
@@ -237,8 +242,8 @@ fn error(query: &Message<&[u8]>, rcode: OptRcode) -> Vec<u8> {
     compose(query, rcode, &[], None, MIN_UDP_SIZE.into()).unwrap_or_default()
 }
 
-/// Encodes a response. Without records, it carries the zone's SOA in the authority section (RFC
-/// 2308). If the records exceed `max_size` bytes, it has those that fit and the TC bit. Most
+/// Encodes a response. Without records, it carries the zone's SOA in the authority section
+/// (RFC 2308). If the records exceed `max_size` bytes, it has those that fit and the TC bit. Most
 /// clients then retry over TCP, but musl before 1.2.4 uses what it got.
 fn compose(
     query: &Message<&[u8]>,
@@ -249,7 +254,8 @@ fn compose(
 ) -> Result<Vec<u8>, EncodeError> {
     let mut message =
         MessageBuilder::from_target(StaticCompressor::new(Vec::new())).map_err(|_| EncodeError)?;
-    let (header, asked) = (message.header_mut(), query.header());
+    let asked = query.header();
+    let header = message.header_mut();
     header.set_id(asked.id());
     header.set_qr(true);
     header.set_opcode(asked.opcode());
@@ -257,6 +263,7 @@ fn compose(
     header.set_ra(true);
     header.set_aa(zone.is_some());
     header.set_rcode(rcode.rcode());
+
     let mut questions = message.question();
     // Echo the question only if there is exactly one. Several questions could exceed the maximum
     // response size.
@@ -264,6 +271,7 @@ fn compose(
     if let Some(asked) = &asked {
         questions.push(asked)?;
     }
+
     let mut answer = questions.answer();
     answer.set_push_limit(max_size + 1); // The limit is exclusive.
     if let Some(asked) = &asked {
@@ -278,8 +286,11 @@ fn compose(
         }
     }
     answer.clear_push_limit();
+
     let mut authority = answer.authority();
-    if let (Some(zone), true) = (zone, records.is_empty()) {
+    if records.is_empty()
+        && let Some(zone) = zone
+    {
         authority.push((parse(zone)?, TTL, start_of_authority(zone)?))?;
     }
     finish(authority.additional(), query, rcode)

@@ -52,12 +52,9 @@ impl Clients {
     pub fn new(clients: impl IntoIterator<Item = Client>, policies: Arc<Policies>) -> Self {
         let mut by_address = BTreeMap::new();
         for client in clients.into_iter().map(Arc::new) {
-            by_address.extend(
-                client
-                    .addresses
-                    .iter()
-                    .map(|address| (*address, Arc::clone(&client))),
-            );
+            for address in &client.addresses {
+                by_address.insert(*address, Arc::clone(&client));
+            }
         }
         Self {
             by_address,
@@ -90,30 +87,35 @@ impl Clients {
             Transport::Tcp => Protocol::Tcp,
         };
         let key = (self.account(sender), resolver, protocol);
-        let allows = |(address, client): (&IpAddr, &Arc<Client>)| {
-            let port = Some((protocol, resolver.port()));
+        if let Some(verdict) = self.verdicts.get(&key) {
+            return *verdict;
+        }
+        let verdict = self.evaluate(sender, resolver, protocol);
+        self.verdicts.insert(key, verdict);
+        verdict
+    }
+
+    fn evaluate(&self, sender: IpAddr, resolver: SocketAddr, protocol: Protocol) -> bool {
+        let allows = |address: IpAddr, client: &Client| {
+            if client.awaits_policies || client.is_internal {
+                return false;
+            }
             let connection = Connection {
-                client: *address,
+                client: address,
                 server: resolver.ip(),
-                port,
+                port: Some((protocol, resolver.port())),
             };
-            !client.awaits_policies
-                && !client.is_internal
-                && connection.evaluate(&self.policies).is_ok()
+            connection.evaluate(&self.policies).is_ok()
         };
-        *self
-            .verdicts
-            .entry(key)
-            .or_insert_with(|| match self.by_address.get_key_value(&sender) {
-                Some(client) => allows(client),
-                // The source address is unknown, so any container without anti-spoofing could have
-                // sent the query. Forward it only if the policies allow every such container to
-                // reach the resolver.
-                None => self
-                    .by_address
-                    .iter()
-                    .filter(|(_, client)| !client.spoof_check)
-                    .all(allows),
-            })
+        if let Some(client) = self.get(sender) {
+            return allows(sender, client);
+        }
+
+        // The source address is unknown, so any container without anti-spoofing could have sent the
+        // query. Forward it only if the policies allow every such container to reach the resolver.
+        self.by_address
+            .iter()
+            .filter(|(_, client)| !client.spoof_check)
+            .all(|(address, client)| allows(*address, client))
     }
 }

@@ -13,7 +13,7 @@ use std::ffi::OsString;
 use std::io;
 use std::net::{IpAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 use std::time::Duration;
 
@@ -50,6 +50,7 @@ struct Shared {
     slots: usize,
     zone: RwLock<Zone>,
     clients: Mutex<Clients>,
+    /// Wakes the queries that wait for the names of their container.
     clients_changed: Notify,
     /// Starts the server once the clients are set. An earlier start would forward queries that
     /// policies deny.
@@ -58,6 +59,14 @@ struct Shared {
 }
 
 impl Shared {
+    fn zone(&self) -> RwLockReadGuard<'_, Zone> {
+        self.zone.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn zone_mut(&self) -> RwLockWriteGuard<'_, Zone> {
+        self.zone.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn clients(&self) -> MutexGuard<'_, Clients> {
         self.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -78,6 +87,7 @@ pub enum Event {
 pub struct NameServer {
     shared: Arc<Shared>,
     events: mpsc::Receiver<Event>,
+    /// The thread ends when this is dropped.
     _running: oneshot::Sender<Infallible>,
 }
 
@@ -105,10 +115,10 @@ impl NameServer {
         thread::Builder::new()
             .name("weft-dns".to_owned())
             .spawn(move || {
-                match tokio::runtime::Builder::new_current_thread()
+                let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
-                    .build()
-                {
+                    .build();
+                match runtime {
                     Ok(runtime) => runtime.block_on(supervise("the DNS server", serve)),
                     Err(error) => tracing::error!(%error, "cannot start the DNS server"),
                 }
@@ -122,29 +132,17 @@ impl NameServer {
 
     /// Replaces the named containers of a peer, which may be this host.
     pub fn update(&self, peer: PeerName, containers: Vec<Arc<Named>>) {
-        self.shared
-            .zone
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .replace(peer, containers);
+        self.shared.zone_mut().replace(peer, containers);
     }
 
     /// Sets whether frames reach the containers of a peer.
     pub fn set_reachable(&self, peer: PeerName, is_reachable: bool) {
-        self.shared
-            .zone
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .set_reachable(peer, is_reachable);
+        self.shared.zone_mut().set_reachable(peer, is_reachable);
     }
 
     /// Sets the order of the sites, nearest first.
     pub fn set_sites(&self, sites: Vec<SiteId>) {
-        self.shared
-            .zone
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .set_sites(sites);
+        self.shared.zone_mut().set_sites(sites);
     }
 
     /// Replaces the set of local clients.
@@ -167,22 +165,23 @@ async fn run(bridge: &str, shared: &Arc<Shared>, report: &mpsc::Sender<Event>) {
     let mut last = None;
     loop {
         let sockets = Sockets::bind(bridge);
-        let state = sockets
-            .as_ref()
-            .map(drop)
-            .map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or(0)));
-        if last.as_ref() != Some(&state) && report.send(Event::State(state)).await.is_err() {
-            return;
+        let state = match &sockets {
+            Ok(_) => Ok(()),
+            Err(error) => Err(Errno::from_raw(error.raw_os_error().unwrap_or(0))),
+        };
+        if last != Some(state) {
+            if report.send(Event::State(state)).await.is_err() {
+                return;
+            }
+            last = Some(state);
         }
-        last = Some(state);
+
         if let Ok(sockets) = sockets {
             // The sockets are bound to an ifindex, so they must be reopened when the bridge is
             // recreated.
             let index = sockets.index;
-            serve::serve(sockets, shared, report, || {
-                if_nametoindex(bridge) == Ok(index)
-            })
-            .await;
+            let is_same_bridge = || if_nametoindex(bridge) == Ok(index);
+            serve::serve(sockets, shared, report, is_same_bridge).await;
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -217,22 +216,23 @@ fn bound(kind: SockType, bridge: &str) -> io::Result<OwnedFd> {
         None,
     )?;
     if kind == SockType::Stream {
-        setsockopt(&socket, sockopt::ReuseAddr, &true)?; // Earlier connections may still be closing.
+        // Earlier connections may still be closing.
+        setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     } else {
         // The rate limit counts a GSO frame once, so it must stay one query instead of
         // becoming 128.
         setsockopt(&socket, sockopt::UdpGroSegment, &true)?;
         // `SO_RCVBUFFORCE` and `SO_SNDBUFFORCE` fail in a user namespace. Fall back to the host's
         // buffer limits.
-        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
-            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &BUFFER))?;
-        setsockopt(&socket, sockopt::SndBufForce, &BUFFER)
-            .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &BUFFER))?;
+        if setsockopt(&socket, sockopt::RcvBufForce, &BUFFER).is_err() {
+            setsockopt(&socket, sockopt::RcvBuf, &BUFFER)?;
+        }
+        if setsockopt(&socket, sockopt::SndBufForce, &BUFFER).is_err() {
+            setsockopt(&socket, sockopt::SndBuf, &BUFFER)?;
+        }
     }
     setsockopt(&socket, sockopt::BindToDevice, &OsString::from(bridge))?;
-    bind(
-        socket.as_raw_fd(),
-        &SockaddrIn::from(SocketAddrV4::new(DNS_ADDRESS, PORT)),
-    )?;
+    let address = SockaddrIn::from(SocketAddrV4::new(DNS_ADDRESS, PORT));
+    bind(socket.as_raw_fd(), &address)?;
     Ok(socket)
 }

@@ -39,12 +39,9 @@ mod scope;
 mod slots;
 mod zone;
 
-use answer::refusal;
 pub use answer::{Reply, Transport, failure, reply};
 pub use clients::{Client, Clients};
 pub use io::{Event, NameServer, container_resolv_conf};
-use resolvers::resolvers;
 pub use scope::{Directory, Scope};
-use slots::Slots;
 pub use zone::nearest::SiteId;
 pub use zone::{Named, Zone};

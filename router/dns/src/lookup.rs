@@ -33,8 +33,11 @@ pub(crate) enum Step {
 
 /// The state of one forwarded query.
 pub(crate) struct Lookup {
+    /// The resolvers that have not been asked yet.
     remaining: VecDeque<SocketAddr>,
+    /// The resolvers that have no result yet, in the order in which they were asked.
     pending: Vec<SocketAddr>,
+    /// The latest response.
     response: Option<Vec<u8>>,
 }
 
@@ -54,15 +57,15 @@ impl Lookup {
         }
         if let Some(resolver) = self.remaining.pop_front() {
             self.pending.push(resolver);
-            return Step::Ask(
-                resolver,
-                if silent.contains(&resolver) {
-                    SILENT_HEAD_START
-                } else {
-                    HEAD_START
-                },
-            );
+            let head_start = if silent.contains(&resolver) {
+                SILENT_HEAD_START
+            } else {
+                HEAD_START
+            };
+            return Step::Ask(resolver, head_start);
         }
+
+        // With an error response in hand, the silent resolvers are not worth waiting for.
         let is_awaited = |resolver| self.response.is_none() || !silent.contains(resolver);
         if self.pending.iter().any(is_awaited) {
             Step::Wait
@@ -79,14 +82,13 @@ impl Lookup {
         silent: &mut Silent,
     ) {
         if response.as_deref().is_some_and(is_conclusive) {
-            silent.extend(
-                self.pending
-                    .iter()
-                    .take_while(|earlier| **earlier != resolver),
-            );
+            let overtaken = self.pending.iter().take_while(|other| **other != resolver);
+            silent.extend(overtaken);
         }
         self.pending.retain(|other| *other != resolver);
-        self.response = response.or(self.response.take());
+        if response.is_some() {
+            self.response = response;
+        }
     }
 }
 

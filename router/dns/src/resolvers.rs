@@ -36,21 +36,17 @@ pub(crate) fn resolvers(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> V
 pub(crate) fn for_container(text: &str, hostname: &str) -> String {
     let domains: Vec<&str> = match values(text, &["search", "domain"]).last() {
         Some(listed) => listed.collect(),
-        None => hostname
-            .split_once('.')
-            .map(|(_, domain)| domain)
-            .into_iter()
-            .collect(),
+        None => Vec::from_iter(hostname.split_once('.').map(|(_, domain)| domain)),
     };
-    // systemd-resolved writes `search .` for an empty list.
-    let domains = domains
-        .into_iter()
-        .filter(|domain| ![".", DNS_DOMAIN].contains(domain));
-    let search = [DNS_DOMAIN]
-        .into_iter()
-        .chain(domains)
-        .collect::<Vec<_>>()
-        .join(" ");
+    let mut search = DNS_DOMAIN.to_owned();
+    for domain in domains {
+        // systemd-resolved writes `search .` for an empty list.
+        if domain != "." && domain != DNS_DOMAIN {
+            search.push(' ');
+            search.push_str(domain);
+        }
+    }
+
     let ndots = values(text, &["options"])
         .flatten()
         .filter(|option| option.starts_with("ndots:"))
@@ -64,8 +60,10 @@ pub(crate) fn for_container(text: &str, hostname: &str) -> String {
 /// Returns the remaining words of each line that starts with one of the `keywords`.
 fn values<'a>(text: &'a str, keywords: &[&str]) -> impl Iterator<Item = SplitWhitespace<'a>> {
     text.lines().filter_map(|line| {
-        let mut words = line.split(['#', ';']).next()?.split_whitespace();
-        keywords.contains(&words.next()?).then_some(words)
+        let before_comment = line.split(['#', ';']).next()?;
+        let mut words = before_comment.split_whitespace();
+        let keyword = words.next()?;
+        keywords.contains(&keyword).then_some(words)
     })
 }
 

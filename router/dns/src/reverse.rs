@@ -5,46 +5,72 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-/// For each address family: the bits per label, the radix of a label, and the bits per address.
-const V4: (usize, u32, usize) = (8, 10, 32);
-const V6: (usize, u32, usize) = (4, 16, 128);
+/// How the reverse names of one address family are written.
+#[derive(PartialEq, Eq)]
+struct Family {
+    label_bits: usize,
+    radix: u32,
+    address_bits: usize,
+}
+
+const V4: Family = Family {
+    label_bits: 8,
+    radix: 10,
+    address_bits: 32,
+};
+const V6: Family = Family {
+    label_bits: 4,
+    radix: 16,
+    address_bits: 128,
+};
+
+impl Family {
+    fn parse_label(&self, label: &str) -> Option<u128> {
+        // Accept only canonical numbers. `from_str_radix` would also take `07` and `+7`.
+        if label != "0" && label.starts_with(['0', '+']) {
+            return None;
+        }
+        let number = u128::from_str_radix(label, self.radix).ok()?;
+        (number >> self.label_bits == 0).then_some(number)
+    }
+}
 
 /// Parses a lowercase reverse name into an address, or into a network if the name has fewer labels.
 pub(super) fn network(name: &str) -> Option<IpNet> {
-    let four = name
-        .strip_suffix(".in-addr.arpa")
-        .map(|labels| (labels, V4));
-    let (labels, (bits, base, all)) =
-        four.or_else(|| Some((name.strip_suffix(".ip6.arpa")?, V6)))?;
-    let mut address = 0_u128;
+    let (labels, family) = match name.strip_suffix(".in-addr.arpa") {
+        Some(labels) => (labels, V4),
+        None => (name.strip_suffix(".ip6.arpa")?, V6),
+    };
+
+    let mut bits = 0_u128;
     let mut length = 0;
     for label in labels.rsplit('.') {
-        let number = u128::from_str_radix(label, base).ok()?;
-        // Accept only canonical numbers: reject forms such as `07` and `+7`.
-        let usual = label == "0"
-            || label.starts_with(|first: char| first.is_ascii_alphanumeric() && first != '0');
-        length += bits;
-        if length > all || number >> bits != 0 || !usual {
+        length += family.label_bits;
+        if length > family.address_bits {
             return None;
         }
-        address = address << bits | number;
+        bits = bits << family.label_bits | family.parse_label(label)?;
     }
-    let address = address << (all - length);
-    let prefix = u8::try_from(length).ok()?;
-    match u32::try_from(address) {
-        Ok(four) if all == V4.2 => IpNet::new(Ipv4Addr::from(four).into(), prefix).ok(),
-        _ => IpNet::new(Ipv6Addr::from(address).into(), prefix).ok(),
-    }
+    bits <<= family.address_bits - length;
+
+    let address = if family == V4 {
+        Ipv4Addr::from(u32::try_from(bits).ok()?).into()
+    } else {
+        Ipv6Addr::from(bits).into()
+    };
+    IpNet::new(address, u8::try_from(length).ok()?).ok()
 }
 
 /// Returns the reverse zone that contains `name`. The zone is the network prefix of `range`,
 /// rounded up to whole labels.
 pub(super) fn zone(name: &str, range: IpNet) -> &str {
-    let bits = if range.addr().is_ipv4() { V4.0 } else { V6.0 };
-    let labels = usize::from(range.prefix_len()).div_ceil(bits) + 2; // `in-addr.arpa` adds two labels.
-    let dots: Vec<usize> = name.rmatch_indices('.').map(|(at, _)| at).collect();
-    dots.get(labels.saturating_sub(1))
-        .map_or(name, |dot| &name[dot + 1..])
+    let family = if range.addr().is_ipv4() { V4 } else { V6 };
+    // `in-addr.arpa` and `ip6.arpa` add two labels.
+    let labels = usize::from(range.prefix_len()).div_ceil(family.label_bits) + 2;
+    match name.rmatch_indices('.').nth(labels - 1) {
+        Some((dot, _)) => &name[dot + 1..],
+        None => name,
+    }
 }
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ impl Scope<'_> {
                 .short(name, directory)
                 .or_else(|| self.with_network(name, directory));
         };
+        // Under the name of a namespace, only its own containers can have an alias.
         let is_owners_alias =
             |holder: &Named| holder.namespace() == Some(owner) && self.shares_network(holder);
         self.resolve_in_domain(name, directory)
@@ -64,19 +65,24 @@ impl Scope<'_> {
     /// A namespace called `com` must not capture the external names of other namespaces.
     pub fn owner<'n>(self, name: &'n str, directory: &impl Directory) -> Option<&'n str> {
         let (_, suffix) = name.split_once('.')?;
+        if self.namespace == Some(suffix) {
+            return Some(suffix);
+        }
         let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
         let is_protected = is_country || PROTECTED_DOMAINS.contains(&suffix);
-        (self.namespace == Some(suffix) || !is_protected && directory.has_namespace(suffix))
-            .then_some(suffix)
+        (!is_protected && directory.has_namespace(suffix)).then_some(suffix)
     }
 
     /// Looks in the client's namespace, then on its network, and last among the containers without
     /// a namespace.
     fn short<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let in_namespace = |holder: &Named| {
-            let is_visible =
-                || self.network.is_none() || self.shares_network(holder) || holder.is_called(name);
-            self.namespace.is_some() && holder.namespace() == self.namespace && is_visible()
+            if self.namespace.is_none() || holder.namespace() != self.namespace {
+                return false;
+            }
+            // From another network, a container is visible by its own names, but not by its
+            // aliases.
+            self.network.is_none() || self.shares_network(holder) || holder.is_called(name)
         };
         let without_namespace =
             |holder: &Named| holder.namespace().is_none() && holder.is_called(name);
@@ -110,15 +116,19 @@ impl Scope<'_> {
         if found.is_empty() {
             return None;
         }
+
+        // A container hides an exposed host with the same name.
         if found.iter().any(|holder| !holder.is_host) {
             found.retain(|holder| !holder.is_host);
         }
+        // Of several namespaces the client's own wins, or else the containers without one.
         if differ(found.iter().map(|holder| holder.namespace())) {
             let kept = self
                 .namespace
                 .filter(|own| found.iter().any(|holder| holder.namespace() == Some(own)));
             found.retain(|holder| holder.namespace() == kept);
         }
+        // Of several networks only the client's remains. Containers without one always stay.
         if differ(found.iter().filter_map(|holder| holder.network())) {
             found.retain(|holder| holder.network().is_none() || self.shares_network(holder));
         }
@@ -126,10 +136,12 @@ impl Scope<'_> {
     }
 }
 
+/// Whether there are at least two different values.
 fn differ<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
-    values
-        .next()
-        .is_some_and(|first| values.any(|value| value != first))
+    let Some(first) = values.next() else {
+        return false;
+    };
+    values.any(|value| value != first)
 }
 
 #[cfg(test)]

@@ -38,7 +38,8 @@ impl<S: Ord, T> Slots<S, T> {
                 *self.losses.entry(sender).or_default() += 1;
                 return false;
             };
-            *self.losses.entry(self.taken.remove(victim).0).or_default() += 1;
+            let (evicted, _) = self.taken.remove(victim);
+            *self.losses.entry(evicted).or_default() += 1;
         }
         self.taken.push((sender, make()));
         true

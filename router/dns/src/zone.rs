@@ -33,7 +33,8 @@ impl Named {
     /// Returns the container's namespace.
     #[must_use]
     pub fn namespace(&self) -> Option<&str> {
-        split_name(self.names.first()?).1
+        let (_, namespace) = split_name(self.names.first()?);
+        namespace
     }
 
     /// Returns the container's names and aliases, without the namespace.
@@ -70,12 +71,9 @@ impl Named {
     /// Whether the container has this name outside its network too.
     #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
-        self.names.iter().any(|full| split_name(full).0 == name)
-            && self
-                .registration
-                .network_only
-                .iter()
-                .all(|alias| alias != name)
+        let network_only = &self.registration.network_only;
+        let has_name = self.names.iter().any(|full| split_name(full).0 == name);
+        has_name && !network_only.iter().any(|alias| alias == name)
     }
 }
 
@@ -113,6 +111,18 @@ pub(super) struct Found<'a> {
     pub(super) name: Option<String>,
 }
 
+impl<'a> Found<'a> {
+    /// The result for a name that exists if it has addresses.
+    fn forward(zone: &'a str, addresses: BTreeSet<IpAddr>) -> Self {
+        Self {
+            zone,
+            exists: !addresses.is_empty(),
+            addresses,
+            name: None,
+        }
+    }
+}
+
 impl Zone {
     /// Creates an empty zone for containers with addresses in these ranges.
     #[must_use]
@@ -130,31 +140,40 @@ impl Zone {
         let before = self.of_peer.remove(&peer).into_iter().flatten();
         let mut gone: BTreeMap<_, _> = before.map(|old| (Arc::as_ptr(&old), old)).collect();
         for new in &containers {
-            if gone.remove(&Arc::as_ptr(new)).is_none() {
-                new.short_names()
-                    .into_iter()
-                    .for_each(|name| insert(&mut self.by_name, name.into(), new));
-                new.namespace()
-                    .into_iter()
-                    .for_each(|name| insert(&mut self.by_namespace, name.into(), new));
-                new.addresses
-                    .iter()
-                    .for_each(|address| insert(&mut self.by_address, *address, new));
+            let is_indexed = gone.remove(&Arc::as_ptr(new)).is_some();
+            if !is_indexed {
+                self.index(new);
             }
         }
         for old in gone.values() {
-            old.short_names()
-                .into_iter()
-                .for_each(|name| remove(&mut self.by_name, &name.into(), old));
-            old.namespace()
-                .into_iter()
-                .for_each(|name| remove(&mut self.by_namespace, &name.into(), old));
-            old.addresses
-                .iter()
-                .for_each(|address| remove(&mut self.by_address, address, old));
+            self.unindex(old);
         }
         if !containers.is_empty() {
             self.of_peer.insert(peer, containers);
+        }
+    }
+
+    fn index(&mut self, container: &Arc<Named>) {
+        for name in container.short_names() {
+            insert(&mut self.by_name, name.into(), container);
+        }
+        if let Some(namespace) = container.namespace() {
+            insert(&mut self.by_namespace, namespace.into(), container);
+        }
+        for address in &container.addresses {
+            insert(&mut self.by_address, *address, container);
+        }
+    }
+
+    fn unindex(&mut self, container: &Arc<Named>) {
+        for name in container.short_names() {
+            remove(&mut self.by_name, &name.into(), container);
+        }
+        if let Some(namespace) = container.namespace() {
+            remove(&mut self.by_namespace, &namespace.into(), container);
+        }
+        for address in &container.addresses {
+            remove(&mut self.by_address, address, container);
         }
     }
 
@@ -167,6 +186,7 @@ impl Zone {
         }
     }
 
+    /// Returns the containers that have this address.
     fn at(&self, address: IpAddr) -> impl Iterator<Item = &Named> {
         self.by_address
             .get(&address)
@@ -178,6 +198,7 @@ impl Zone {
     /// Looks up a name such as `ip-10-32-0-7`.
     fn by_address_name(&self, name: &str) -> Option<Vec<&Named>> {
         let holders = self.at(address_in(name)?);
+        // Only the first address of a container gives it such a name.
         let found: Vec<&Named> = holders
             .filter(|holder| holder.address_name().as_deref() == Some(name))
             .collect();
@@ -233,41 +254,48 @@ impl Zone {
                 name: None,
             });
         }
-        if let Some(name) = name
-            .strip_suffix(DNS_DOMAIN)
-            .and_then(|name| name.strip_suffix('.'))
+
+        if let Some(prefix) = name.strip_suffix(DNS_DOMAIN)
+            && let Some(name) = prefix.strip_suffix('.')
         {
-            let addresses = best_addresses(
-                &self.in_domain(name, scope).unwrap_or_default(),
-                &self.unreachable,
-            );
-            return Some(Found {
-                zone: DNS_DOMAIN,
-                exists: !addresses.is_empty(),
-                addresses,
-                name: None,
-            });
+            let containers = self.in_domain(name, scope).unwrap_or_default();
+            let addresses = best_addresses(&containers, &self.unreachable);
+            return Some(Found::forward(DNS_DOMAIN, addresses));
         }
-        let Some(network) = reverse::network(name) else {
-            let addresses = best_addresses(&self.without_domain(name, scope)?, &self.unreachable);
-            return Some(Found {
-                zone: name,
-                exists: !addresses.is_empty(),
-                addresses,
-                name: None,
-            });
+        if let Some(network) = reverse::network(name) {
+            return self.find_reverse(name, network, scope);
+        }
+
+        // Any other name is ours only if a container has it, and is then a zone of its own.
+        let containers = self.without_domain(name, scope)?;
+        let addresses = best_addresses(&containers, &self.unreachable);
+        Some(Found::forward(name, addresses))
+    }
+
+    /// Looks up the reverse `name` of an address or a prefix, which is `network`.
+    fn find_reverse<'a>(
+        &self,
+        name: &'a str,
+        network: IpNet,
+        scope: Scope<'_>,
+    ) -> Option<Found<'a>> {
+        let is_address = network.prefix_len() == network.max_prefix_len();
+        let target = if is_address {
+            self.at(network.addr())
+                .find_map(|container| self.reverse_name(container, scope))
+        } else {
+            None
         };
-        let whole = network.prefix_len() == network.max_prefix_len();
-        let mut containers = self.at(network.addr()).filter(|_| whole);
-        let target = containers.find_map(|container| self.reverse_name(container, scope));
         let zone = match self.ranges.iter().find(|range| range.contains(&network)) {
             Some(range) => reverse::zone(name, *range),
             None if target.is_none() => return None,
-            None => name, // a container with an address of another range
+            // A container has this address, although it is outside the ranges.
+            None => name,
         };
         Some(Found {
             zone,
-            exists: !whole || target.is_some(),
+            // NXDOMAIN for a prefix would deny all the addresses below it (RFC 8020).
+            exists: !is_address || target.is_some(),
             addresses: BTreeSet::new(),
             name: target,
         })
@@ -294,10 +322,8 @@ impl Directory for Zone {
 /// healthy.
 fn best_addresses(containers: &[&Named], unreachable: &BTreeSet<PeerName>) -> BTreeSet<IpAddr> {
     let rank = |one: &Named| {
-        (
-            !unreachable.contains(&one.peer),
-            one.registration.health.is_ready(),
-        )
+        let is_reachable = !unreachable.contains(&one.peer);
+        (is_reachable, one.registration.health.is_ready())
     };
     let best = containers.iter().map(|one| rank(one)).max();
     let chosen = containers.iter().filter(|one| Some(rank(one)) == best);
@@ -313,6 +339,7 @@ fn address_in(name: &str) -> Option<IpAddr> {
 }
 
 fn insert<K: Ord>(index: &mut BTreeMap<K, Holders>, key: K, container: &Arc<Named>) {
+    // Most keys have one holder, and a `Vec` would allocate for four.
     index
         .entry(key)
         .or_insert_with(|| Vec::with_capacity(1))

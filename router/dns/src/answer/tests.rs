@@ -216,7 +216,8 @@ fn unsupported_queries_get_the_standard_rcodes() {
         Rcode::NOTIMP
     );
     let mut newer = query("web.weft.internal", Rtype::A, Some(1232));
-    let version = newer.len() - 5; // The OPT record ends with: version (1 byte), flags (2), length (2).
+    // The OPT record ends with: version (1 byte), flags (2), length (2).
+    let version = newer.len() - 5;
     newer[version] = 1;
     assert_eq!(ask(&newer, Transport::Udp).opt_rcode(), OptRcode::BADVERS);
     let Reply::Answer(nothing) = reply(&zone(), Scope::default(), &[0; 12], Transport::Udp) else {
@@ -266,7 +267,12 @@ fn an_answer_is_never_answered() {
 
 proptest! {
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), cut in 0usize..60, at in 0usize..60, byte in any::<u8>()) {
+    fn no_bytes_make_it_panic(
+        bytes in proptest::collection::vec(any::<u8>(), 0..200),
+        cut in 0usize..60,
+        at in 0usize..60,
+        byte in any::<u8>(),
+    ) {
         let _ = reply(&zone(), Scope::default(), &bytes, Transport::Udp);
         let mut damaged = query("web.weft.internal", Rtype::A, Some(1232));
         damaged.truncate(damaged.len().saturating_sub(cut));

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -12,7 +12,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::{Event, Shared, Sockets, upstream};
-use crate::{Reply, Scope, Slots, Transport};
+use crate::answer::{failure, refusal};
+use crate::slots::Slots;
+use crate::{Reply, Scope, Transport};
 
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,53 +42,41 @@ impl Drop for Task {
     }
 }
 
-/// Serves queries until `is_good` reports that the sockets are no longer valid.
+/// Running tasks, by the [account](crate::Clients::account) of their client.
+type Tasks = Slots<Option<IpAddr>, Task>;
+
+/// Serves queries for as long as the bridge is the one that the sockets are bound to.
 pub(super) async fn serve(
     sockets: Sockets,
     shared: &Arc<Shared>,
     events: &Sender<Event>,
-    is_good: impl Fn() -> bool,
+    is_same_bridge: impl Fn() -> bool,
 ) {
     let udp = Arc::new(sockets.udp);
-    let (mut waiting, mut connections) = (
-        Slots::new(shared.slots),
-        Slots::new(shared.slots.div_ceil(2)),
-    );
+    let mut waiting = Tasks::new(shared.slots);
+    let mut connections = Tasks::new(shared.slots.div_ceil(2));
     let mut check = tokio::time::interval(INTERVAL);
     let mut buffer = vec![0; MAX_QUERY_SIZE];
     loop {
         tokio::select! {
             received = udp.recv_from(&mut buffer) => {
                 let Ok((length, from)) = received else { continue };
-                let query = &buffer[..length];
-                let answer = match reply(shared, from.ip(), query, Transport::Udp) {
-                    Reply::Answer(answer) if !awaits_names(shared, from.ip()) => answer,
-                    Reply::Ignore => continue,
-                    Reply::Answer(_) | Reply::Forward => {
-                        let later = answer_later(Arc::clone(&udp), Arc::clone(shared), from, query.to_vec());
-                        waiting.release(Task::is_done);
-                        if waiting.take(shared.clients().account(from.ip()), || Task(tokio::spawn(later))) {
-                            continue;
-                        }
-                        crate::failure(query)
-                    }
-                };
-                // Ignore send errors: the client retries if it gets no response.
-                let _ = udp.try_send_to(&answer, from);
+                handle_datagram(&udp, shared, &mut waiting, from, &buffer[..length]);
             }
             accepted = sockets.tcp.accept() => {
                 let Ok((stream, from)) = accepted else { continue };
                 let connection = serve_connection(stream, Arc::clone(shared), from.ip());
-                connections.release(Task::is_done);
-                connections.take(shared.clients().account(from.ip()), || Task(tokio::spawn(connection)));
+                // Without a slot the stream is dropped, which closes the connection.
+                try_spawn(&mut connections, shared, from.ip(), connection);
             }
             _ = check.tick() => {
-                if !is_good() {
+                if !is_same_bridge() {
                     return;
                 }
                 // While the control plane is busy, the losses add up for a later report.
                 let Ok(permit) = events.try_reserve() else { continue };
-                let losses: Vec<_> = waiting.take_losses().into_iter().chain(connections.take_losses()).collect();
+                let mut losses = Vec::from_iter(waiting.take_losses());
+                losses.extend(connections.take_losses());
                 if !losses.is_empty() {
                     permit.send(Event::Refused(losses));
                 }
@@ -95,21 +85,53 @@ pub(super) async fn serve(
     }
 }
 
+/// Answers a UDP query at once if the zone can, and otherwise in a task.
+fn handle_datagram(
+    udp: &Arc<UdpSocket>,
+    shared: &Arc<Shared>,
+    waiting: &mut Tasks,
+    from: SocketAddr,
+    query: &[u8],
+) {
+    let answer = match reply(shared, from.ip(), query, Transport::Udp) {
+        Reply::Ignore => return,
+        Reply::Answer(answer) if !awaits_names(shared, from.ip()) => answer,
+        Reply::Answer(_) | Reply::Forward => {
+            let later = answer_later(Arc::clone(udp), Arc::clone(shared), from, query.to_vec());
+            if try_spawn(waiting, shared, from.ip(), later) {
+                return;
+            }
+            failure(query)
+        }
+    };
+    // Ignore send errors: the client retries if it gets no response.
+    let _ = udp.try_send_to(&answer, from);
+}
+
+/// Spawns `work` for a sender. Returns false if the sender gets no slot.
+fn try_spawn(
+    tasks: &mut Tasks,
+    shared: &Shared,
+    sender: IpAddr,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> bool {
+    tasks.release(Task::is_done);
+    let account = shared.clients().account(sender);
+    tasks.take(account, || Task(tokio::spawn(work)))
+}
+
+/// Looks up a query in the zone, in the scope of its sender.
 fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Reply {
-    let client = shared
-        .clients()
-        .get(sender)
-        .map(|client| (client.namespace.clone(), client.network.clone()));
-    let (namespace, network) = client.unwrap_or_default();
-    crate::reply(
-        &shared.zone.read().unwrap_or_else(PoisonError::into_inner),
-        Scope {
-            namespace: namespace.as_deref(),
-            network: network.as_deref(),
-        },
-        query,
-        transport,
-    )
+    // The names are copied, so that the clients are not locked during the lookup.
+    let (namespace, network) = match shared.clients().get(sender) {
+        Some(client) => (client.namespace.clone(), client.network.clone()),
+        None => (None, None),
+    };
+    let scope = Scope {
+        namespace: namespace.as_deref(),
+        network: network.as_deref(),
+    };
+    crate::reply(&shared.zone(), scope, query, transport)
 }
 
 fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {
@@ -120,8 +142,9 @@ fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {
 }
 
 /// Waits until the namespace of the sender is known.
-async fn named(shared: &Shared, sender: IpAddr) {
+async fn wait_for_names(shared: &Shared, sender: IpAddr) {
     loop {
+        // Subscribe before the check, so that a change in between is not missed.
         let changed = shared.clients_changed.notified();
         if !awaits_names(shared, sender) {
             return;
@@ -138,7 +161,8 @@ async fn answer(
     query: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
-    let _ = timeout(NAMES_TIMEOUT, named(shared, sender)).await; // On timeout, the sender has no namespace.
+    // On timeout, the sender has no namespace.
+    let _ = timeout(NAMES_TIMEOUT, wait_for_names(shared, sender)).await;
     match reply(shared, sender, query, transport) {
         Reply::Answer(answer) => Some(answer),
         Reply::Ignore => None,
@@ -146,15 +170,10 @@ async fn answer(
             let mut resolvers = upstream::resolvers();
             resolvers.retain(|resolver| shared.clients().may_forward(sender, *resolver, transport));
             if resolvers.is_empty() {
-                return Some(crate::refusal(query));
+                return Some(refusal(query));
             }
-            Some(
-                shared
-                    .forwarder
-                    .ask(&resolvers, query, transport)
-                    .await
-                    .unwrap_or_else(|| crate::failure(query)),
-            )
+            let response = shared.forwarder.ask(&resolvers, query, transport).await;
+            Some(response.unwrap_or_else(|| failure(query)))
         }
     }
 }
@@ -169,16 +188,14 @@ async fn answer_later(udp: Arc<UdpSocket>, shared: Arc<Shared>, from: SocketAddr
 /// Answers the queries of one TCP connection in order.
 async fn serve_connection(mut stream: TcpStream, shared: Arc<Shared>, sender: IpAddr) {
     while let Ok(Ok(query)) = timeout(IDLE_TIMEOUT, read(&mut stream)).await {
-        tokio::task::yield_now().await; // One segment can hold thousands of queries; do not starve other clients.
+        // One segment can hold thousands of queries, which must not starve other clients.
+        tokio::task::yield_now().await;
         let Some(answer) = answer(&shared, sender, &query, Transport::Tcp).await else {
             return;
         };
-        if !matches!(
-            timeout(IDLE_TIMEOUT, write(&mut stream, &answer)).await,
-            Ok(Ok(()))
-        ) {
+        let Ok(Ok(())) = timeout(IDLE_TIMEOUT, write(&mut stream, &answer)).await else {
             return;
-        }
+        };
     }
 }
 

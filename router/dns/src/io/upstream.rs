@@ -27,7 +27,7 @@ const MAX_LINGERING: usize = 16;
 /// Returns the host's resolvers. `/etc/resolv.conf` is small and can change at any time, so it is
 /// read for each query.
 pub(super) fn resolvers() -> Vec<SocketAddr> {
-    crate::resolvers(&configuration(), |interface| if_nametoindex(interface).ok())
+    crate::resolvers::resolvers(&configuration(), |interface| if_nametoindex(interface).ok())
 }
 
 /// Returns the `resolv.conf` for a container of this host: Weft's server and domain, and the host's
@@ -70,7 +70,8 @@ impl Forwarder {
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let (mut lookup, mut attempts) = (Lookup::new(resolvers), JoinSet::new());
+        let mut lookup = Lookup::new(resolvers);
+        let mut attempts = JoinSet::new();
         loop {
             let step = lookup.poll_step(&self.silent());
             let wait = match step {
@@ -101,6 +102,7 @@ impl Forwarder {
         else {
             return (resolver, None);
         };
+        // This is done here, because the attempt may have outlived its lookup.
         self.silent().remove(&resolver);
         (resolver, Some(response))
     }
@@ -108,9 +110,10 @@ impl Forwarder {
     /// Lets the remaining attempts of a finished lookup run on, or aborts them at
     /// [`MAX_LINGERING`].
     fn linger(&self, attempts: JoinSet<Attempt>) {
-        if !attempts.is_empty()
-            && let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned()
-        {
+        if attempts.is_empty() {
+            return;
+        }
+        if let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned() {
             tokio::spawn(async move {
                 attempts.join_all().await;
                 drop(permit);
@@ -130,13 +133,13 @@ async fn exchange(resolver: SocketAddr, query: &[u8], transport: Transport) -> i
         return query_tcp(resolver, query).await;
     }
     let response = query_udp(resolver, query).await?;
-    if is_truncated(&response)
-        && let Ok(Ok(whole)) = timeout(REFILL_TIMEOUT, query_tcp(resolver, query)).await
-        && let Some(refilled) = truncate(&whole, query)
-    {
-        return Ok(refilled);
+    if !is_truncated(&response) {
+        return Ok(response);
     }
-    Ok(response)
+    match timeout(REFILL_TIMEOUT, query_tcp(resolver, query)).await {
+        Ok(Ok(whole)) => Ok(truncate(&whole, query).unwrap_or(response)),
+        Ok(Err(_)) | Err(_) => Ok(response),
+    }
 }
 
 async fn query_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
@@ -145,8 +148,8 @@ async fn query_udp(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    // A new socket gives each query a random source port, which makes responses hard to spoof (RFC
-    // 5452).
+    // A new socket gives each query a random source port, which makes responses hard to spoof
+    // (RFC 5452).
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(resolver).await?;
     socket.send(query).await?;

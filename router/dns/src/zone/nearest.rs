@@ -3,6 +3,7 @@
 //! The other addresses are left out, not put last, because clients sort an answer by their own
 //! rules (RFC 6724).
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
@@ -30,26 +31,24 @@ impl Zone {
     /// Like [`Zone::find`], but knows the prefix. A container called `nearest` cannot capture a
     /// name that way.
     pub(crate) fn find_nearest<'a>(&self, name: &'a str, scope: Scope<'_>) -> Option<Found<'a>> {
-        let service = name
-            .strip_prefix("nearest.")
-            .and_then(|service| self.find(service, scope));
-        let mut found = match service {
-            Some(found) if !found.addresses.is_empty() => found,
-            other => {
-                return self
-                    .find(name, scope)
-                    .or(other.filter(|found| !found.exists));
-            }
+        let Some(service) = name.strip_prefix("nearest.") else {
+            return self.find(name, scope);
         };
-        let nearest = found
-            .addresses
-            .iter()
-            .map(|address| self.distance(*address))
-            .min();
-        found
-            .addresses
-            .retain(|address| Some(self.distance(*address)) == nearest);
-        Some(found)
+        match self.find(service, scope) {
+            Some(mut found) if !found.addresses.is_empty() => {
+                self.keep_nearest(&mut found.addresses);
+                Some(found)
+            }
+            // The NXDOMAIN for the service stands, unless the whole name is ours.
+            Some(found) if !found.exists => self.find(name, scope).or(Some(found)),
+            Some(_) | None => self.find(name, scope),
+        }
+    }
+
+    fn keep_nearest(&self, addresses: &mut BTreeSet<IpAddr>) {
+        let distances = addresses.iter().map(|address| self.distance(*address));
+        let nearest = distances.min();
+        addresses.retain(|address| Some(self.distance(*address)) == nearest);
     }
 
     /// Returns the rank of the site that has an address.
