@@ -15,6 +15,12 @@ pub const VIP: &str = "192.0.2.50";
 /// The pause after each line, so that a reader can follow.
 const READING_PACE: Duration = Duration::from_millis(100);
 
+// The styles of the output, as ANSI SGR parameters.
+const BOLD_CYAN: &str = "1;36";
+const YELLOW: &str = "33";
+const GREEN: &str = "32";
+const DIM: &str = "2";
+
 /// Runs a demo on an underlay that ends with this process. The first step that fails ends it.
 pub fn run(demo: impl FnOnce(&Fabric, &mut Terminal) -> Result<()>) -> ExitCode {
     match Fabric::private().and_then(|fabric| demo(&fabric, &mut Terminal::new())) {
@@ -32,9 +38,10 @@ pub fn run(demo: impl FnOnce(&Fabric, &mut Terminal) -> Result<()>) -> ExitCode 
 /// # Errors
 /// When the copy fails.
 pub fn install(machines: &[Machine]) -> Result<()> {
-    machines
-        .iter()
-        .try_for_each(|machine| machine.shell("install weft /usr/local/bin").map(drop))
+    for machine in machines {
+        machine.shell("install weft /usr/local/bin")?;
+    }
+    Ok(())
 }
 
 /// Makes a cluster of the first three machines, with the lines of the README.
@@ -54,9 +61,10 @@ pub fn quick_start(hosts: &[Machine], terminal: &Terminal) -> Result<()> {
 /// With the status of a host that does not get there.
 pub fn wait_healthy(hosts: &[Machine]) -> Result<()> {
     let healthy = format!("is healthy: {} peer", hosts.len() - 1);
-    hosts
-        .iter()
-        .try_for_each(|host| wait_output(host, "weft status", &healthy).map(drop))
+    for host in hosts {
+        wait_output(host, "weft status", &healthy)?;
+    }
+    Ok(())
 }
 
 /// Repeats a command that changes nothing, until it prints `expected`. Returns that output.
@@ -80,16 +88,15 @@ fn wait_output(machine: &Machine, command: &str, expected: &str) -> Result<Strin
 /// When a command fails.
 pub fn start_containers(name: &str, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
     let command = format!("ip netns add {name}; weft attach {name}");
-    terminal.prompt(
-        if let [only] = hosts {
-            only.host().name()
-        } else {
-            "each"
-        },
-        &command,
-    )?;
+    let shown_host = match hosts {
+        [only] => only.host().name(),
+        _ => "each",
+    };
+    terminal.prompt(shown_host, &command)?;
+
     for host in hosts {
         host.shell(&command)?;
+        // A socket stays in the namespace that it was opened in, so any thread can serve it.
         let listener = host
             .netns(name)?
             .run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?))?;
@@ -104,6 +111,7 @@ pub fn start_containers(name: &str, hosts: &[Machine], terminal: &Terminal) -> R
     Ok(())
 }
 
+/// Answers any HTTP request with `page`.
 fn serve(mut client: &TcpStream, page: &str) -> std::io::Result<()> {
     client.set_read_timeout(Some(Duration::from_secs(1)))?;
     for header in BufReader::new(client).lines() {
@@ -145,12 +153,12 @@ impl Terminal {
     /// Prints the numbered heading of the next step.
     pub fn step(&mut self, title: &str) -> Result<()> {
         self.steps += 1;
-        self.line(&self.paint("1;36", &format!("\n{}. {title}", self.steps)))
+        self.line(&self.paint(BOLD_CYAN, &format!("\n{}. {title}", self.steps)))
     }
 
     /// Prints what the demo does to the underlay, or sees there.
     pub fn note(&self, text: &str) -> Result<()> {
-        self.line(&self.paint("33", &format!("* {text}")))
+        self.line(&self.paint(YELLOW, &format!("* {text}")))
     }
 
     /// Runs a command once, without showing its output. It must succeed.
@@ -172,17 +180,18 @@ impl Terminal {
         self.excerpt(&wait_output(machine, command, expected)?, expected)
     }
 
+    /// Prints and returns the first line of `output` that contains `words`.
     fn excerpt(&self, output: &str, words: &str) -> Result<String> {
         let line = output
             .lines()
             .find(|line| line.contains(words))
             .context("there is no output")?;
-        self.line(&self.paint("32", line))?;
+        self.line(&self.paint(GREEN, line))?;
         Ok(line.to_owned())
     }
 
     fn prompt(&self, host: &str, command: &str) -> Result<()> {
-        let prompt = self.paint("2", &format!("{host} #"));
+        let prompt = self.paint(DIM, &format!("{host} #"));
         self.line(&format!("{prompt} {}", command.replace('\n', "\n> ")))
     }
 

@@ -93,11 +93,12 @@ fn fail_over(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<
     let published = terminal.show(&hosts[0], &format!("weft publish {VIP}:80 web:80"))?;
     let owner = hosts
         .iter()
-        .find(|host| published.ends_with(host.host().name()));
-    let owner = owner.context("the VIP has no owner")?;
+        .find(|host| published.ends_with(host.host().name()))
+        .context("the VIP has no owner")?;
 
     terminal.note(&format!("{} dies", owner.host().name()))?;
     fabric.set_port(owner.host(), 0, "down")?;
+    // The lock file holds the router's process ID.
     owner.shell("kill -KILL $(cat /var/lib/weft/lock)")?;
     terminal.check(&laptop, &format!("curl -m 1 {VIP}"), "hello from web")?;
 
@@ -126,13 +127,13 @@ fn partition(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<
 }
 
 fn lock_out(hosts: &[Machine], terminal: &Terminal) -> Result<()> {
-    // The name of app will no longer resolve on host3.
+    // The ping uses app's address, because its name will no longer resolve on host3. Attaching a
+    // container again only prints that address.
     let app = first_address(&hosts[0].shell("weft attach app")?)?;
     let ping = format!("ip netns exec job ping -c 1 -W 1 {app}");
     terminal.check(&hosts[2], &ping, "1 received")?;
     terminal.show(&hosts[0], "weft peer remove --force host3")?;
     hosts[2].host().wait_reaches(&[], CONVERGENCE)?;
-    terminal
-        .check(&hosts[2], &ping, "100% packet loss")
-        .map(drop)
+    terminal.check(&hosts[2], &ping, "100% packet loss")?;
+    Ok(())
 }

@@ -66,15 +66,19 @@ fn exit_on_hangup() {
 
 /// Starts `weft map` on this machine's loopback, and returns its URL.
 fn serve_map(machine: &Machine) -> Result<(Child, String)> {
-    let mut map = Command::new(host::binary()?);
-    map.args(["map", "--no-open", "--socket"])
-        .arg(machine.host().socket());
-    map.env("WEFT_CONFIG", "/dev/null").process_group(0);
-    map.stdin(Stdio::null())
+    let mut command = Command::new(host::binary()?);
+    command
+        .args(["map", "--no-open", "--socket"])
+        .arg(machine.host().socket())
+        // This machine may have a configuration of its own.
+        .env("WEFT_CONFIG", "/dev/null")
+        .process_group(0)
+        .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
-    sys::die_with_parent(&mut map);
-    let mut map = map.spawn()?;
+    sys::die_with_parent(&mut command);
+
+    let mut map = command.spawn()?;
     let output = BufReader::new(map.stdout.as_mut().context("`weft map` has no output")?);
     let url = output.lines().next().context("`weft map` has failed")??;
     Ok((map, url))
@@ -101,10 +105,8 @@ fn choose(machines: &[Machine]) -> Result<Option<&Machine>> {
             "" => "host1",
             name => name,
         };
-        match machines
-            .iter()
-            .find(|machine| machine.host().name() == name)
-        {
+        let chosen = machines.iter().find(|one| one.host().name() == name);
+        match chosen {
             Some(machine) => return Ok(Some(machine)),
             None => writeln!(stdout(), "There is no host '{name}'.")?,
         }
