@@ -35,7 +35,10 @@ macro_rules! codes {
 
             /// What the code means, in Markdown.
             pub fn meaning(self) -> &'static str {
-                match self { $(Self::$variant => concat!($($meaning),+).trim_start(),)+ Self::Unknown => "A code of a later version." }
+                match self {
+                    $(Self::$variant => concat!($($meaning),+).trim_start(),)+
+                    Self::Unknown => "A code of a later version.",
+                }
             }
 
             fn marks(self) -> &'static [&'static str] {

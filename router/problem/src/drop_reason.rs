@@ -27,7 +27,10 @@ macro_rules! drop_reasons {
 
             /// The reason in words.
             pub fn meaning(self) -> &'static str {
-                match self { $(Self::$variant => $meaning,)+ Self::Unknown => "a reason of another version" }
+                match self {
+                    $(Self::$variant => $meaning,)+
+                    Self::Unknown => "a reason of another version",
+                }
             }
         }
     };

@@ -112,6 +112,8 @@ impl Diagnosis {
                 Finding::Problem(problem) => self.problems.push(problem),
             }
         }
+
+        // `Command::local` leaves the host open.
         let commands = self
             .problems
             .iter_mut()

@@ -75,14 +75,11 @@ impl Host {
 
     /// Appends to `remedy` what makes the router read its config and its secret again.
     pub fn reload(&self, remedy: impl Into<Remedy>) -> Remedy {
+        let remedy = remedy.into();
         match &self.installation {
-            Installation::Service => remedy
-                .into()
-                .with(self.run(["systemctl", "reload", "weft"])),
+            Installation::Service => remedy.with(self.run(["systemctl", "reload", "weft"])),
             Installation::Manual { pid, .. } => {
-                remedy
-                    .into()
-                    .with(self.run(["kill", "-HUP", &pid.to_string()]))
+                remedy.with(self.run(["kill", "-HUP", &pid.to_string()]))
             }
             Installation::DaemonSet { .. } => self.restart(remedy),
         }
@@ -94,10 +91,8 @@ impl Host {
             Installation::Service => format!("`{key}` in /etc/weft/weft.toml"),
             Installation::Manual { .. } => format!("--{key}"),
             Installation::DaemonSet { .. } => {
-                format!(
-                    "WEFT_{} in the DaemonSet",
-                    key.to_uppercase().replace('-', "_")
-                )
+                let variable = key.to_uppercase().replace('-', "_");
+                format!("WEFT_{variable} in the DaemonSet")
             }
         }
     }

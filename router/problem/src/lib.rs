@@ -10,8 +10,10 @@
 //! use weft_problem::{Code, Host, Installation, Problem, Remedy};
 //!
 //! let host = Host { nickname: "host1".to_owned(), installation: Installation::Service };
-//! let remedy = Remedy::new("if the address is wrong, forget it").with(host.weft(["peer", "forget", "192.0.2.1"]));
-//! let problem = Problem::error(Code::TargetUnreachable, "192.0.2.1", "192.0.2.1 does not answer", remedy);
+//! let forget = host.weft(["peer", "forget", "192.0.2.1"]);
+//! let remedy = Remedy::new("if the address is wrong, forget it").with(forget);
+//! let message = "192.0.2.1 does not answer";
+//! let problem = Problem::error(Code::TargetUnreachable, "192.0.2.1", message, remedy);
 //! assert_eq!(problem.remedy.commands[0].to_string(), "weft peer forget 192.0.2.1");
 //! ```
 
