@@ -100,8 +100,8 @@ impl Client {
     pub fn call_as<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ApiError> {
         let deadline = self.deadline(request);
         let body = encode(request)?;
-        let stream = open(&self.socket, SockType::Stream, deadline);
-        let stream = stream.map_err(|error| not_connected(&self.socket, &error))?;
+        let stream = open(&self.socket, SockType::Stream, deadline)
+            .map_err(|error| not_connected(&self.socket, &error))?;
         let answer = http::post(&mut UnixStream::from(stream), CALL_PATH, &body, deadline);
         decode(&answer.map_err(|error| self.lost(&error))?)
     }
@@ -150,6 +150,7 @@ impl Client {
             else {
                 return deadline.left().is_ok();
             };
+            // However this read ends, the next `open` shows whether the router still listens.
             let read = set_timeout(&socket, deadline).and_then(|()| sys::receive(socket.as_fd()));
             if read.is_err() && deadline.left().is_err() {
                 return false;
@@ -198,6 +199,7 @@ fn not_connected(path: &Path, error: &io::Error) -> ApiError {
         Some(Errno::EACCES | Errno::EPERM) => ApiError::failed(format!(
             "permission denied for {shown}; run this command as root"
         )),
+        // The listen backlog has stayed full until the send timeout.
         Some(Errno::EAGAIN) => {
             ApiError::not_now(format!("the router on {shown} did not respond in time"))
         }
@@ -230,11 +232,8 @@ fn exchange(
 }
 
 fn set_timeout(socket: &OwnedFd, deadline: Deadline) -> io::Result<()> {
-    Ok(setsockopt(
-        socket,
-        sockopt::ReceiveTimeout,
-        &time_value(deadline.left()?),
-    )?)
+    let timeout = time_value(deadline.left()?);
+    Ok(setsockopt(socket, sockopt::ReceiveTimeout, &timeout)?)
 }
 
 fn time_value(duration: Duration) -> TimeVal {

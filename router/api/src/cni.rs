@@ -1,7 +1,6 @@
 //! The CNI plugin's requests and their responses. Each concerns one interface or address of a pod.
 //!
-//! Addresses, routes and MAC addresses are strings, as everywhere in this API; the router parses
-//! them.
+//! Addresses, routes and MAC addresses in a request are strings; the router parses them.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -20,6 +19,13 @@ pub struct CniName {
     pub container: String,
     /// `CNI_IFNAME`: the name of the interface inside the pod.
     pub ifname: String,
+}
+
+impl CniName {
+    /// The id under which the IPAM-only plugin holds an address.
+    pub fn lease_id(&self) -> String {
+        format!("{}/{}", self.container, self.ifname)
+    }
 }
 
 /// The parameters of a CNI `ADD`.
@@ -148,13 +154,6 @@ pub struct CniLease {
     pub subnet: Option<String>,
     /// How long to wait for the address, in milliseconds.
     pub timeout_ms: u64,
-}
-
-impl CniName {
-    /// The id under which the IPAM-only plugin holds an address.
-    pub fn lease_id(&self) -> String {
-        format!("{}/{}", self.container, self.ifname)
-    }
 }
 
 /// A CNI operation that is queued in a file while the router is down. The router runs it after

@@ -37,6 +37,7 @@ pub(crate) fn post(
     stream.set_write_timeout(Some(deadline.left()?))?;
     stream.write_all(head.as_bytes())?;
     stream.write_all(body)?;
+
     let mut received = Vec::with_capacity(4096);
     let mut chunk = [0; 16 << 10];
     loop {
@@ -61,27 +62,22 @@ pub(crate) fn post(
 fn body_start(received: &[u8]) -> io::Result<Option<usize>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADER_LIMIT];
     let mut response = httparse::Response::new(&mut headers);
-    let head = match response
-        .parse(received)
-        .map_err(|error| malformed(&error.to_string()))?
-    {
+    // The status code is ignored, because the body says whether the request has failed.
+    let parsed = response.parse(received);
+    let head = match parsed.map_err(|error| malformed(&error.to_string()))? {
         httparse::Status::Complete(head) => head,
         httparse::Status::Partial if received.len() > HEAD_LIMIT => {
             return Err(malformed("headers too large"));
         }
         httparse::Status::Partial => return Ok(None),
     };
-    let length = response
+
+    let length: usize = response
         .headers
         .iter()
-        .find(|header| header.name.eq_ignore_ascii_case("content-length"));
-    let length = length.and_then(|header| {
-        std::str::from_utf8(header.value)
-            .ok()?
-            .parse::<usize>()
-            .ok()
-    });
-    let length = length.ok_or_else(|| malformed("missing Content-Length header"))?;
+        .find(|header| header.name.eq_ignore_ascii_case("content-length"))
+        .and_then(|header| str::from_utf8(header.value).ok()?.parse().ok())
+        .ok_or_else(|| malformed("missing Content-Length header"))?;
     Ok((received.len() - head >= length).then_some(head))
 }
 

@@ -1,4 +1,4 @@
-//! Virtual IPs (VIPs) for published services and egress, and static pod IPs.
+//! Virtual IPs (VIPs) for published services and egress, subnet routes, and static pod IPs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -82,6 +82,13 @@ pub struct RuntimeNames {
     pub unusable: BTreeSet<String>,
 }
 
+/// Which argument of [`RuntimeNames::new`] a name comes from.
+#[derive(Clone, Copy, PartialEq)]
+enum Origin {
+    Own,
+    Other,
+}
+
 impl RuntimeNames {
     /// The most characters of a malformed name that are kept.
     const SHOWN_LENGTH: usize = 100;
@@ -93,33 +100,40 @@ impl RuntimeNames {
         others: impl IntoIterator<Item = &'a str>,
         namespace: Option<&str>,
     ) -> Self {
-        let own = own.into_iter().map(|name| (name, true));
         let mut names = Self::default();
-        for (given, is_own) in own.chain(others.into_iter().map(|name| (name, false))) {
-            let Some(name) = dns_name(given) else {
-                names
-                    .unusable
-                    .insert(given.chars().take(Self::SHOWN_LENGTH).collect());
-                continue;
-            };
-            let name = name
-                .strip_suffix(DNS_DOMAIN)
-                .and_then(|name| name.strip_suffix('.'))
-                .unwrap_or(&name);
-            let full = container_name(name).map(|name| full_name(&name, namespace));
-            let full =
-                full.filter(|full| names.full.len() < NAMES_LIMIT || names.full.contains(full));
-            if (is_own || full.is_none()) && names.aliases.iter().all(|known| known != name) {
-                names.aliases.push(name.to_owned());
-            }
-            names.full.extend(full);
+        for name in own {
+            names.add(name, namespace, Origin::Own);
         }
-        names.unusable.extend(
-            names
-                .aliases
-                .drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..),
-        );
+        for name in others {
+            names.add(name, namespace, Origin::Other);
+        }
+
+        let kept = names.aliases.len().min(Registration::ALIAS_LIMIT);
+        names.unusable.extend(names.aliases.drain(kept..));
         names
+    }
+
+    fn add(&mut self, given: &str, namespace: Option<&str>, origin: Origin) {
+        let Some(name) = dns_name(given) else {
+            let shown = given.chars().take(Self::SHOWN_LENGTH).collect();
+            self.unusable.insert(shown);
+            return;
+        };
+        let name = name
+            .strip_suffix(DNS_DOMAIN)
+            .and_then(|name| name.strip_suffix('.'))
+            .unwrap_or(&name);
+        let full = container_name(name)
+            .map(|name| full_name(&name, namespace))
+            .filter(|full| self.full.len() < NAMES_LIMIT || self.full.contains(full));
+
+        // What cannot be a full name still resolves as an alias. Own names are always aliases,
+        // because only those keep their order.
+        let is_alias = origin == Origin::Own || full.is_none();
+        if is_alias && self.aliases.iter().all(|known| known != name) {
+            self.aliases.push(name.to_owned());
+        }
+        self.full.extend(full);
     }
 
     /// Confines all full names to the container's network, except these: its name, its ID and its
@@ -152,6 +166,7 @@ pub fn project_namespace(project: &str) -> String {
     container_name(project).unwrap_or_else(|| format!("project-{:016x}", fnv1a(project)))
 }
 
+/// The 64-bit FNV-1a hash. Unlike the standard library's, it is the same in every build.
 fn fnv1a(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -180,24 +195,26 @@ pub fn container_name(name: &str) -> Option<String> {
 /// Returns the default name of a container: the name of its network namespace, if that is in
 /// `/run/netns`.
 pub fn default_name(netns: &Path) -> Option<String> {
-    let name = netns
-        .file_name()
-        .filter(|_| netns.parent() == Some(Path::new(crate::netns::NAMES)))?;
-    container_name(name.to_str()?)
+    if netns.parent() != Some(Path::new(crate::netns::NAMES)) {
+        return None;
+    }
+    container_name(netns.file_name()?.to_str()?)
 }
 
 /// Returns the full name of a container: `NAME.NAMESPACE`, or only `NAME` if it is in no namespace.
 pub fn full_name(name: &str, namespace: Option<&str>) -> String {
-    namespace.map_or_else(
-        || name.to_owned(),
-        |namespace| format!("{name}.{namespace}"),
-    )
+    match namespace {
+        Some(namespace) => format!("{name}.{namespace}"),
+        None => name.to_owned(),
+    }
 }
 
 /// Splits a full name into the name and its namespace.
 pub fn split_name(full: &str) -> (&str, Option<&str>) {
-    full.split_once('.')
-        .map_or((full, None), |(name, namespace)| (name, Some(namespace)))
+    match full.split_once('.') {
+        Some((name, namespace)) => (name, Some(namespace)),
+        None => (full, None),
+    }
 }
 
 /// Returns a full name in lowercase; `None` unless [`container_name`] accepts both its parts.

@@ -59,7 +59,10 @@ pub enum NetnsError {
     #[error("{} is not a network namespace", .0.display())]
     NotOne(PathBuf),
     /// The path refers to this process's own network namespace.
-    #[error("{} is the host's own network namespace; 'weft expose' gives the host an address", .0.display())]
+    #[error(
+        "{} is the host's own network namespace; 'weft expose' gives the host an address",
+        .0.display()
+    )]
     Own(PathBuf),
     /// A system call failed.
     #[error("cannot open network namespace {}: {reason}", path.display())]
@@ -199,7 +202,10 @@ fn not_opened(path: &Path, reason: io::Error) -> NetnsError {
 ///
 /// The kernel reports an error.
 pub fn is_network_namespace(file: &impl AsFd) -> io::Result<bool> {
-    Ok(fstatfs(file)?.filesystem_type() == NSFS_MAGIC && sys::is_network_namespace(file.as_fd())?)
+    if fstatfs(file)?.filesystem_type() != NSFS_MAGIC {
+        return Ok(false);
+    }
+    sys::is_network_namespace(file.as_fd())
 }
 
 /// Whether the descriptor refers to this process's own network namespace.

@@ -1,4 +1,4 @@
-//! The output of `weft policy`.
+//! Network policies: the updates that `weft-kube` sends, and the output of `weft policy`.
 
 use std::collections::BTreeSet;
 

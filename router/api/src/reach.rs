@@ -62,6 +62,7 @@ pub enum OutOfRotation {
 
 impl std::fmt::Display for OutOfRotation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // To serde, a formatter is a serializer that writes the variant's name in JSON.
         self.serialize(f)
     }
 }

@@ -29,20 +29,22 @@ impl Report {
     /// Removes the values of container labels, because users put credentials into them. Their keys
     /// stay.
     pub fn remove_label_values(&mut self) {
-        let attachments = self.status.attachments.iter_mut();
-        attachments
-            .flat_map(|one| one.labels.values_mut())
-            .for_each(String::clear);
+        for attachment in &mut self.status.attachments {
+            for value in attachment.labels.values_mut() {
+                value.clear();
+            }
+        }
+
         let problems = self
             .status
             .problems
             .iter_mut()
             .chain(&mut self.doctor.problems);
         let commands = problems.flat_map(|problem| &mut problem.remedy.commands);
-        commands
-            .flat_map(|command| &mut command.argv)
-            .chain(&mut self.log)
-            .for_each(end_at_label_value);
+        let words = commands.flat_map(|command| &mut command.argv);
+        for text in words.chain(&mut self.log) {
+            end_at_label_value(text);
+        }
     }
 }
 

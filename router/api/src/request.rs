@@ -16,6 +16,10 @@ use crate::{
 
 /// Longest timeout of any request, in milliseconds: one hour.
 const TIMEOUT_LIMIT_MS: u64 = 3_600_000;
+/// How much longer than the router a client waits, so that it gets the router's own error.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(3);
+/// The additional time for the requests that inspect or clean up the whole host.
+const SLOW_WORK: Duration = Duration::from_secs(20);
 
 /// One request to the router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,7 +171,7 @@ pub enum Request {
         /// The complete new registration.
         registration: Registration,
     },
-    /// Report that `weft-docker` is running. Answered with `Response::Done`.
+    /// Report that `weft-docker` is running. Answered with `Response::RestrictedDns`.
     DockerHeartbeat(DockerHeartbeat),
     /// The network namespaces of the Docker containers; answered with `Response::DockerNamespaces`.
     #[serde(deserialize_with = "no_fields")]
@@ -483,6 +487,7 @@ impl Request {
     /// How long a client waits for the response.
     pub fn client_timeout(&self) -> Duration {
         let is_slow = matches!(self, Self::Doctor | Self::Report | Self::Reset { .. });
-        self.timeout() + Duration::from_secs(if is_slow { 23 } else { 3 })
+        let extra = if is_slow { SLOW_WORK } else { Duration::ZERO };
+        self.timeout() + extra + RESPONSE_MARGIN
     }
 }

@@ -18,7 +18,7 @@ use crate::{DropReason, Egress, PodName, PolicyStatus, Problem, Published, Route
 pub struct Status {
     /// The router's version.
     pub version: String,
-    /// Whether the bridge exists and addresses can be allocated (or IPAM is off).
+    /// Whether the router can attach containers, as `/readyz` reports it.
     pub ready: bool,
     /// This router.
     pub peer: ThisPeer,
@@ -415,7 +415,10 @@ pub struct Attachment {
 /// Defines an enum whose variants have the same name in JSON and in text output, and which reads
 /// any other name as `Unknown`.
 macro_rules! string_enum {
-    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $word:literal),+ $(,)? }) => {
+    (
+        $(#[$doc:meta])*
+        $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $word:literal),+ $(,)? }
+    ) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum $name {
@@ -495,7 +498,7 @@ string_enum! {
         Established = "established",
         /// The connection failed, and the router will dial again.
         Retrying = "retrying",
-        /// The peer rejected the connection because of a different secret or an identity conflict.
+        /// The address leads to this router itself.
         Failed = "failed",
     }
 }

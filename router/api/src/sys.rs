@@ -43,17 +43,19 @@ pub fn receive(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
         Some(&mut control),
         MsgFlags::MSG_CMSG_CLOEXEC,
     )?;
+
+    // The descriptors are taken before the packet is checked, so that an error closes them.
     let mut descriptors = Vec::new();
     for item in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(raw) = item {
-            // SAFETY: the kernel has just created these descriptors for this process, and nothing
-            // else owns them.
-            descriptors.extend(
-                raw.into_iter()
-                    .map(|raw| unsafe { OwnedFd::from_raw_fd(raw) }),
-            );
+            for descriptor in raw {
+                // SAFETY: the kernel has just created this descriptor for this process, and nothing
+                // else owns it.
+                descriptors.push(unsafe { OwnedFd::from_raw_fd(descriptor) });
+            }
         }
     }
+
     if message.flags.contains(MsgFlags::MSG_TRUNC) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
