@@ -58,6 +58,8 @@ pub(crate) struct Overview<'a> {
 impl Overview<'_> {
     /// Returns the document of `weft status`.
     pub(crate) fn status(&self) -> Status {
+        let mesh = &self.network.mesh;
+        let bridge_addresses = self.bridge_addresses();
         Status {
             version: self.settings.version.clone(),
             ready: self.is_ready(),
@@ -68,21 +70,11 @@ impl Overview<'_> {
                 incarnation: self.observed.incarnation,
                 site: self.settings.site.clone(),
                 gateway: self.settings.gateway,
-                bridge_addresses: self
-                    .bridge_addresses()
-                    .iter()
-                    .map(ipnet::IpNet::addr)
-                    .collect(),
+                bridge_addresses: bridge_addresses.iter().map(ipnet::IpNet::addr).collect(),
             },
-            encryption: !self.network.mesh.psk().is_open(),
-            rotating: self.network.mesh.psk().is_rotating(),
-            targets: self
-                .network
-                .mesh
-                .targets()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            encryption: !mesh.psk().is_open(),
+            rotating: mesh.psk().is_rotating(),
+            targets: mesh.targets().iter().map(ToString::to_string).collect(),
             connections: status::connections(self.network, self.now),
             peers: status::peers(self.network, &self.observed.data, self.now),
             ipam: self.ipam_status(),
@@ -90,7 +82,7 @@ impl Overview<'_> {
             exposed: if self.containers.is_hidden() {
                 Vec::new()
             } else {
-                self.bridge_addresses()
+                bridge_addresses
             },
             confined: self.containers.are_confined(),
             drops: drops::unintended(self.observed),
@@ -100,7 +92,7 @@ impl Overview<'_> {
             dns: self.answers_names().then_some(weft_api::DNS_ADDRESS),
             bad_links: status::bad_links(self.network),
             published: self.vips.published(&self.vip_context()),
-            cluster_id: self.network.mesh.cluster_id().map(|id| id.to_string()),
+            cluster_id: mesh.cluster_id().map(|id| id.to_string()),
             egress: self.vips.egress(self.network),
             routes: self.routes.list(),
             policies: self.policies.status(self.network),
@@ -115,16 +107,10 @@ impl Overview<'_> {
     }
 
     fn vip_context(&self) -> PlanContext<'_> {
-        let Self {
-            network,
-            containers,
-            names,
-            ..
-        } = self;
         PlanContext {
-            network,
-            containers,
-            names,
+            network: self.network,
+            containers: self.containers,
+            names: self.names,
             others: self.policies.other_interfaces(),
         }
     }
@@ -202,6 +188,7 @@ impl Overview<'_> {
                 duplicates: self.containers.duplicates().all(),
             };
         };
+
         let status = ipam.status();
         let (state, reason) = match (self.network.split_problem(), ipam.state()) {
             _ if self.network.mesh.is_refused_as_clone() => {
@@ -293,15 +280,13 @@ impl Overview<'_> {
 
     /// Returns the internal state of the components, for `weft report`.
     fn views(&self) -> BTreeMap<String, serde_json::Value> {
-        let known = self.network.mesh.records().filter_map(|record| {
-            Some((
-                record.name,
-                self.network.forwarding.datapaths.peer(record.name)?,
-            ))
-        });
-        let datapaths: BTreeMap<String, serde_json::Value> = known
-            .map(|(name, peer)| (name.to_string(), peer.report()))
-            .collect();
+        let mut datapaths = BTreeMap::new();
+        for record in self.network.mesh.records() {
+            if let Some(peer) = self.network.forwarding.datapaths.peer(record.name) {
+                datapaths.insert(record.name.to_string(), peer.report());
+            }
+        }
+
         let mut views = BTreeMap::new();
         views.insert("datapaths".to_owned(), serde_json::json!(datapaths));
         views.insert("sleeve".to_owned(), serde_json::json!(self.observed.data));

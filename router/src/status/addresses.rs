@@ -14,7 +14,7 @@ const NAMED: usize = 3;
 
 impl Overview<'_> {
     /// Checks that a new container would get an address.
-    pub(super) fn ipam_line(&self) -> Finding {
+    pub(super) fn ipam_finding(&self) -> Finding {
         let Some((allocator, range)) = self.allocator.zip(self.settings.range) else {
             return Finding::passed("addresses", "address allocation is off (--range none)");
         };
@@ -26,18 +26,21 @@ impl Overview<'_> {
             );
             return Finding::error(code, range, text, advice);
         }
+
         let status = allocator.status();
         if status.free > 0 {
-            let text = match status.owners.is_empty() {
-                true => format!("{range} is divided among the peers at the first allocation"),
-                false => format!(
+            let text = if status.owners.is_empty() {
+                format!("{range} is divided among the peers at the first allocation")
+            } else {
+                format!(
                     "{} of the {} addresses of this host are in use",
                     status.used, status.owned
-                ),
+                )
             };
             return Finding::passed("addresses", text);
         }
-        let victims = match self.containers.host().gateway() {
+
+        let affected = match self.containers.host().gateway() {
             Some(_) => "new containers",
             None => "this host's bridge and new containers",
         };
@@ -46,7 +49,7 @@ impl Overview<'_> {
             || !self.silent_owners(allocator).is_empty()
         {
             let text =
-                format!("no reachable host has a free address of {range}: {victims} get none");
+                format!("no reachable host has a free address of {range}: {affected} get none");
             let advice = "make the addresses of the missing hosts usable again, or detach \
                           containers that are not needed";
             return Finding::error(Code::RangeFull, range, text, advice);
@@ -55,7 +58,7 @@ impl Overview<'_> {
         Finding::error(
             Code::RangeFull,
             range,
-            format!("every address of {range} is in use: {victims} get none"),
+            format!("every address of {range} is in use: {affected} get none"),
             format!("detach containers that are not needed, or enlarge {setting} on all hosts"),
         )
     }
@@ -67,11 +70,10 @@ impl Overview<'_> {
             Obstacle::NoQuorum { .. } | Obstacle::Undecided => {
                 joining::waiting_reason(mesh, obstacle.to_string())
             }
-            Obstacle::NoRing | Obstacle::PeerHasNoRing(_) => joining::first_silent(mesh)
-                .map_or_else(
-                    || obstacle.to_string(),
-                    |silent| format!("{obstacle} ({silent} does not answer)"),
-                ),
+            Obstacle::NoRing | Obstacle::PeerHasNoRing(_) => match joining::first_silent(mesh) {
+                Some(silent) => format!("{obstacle} ({silent} does not answer)"),
+                None => obstacle.to_string(),
+            },
             Obstacle::AwaitsRing(_) | Obstacle::AwaitsTargets { .. } => obstacle.to_string(),
         };
         match self.other_range() {
@@ -135,83 +137,84 @@ impl Overview<'_> {
                     .to_owned(),
             ),
         };
-        // That peer may have the cluster, so nothing else is suggested.
-        let same_range = |(peer, range)| {
-            format!(
-                "give {} the value that {peer} has, {range}",
-                self.settings.host.setting("range")
-            )
-        };
-        (code, self.other_range().map_or(advice, same_range))
+
+        // A peer with another range may have the cluster, so nothing else is suggested.
+        if let Some((peer, range)) = self.other_range() {
+            let setting = self.settings.host.setting("range");
+            let advice = format!("give {setting} the value that {peer} has, {range}");
+            return (code, advice);
+        }
+        (code, advice)
     }
 
     /// Names a peer that IPAM ignores, and its range.
     fn other_range(&self) -> Option<(String, ipnet::Ipv4Net)> {
-        self.allocator?
-            .other_ranges()
-            .next()
-            .map(|(peer, range)| (self.network.nickname(peer), range))
+        let (peer, range) = self.allocator?.other_ranges().next()?;
+        Some((self.network.nickname(peer), range))
     }
 
     /// Reports the parts of the range that no reachable router can allocate from.
-    pub(super) fn unusable_addresses(&self) -> impl Iterator<Item = Problem> {
-        let allocator = self.allocator.filter(|_| !self.network.is_catching_up());
-        let problems = allocator.into_iter().flat_map(|allocator| {
-            [
-                self.unowned(allocator),
-                self.uninherited(allocator),
-                self.held_by_silent_owners(allocator),
-            ]
-        });
-        problems.flatten()
+    pub(super) fn unusable_addresses(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        // Until gossip has caught up, a running owner looks like a missing one.
+        if let Some(allocator) = self.allocator
+            && !self.network.is_catching_up()
+        {
+            problems.extend(self.unowned(allocator));
+            problems.extend(self.uninherited(allocator));
+            problems.extend(self.held_by_silent_owners(allocator));
+        }
+        problems
     }
 
     /// Reports owners without a record, which no problem about peers names, and gaps in the ring.
     fn unowned(&self, allocator: &Allocator) -> Option<Problem> {
         let range = self.settings.range?;
         let host = &self.settings.host;
+        let mesh = &self.network.mesh;
+        // Without a ring, no address has an owner yet.
         allocator.cluster()?;
+
         let mut owners = allocator.owners();
         let gap = Span::from(range)
             .size()
             .saturating_sub(owners.values().sum());
         owners.retain(|owner, _| {
             *owner != self.settings.me
-                && self.network.mesh.record(*owner).is_none()
-                && self
-                    .network
-                    .mesh
-                    .suspended()
-                    .all(|record| record.name != *owner)
+                && mesh.record(*owner).is_none()
+                && mesh.suspended().all(|record| record.name != *owner)
                 && !allocator.has_departed(*owner)
         });
         if owners.is_empty() {
+            if gap == 0 {
+                return None;
+            }
             let text = format!("{gap} addresses have no known owner and cannot be allocated");
             let found = host.weft(["found"]);
-            let advice = match joining::first_silent(&self.network.mesh) {
+            let advice = match joining::first_silent(mesh) {
                 Some(silent) => format!("connect this host to {silent}, which may know the owner"),
                 None => format!(
                     "start the missing routers; only if they are gone for good, run `{found}`"
                 ),
             };
-            return (gap > 0)
-                .then(|| Problem::warning(Code::AddressesUnowned, range, text, advice));
+            let problem = Problem::warning(Code::AddressesUnowned, range, text, advice);
+            return Some(problem);
         }
+
         let names = self.names(owners.keys());
         let text = format!(
             "{} addresses belong to {names}, of which no record is known",
             owners.values().sum::<u64>()
         );
         let mut remedy = Remedy::new("check this host's network, and start the missing routers");
+        // A removal needs a majority. Without one, this host may be the one that is cut off.
         if self.electorate().is_majority_reachable() {
             remedy = Remedy::new(
                 "start the missing routers; or remove them, but only if they are gone for good",
             );
-            remedy.commands.extend(
-                owners
-                    .keys()
-                    .map(|owner| host.weft(["peer", "remove", &owner.to_string()])),
-            );
+            for owner in owners.keys() {
+                remedy = remedy.with(host.weft(["peer", "remove", &owner.to_string()]));
+            }
         }
         Some(Problem::warning(Code::AddressesUnowned, names, text, remedy).about(owners.keys()))
     }
@@ -234,13 +237,16 @@ impl Overview<'_> {
             );
             return Some(self.stranded(&silent, text));
         }
+
         let owners = allocator.owners();
         for (departed, heir) in mesh.departed() {
             let Some(owned) = owners.get(&departed) else {
                 continue;
             };
             count += owned;
-            awaited.extend(Some(heir).filter(|heir| mesh.record(*heir).is_some()));
+            if mesh.record(heir).is_some() {
+                awaited.insert(heir);
+            }
         }
         if !self.is_inheritance_overdue || awaited.is_empty() {
             return None;
@@ -270,14 +276,15 @@ impl Overview<'_> {
             .filter(|peer| !self.network.is_in_other_site(**peer))
             .count();
         let is_most = count * 2 >= Span::from(range).size() && in_site > 1;
-        (is_most || count > 0 && allocator.status().free == 0).then(|| {
-            self.stranded(
-                &silent,
-                format!("unreachable hosts own {count} addresses of {range}"),
-            )
-        })
+        let is_reported = is_most || (count > 0 && allocator.status().free == 0);
+        if !is_reported {
+            return None;
+        }
+        let text = format!("unreachable hosts own {count} addresses of {range}");
+        Some(self.stranded(&silent, text))
     }
 
+    /// Returns the owners of addresses that are unreachable, but have not left or been removed.
     pub(super) fn silent_owners(&self, allocator: &Allocator) -> BTreeSet<PeerName> {
         let is_silent = |owner: &PeerName| {
             *owner != self.settings.me

@@ -25,9 +25,9 @@ pub(crate) struct Observations {
     pub(crate) drops: ReportedDrops,
     /// When any peer was last heard from.
     pub(crate) last_contact: Option<Instant>,
-    /// The latest counters of the data plane. `counting` holds the API calls that are waiting for
-    /// fresh counters.
+    /// The latest counters of the data plane.
     pub(crate) data: dataplane::Counters,
+    /// The API calls that wait for fresh counters from the data plane.
     pub(crate) counting: Vec<(CallId, Document)>,
     /// The number of times this router has started.
     pub(crate) incarnation: u64,
@@ -85,12 +85,12 @@ impl Observations {
 pub(crate) fn all(mesh: &weft_gossip::Counters, observed: &Observations) -> Vec<Counter> {
     let mut counters = gossip(mesh);
     counters.extend(sleeve(&observed.data));
-    counters.extend(observed.data.rejects.iter().map(|(reason, count)| {
-        rejected(
-            serde_json::json!(reason).as_str().unwrap_or_default(),
-            *count,
-        )
-    }));
+    for (reason, count) in &observed.data.rejects {
+        // The label is the reason's name in JSON.
+        let name = serde_json::json!(reason);
+        counters.push(rejected(name.as_str().unwrap_or_default(), *count));
+    }
+
     let help = "Sleeve handshake messages rejected, such as those of unknown peers or with a \
                 different secret";
     counters.push(counter(
@@ -111,12 +111,8 @@ pub(crate) fn all(mesh: &weft_gossip::Counters, observed: &Observations) -> Vec<
 fn rejected(reason: &str, count: u64) -> Counter {
     let help =
         "Datagrams that sleeve rejected, by reason; rises with forged, replayed or stale traffic";
-    counter(
-        "sleeve_rejected_datagrams",
-        help,
-        &[("reason", reason)],
-        count,
-    )
+    let labels = [("reason", reason)];
+    counter("sleeve_rejected_datagrams", help, &labels, count)
 }
 
 /// Replaces what would end a label's value, because the encoder does not escape it.
@@ -151,12 +147,8 @@ pub(super) fn duplicates(duplicates: &Duplicates) -> [Counter; 4] {
     let help =
         "Duplicate addresses that this host has won or lost, by what became of the losing lease";
     Settlement::ALL.map(|how| {
-        counter(
-            "ipam_duplicates",
-            help,
-            &[("settlement", how.as_str())],
-            duplicates.count(how),
-        )
+        let labels = [("settlement", how.as_str())];
+        counter("ipam_duplicates", help, &labels, duplicates.count(how))
     })
 }
 
@@ -374,21 +366,12 @@ fn sleeve(data: &dataplane::Counters) -> Vec<Counter> {
 
 /// Returns the traffic counters of sleeve.
 pub(crate) fn sleeve_traffic(data: &dataplane::Counters) -> Vec<Counter> {
-    let (frames, bytes) = (
-        data.forwarded.frames + data.flooded.frames,
-        data.forwarded.bytes + data.flooded.bytes,
-    );
+    let frames = data.forwarded.frames + data.flooded.frames;
+    let bytes = data.forwarded.bytes + data.flooded.bytes;
     let sent = traffic("sleeve", "sent", frames, bytes);
-    [
-        sent,
-        traffic(
-            "sleeve",
-            "received",
-            data.injected.frames,
-            data.injected.bytes,
-        ),
-    ]
-    .concat()
+    let injected = &data.injected;
+    let received = traffic("sleeve", "received", injected.frames, injected.bytes);
+    [sent, received].concat()
 }
 
 /// Returns the frame and byte counters of one datapath in one direction.

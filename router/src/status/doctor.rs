@@ -1,12 +1,12 @@
 //! The `weft doctor` checks that need only control plane state. The reconciler adds the checks of
 //! the host.
 //!
-//! Every line that reports a problem says what to do about it.
+//! A [`Diagnosis`] sorts the problems by code, so their order here matters only within a code.
 
 use std::time::Duration;
 
 use nix::errno::Errno;
-use weft_api::{Code, Diagnosis, Finding};
+use weft_api::{Code, Diagnosis, Finding, Problem};
 use weft_fastpath::Component;
 
 use super::Overview;
@@ -16,156 +16,106 @@ use crate::entries;
 use crate::peers::Electorate;
 use crate::peers::datapath::Peer;
 use crate::peers::network;
-use crate::reconcile::KernelStatus;
 
 /// How long `weft-kube` may send no update. It sends one at least every ten seconds.
 const KUBE_SILENCE: Duration = Duration::from_secs(45);
+
+/// Appends findings or problems.
+fn add(findings: &mut Vec<Finding>, more: impl IntoIterator<Item = impl Into<Finding>>) {
+    findings.extend(more.into_iter().map(Into::into));
+}
 
 impl Overview<'_> {
     /// Returns the health checks, and the warnings that `weft status` omits because they are often
     /// harmless.
     pub(crate) fn doctor(&self) -> Diagnosis {
-        let ambiguous = docker_dns::ambiguous_answers(self.names, self.containers);
-        let warnings = self
-            .docker
-            .without_dns(self.containers)
-            .into_iter()
-            .chain(ambiguous);
-        Diagnosis::new(
-            self.health()
-                .into_iter()
-                .chain(warnings.filter(|_| self.answers_names()).map(Finding::from)),
-            &self.settings.nickname,
-        )
+        let mut findings = self.health();
+        if self.answers_names() {
+            add(&mut findings, self.docker.without_dns(self.containers));
+            let ambiguous = docker_dns::ambiguous_answers(self.names, self.containers);
+            add(&mut findings, ambiguous);
+        }
+        Diagnosis::new(findings, &self.settings.nickname)
     }
 
     /// Checks the bridge, the addresses, the encryption, the attachments and the path to every
     /// peer.
     pub(super) fn health(&self) -> Vec<Finding> {
-        let mut lines = self.prerequisites();
+        let mut findings = self.prerequisites();
         if self.network.mesh.is_refused_as_clone() {
-            // The other lines would only be symptoms, with misleading advice.
-            return lines;
+            // The other findings would only be symptoms, with misleading advice.
+            return findings;
         }
-        let addresses = self.ipam_line();
+
+        let addresses = self.ipam_finding();
         let is_full = addresses.problem().is_some();
-        lines.extend([addresses, self.encryption_line()]);
-        self.add_host_findings(&mut lines, is_full);
-        lines.extend(self.network.split_problem().map(Finding::from));
-        lines.extend(self.network.rotation_problem(self.now).map(Finding::from));
-        lines.extend(
-            self.network
-                .membership_problems(self.now)
-                .map(Finding::from),
-        );
-        lines.extend(self.unusable_addresses().map(Finding::from));
-        lines.extend(
-            docker_dns::problems(self.names, self.containers)
-                .into_iter()
-                .map(Finding::from),
-        );
-        lines.extend(self.mismatches().into_iter().map(Finding::from));
-        lines.extend(
-            self.containers
-                .mtu_problems(self.network)
-                .into_iter()
-                .map(Finding::from),
-        );
-        lines.extend(self.network.shared_macs().map(Finding::from));
-        lines.extend(
-            self.observed
-                .annotation_problems
-                .iter()
-                .cloned()
-                .map(Finding::from),
-        );
-        lines.extend(entries::problems(self.network).map(Finding::from));
-        lines.extend(
-            self.policies
-                .lagging_problems(self.network)
-                .map(Finding::from),
-        );
-        lines.extend(self.vips.findings(&self.vip_context()));
-        lines.extend(
-            self.routes
-                .problems(self.network, self.containers)
-                .into_iter()
-                .map(Finding::from),
-        );
-        lines.extend(network::doctor::lines(
-            self.network,
-            self.electorate(),
-            self.now,
-        ));
-        lines
+        findings.extend([addresses, self.encryption_finding()]);
+        self.add_host_findings(&mut findings, is_full);
+        add(&mut findings, self.cluster_problems());
+        add(&mut findings, self.vips.findings(&self.vip_context()));
+        let routes = self.routes.problems(self.network, self.containers);
+        add(&mut findings, routes);
+        let peers = network::doctor::lines(self.network, self.electorate(), self.now);
+        add(&mut findings, peers);
+        findings
+    }
+
+    /// Returns the problems that involve other hosts or cluster-wide state.
+    fn cluster_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        problems.extend(self.network.split_problem());
+        problems.extend(self.network.rotation_problem(self.now));
+        problems.extend(self.network.membership_problems(self.now));
+        problems.extend(self.unusable_addresses());
+        problems.extend(docker_dns::problems(self.names, self.containers));
+        problems.extend(self.mismatches());
+        problems.extend(self.containers.mtu_problems(self.network));
+        problems.extend(self.network.shared_macs());
+        problems.extend(self.observed.annotation_problems.iter().cloned());
+        problems.extend(entries::problems(self.network));
+        problems.extend(self.policies.lagging_problems(self.network));
+        problems
     }
 
     /// Adds the checks of this host alone. They run every second, so their work must not grow with
     /// the cluster. `is_full` says that a new container would get no address.
-    pub(super) fn add_host_findings(&self, lines: &mut Vec<Finding>, is_full: bool) {
-        lines.extend(self.observed.reload_problem.clone().map(Finding::from));
-        lines.extend(
-            self.containers
-                .duplicate_problems(self.network, is_full)
-                .map(Finding::from),
-        );
-        lines.extend(
-            self.docker
-                .line(self.containers, &self.settings.host, self.now),
-        );
-        lines.extend(self.docker.differences().map(Finding::from));
-        lines.extend(
-            self.docker
-                .container_problems(self.containers)
-                .into_iter()
-                .map(Finding::from),
-        );
+    pub(super) fn add_host_findings(&self, findings: &mut Vec<Finding>, is_full: bool) {
+        let host = &self.settings.host;
+        let containers = self.containers;
+        let network = self.network;
+
+        add(findings, self.observed.reload_problem.clone());
+        add(findings, containers.duplicate_problems(network, is_full));
+
+        add(findings, self.docker.line(containers, host, self.now));
+        add(findings, self.docker.differences());
+        add(findings, self.docker.container_problems(containers));
+
         let others = self.policies.other_interfaces();
-        lines.extend(
-            docker_dns::second_resolvers(self.containers, others)
-                .into_iter()
-                .map(Finding::from),
-        );
-        lines.extend(unpublished(self.containers).map(Finding::from));
-        lines.extend(self.name_server_problem().map(Finding::from));
-        lines.extend(
-            self.container_drops()
-                .problems(&self.settings.host, self.now)
-                .map(Finding::from),
-        );
-        lines.extend(
-            self.updates
-                .status()
-                .into_iter()
-                .flat_map(KernelStatus::lines),
-        );
-        lines.extend(
-            self.observed
-                .kube_problems
-                .iter()
-                .cloned()
-                .map(Finding::from),
-        );
-        lines.extend(self.silent_kube_line());
-        lines.extend(
-            self.network
-                .own_admission_problem(self.now)
-                .map(Finding::from),
-        );
-        lines
-            .extend(network::doctor::congestion_problem(self.network, self.now).map(Finding::from));
-        lines.extend(
-            self.observed
-                .starvation
-                .problem(&self.settings.host, self.now)
-                .map(Finding::from),
-        );
-        lines.extend(self.vips.host_findings(&self.vip_context()));
-        let is_blocked = lines
+        add(findings, docker_dns::second_resolvers(containers, others));
+        add(findings, unpublished(containers));
+        add(findings, self.name_server_problem());
+
+        add(findings, self.container_drops().problems(host, self.now));
+        if let Some(kernel) = self.updates.status() {
+            add(findings, kernel.lines());
+        }
+        add(findings, self.observed.kube_problems.iter().cloned());
+        add(findings, self.silent_kube_finding());
+
+        add(findings, network.own_admission_problem(self.now));
+        let congestion = network::doctor::congestion_problem(network, self.now);
+        add(findings, congestion);
+        add(findings, self.observed.starvation.problem(host, self.now));
+        add(findings, self.vips.host_findings(&self.vip_context()));
+
+        // The policies come last, because their report depends on whether the router is unready for
+        // another reason.
+        let is_blocked = findings
             .iter()
             .filter_map(Finding::problem)
             .any(|problem| problem.code.makes_unready());
-        lines.extend(self.policies.doctor(
+        findings.extend(self.policies.doctor(
             self.updates.check(Component::Policies),
             is_blocked,
             self.containers.unix_time(self.now),
@@ -178,14 +128,13 @@ impl Overview<'_> {
         if self.network.mesh.is_refused_as_clone() {
             return vec![self.network.clone_problem().into()];
         }
-        [self.bridge_line()]
-            .into_iter()
-            .chain(self.state_line())
-            .collect()
+        let mut findings = vec![self.bridge_finding()];
+        findings.extend(self.state_finding());
+        findings
     }
 
     /// Reports a `weft-kube` that sends no updates, unless it has said why.
-    fn silent_kube_line(&self) -> Option<Finding> {
+    fn silent_kube_finding(&self) -> Option<Finding> {
         let age = self
             .now
             .saturating_duration_since(self.observed.kube_updated?);
@@ -211,7 +160,7 @@ impl Overview<'_> {
         })
     }
 
-    fn state_line(&self) -> Option<Finding> {
+    fn state_finding(&self) -> Option<Finding> {
         let host = &self.settings.host;
         self.cannot_save.then(|| {
             Finding::error(
@@ -226,7 +175,7 @@ impl Overview<'_> {
         })
     }
 
-    fn bridge_line(&self) -> Finding {
+    fn bridge_finding(&self) -> Finding {
         let name = &self.settings.kernel.bridge;
         let Some(status) = self.updates.status() else {
             return Finding::skipped("bridge", format!("bridge {name} is being set up"));
@@ -243,9 +192,14 @@ impl Overview<'_> {
     }
 
     /// Reports a DNS server that cannot listen, unless the cause is that it has no bridge.
-    fn name_server_problem(&self) -> Option<weft_api::Problem> {
-        self.updates.check(Component::Bridge)?.ok()?;
-        let error = self.observed.name_server?.err()?;
+    fn name_server_problem(&self) -> Option<Problem> {
+        if !matches!(self.updates.check(Component::Bridge), Some(Ok(_))) {
+            return None;
+        }
+        let Some(Err(error)) = self.observed.name_server else {
+            return None;
+        };
+
         let address = format!("{}:53", weft_api::DNS_ADDRESS);
         let repair = if error == Errno::EADDRINUSE {
             "bind the process that `ss -lnutp sport 53` shows to specific addresses"
@@ -254,7 +208,7 @@ impl Overview<'_> {
         } else {
             "the router keeps trying"
         };
-        Some(weft_api::Problem::error(
+        Some(Problem::error(
             Code::DnsServerFailed,
             &address,
             format!(
@@ -272,17 +226,18 @@ impl Overview<'_> {
         Electorate::new(&self.network.mesh, self.allocator)
     }
 
-    fn encryption_line(&self) -> Finding {
+    fn encryption_finding(&self) -> Finding {
         if let Some(problem) = self.network.no_secret_problem() {
             return problem.into();
         }
-        let trusted = self.network.mesh.records().filter(|record| {
-            self.network
-                .forwarding
-                .datapaths
-                .peer(record.name)
-                .is_some_and(Peer::is_probed)
-        });
+
+        // A peer is probed whenever fastpath to it is allowed, and fastpath does not encrypt.
+        let datapaths = &self.network.forwarding.datapaths;
+        let trusted = self
+            .network
+            .mesh
+            .records()
+            .filter(|record| datapaths.peer(record.name).is_some_and(Peer::is_probed));
         let trusted: Vec<&str> = trusted.map(|record| record.nickname.as_str()).collect();
         if trusted.is_empty() {
             return Finding::passed(

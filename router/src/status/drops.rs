@@ -26,7 +26,8 @@ type Tallies<K> = BTreeMap<K, (u64, Instant)>;
 
 fn tally<K: Ord>(tallies: &mut Tallies<K>, key: K, (more, at): (u64, Instant)) {
     let (frames, last) = tallies.entry(key).or_insert((0, at));
-    (*frames, *last) = (frames.saturating_add(more), at.max(*last));
+    *frames = frames.saturating_add(more);
+    *last = at.max(*last);
 }
 
 /// What the kernel's rules and the DNS server have dropped, by reason.
@@ -49,11 +50,8 @@ impl ReportedDrops {
         }
         for ((subject, reason), frames) in more.by_subject {
             if let Some(&link) = subjects.get(&subject) {
-                tally(
-                    self.by_link.entry(link.clone()).or_default(),
-                    reason,
-                    (frames, now),
-                );
+                let tallies = self.by_link.entry(link.clone()).or_default();
+                tally(tallies, reason, (frames, now));
             }
         }
     }
@@ -67,16 +65,12 @@ impl ReportedDrops {
 /// Converts the DNS server's counts of refused queries, by container address.
 pub(crate) fn refused_queries(queries: Vec<(Option<IpAddr>, u64)>) -> Dropped {
     let mut dropped = Dropped::default();
+    let reason = DropReason::DnsPendingLimit;
     for (sender, count) in queries {
-        *dropped
-            .totals
-            .entry(DropReason::DnsPendingLimit)
-            .or_default() += count;
+        *dropped.totals.entry(reason).or_default() += count;
         if let Some(sender) = sender {
-            *dropped
-                .by_subject
-                .entry((Subject::Address(sender), DropReason::DnsPendingLimit))
-                .or_default() += count;
+            let subject = Subject::Address(sender);
+            *dropped.by_subject.entry((subject, reason)).or_default() += count;
         }
     }
     dropped
@@ -102,11 +96,9 @@ pub(crate) fn subjects<'a>(
             }
         }
         subjects.insert(Subject::Port(host_veth), &attachment.key);
-        subjects.extend(
-            addresses
-                .into_iter()
-                .map(|address| (Subject::Address(address), &attachment.key)),
-        );
+        for address in addresses {
+            subjects.insert(Subject::Address(address), &attachment.key);
+        }
     }
     subjects
 }
@@ -127,13 +119,9 @@ pub(super) fn unintended(observed: &Observations) -> BTreeMap<DropReason, u64> {
 
 /// Returns the drops of network policies, by reason.
 pub(super) fn by_policies(observed: &Observations) -> BTreeMap<DropReason, u64> {
-    observed
-        .drops
-        .totals
-        .clone()
-        .into_iter()
-        .filter(|(reason, _)| reason.is_by_policy())
-        .collect()
+    let mut totals = observed.drops.totals.clone();
+    totals.retain(|reason, _| reason.is_by_policy());
+    totals
 }
 
 fn of_sleeve(reason: SleeveReason) -> DropReason {
@@ -229,24 +217,21 @@ impl ByContainer {
     ) -> Self {
         let mut all = Tallies::new();
         for attachment in containers.iter() {
-            for (reason, count) in observed
-                .drops
-                .by_link
-                .get(&attachment.key)
-                .into_iter()
-                .flatten()
-            {
-                tally(
-                    &mut all,
-                    (attachment.shown(settings).display_name(), *reason),
-                    *count,
-                );
+            let Some(tallies) = observed.drops.by_link.get(&attachment.key) else {
+                continue;
+            };
+            for (reason, count) in tallies {
+                let name = attachment.shown(settings).display_name();
+                tally(&mut all, (name, *reason), *count);
             }
         }
+
+        // Sleeve knows containers only by their MAC addresses.
         for ((mac, reason), count) in &observed.data.local_drops {
             let name = match containers.iter().find(|attachment| attachment.mac == *mac) {
                 Some(attachment) => attachment.shown(settings).display_name(),
-                None if mac.octets().starts_with(&MacAddr::CONTAINER_PREFIX) => continue, // It was detached.
+                // The container was detached.
+                None if mac.octets().starts_with(&MacAddr::CONTAINER_PREFIX) => continue,
                 None if *mac == settings.bridge_mac() => settings.nickname.clone(),
                 None => mac.to_string(),
             };
@@ -279,16 +264,17 @@ impl ByContainer {
     /// it can be lifted.
     pub(super) fn problems(&self, host: &Host, now: Instant) -> impl Iterator<Item = Problem> {
         let mut recent: BTreeMap<DropReason, Vec<&str>> = BTreeMap::new();
-        for ((name, reason), _) in self.0.iter().filter(|(_, (_, last))| now < *last + RECENT) {
-            recent.entry(*reason).or_default().push(name);
+        for ((name, reason), (_, last)) in &self.0 {
+            if now < *last + RECENT {
+                recent.entry(*reason).or_default().push(name);
+            }
         }
+
         recent.into_iter().filter_map(|(reason, names)| {
             let (code, remedy) = remedy(reason, host)?;
-            let shown = match names.split_at_checked(NAMED) {
-                Some((first, rest @ [_, ..])) => {
-                    format!("{} and {} more", first.join(", "), rest.len())
-                }
-                _ => names.join(", "),
+            let shown = match names.len().saturating_sub(NAMED) {
+                0 => names.join(", "),
+                more => format!("{} and {more} more", names[..NAMED].join(", ")),
             };
             let message = format!("frames of {shown} were dropped: {}", reason.meaning());
             Some(Problem::warning(code, names.join(", "), message, remedy))

@@ -1,7 +1,7 @@
 //! Decides whether the router can attach a container: for `ready`, `/readyz`, CNI `STATUS` and the
 //! attach calls.
 
-use weft_api::{ApiError, Problem};
+use weft_api::{ApiError, Finding, Problem};
 use weft_fastpath::Component;
 
 use super::Overview;
@@ -41,26 +41,30 @@ pub(crate) enum Blocker {
 impl Overview<'_> {
     /// Returns all that keeps a container from being attached now, causes first.
     pub(crate) fn blockers(&self, applicant: Applicant<'_>) -> Vec<Blocker> {
-        let lines = self
-            .prerequisites()
-            .into_iter()
-            .chain(applicant.checks_addresses.then(|| self.ipam_line()));
-        let errors = lines
-            .filter_map(|line| line.problem().cloned())
-            .filter(Problem::is_error);
-        let mut blockers: Vec<_> = errors.map(Box::new).map(Blocker::Problem).collect();
+        let mut findings = self.prerequisites();
+        if applicant.checks_addresses {
+            findings.push(self.ipam_finding());
+        }
+
+        let mut blockers = Vec::new();
+        for finding in findings {
+            if let Finding::Problem(problem) = finding
+                && problem.is_error()
+            {
+                blockers.push(Blocker::Problem(Box::new(problem)));
+            }
+        }
         if self.updates.check(Component::Bridge).is_none() {
             blockers.push(Blocker::Bridge);
         }
+
         // Pods get their policies from `weft-kube`; other containers get them by gossip.
         if applicant.is_pod && self.policies.has_kubernetes() {
             return blockers;
         }
-        blockers.extend(
-            self.policies
-                .missing_applied(applicant.namespace)
-                .map(Blocker::Policies),
-        );
+        if let Some(wait) = self.policies.missing_applied(applicant.namespace) {
+            blockers.push(Blocker::Policies(wait));
+        }
         // The policies may have changed while this router was stopped, and inherited rules admit no
         // new container.
         if self.network.is_catching_up() || self.policies.may_inherit() {
@@ -88,8 +92,8 @@ impl Overview<'_> {
             })
     }
 
-    /// Answers CNI `STATUS`. A failure takes the node out of service, so a short wait of `ADD` is
-    /// none.
+    /// Answers CNI `STATUS`. A failure takes the node out of service, so a blocker that only
+    /// delays `ADD` briefly does not count.
     pub(crate) fn takes_pods(&self, checks_addresses: bool) -> Result<(), ApiError> {
         let blockers = self.blockers(Applicant {
             checks_addresses,

@@ -72,19 +72,18 @@ impl Reporter {
             return None;
         }
         self.has_started = true;
+
+        // The costly checks stop once nothing has changed for a while. Their last result stays.
         if self.next_costly_check <= now.min(self.last_change + SETTLING_TIME) {
             self.next_costly_check = now + COSTLY_INTERVAL;
             self.costly = codes(overview.costly_problems().iter());
         }
-        let mut all = codes(
-            overview
-                .reported_findings()
-                .iter()
-                .filter_map(Finding::problem),
-        );
+        let findings = overview.reported_findings();
+        let mut all = codes(findings.iter().filter_map(Finding::problem));
         all.extend(&self.costly);
         // This one says only that no peer is reachable.
         all.retain(|(code, _)| *code != Code::PoliciesStale);
+
         self.is_joining = now < self.start + JOINING_TIME
             && all
                 .iter()
@@ -117,13 +116,16 @@ impl Overview<'_> {
     /// Returns the nicknames of the hosts whose problems are not known yet.
     pub(super) fn starting_hosts(&self) -> Vec<String> {
         let mesh = &self.network.mesh;
-        let this = (self.is_starting() || self.awaits_peers()).then_some(&self.settings.nickname);
-        let reachable = mesh.records().filter(|record| mesh.reaches(record.name));
-        let peers = reachable.filter(|record| !record.entries.contains::<HostProblems>(&()));
-        this.into_iter()
-            .chain(peers.map(|record| &record.nickname))
-            .cloned()
-            .collect()
+        let mut hosts = Vec::new();
+        if self.is_starting() || self.awaits_peers() {
+            hosts.push(self.settings.nickname.clone());
+        }
+        for record in mesh.records() {
+            if mesh.reaches(record.name) && !record.entries.contains::<HostProblems>(&()) {
+                hosts.push(record.nickname.clone());
+            }
+        }
+        hosts
     }
 
     fn is_starting(&self) -> bool {
@@ -149,7 +151,9 @@ impl Overview<'_> {
         let lacks_ring = self
             .allocator
             .is_some_and(|allocator| matches!(allocator.state(), IpamState::Waiting(_)));
-        findings.extend(lacks_ring.then(|| self.ipam_line()));
+        if lacks_ring {
+            findings.push(self.ipam_finding());
+        }
         self.add_host_findings(&mut findings, lacks_ring);
         findings
     }
@@ -160,10 +164,8 @@ impl Overview<'_> {
         problems.extend(self.network.shared_macs());
         problems.extend(entries::unreadable_cluster_entries(self.network));
         // All routers of a DaemonSet have the same targets.
-        if !matches!(
-            self.settings.host.installation,
-            Installation::DaemonSet { .. }
-        ) {
+        let installation = &self.settings.host.installation;
+        if !matches!(installation, Installation::DaemonSet { .. }) {
             problems.extend(doctor::target_problems(self.network));
         }
         problems

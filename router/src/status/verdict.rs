@@ -11,7 +11,7 @@ use weft_api::{ApiError, PolicyVerdict};
 use weft_policy::{Connection, Protocol};
 
 use super::Overview;
-use crate::policy::{Outcome, Workloads};
+use crate::policy::Workloads;
 use path::Tracer;
 
 /// The most pairs of containers that one question evaluates, because the control plane waits for
@@ -35,54 +35,47 @@ pub(crate) fn evaluate(
             server,
             port,
         };
-        outcomes.extend(
-            tracer
-                .follow(dialled)?
-                .into_iter()
-                .map(|outcome| (dialled, outcome)),
-        );
+        for outcome in tracer.follow(dialled)? {
+            outcomes.push((dialled, outcome));
+        }
         check_count(outcomes.len())?;
     }
+
     let denied: Vec<_> = outcomes
         .iter()
         .filter(|(_, outcome)| outcome.denial.is_some())
         .collect();
-    let Some((
-        dialled,
-        Outcome {
-            connection, denial, ..
-        },
-    )) = denied.first().copied().or(outcomes.first())
-    else {
+    // One outcome is explained: the first denial, if there is any.
+    let Some((dialled, example)) = denied.first().copied().or(outcomes.first()) else {
         return Err(ApiError::usage(format!(
             "{from} and {to} have no addresses of the same IP version"
         )));
     };
-    let mut lines = vec![denial.clone().unwrap_or_else(|| "allowed".to_owned())];
-    if (1..outcomes.len()).contains(&denied.len()) {
-        lines = vec![
-            format!(
-                "denied for {} of {} pairs of containers",
-                denied.len(),
-                outcomes.len()
-            ),
-            format!(
-                "{} to {}: {}",
-                connection.client, connection.server, lines[0]
-            ),
-        ];
-    } else if connection != dialled {
+    let connection = example.connection;
+    let Connection { client, server, .. } = connection;
+    let reason = example.denial.as_deref().unwrap_or("allowed");
+
+    let mut lines = Vec::new();
+    if !denied.is_empty() && denied.len() < outcomes.len() {
         lines.push(format!(
-            "the policies see {} to {}",
-            connection.client,
-            destination(*connection)
+            "denied for {} of {} pairs of containers",
+            denied.len(),
+            outcomes.len()
         ));
+        lines.push(format!("{client} to {server}: {reason}"));
+    } else {
+        lines.push(reason.to_owned());
+        if connection != *dialled {
+            let translated = destination(connection);
+            lines.push(format!("the policies see {client} to {translated}"));
+        }
     }
-    if tracer.may_be_external_service(*connection) {
+    if tracer.may_be_external_service(connection) {
         lines.push(format!(
             "if {to} is the external IP of a service, test one of its pods instead"
         ));
     }
+
     let verdict = PolicyVerdict {
         allowed: denied.is_empty(),
         reason: lines.join("\n"),
@@ -97,26 +90,15 @@ pub(crate) fn evaluate(
 
 /// Returns the addresses of each client and server that the two words stand for.
 fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, IpAddr)>, ApiError> {
-    let Overview {
-        containers,
-        names,
-        settings,
-        policies,
-        ..
-    } = overview;
-    let workloads = Workloads::new(containers, names, settings);
-    let clients = policies
-        .resolved()
-        .addresses_called(from, &workloads, policies.pods())?;
-    let servers = policies
-        .resolved()
-        .addresses_called(to, &workloads, policies.pods())?;
+    let resolved = overview.policies.resolved();
+    let pods = overview.policies.pods();
+    let workloads = Workloads::new(overview.containers, overview.names, overview.settings);
+    let clients = resolved.addresses_called(from, &workloads, pods)?;
+    let servers = resolved.addresses_called(to, &workloads, pods)?;
     check_count(clients.len() * servers.len())?;
     for address in clients.iter().chain(&servers).flatten() {
-        if let Some(pod) = policies
-            .pods()
-            .unleased_pod(*address)
-            .filter(|_| workloads.is_outside(*address))
+        if let Some(pod) = pods.unleased_pod(*address)
+            && workloads.is_outside(*address)
         {
             return Err(ApiError::failed(format!(
                 "no verdict: the pod {pod} is on another network, where Weft enforces no policy; \
@@ -124,16 +106,16 @@ fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, I
             )));
         }
     }
+
     let mut pairs = Vec::new();
     for client in &clients {
-        pairs.extend(
-            servers
-                .iter()
-                .filter_map(|server| same_family(client, server)),
-        );
+        for server in &servers {
+            pairs.extend(same_family(client, server));
+        }
     }
     if pairs.len() > 1 {
-        pairs.retain(|(client, server)| client != server); // Between replicas, only the others are meant.
+        // Between replicas, only the others are meant.
+        pairs.retain(|(client, server)| client != server);
     }
     Ok(pairs)
 }
@@ -149,24 +131,22 @@ fn check_count(pairs: usize) -> Result<(), ApiError> {
 
 /// Returns the server's address, with the port if there is one.
 fn destination(Connection { server, port, .. }: Connection) -> String {
-    port.map_or_else(
-        || server.to_string(),
-        |(_, port)| SocketAddr::new(server, port).to_string(),
-    )
+    match port {
+        Some((_, port)) => SocketAddr::new(server, port).to_string(),
+        None => server.to_string(),
+    }
 }
 
 /// Returns the first address of a client for which the server has one of the same IP version, and
 /// that address.
 fn same_family(client: &BTreeSet<IpAddr>, server: &BTreeSet<IpAddr>) -> Option<(IpAddr, IpAddr)> {
     client.iter().find_map(|from| {
-        Some((
-            *from,
-            *server.iter().find(|to| to.is_ipv4() == from.is_ipv4())?,
-        ))
+        let to = server.iter().find(|to| to.is_ipv4() == from.is_ipv4())?;
+        Some((*from, *to))
     })
 }
 
-/// Parses `80`, `53/udp` or `icmp`.
+/// Parses `80`, `53/udp` or `icmp`. The last has no port, and is `None`.
 fn parse(text: &str) -> Result<Option<(Protocol, u16)>, ApiError> {
     if text.eq_ignore_ascii_case("icmp") {
         return Ok(None);

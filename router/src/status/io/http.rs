@@ -45,10 +45,8 @@ impl MetricsServer {
     /// Fails if the address cannot be bound.
     pub async fn bind(address: SocketAddr, bridge: BridgeName) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await.map_err(|error| {
-            io::Error::new(
-                error.kind(),
-                format!("cannot listen on {address} for metrics: {error}"),
-            )
+            let message = format!("cannot listen on {address} for metrics: {error}");
+            io::Error::new(error.kind(), message)
         })?;
         Ok(Self { listener, bridge })
     }
@@ -81,6 +79,7 @@ impl MetricsServer {
         if only_loopback {
             router = router.layer(middleware::from_fn(refuse_other_names));
         }
+
         let listener = Bounded::ending_oldest(self.listener, METRICS_CONNECTIONS, METRICS_LIFETIME);
         // axum's serve never fails.
         let _ = axum::serve(listener, router)
@@ -123,11 +122,10 @@ async fn health(State(calls): CallQueue) -> HttpResponse {
 /// `GET /readyz` succeeds if the router can attach containers.
 async fn readiness(State(calls): CallQueue) -> HttpResponse {
     match ask(&calls, Request::Health, None).await {
-        Ok(Response::Done(reasons)) if !reasons.is_empty() => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("not ready: {}\n", reasons.join("; ")),
-        )
-            .into_response(),
+        Ok(Response::Done(reasons)) if !reasons.is_empty() => {
+            let text = format!("not ready: {}\n", reasons.join("; "));
+            (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+        }
         Ok(_) => (StatusCode::OK, "ready\n").into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
     }

@@ -31,12 +31,9 @@ impl<'a> Host<'a> {
             })
         };
         if ports.addresses.is_empty() {
-            ports.addresses.extend(
-                record
-                    .addresses()
-                    .iter()
-                    .map(|address| IpNet::from(address.ip())),
-            );
+            for address in record.addresses() {
+                ports.addresses.insert(IpNet::from(address.ip()));
+            }
         }
         let bridge = overview
             .network
@@ -62,9 +59,9 @@ impl<'a> Host<'a> {
 /// Where an address is.
 #[derive(Clone, Copy)]
 pub(super) enum Place<'a> {
-    /// In a container on this host.
+    /// In a container on the given host.
     Container(&'a Host<'a>),
-    /// On this host itself.
+    /// On the given host itself.
     Host(&'a Host<'a>),
     External,
 }
@@ -105,20 +102,19 @@ impl<'a> Hosts<'a> {
     /// Finds an address. Several hosts can have it, as with Docker's 172.18.0.1. The nearest to
     /// `other` is then meant.
     pub(super) fn locate(&self, address: IpAddr, other: Place<'_>) -> Place<'_> {
-        if let Some(host) = self.lessor(address).and_then(|name| self.get(name)) {
+        if let Some(host) = self.lease_holder(address).and_then(|name| self.get(name)) {
             return if host.has(address) {
                 Place::Host(host)
             } else {
                 Place::Container(host)
             };
         }
+
         let distance = |host: &&Host<'_>| {
-            other.host().map(|other| {
-                (
-                    other.record.site != host.record.site,
-                    other.name() != host.name(),
-                )
-            })
+            let other = other.host()?;
+            let is_other_site = other.record.site != host.record.site;
+            let is_other_host = other.name() != host.name();
+            Some((is_other_site, is_other_host))
         };
         let hosts = self.all.iter().filter(|host| host.has(address));
         hosts
@@ -127,17 +123,17 @@ impl<'a> Hosts<'a> {
     }
 
     /// Returns the router that has leased an address of the overlay.
-    fn lessor(&self, address: IpAddr) -> Option<PeerName> {
+    fn lease_holder(&self, address: IpAddr) -> Option<PeerName> {
+        // An IPv6 address has no lease of its own: it is the prefix plus a leased IPv4 address.
         let leased = match address {
             IpAddr::V4(four) => four,
             IpAddr::V6(six) => Ipv4Addr::from(*six.octets().last_chunk::<4>()?),
         };
         let derived = self.overview.settings.with_ipv6(&[leased.into()]);
         let is_derived = derived.iter().any(|net| net.addr() == address);
-        self.overview
-            .network
-            .arbiter()
-            .winner(leased)
-            .filter(|_| is_derived)
+        if !is_derived {
+            return None;
+        }
+        self.overview.network.arbiter().winner(leased)
     }
 }

@@ -49,13 +49,14 @@ impl<'a> Tracer<'a> {
             client: resolved.own_address(dialled.client),
             ..dialled
         };
-        let from = self.hosts.locate(
-            dialled.client,
-            self.hosts.locate(dialled.server, Place::External),
-        );
+        // Either address may be on several hosts, so each is looked for near the other.
+        let first_guess = self.hosts.locate(dialled.server, Place::External);
+        let from = self.hosts.locate(dialled.client, first_guess);
         let to = self.hosts.locate(dialled.server, from);
         self.check_is_known(dialled, to)?;
-        if let Some(port) = host_port(dialled).filter(|_| self.overview.vips.is_vip(dialled.server))
+
+        if let Some(port) = host_port(dialled)
+            && self.overview.vips.is_vip(dialled.server)
         {
             return self.through_vip(dialled, port, from);
         }
@@ -76,18 +77,12 @@ impl<'a> Tracer<'a> {
     /// Whether kube-proxy may translate the destination of a connection, although it is outside the
     /// service CIDR.
     pub(super) fn may_be_external_service(&self, connection: Connection) -> bool {
-        self.overview.policies.has_kubernetes()
-            && connection.port.is_some()
-            && matches!(
-                self.hosts.locate(connection.server, Place::External),
-                Place::External
-            )
-            && self
-                .overview
-                .policies
-                .pods()
-                .name_of(connection.server)
-                .is_none()
+        let policies = self.overview.policies;
+        if !policies.has_kubernetes() || connection.port.is_none() {
+            return false;
+        }
+        let place = self.hosts.locate(connection.server, Place::External);
+        matches!(place, Place::External) && policies.pods().name_of(connection.server).is_none()
     }
 
     /// Refuses link-local addresses, which no record lists, and the destinations that kube-proxy
@@ -100,13 +95,12 @@ impl<'a> Tracer<'a> {
                 "policies know no link-local address; test the container's name",
             ));
         }
-        let Overview {
-            policies,
-            vips,
-            observed,
-            ..
-        } = self.overview;
-        let Some((_, port)) = dialled.port.filter(|_| policies.has_kubernetes()) else {
+
+        let policies = self.overview.policies;
+        if !policies.has_kubernetes() {
+            return Ok(());
+        }
+        let Some((_, port)) = dialled.port else {
             return Ok(());
         };
         let contains =
@@ -116,12 +110,11 @@ impl<'a> Tracer<'a> {
             Place::Host(_) => NODE_PORTS.contains(&port),
             Place::External if policies.pods().name_of(dialled.server).is_some() => false,
             Place::External => {
-                observed.service_ranges.as_ref().is_none_or(contains)
-                    || vips
-                        .kubernetes()
-                        .services
-                        .iter()
-                        .any(|service| service.address == dialled.server)
+                // Until `weft-kube` has sent the service CIDRs, any address may be a cluster IP.
+                let ranges = self.overview.observed.service_ranges.as_ref();
+                let mut services = self.overview.vips.kubernetes().services.iter();
+                ranges.is_none_or(contains)
+                    || services.any(|service| service.address == dialled.server)
             }
         };
         if may_be_service {
@@ -147,6 +140,7 @@ impl<'a> Tracer<'a> {
         self.overview.policies.resolved().evaluate(connection)
     }
 
+    /// Returns the outcome of a connection to which no policy applies.
     fn exempt(&self, connection: Connection) -> Outcome {
         self.overview.policies.resolved().exempt(connection)
     }
@@ -157,6 +151,9 @@ impl<'a> Tracer<'a> {
             let client = same_version(&host.bridge, dialled.server).unwrap_or(dialled.client);
             return self.evaluate(Connection { client, ..dialled });
         }
+
+        // A host may always reach its own containers, except from the address of docker-proxy,
+        // which connects on behalf of others.
         let is_proxy = host
             .ports
             .publishers
@@ -172,11 +169,8 @@ impl<'a> Tracer<'a> {
     /// Follows a connection to an address outside the overlay. That may be a container's on another
     /// bridge of this host.
     fn leave_overlay(&self, dialled: Connection, from: Place<'_>) -> Outcome {
-        let server = self
-            .overview
-            .policies
-            .resolved()
-            .own_address(dialled.server);
+        let resolved = self.overview.policies.resolved();
+        let server = resolved.own_address(dialled.server);
         let is_remote = from
             .host()
             .is_some_and(|host| host.name() != self.overview.settings.me);
@@ -234,13 +228,13 @@ impl<'a> Tracer<'a> {
             }
             return Ok(self.without_nat(dialled, from));
         };
-        let Some(address) = same_version(
-            &publisher.addresses,
-            publisher.proxy.unwrap_or(dialled.server),
-        ) else {
+
+        let source = publisher.proxy.unwrap_or(dialled.server);
+        let Some(address) = same_version(&publisher.addresses, source) else {
             return Ok(self.evaluate(dialled));
         };
         let translated = translate(dialled, SocketAddr::new(address, port));
+        // Through docker-proxy there are two connections, and the policies must allow both.
         let proxied = publisher.proxy.map(|client| {
             let to_proxy = self.evaluate(dialled);
             if to_proxy.denial.is_some() {
@@ -252,7 +246,9 @@ impl<'a> Tracer<'a> {
                 })
             }
         });
+
         match (from, proxied) {
+            // Docker's DNAT covers neither of these, so they always take the proxy.
             (_, Some(proxied)) if dialled.server.is_ipv6() || dialled.server.is_loopback() => {
                 Ok(proxied)
             }
@@ -295,10 +291,11 @@ impl<'a> Tracer<'a> {
         } = self.overview;
         let owner = vips.owner(dialled.server, network);
         // The owner connects to a VIP from that address.
-        let as_owner = owner
-            .filter(|_| dialled.client == dialled.server)
-            .and_then(|owner| self.hosts.get(owner));
-        let from = as_owner.map_or(from, Place::Host);
+        let from = match owner.and_then(|owner| self.hosts.get(owner)) {
+            Some(host) if dialled.client == dialled.server => Place::Host(host),
+            _ => from,
+        };
+
         let published = (SocketAddr::new(dialled.server, port.port), port.protocol);
         // Every host that could own the VIP translates the connections of its own clients.
         let could_own = |host: PeerName| {
@@ -312,19 +309,17 @@ impl<'a> Tracer<'a> {
             return Ok(vec![dropped(dialled, "the VIP has no owner")]);
         };
         let Some(backends) = vips.backends_on(host.name(), published, names, network) else {
-            return Ok(vec![dropped(
-                dialled,
-                "nothing is published at this port of the VIP",
-            )]);
+            let why = "nothing is published at this port of the VIP";
+            return Ok(vec![dropped(dialled, why)]);
         };
         if backends.is_empty() {
-            return Ok(vec![dropped(
-                dialled,
-                &format!("{} has no backend for this port", host.record.nickname),
-            )]);
+            let why = format!("{} has no backend for this port", host.record.nickname);
+            return Ok(vec![dropped(dialled, &why)]);
         }
         check_count(backends.len())?;
-        let follow = |(peer, backend): (PeerName, SocketAddr)| {
+
+        let mut outcomes = Vec::new();
+        for (peer, backend) in backends {
             let translated = translate(dialled, backend);
             let mut outcome = match from {
                 _ if own.is_none() => self.enter_host(dialled, translated, from, host)?,
@@ -346,9 +341,9 @@ impl<'a> Tracer<'a> {
                 Place::Container(_) | Place::External => self.evaluate(translated),
             };
             outcome.deciding.extend(&host.bridge);
-            Ok(outcome)
-        };
-        backends.into_iter().map(follow).collect()
+            outcomes.push(outcome);
+        }
+        Ok(outcomes)
     }
 
     /// Follows a connection that reaches `host` from elsewhere, and is `translated` only there.
@@ -363,12 +358,13 @@ impl<'a> Tracer<'a> {
         if leaving.denial.is_some() {
             return Ok(leaving);
         }
+
         let sources = self
             .sources(dialled, from, host)
             .unwrap_or_else(|| self.distinct_sources(translated));
-        let doubt = "the source address that NAT gives the client";
+        let unknown = "the source address that NAT gives the client";
         if sources.len() > PAIR_LIMIT {
-            return unanimous([], doubt);
+            return Err(depends_on(unknown));
         }
         let resolved = self.overview.policies.resolved();
         let arriving = |client| {
@@ -377,7 +373,7 @@ impl<'a> Tracer<'a> {
                 ..translated
             })
         };
-        let mut outcome = unanimous(sources.into_iter().map(arriving), doubt)?;
+        let mut outcome = unanimous(sources.into_iter().map(arriving), unknown)?;
         if outcome.denial.is_none() {
             outcome.deciding.push(dialled.client);
         }
@@ -408,9 +404,10 @@ impl<'a> Tracer<'a> {
             Place::Container(host) => {
                 let may_be_confined = host.name() != settings.me || containers.are_confined();
                 host.ports.on_link_with(dialled.server).is_none()
-                    || may_be_confined && !self.is_docker(dialled.client)
+                    || (may_be_confined && !self.is_docker(dialled.client))
             }
         };
+
         let announcers = routes.announcers_for(dialled.server);
         if announcers.is_empty() || !may_take_route {
             // An announcer's own route may take precedence over an egress IP.
@@ -422,17 +419,18 @@ impl<'a> Tracer<'a> {
             Place::Host(host) => same_version(&host.bridge, dialled.server),
             Place::Container(_) | Place::External => Some(dialled.client),
         };
-        let routed = announcers
-            .iter()
-            .map(|announcer| match *announcer == target.name() {
-                true => client,
-                false => self
-                    .hosts
-                    .get(*announcer)?
-                    .ports
-                    .on_link_with(dialled.server),
-            });
-        routed.chain(unrouted.map(Some)).collect()
+        let mut sources = Vec::new();
+        for &announcer in announcers {
+            if announcer == target.name() {
+                sources.push(client?);
+            } else {
+                // An announcer masquerades what it forwards to another machine.
+                let ports = &self.hosts.get(announcer)?.ports;
+                sources.push(ports.on_link_with(dialled.server)?);
+            }
+        }
+        sources.extend(unrouted);
+        Some(sources)
     }
 
     /// Returns the source address of a connection that takes no subnet route; `None` if a router
@@ -440,9 +438,11 @@ impl<'a> Tracer<'a> {
     fn source(&self, dialled: Connection, from: Place<'_>, target: &Host<'_>) -> Option<IpAddr> {
         let Overview { vips, network, .. } = self.overview;
         let on_link = |host: &Host<'_>| {
-            host.ports
-                .on_link_with(dialled.server)
-                .filter(|_| host.record.site == target.record.site)
+            // Two sites may use the same subnet without sharing a link.
+            if host.record.site != target.record.site {
+                return None;
+            }
+            host.ports.on_link_with(dialled.server)
         };
         let is_overlay = target.bridge.contains(&dialled.server);
         match from {
@@ -476,6 +476,7 @@ impl<'a> Tracer<'a> {
             .flat_map(|rule| &rule.peers)
             .flat_map(|peers| &peers.blocks);
         let nets = blocks.flat_map(|block| block.except.iter().chain([&block.net]));
+        // A verdict can change only where a block begins, or just after it ends.
         let mut starts: BTreeSet<IpAddr> = nets
             .flat_map(|net| [net.network(), successor(net)])
             .collect();
@@ -491,21 +492,24 @@ impl<'a> Tracer<'a> {
     }
 }
 
-/// Returns the first of the possible outcomes, if all have its verdict. `doubt` is what decides
+/// Returns the first of the possible outcomes, if all have its verdict. `unknown` is what decides
 /// between them.
 fn unanimous(
     outcomes: impl IntoIterator<Item = Outcome>,
-    doubt: &str,
+    unknown: &str,
 ) -> Result<Outcome, ApiError> {
     let mut outcomes = outcomes.into_iter();
-    let first = outcomes.next();
-    let agreed = first
-        .filter(|first| outcomes.all(|other| other.denial.is_some() == first.denial.is_some()));
-    agreed.ok_or_else(|| {
-        cannot_tell(&format!(
-            "it depends on {doubt}; connect, and see `weft policy drops`"
-        ))
-    })
+    let first = outcomes.next().ok_or_else(|| depends_on(unknown))?;
+    if outcomes.any(|other| other.denial.is_some() != first.denial.is_some()) {
+        return Err(depends_on(unknown));
+    }
+    Ok(first)
+}
+
+fn depends_on(unknown: &str) -> ApiError {
+    cannot_tell(&format!(
+        "it depends on {unknown}; connect, and see `weft policy drops`"
+    ))
 }
 
 fn cannot_tell(why: &str) -> ApiError {

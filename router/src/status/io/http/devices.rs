@@ -18,9 +18,8 @@ pub struct VxlanTraffic {
 
 /// Reads the counters; `None` if procfs cannot be read.
 pub fn carried(bridge: &BridgeName) -> Option<VxlanTraffic> {
-    std::fs::read_to_string("/proc/thread-self/net/dev")
-        .ok()
-        .map(|text| sum(&text, bridge))
+    let text = std::fs::read_to_string("/proc/thread-self/net/dev").ok()?;
+    Some(sum(&text, bridge))
 }
 
 /// Sums the VXLAN devices in the text of `/proc/net/dev`. Each line has the name, a colon, eight
@@ -54,16 +53,13 @@ pub(super) fn counters(bridge: &BridgeName) -> Vec<Counter> {
         return Vec::new();
     };
     let sent = traffic("fastpath", "sent", carried.sent_frames, carried.sent_bytes);
-    [
-        sent,
-        traffic(
-            "fastpath",
-            "received",
-            carried.received_frames,
-            carried.received_bytes,
-        ),
-    ]
-    .concat()
+    let received = traffic(
+        "fastpath",
+        "received",
+        carried.received_frames,
+        carried.received_bytes,
+    );
+    [sent, received].concat()
 }
 
 #[cfg(test)]
@@ -73,7 +69,8 @@ mod tests {
     #[test]
     fn only_the_vxlan_devices_of_this_bridge_count() {
         let text = "Inter-|   Receive                            |  Transmit
- face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed
+ face |bytes    packets errs drop fifo frame compressed multicast\
+|bytes    packets errs drop fifo colls carrier compressed
   eth0: 900 9 0 0 0 0 0 0 900 9 0 0 0 0 0 0
 weft-vx: 1000 10 0 0 0 0 0 0 2000 20 0 0 0 0 0 0
 weft-v6: 1 1 0 0 0 0 0 0 2 2 0 0 0 0 0 0

@@ -40,6 +40,9 @@ type Labels = Vec<(String, String)>;
 /// The labels and the value of one sample.
 type Sample = (Labels, f64);
 
+/// The name, the help text and the samples of a gauge.
+type Gauge = (&'static str, &'static str, Vec<Sample>);
+
 /// The exemplar argument for the encoder; Weft's metrics have none.
 const NO_EXEMPLAR: Option<&Exemplar<Labels, f64>> = None;
 
@@ -55,6 +58,7 @@ impl Collector for Snapshot {
                 }
             }
         }
+
         for (name, counters) in families(&self.0) {
             let help = match name {
                 // These two are exported even while they have no sample.
@@ -121,20 +125,12 @@ fn families(snapshot: &Metrics) -> BTreeMap<&str, Vec<Counter>> {
         .iter()
         .chain(&snapshot.policy_drops)
         .map(|(reason, value)| {
-            counter(
-                "dropped_frames",
-                DROPS_HELP,
-                &[("reason", reason.as_str())],
-                *value,
-            )
+            let labels = [("reason", reason.as_str())];
+            counter("dropped_frames", DROPS_HELP, &labels, *value)
         });
     let failures = snapshot.cni.iter().map(|call| {
-        counter(
-            "cni_call_failures",
-            FAILURES_HELP,
-            &[("verb", &call.verb)],
-            call.failures,
-        )
+        let labels = [("verb", call.verb.as_str())];
+        counter("cni_call_failures", FAILURES_HELP, &labels, call.failures)
     });
     families.insert("dropped_frames", drops.collect());
     families.insert("cni_call_failures", failures.collect());
@@ -148,38 +144,37 @@ fn problems(status: &Status) -> Vec<Sample> {
             .entry((problem.code.as_str(), problem.severity.as_str()))
             .or_default() += 1;
     }
-    let sample = |((code, severity), count): ((&str, &str), u32)| {
-        (
-            labels([("code", code.to_owned()), ("severity", severity.to_owned())]),
-            f64::from(count),
-        )
-    };
-    counts.into_iter().map(sample).collect()
+    let samples = counts.into_iter().map(|((code, severity), count)| {
+        let labels = labels([("code", code.to_owned()), ("severity", severity.to_owned())]);
+        (labels, f64::from(count))
+    });
+    samples.collect()
 }
 
-/// Returns the gauges: name, help text and samples.
-fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> {
-    let status = &snapshot.status;
-    let plain = |value: f64| vec![(Vec::new(), value)];
-    let mut connections: BTreeMap<String, u32> = BTreeMap::new();
+fn connections(status: &Status) -> Vec<Sample> {
+    let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     for connection in &status.connections {
-        *connections.entry(connection.state.to_string()).or_default() += 1;
+        *counts.entry(connection.state.to_string()).or_default() += 1;
     }
-    let connections = connections
+    counts
         .into_iter()
-        .map(|(state, count)| (labels([("state", state)]), f64::from(count)));
-    let states = [
-        IpamState::Off,
-        IpamState::Waiting,
-        IpamState::Ready,
-        IpamState::Split,
-    ];
-    let states = states.map(|state| {
-        (
-            labels([("state", state.to_string())]),
-            flag(state == status.ipam.state),
-        )
+        .map(|(state, count)| (labels([("state", state)]), f64::from(count)))
+        .collect()
+}
+
+fn ipam_states(status: &Status) -> Vec<Sample> {
+    use IpamState::{Off, Ready, Split, Waiting};
+
+    let samples = [Off, Waiting, Ready, Split].map(|state| {
+        let is_current = state == status.ipam.state;
+        (labels([("state", state.to_string())]), flag(is_current))
     });
+    samples.into()
+}
+
+/// Returns the gauges of the router, its peers, IPAM and policies.
+fn gauges(snapshot: &Metrics) -> Vec<Gauge> {
+    let status = &snapshot.status;
     let router = [
         ("version", &status.version),
         ("nickname", &status.peer.nickname),
@@ -187,10 +182,10 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
     ];
     let router = router.map(|(label, word)| (label, word.clone()));
     // A router without peers omits the last-contact age, so that it does not appear to be cut off.
-    let contact = snapshot
-        .last_contact_ms
-        .filter(|_| !status.peers.is_empty())
-        .map(|age| (Vec::new(), number(age) / 1e3));
+    let contact = match snapshot.last_contact_ms {
+        Some(age) if !status.peers.is_empty() => plain(number(age) / 1e3),
+        _ => Vec::new(),
+    };
     let addresses = &status.ipam;
     vec![
         (
@@ -216,7 +211,7 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
         (
             "connections",
             "Gossip connections and dial targets, by state",
-            connections.collect(),
+            connections(status),
         ),
         (
             "peers",
@@ -246,12 +241,12 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
         (
             "last_contact_age_seconds",
             "Seconds since the last message from any peer",
-            contact.into_iter().collect(),
+            contact,
         ),
         (
             "ipam_state",
             "1 for the current state of IPAM, 0 for the other states",
-            states.into(),
+            ipam_states(status),
         ),
         (
             "ipam_range_addresses",
@@ -302,33 +297,37 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
 }
 
 /// Returns the gauges of containers, Docker and VIPs.
-fn workloads(snapshot: &Metrics) -> [(&'static str, &'static str, Vec<Sample>); 5] {
+fn workloads(snapshot: &Metrics) -> [Gauge; 5] {
     let status = &snapshot.status;
     // A container with several interfaces has several attachments.
-    let count = |only_pods: bool| {
-        let counted = status
-            .attachments
-            .iter()
-            .filter(|one| !only_pods || one.pod.is_some());
-        vec![(
-            Vec::new(),
-            counted.map(|one| &one.id).collect::<BTreeSet<_>>().len() as f64,
-        )]
+    let mut containers = BTreeSet::new();
+    let mut pods = BTreeSet::new();
+    for attachment in &status.attachments {
+        containers.insert(&attachment.id);
+        if attachment.pod.is_some() {
+            pods.insert(&attachment.id);
+        }
+    }
+    let plugin = match snapshot.is_docker_plugin_up {
+        Some(is_up) => plain(flag(is_up)),
+        None => Vec::new(),
     };
-    let plugin = snapshot
-        .is_docker_plugin_up
-        .map(|is_up| (Vec::new(), flag(is_up)));
+
     [
         (
             "containers",
             "Containers attached on this host, including pods",
-            count(false),
+            plain(containers.len() as f64),
         ),
-        ("pods", "Kubernetes pods attached on this host", count(true)),
+        (
+            "pods",
+            "Kubernetes pods attached on this host",
+            plain(pods.len() as f64),
+        ),
         (
             "docker_plugin_up",
             "1 if weft-docker is running; exported only by hosts that run or need it",
-            plugin.into_iter().collect(),
+            plugin,
         ),
         (
             "vip_owned",
@@ -375,31 +374,20 @@ fn backends(snapshot: &Metrics) -> Vec<Sample> {
 fn round_trips(status: &Status) -> Vec<Sample> {
     let mut trips: Vec<u64> = status.peers.iter().filter_map(|peer| peer.rtt_us).collect();
     trips.sort_unstable();
-    let sample = |name: &str, trip: Option<&u64>| {
-        trip.map(|trip| {
-            (
-                labels([("statistic", name.to_owned())]),
-                number(*trip) / 1e6,
-            )
-        })
+    let Some(&max) = trips.last() else {
+        return Vec::new();
     };
-    [
-        sample("median", trips.get(trips.len() / 2)),
-        sample("max", trips.last()),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+    let median = trips[trips.len() / 2];
+    let sample = |name: &str, rtt| (labels([("statistic", name.to_owned())]), number(rtt) / 1e6);
+    vec![sample("median", median), sample("max", max)]
 }
 
 fn sites(status: &Status) -> Vec<Sample> {
     let mut sites: BTreeMap<&String, bool> = BTreeMap::new();
-    for peer in status
-        .peers
-        .iter()
-        .filter(|peer| status.peer.gateway && peer.site != status.peer.site)
-    {
-        *sites.entry(&peer.site).or_default() |= peer.reachable;
+    for peer in &status.peers {
+        if status.peer.gateway && peer.site != status.peer.site {
+            *sites.entry(&peer.site).or_default() |= peer.reachable;
+        }
     }
     sites
         .into_iter()
@@ -457,18 +445,13 @@ fn datapaths(status: &Status) -> Vec<Sample> {
 }
 
 fn duplicates(status: &Status) -> Vec<Sample> {
-    let current = || {
-        status
-            .ipam
-            .duplicates
-            .iter()
-            .filter(|duplicate| !duplicate.ended)
-    };
-    let count =
-        |how: Settlement| number(current().filter(|one| one.settlement == how).count() as u64);
-    Settlement::ALL
-        .map(|how| (labels([("settlement", how.to_string())]), count(how)))
-        .into()
+    let samples = Settlement::ALL.map(|how| {
+        let all = status.ipam.duplicates.iter();
+        let current = all.filter(|duplicate| !duplicate.ended && duplicate.settlement == how);
+        let labels = labels([("settlement", how.to_string())]);
+        (labels, current.count() as f64)
+    });
+    samples.into()
 }
 
 fn attachments(status: &Status) -> Vec<Sample> {
@@ -492,6 +475,11 @@ fn labels<const N: usize>(labels: [(&str, String); N]) -> Vec<(String, String)> 
         .into_iter()
         .map(|(name, value)| (name.to_owned(), label_value(&value)))
         .collect()
+}
+
+/// Returns the one sample of a gauge without labels.
+fn plain(value: f64) -> Vec<Sample> {
+    vec![(Labels::new(), value)]
 }
 
 fn flag(value: bool) -> f64 {

@@ -11,14 +11,12 @@ use axum::http::{HeaderMap, header};
 /// Whether `Host` is `localhost` or a loopback address. The port is ignored, because `ssh -L` may
 /// change it.
 pub fn is_for_loopback(headers: &HeaderMap) -> bool {
-    let authority = headers
-        .get(header::HOST)
-        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    authority.is_some_and(|authority| {
-        let host = authority.host().trim_matches(['[', ']']);
-        host.eq_ignore_ascii_case("localhost")
-            || host
-                .parse()
-                .is_ok_and(|address: IpAddr| address.is_loopback())
-    })
+    let Some(header) = headers.get(header::HOST) else {
+        return false;
+    };
+    let Ok(authority) = Authority::try_from(header.as_bytes()) else {
+        return false;
+    };
+    let host = authority.host().trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }

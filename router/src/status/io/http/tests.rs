@@ -9,19 +9,22 @@ use crate::io::testing::get_over;
 
 fn sample() -> Metrics {
     let connection = serde_json::json!({
-        "address": "10.0.0.2:6783", "transport": "tcp", "direction": "outbound", "state": "established",
+        "address": "10.0.0.2:6783", "transport": "tcp", "direction": "outbound",
+        "state": "established",
         "peer": "1111222233334444", "nickname": "ho\"st2", "datapath": "sleeve", "reason": null,
         "encrypted": true, "mtu": 1424, "rtt_us": 210, "error": null, "retry_in_ms": null
     });
     let peer = |nickname: &str, rtt: u64| {
         serde_json::json!({
-            "name": "1111222233334444", "nickname": nickname, "role": "admin", "site": "default", "reachable": true, "hops": 1, "via": null,
+            "name": "1111222233334444", "nickname": nickname, "role": "admin", "site": "default",
+            "reachable": true, "hops": 1, "via": null,
             "links": [], "datapath": "sleeve", "rtt_us": rtt
         })
     };
     let status = serde_json::json!({
         "version": "0.1.0", "ready": true,
-        "peer": {"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 3, "role": "admin", "site": "default"},
+        "peer": {"name": "8c1f0a3be27d9954", "nickname": "host1", "incarnation": 3,
+                 "role": "admin", "site": "default"},
         "encryption": true, "targets": [], "connections": [connection],
         "peers": [peer("host2", 210), peer("host3", 900), peer("host4", 300)],
         "ipam": {"state": "ready", "reason": null, "range": "10.32.0.0/12",
