@@ -8,23 +8,28 @@ export function bytes(number) {
   let unit = "B";
   for (const next of ["kB", "MB", "GB", "TB", "PB"]) {
     if (number < 1000) break;
-    [number, unit] = [number / 1000, next];
+    number /= 1000;
+    unit = next;
   }
-  return `${unit !== "B" && number < 10 ? (Math.floor(number * 10) / 10).toFixed(1) : Math.floor(number)} ${unit}`;
+  if (unit !== "B" && number < 10) return `${(Math.floor(number * 10) / 10).toFixed(1)} ${unit}`;
+  return `${Math.floor(number)} ${unit}`;
 }
 
 export const perSecond = (arrow, total, now) => `${arrow} ${bytes(total)}, now ${bytes(now)}/s`;
 
 export function roundTrip(microseconds) {
-  return `${(microseconds / 1000).toFixed(microseconds < 1000 ? 2 : microseconds < 10000 ? 1 : 0)} ms`;
+  const decimals = microseconds < 1000 ? 2 : microseconds < 10000 ? 1 : 0;
+  return `${(microseconds / 1000).toFixed(decimals)} ms`;
 }
 
 export function duration(seconds) {
   if (seconds < 60) return `${Math.floor(seconds)} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
-  return seconds < 172800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} days`;
+  if (seconds < 2 * 86400) return `${Math.floor(seconds / 3600)} h`;
+  return `${Math.floor(seconds / 86400)} days`;
 }
 
+// Creates an element with these class names. Strings become text nodes, and are never parsed.
 export function make(tag, names = "", ...children) {
   const element = document.createElement(tag);
   element.className = names;
@@ -32,7 +37,8 @@ export function make(tag, names = "", ...children) {
   return element;
 }
 
-export const list = (lines) => (lines.length ? make("ul", "", ...lines.map((line) => make("li", "", line))) : "none");
+export const list = (lines) =>
+  lines.length ? make("ul", "", ...lines.map((line) => make("li", "", line))) : "none";
 
 // Renders text in backticks as <code>.
 export function sentence(text) {
@@ -40,12 +46,17 @@ export function sentence(text) {
 }
 
 // Quotes a command for a POSIX shell, as `weft status` does.
-export const shellWords = (argv) => argv.map((word) => (/^[\w./:=,@%+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
+export const shellWords = (argv) =>
+  argv
+    .map((word) => (/^[\w./:=,@%+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`))
+    .join(" ");
 
-// Updates an element's children in place. Unchanged nodes are kept, so that a text selection survives a refresh.
+// Updates an element's children in place. Unchanged nodes are kept, so that a text selection
+// survives a refresh.
 export function fill(element, ...children) {
   children.forEach((child, index) => {
-    const [old, now] = [element.childNodes[index], typeof child === "string" ? new Text(child) : child];
+    const old = element.childNodes[index];
+    const now = typeof child === "string" ? new Text(child) : child;
     if (!old) {
       element.append(now);
     } else if (old.nodeName === now.nodeName && now instanceof HTMLElement) {
