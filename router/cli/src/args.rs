@@ -142,7 +142,8 @@ pub(super) enum Command {
     /// Test reachability and latency of a peer or container
     Ping {
         /// Number of requests to send
-        #[arg(long, short, value_name = "N", default_value = "3", value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long, short, value_name = "N", default_value = "3")]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
         /// Peer name or nickname, or container name or IP address
         #[arg(value_name = "PEER|CONTAINER")]

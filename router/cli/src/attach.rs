@@ -2,8 +2,8 @@
 //! may not be visible to the router.
 
 use weft_api::{
-    ApiError, Namespace, NetnsError, Request, Response, Status, attachment_id, default_name,
-    full_name,
+    ApiError, Attachment, Namespace, NetnsError, Request, Response, Status, attachment_id,
+    default_name, full_name,
 };
 
 use super::{
@@ -21,19 +21,17 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         netns,
         id: attachment_id(opened.inode()),
     };
+
     let namespace = arguments.namespace.map(String::from);
     let mut names: Vec<String> = arguments.names.into_iter().map(String::from).collect();
     if names.is_empty() && namespace.is_some() {
         // The namespace is part of the names, so it needs at least one.
         names.push(default_name(opened.path()).unwrap_or_else(|| typed.id.clone()));
     }
+    let addresses = arguments.addresses.iter().map(ToString::to_string);
     let request = Request::Attach(weft_api::Attach {
         id: arguments.id.map(String::from),
-        addresses: arguments
-            .addresses
-            .iter()
-            .map(ToString::to_string)
-            .collect(),
+        addresses: addresses.collect(),
         ifname: arguments.ifname.to_string(),
         default_route: !arguments.no_default_route,
         no_spoof_check: arguments.no_spoof_check,
@@ -56,6 +54,7 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         .client
         .call_with(&request, &descriptors)
         .map_err(|error| typed.explain(error))?;
+
     if let Some(resolver) = resolver
         && status(context).is_some_and(|status| status.dns.is_some())
         && let Err(error) = resolver.write()
@@ -67,11 +66,10 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         ));
     }
     if let Response::Addresses(given) = &response {
-        for address in arguments
-            .addresses
-            .iter()
-            .filter(|address| given.contains(&format!("{address}/32")))
-        {
+        for address in arguments.addresses {
+            if !given.contains(&format!("{address}/32")) {
+                continue;
+            }
             context.output.error(&format!(
                 "{address} is outside the IPAM range, so it was added as a /32 with no subnet \
                  route; to change that, detach and attach with a prefix length, such as \
@@ -94,6 +92,7 @@ fn with_hint(error: NetnsError, name: &str) -> ApiError {
     ))
 }
 
+/// Returns the status for a step that can do without it.
 fn status(context: &Context<'_>) -> Option<Box<Status>> {
     let Ok(Response::Status(status)) = context.client.call(&Request::Status) else {
         return None;
@@ -117,9 +116,9 @@ impl NetnsArgument {
     }
 }
 
-/// Finds a local container by name or ID, and returns its ID and namespace. Returns `None` if
+/// Finds a local container by name or ID, and returns one of its attachments. Returns `None` if
 /// `name` is also the name of a namespace, which takes precedence.
-fn find_container(context: &Context<'_>, name: &str) -> Result<Option<(String, String)>, CliError> {
+fn find_container(context: &Context<'_>, name: &str) -> Result<Option<Attachment>, CliError> {
     let path = Namespace::locate(name)?;
     if path.exists() {
         return Ok(None);
@@ -144,16 +143,19 @@ fn find_container(context: &Context<'_>, name: &str) -> Result<Option<(String, S
              attachments`"
         )));
     }
-    Ok(Some((one.id, one.netns)))
+    Ok(Some(one))
 }
 
 pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<ExitCode, CliError> {
-    let (mut id, mut typed) = (arguments.id.map(String::from), arguments.netns);
+    let mut id = arguments.id.map(String::from);
+    let mut typed = arguments.netns;
     if id.is_none()
-        && let Some((its_id, its_netns)) = find_container(context, &typed)?
+        && let Some(attachment) = find_container(context, &typed)?
     {
-        (id, typed) = (Some(its_id), its_netns);
+        id = Some(attachment.id);
+        typed = attachment.netns;
     }
+
     let path = Namespace::locate(&typed)?;
     let netns_inode = match Namespace::open(&typed) {
         Ok(namespace) => Some(namespace.inode()),
@@ -168,6 +170,8 @@ pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<Exi
         netns_inode,
     };
     let response = context.call(&request)?;
+
+    // Another attachment of the same namespace still needs the `resolv.conf`.
     let netns = path.display().to_string();
     let is_attached = |status: &Status| status.attachments.iter().any(|one| one.netns == netns);
     if let Some(resolver) = ResolvConf::of(&path).filter(ResolvConf::exists)

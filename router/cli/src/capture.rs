@@ -31,27 +31,20 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
         sniffer::check(&given)
             .map_err(|error| CliError::Usage(format!("invalid filter '{given}': {error}")))?;
     }
+
     let status = status::get(context)?;
     let interface = match &arguments.container {
         None => status.bridge,
-        Some(name) => port(&status, name)?,
+        Some(name) => host_veth(&status, name)?,
     };
-    let peer = arguments
-        .peer
-        .as_deref()
-        .map(|name| macs(context, name))
-        .transpose()?;
-    let parts = [
-        Some(NO_PROBES.to_owned()),
-        peer,
-        Some(given).filter(|given| !given.is_empty()),
-    ];
-    let filter = parts
-        .into_iter()
-        .flatten()
-        .map(|part| format!("({part})"))
-        .collect::<Vec<_>>()
-        .join(" and ");
+    let mut filter = format!("({NO_PROBES})");
+    if let Some(peer) = &arguments.peer {
+        filter.push_str(&format!(" and ({})", peer_filter(context, peer)?));
+    }
+    if !given.is_empty() {
+        filter.push_str(&format!(" and ({given})"));
+    }
+
     let mut sniffer = Sniffer::open(&interface, &filter)
         .with_context(|| format!("cannot capture on {interface}"))?;
     let limit = arguments.count.unwrap_or(u64::MAX);
@@ -87,8 +80,8 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
 }
 
 /// Returns the host veth of the container with this name, ID, namespace or IP address.
-fn port(status: &Status, name: &str) -> Result<String, CliError> {
-    let below = format!("/{name}");
+fn host_veth(status: &Status, name: &str) -> Result<String, CliError> {
+    let path_suffix = format!("/{name}");
     let is_named = |one: &&Attachment| {
         let has_address = one
             .addresses
@@ -98,7 +91,7 @@ fn port(status: &Status, name: &str) -> Result<String, CliError> {
         has_name
             || one.id == name
             || one.netns == name
-            || one.netns.ends_with(&below)
+            || one.netns.ends_with(&path_suffix)
             || has_address
     };
     let Some(found) = status.attachments.iter().find(is_named) else {
@@ -115,14 +108,14 @@ fn port(status: &Status, name: &str) -> Result<String, CliError> {
 }
 
 /// Returns a pcap filter that matches the MAC addresses of all containers on a peer.
-fn macs(context: &Context<'_>, peer: &str) -> Result<String, CliError> {
+fn peer_filter(context: &Context<'_>, peer: &str) -> Result<String, CliError> {
     let Response::Endpoints(endpoints) = context.call(&Request::Endpoints)? else {
         return Err(CliError::Unexpected);
     };
-    let Response::PeerName(name) = context.call(&Request::PeerResolve {
+    let request = Request::PeerResolve {
         name: peer.to_owned(),
-    })?
-    else {
+    };
+    let Response::PeerName(name) = context.call(&request)? else {
         return Err(CliError::Unexpected);
     };
     let behind = endpoints.into_iter().filter(|one| one.peer == name);
@@ -153,7 +146,8 @@ fn describe(frame: &[u8]) -> String {
             let Ok(arp) = arp.try_eth_ipv4() else {
                 return "ARP, not for IPv4 over Ethernet".to_owned();
             };
-            let (sender, target) = (arp.sender_ipv4_addr(), arp.target_ipv4_addr());
+            let sender = arp.sender_ipv4_addr();
+            let target = arp.target_ipv4_addr();
             return match arp.operation {
                 ArpOperation::REQUEST => format!("ARP: who has {target}, tell {sender}"),
                 _ => format!("ARP: {sender} is at {}", mac(arp.sender_mac)),
@@ -179,6 +173,7 @@ fn describe(frame: &[u8]) -> String {
             );
         }
     };
+
     let ports =
         |from: u16, to: u16, what: String| format!("{source}:{from} > {target}:{to}: {what}");
     match &headers.transport {
@@ -191,13 +186,14 @@ fn describe(frame: &[u8]) -> String {
             format!("TCP{}", flags(tcp)),
         ),
         Some(TransportHeader::Icmpv4(icmp)) => {
-            let asks = matches!(icmp.icmp_type, Icmpv4Type::EchoRequest(_));
-            let answers = matches!(icmp.icmp_type, Icmpv4Type::EchoReply(_));
-            let what = if asks { " echo request" } else { " echo reply" };
-            format!(
-                "{source} > {target}: ICMP{}",
-                if asks || answers { what } else { "" }
-            )
+            let kind = if let Icmpv4Type::EchoRequest(_) = icmp.icmp_type {
+                " echo request"
+            } else if let Icmpv4Type::EchoReply(_) = icmp.icmp_type {
+                " echo reply"
+            } else {
+                ""
+            };
+            format!("{source} > {target}: ICMP{kind}")
         }
         Some(TransportHeader::Icmpv6(_)) => format!("{source} > {target}: ICMPv6"),
         Some(TransportHeader::Igmp(_)) => format!("{source} > {target}: IGMP"),

@@ -11,6 +11,7 @@ use crate::exit_code::ExitCode;
 
 /// A change that the router has accepted.
 pub(super) struct Submitted {
+    /// The encoded entries, in hex.
     entries: Vec<String>,
     /// Whether the cluster had other values.
     pub(super) changed: bool,
@@ -42,13 +43,10 @@ pub(super) fn submit<F: RecordEntry>(
     signing: &Signing,
     values: &[(F::Id, Option<F>)],
 ) -> Result<Submitted, CliError> {
-    submit_all(
-        context,
-        signing,
-        values
-            .iter()
-            .map(|(id, value)| ClusterEntry::new(id, value.as_ref())),
-    )
+    let entries = values
+        .iter()
+        .map(|(id, value)| ClusterEntry::new(id, value.as_ref()));
+    submit_all(context, signing, entries)
 }
 
 /// Submits entries of any kinds as one change.

@@ -63,10 +63,12 @@ fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, C
     // D-Bus is equivalent to root, and the router is exposed to the network.
     firewalld::keep_trusted(arguments.bridge.to_string())
         .context("cannot start the firewalld thread")?;
+
     let (end, ended) = mpsc::channel();
     thread::Builder::new()
         .spawn(move || end.send(signals::wait()))
         .context("cannot wait for signals")?;
+
     let mut was_due = false;
     loop {
         let is_due = arguments.when.as_deref().is_none_or(Path::exists);
@@ -90,46 +92,27 @@ fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>>
             .map_err(|error| anyhow::anyhow!("{error}, or specify the plugin with --from"))?,
     };
     for directory in [bin_dir, conf_dir] {
-        let made = DirBuilder::new()
-            .recursive(true)
-            .mode(0o755)
-            .create(directory);
-        made.with_context(|| format!("cannot create the directory {}", directory.display()))?;
+        create_directory(directory, 0o755)?;
     }
+
     let mut lines = install_plugin(&source, bin_dir)?;
     let debian = debian_directory(bin_dir);
     if let Some(directory) = &debian {
         // Not fatal: the directory may be read-only on other distributions, which do not need this
         // copy.
-        lines.extend(
-            install_plugin(&source, directory).unwrap_or_else(|error| vec![format!("{error:#}")]),
-        );
+        match install_plugin(&source, directory) {
+            Ok(installed) => lines.extend(installed),
+            Err(error) => lines.push(format!("{error:#}")),
+        }
     }
+
     let socket = std::path::absolute(socket).context("invalid socket path")?;
-    let there = |plugin: &str| {
-        [bin_dir]
-            .into_iter()
-            .chain(&debian)
-            .any(|bin| bin.join(plugin).is_file())
-    };
-    let wanted = Conflist::new(&socket, there("bandwidth")).text();
-    let path = conf_dir.join(FILE);
-    let shown = path.display();
-    lines.push(
-        match read_existing(&path).with_context(|| format!("cannot read {shown}"))? {
-            Existing::None => {
-                install_text(&wanted, &path).with_context(|| format!("cannot write {shown}"))?;
-                format!("wrote {shown}")
-            }
-            Existing::Ours(text) if text == wanted => format!("{shown} is up to date"),
-            Existing::Ours(_) => {
-                install_text(&wanted, &path).with_context(|| format!("cannot write {shown}"))?;
-                format!("updated {shown}")
-            }
-            Existing::Changed(why) => format!("did not replace {shown}: {why}"),
-        },
-    );
-    lines.push(match store_note(&socket) {
+    let mut bin_dirs = [bin_dir].into_iter().chain(&debian);
+    let has_bandwidth = bin_dirs.any(|directory| directory.join("bandwidth").is_file());
+    let conflist = Conflist::new(&socket, has_bandwidth);
+    lines.push(install_conflist(&conflist, &conf_dir.join(FILE))?);
+
+    lines.push(match write_marker(&socket) {
         Ok(()) => "the router will give this host an overlay address".to_owned(),
         Err(error) => {
             format!("this host will get an overlay address only with its first pod: {error:#}")
@@ -138,35 +121,55 @@ fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>>
     Ok(lines)
 }
 
+/// Writes the configuration unless a user has modified it. Returns a line that says what happened.
+fn install_conflist(conflist: &Conflist, path: &Path) -> anyhow::Result<String> {
+    let wanted = conflist.text();
+    let shown = path.display();
+    let verb = match read_existing(path).with_context(|| format!("cannot read {shown}"))? {
+        Existing::None => "wrote",
+        Existing::Ours(text) if text == wanted => return Ok(format!("{shown} is up to date")),
+        Existing::Ours(_) => "updated",
+        Existing::Changed(why) => return Ok(format!("did not replace {shown}: {why}")),
+    };
+    install_text(&wanted, path).with_context(|| format!("cannot write {shown}"))?;
+    Ok(format!("{verb} {shown}"))
+}
+
+fn create_directory(path: &Path, mode: u32) -> anyhow::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(mode)
+        .create(path)
+        .with_context(|| format!("cannot create the directory {}", path.display()))
+}
+
 /// Installs the plugin binary in `directory` as both `weft-net` and `weft-ipam`.
 fn install_plugin(source: &Path, directory: &Path) -> anyhow::Result<Vec<String>> {
-    let paths = [directory.join(PLUGIN), directory.join(IPAM)];
-    for (from, path) in [source, &paths[0]].into_iter().zip(&paths) {
-        install_binary(from, path).with_context(|| format!("cannot install {}", path.display()))?;
+    let plugin = directory.join(PLUGIN);
+    let ipam = directory.join(IPAM);
+    let mut lines = Vec::new();
+    // The second name comes from the first, so that it can be a hard link.
+    for (from, to) in [(source, &plugin), (plugin.as_path(), &ipam)] {
+        install_binary(from, to).with_context(|| format!("cannot install {}", to.display()))?;
+        lines.push(format!("installed {}", to.display()));
     }
-    Ok(paths
-        .map(|path| format!("installed {}", path.display()))
-        .into())
+    Ok(lines)
 }
 
 /// Returns Debian's plugin directory, `ROOT/usr/lib/cni`, if it exists and `bin_dir` is
 /// `ROOT/opt/cni/bin`.
 fn debian_directory(bin_dir: &Path) -> Option<PathBuf> {
-    let root = bin_dir
-        .ancestors()
-        .nth(3)
-        .filter(|_| bin_dir.ends_with(USUAL_BIN_DIR))?;
+    if !bin_dir.ends_with(USUAL_BIN_DIR) {
+        return None;
+    }
+    let root = bin_dir.ancestors().nth(3)?;
     Some(root.join(DEBIAN_BIN_DIR)).filter(|directory| directory.is_dir())
 }
 
 /// Writes the `Installed` marker file, which tells the router to give this host an overlay address.
-fn store_note(socket: &Path) -> anyhow::Result<()> {
+fn write_marker(socket: &Path) -> anyhow::Result<()> {
     let directory = pending_directory(socket);
-    let made = DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&directory);
-    made.with_context(|| format!("cannot create the directory {}", directory.display()))?;
+    create_directory(&directory, 0o700)?;
     let path = directory.join(PendingOperation::Installed.file());
     let text = serde_json::to_string(&PendingOperation::Installed)?;
     install_text(&text, &path).with_context(|| format!("cannot write {}", path.display()))
@@ -191,13 +194,11 @@ fn copies(bin_dir: &Path) -> Vec<PathBuf> {
 
 /// Removes the plugin from the default directories.
 pub(super) fn uninstall_default(socket: &Path) -> anyhow::Result<Vec<String>> {
-    uninstall(
-        &CniDirs {
-            bin_dir: CniDirs::BIN.into(),
-            conf_dir: CniDirs::CONF.into(),
-        },
-        socket,
-    )
+    let dirs = CniDirs {
+        bin_dir: CniDirs::BIN.into(),
+        conf_dir: CniDirs::CONF.into(),
+    };
+    uninstall(&dirs, socket)
 }
 
 fn uninstall(dirs: &CniDirs, socket: &Path) -> anyhow::Result<Vec<String>> {
@@ -243,6 +244,7 @@ enum Existing {
 }
 
 fn read_existing(path: &Path) -> io::Result<Existing> {
+    // Without `O_NONBLOCK`, opening a FIFO would wait for a writer.
     let opened = OpenOptions::new()
         .read(true)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
@@ -272,15 +274,20 @@ fn read_existing(path: &Path) -> io::Result<Existing> {
 /// to copying.
 fn install_binary(from: &Path, to: &Path) -> io::Result<()> {
     let temporary = Temporary::new(to)?;
-    let linked = from.parent() == to.parent() && fs::hard_link(from, &temporary.0).is_ok();
-    if !linked {
-        let mut source = File::open(from)?;
-        let mut target = temporary.create(0o755)?;
-        io::copy(&mut source, &mut target)?;
-        // Override the umask, because other users may execute the plugin.
-        target.set_permissions(fs::Permissions::from_mode(0o755))?;
-        target.sync_all()?;
+    if from.parent() == to.parent()
+        && let Ok(()) = fs::hard_link(from, &temporary.0)
+    {
+        return temporary.rename(to);
     }
+
+    let mut source = File::open(from)?;
+    let mut target = temporary.create(0o755)?;
+    io::copy(&mut source, &mut target)?;
+    // Override the umask, because other users may execute the plugin.
+    target.set_permissions(fs::Permissions::from_mode(0o755))?;
+    target.sync_all()?;
+    // The kernel executes no file that is open for writing, so it is closed before the rename.
+    drop(target);
     temporary.rename(to)
 }
 
@@ -308,8 +315,7 @@ impl Temporary {
     }
 
     fn create(&self, mode: u32) -> io::Result<File> {
-        let mut options = OpenOptions::new();
-        options
+        OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(mode)
@@ -320,8 +326,10 @@ impl Temporary {
     /// Renames the file and syncs the directory.
     fn rename(self, to: &Path) -> io::Result<()> {
         fs::rename(&self.0, to)?;
-        to.parent()
-            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        if let Some(directory) = to.parent() {
+            File::open(directory)?.sync_all()?;
+        }
+        Ok(())
     }
 }
 

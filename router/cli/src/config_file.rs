@@ -55,30 +55,31 @@ impl ConfigFile {
     pub(super) fn parse(text: &str, reader: Reader) -> Result<Self, (usize, String)> {
         let line = |at: usize| text.bytes().take(at).filter(|byte| *byte == b'\n').count() + 1;
         let table = DeTable::parse(text).map_err(|error| {
-            (
-                line(error.span().map_or(0, |span| span.start)),
-                error.message().to_owned(),
-            )
+            let offset = error.span().map_or(0, |span| span.start);
+            (line(offset), error.message().to_owned())
         })?;
+
         let known = keys();
         let mut settings = BTreeMap::new();
         for (key, value) in table.get_ref() {
             let name: &str = key.get_ref().as_ref();
             let at = line(key.span().start);
             if reader == Reader::Client && !CLIENT_KEYS.contains(&name) {
-                let id = known.get(name).map(|arg| arg.get_id().to_string());
-                settings.extend(id.zip(words(value.get_ref())));
+                if let Some(arg) = known.get(name)
+                    && let Some(values) = words(value.get_ref())
+                {
+                    settings.insert(arg.get_id().to_string(), values);
+                }
                 continue;
             }
-            let arg = known
-                .get(name)
-                .ok_or_else(|| (at, unknown(name, known.keys().map(String::as_str))))?;
-            let values = words(value.get_ref()).ok_or_else(|| {
-                (
-                    at,
-                    format!("'{name}' must be a string, integer, boolean or list"),
-                )
-            })?;
+
+            let Some(arg) = known.get(name) else {
+                return Err((at, unknown(name, known.keys().map(String::as_str))));
+            };
+            let Some(values) = words(value.get_ref()) else {
+                let message = format!("'{name}' must be a string, integer, boolean or list");
+                return Err((at, message));
+            };
             check(name, arg, &values).map_err(|error| (at, error))?;
             settings.insert(arg.get_id().to_string(), values);
         }
@@ -96,10 +97,11 @@ impl ConfigFile {
             Some(values) => arg.default_values(values.clone()),
             None => arg,
         };
-        let command = command.mut_args(set);
-        COMMANDS.into_iter().fold(command, |command, name| {
-            command.mut_subcommand(name, |subcommand| subcommand.mut_args(set))
-        })
+        let mut command = command.mut_args(set);
+        for name in COMMANDS {
+            command = command.mut_subcommand(name, |subcommand| subcommand.mut_args(set));
+        }
+        command
     }
 }
 
@@ -110,17 +112,15 @@ pub(super) fn keys() -> BTreeMap<String, Arg> {
         .find_subcommand("launch")
         .into_iter()
         .flat_map(Command::get_arguments);
-    command
-        .get_arguments()
-        .chain(launch)
-        .map(|arg| {
-            (
-                arg.get_long().unwrap_or(arg.get_id().as_str()).to_owned(),
-                arg.clone(),
-            )
-        })
-        .filter(|(name, _)| !CLI_ONLY_FLAGS.contains(&name.as_str()))
-        .collect()
+    let mut keys = BTreeMap::new();
+    for arg in command.get_arguments().chain(launch) {
+        // `peers` is positional, and has no flag.
+        let key = arg.get_long().unwrap_or(arg.get_id().as_str());
+        if !CLI_ONLY_FLAGS.contains(&key) {
+            keys.insert(key.to_owned(), arg.clone());
+        }
+    }
+    keys
 }
 
 /// Returns the error message for an unknown key, with the closest known key as a suggestion.
@@ -168,10 +168,11 @@ fn check(name: &str, arg: &Arg, values: &[String]) -> Result<(), String> {
         .into_iter()
         .map(str::to_owned)
         .chain(typed);
-    let alone = |arg: Arg| arg.env(Resettable::Reset);
+    // An invalid environment variable must not be blamed on the file.
+    let ignore_env = |arg: Arg| arg.env(Resettable::Reset);
     let command = Args::command()
-        .mut_args(alone)
-        .mut_subcommand("launch", |launch| launch.mut_args(alone));
+        .mut_args(ignore_env)
+        .mut_subcommand("launch", |launch| launch.mut_args(ignore_env));
     command
         .try_get_matches_from(line)
         .map(drop)

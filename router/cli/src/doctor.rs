@@ -26,7 +26,7 @@ pub(super) fn run(
     outside: Option<Ipv4Addr>,
 ) -> Result<ExitCode, CliError> {
     let mut nickname = host_name().map(|name| name.to_string()).unwrap_or_default();
-    let mut tried = Vec::new();
+    let mut packet_findings = Vec::new();
     let mut answer = context
         .client
         .clone()
@@ -35,17 +35,18 @@ pub(super) fn run(
     if let Ok(Response::Status(status)) = answer {
         // Send the test packets first. If a new firewall rule drops them, the router has time to
         // detect that rule before its own checks are requested.
-        tried = packets::lines(&context.client, &status, outside);
-        tried.extend(crate::setup::docker_without_plugin(context));
+        packet_findings = packets::run(&context.client, &status, outside);
+        packet_findings.extend(crate::setup::docker_without_plugin(context));
         // This makes the router read sleeve's drop counters, which its checks use.
         crate::status::get(context)?;
         nickname = status.peer.nickname;
         answer = context.client.call(&Request::Doctor);
     }
+
     let diagnosis = match answer {
         Ok(Response::Doctor(mut diagnosis)) => {
             ports::name_holders(&mut diagnosis.problems);
-            diagnosis.add(tried, &nickname);
+            diagnosis.add(packet_findings, &nickname);
             diagnosis
         }
         Ok(_) => return Err(CliError::Unexpected),
@@ -57,6 +58,7 @@ pub(super) fn run(
         }
         Err(error) => return Err(error.into()),
     };
+
     if context.json {
         context.output.json(&diagnosis)?;
     } else {
@@ -80,14 +82,15 @@ fn text(diagnosis: &Diagnosis) -> String {
             check.message.clone(),
         ]);
     }
-    let checks = (!diagnosis.checks.is_empty()).then(|| table.render(&[]));
-    let problems =
-        (!diagnosis.problems.is_empty()).then(|| crate::problems::text(&diagnosis.problems));
-    checks
-        .into_iter()
-        .chain(problems)
-        .collect::<Vec<_>>()
-        .join("\n")
+
+    let mut sections = Vec::new();
+    if !diagnosis.checks.is_empty() {
+        sections.push(table.render(&[]));
+    }
+    if !diagnosis.problems.is_empty() {
+        sections.push(crate::problems::text(&diagnosis.problems));
+    }
+    sections.join("\n")
 }
 
 /// Runs the checks that need no router.
@@ -106,32 +109,28 @@ fn without_router(
              --socket",
             router.state_dir.display()
         );
-        return Ok(vec![Finding::error(
-            Code::NoRouter,
-            socket.display(),
-            &error.message,
-            text,
-        )]);
+        let finding = Finding::error(Code::NoRouter, socket.display(), &error.message, text);
+        return Ok(vec![finding]);
     }
+
     let obstacles = outage::obstacles(context);
-    let mut lines = vec![
+    let mut findings = vec![
         outage::stopped(context, error, &obstacles).into(),
         socket_file(socket),
         permission(),
-        state(
-            &router.state_dir,
-            store::verify(&router.state_dir).and(condition),
-        ),
     ];
-    for mut line in (host::Listening {
+    let condition = store::verify(&router.state_dir).and(condition);
+    findings.push(state(&router.state_dir, condition));
+
+    let listening = host::Listening {
         listen: None,
         ports,
         sleeve: true,
         taken: Default::default(),
-    })
-    .free_lines()
-    {
-        if let Finding::Problem(problem) = &mut line {
+    };
+    for mut finding in listening.free_lines() {
+        if let Finding::Problem(problem) = &mut finding {
+            // A port that is among the obstacles is reported only once.
             if obstacles
                 .iter()
                 .any(|obstacle| obstacle.subject == problem.subject)
@@ -140,11 +139,11 @@ fn without_router(
             }
             ports::name_holders(std::slice::from_mut(problem));
         }
-        lines.push(line);
+        findings.push(finding);
     }
-    lines.extend(obstacles.into_iter().map(Finding::from));
-    lines.push(host::clock_line());
-    Ok(lines)
+    findings.extend(obstacles.into_iter().map(Finding::from));
+    findings.push(host::clock_line());
+    Ok(findings)
 }
 
 fn socket_file(socket: &Path) -> Finding {
@@ -171,15 +170,11 @@ fn socket_file(socket: &Path) -> Finding {
 }
 
 fn permission() -> Finding {
-    match has_cap_net_admin() {
-        true => Finding::passed("permission", "this user has CAP_NET_ADMIN"),
-        false => Finding::warning(
-            Code::LaunchHindered,
-            "CAP_NET_ADMIN",
-            "this user lacks CAP_NET_ADMIN",
-            NEEDS_ROOT,
-        ),
+    if has_cap_net_admin() {
+        return Finding::passed("permission", "this user has CAP_NET_ADMIN");
     }
+    let message = "this user lacks CAP_NET_ADMIN";
+    Finding::warning(Code::LaunchHindered, "CAP_NET_ADMIN", message, NEEDS_ROOT)
 }
 
 fn state(dir: &Path, condition: Result<store::Condition, store::StoreError>) -> Finding {

@@ -29,6 +29,7 @@ struct Row {
 }
 
 impl Row {
+    /// Whether `name` is that of the entry, or its leading segments, such as `policy/shop`.
     fn is_named(&self, name: &str) -> bool {
         self.name
             .strip_prefix(name)
@@ -44,9 +45,7 @@ pub(super) fn run(
         None => list(context),
         Some(EntriesCommand::Renew(arguments)) => renew(context, &arguments),
         Some(EntriesCommand::Keep { name, signing }) => {
-            let response =
-                context.call(&signing.read()?.wrap(Request::KeepClusterEntry { name }))?;
-            context.show(response)
+            context.call_and_show(&signing.read()?.wrap(Request::KeepClusterEntry { name }))
         }
     }
 }
@@ -73,35 +72,27 @@ fn list(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
 
 fn renew(context: &mut Context<'_>, arguments: &Renew) -> Result<ExitCode, CliError> {
     let (_, rows) = fetch(context)?;
-    if let Some(name) = arguments
-        .without
-        .iter()
-        .find(|name| !rows.iter().any(|row| row.is_named(name)))
-    {
-        return Err(anyhow::anyhow!(
-            "no cluster entry is called {name}; `weft entries` lists them"
-        )
-        .into());
+    for name in &arguments.without {
+        if !rows.iter().any(|row| row.is_named(name)) {
+            return Err(anyhow::anyhow!(
+                "no cluster entry is called {name}; `weft entries` lists them"
+            )
+            .into());
+        }
     }
+
     let is_kept = |row: &&Row| !arguments.without.iter().any(|name| row.is_named(name));
     let without = rows
         .iter()
         .filter(|row| !is_kept(row))
         .map(|row| row.name.clone())
         .collect();
-    context.call(
-        &arguments
-            .signing
-            .read()?
-            .wrap(Request::RenewClusterEntries {
-                without,
-                force: arguments.force,
-            }),
-    )?;
-    let table = table(
-        rows.iter()
-            .map(|row| (row, if is_kept(&row) { "kept" } else { "discarded" })),
-    );
+    let request = Request::RenewClusterEntries {
+        without,
+        force: arguments.force,
+    };
+    context.call(&arguments.signing.read()?.wrap(request))?;
+
     if context.json {
         let (kept, discarded): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(is_kept);
         let names = |rows: Vec<&Row>| {
@@ -113,6 +104,8 @@ fn renew(context: &mut Context<'_>, arguments: &Renew) -> Result<ExitCode, CliEr
             .output
             .json(&serde_json::json!({ "renewed": names(kept), "discarded": names(discarded) }))?;
     } else {
+        let status = |row| if is_kept(&row) { "kept" } else { "discarded" };
+        let table = table(rows.iter().map(|row| (row, status(row))));
         context
             .output
             .text(&format!("{table}renewed the cluster entries\n"))?;
@@ -144,16 +137,9 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
     if let Some((_, Read::Present(AppliedPolicy(json)))) = entry.read() {
         let policy: weft_policy::Object = serde_json::from_str(&json).ok()?;
         Some(policy.name)
-    } else if let Some((
-        _,
-        Read::Present(Published {
-            name,
-            port,
-            is_local,
-        }),
-    )) = entry.read()
-    {
-        Some(format!("{name}:{port}{}", crate::vip::local_mark(is_local)))
+    } else if let Some((_, Read::Present(published))) = entry.read::<Published>() {
+        let mark = crate::vip::local_mark(published.is_local);
+        Some(format!("{}:{}{mark}", published.name, published.port))
     } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
         Some(address.to_string())
     } else if let Some((_, Read::Present(Reservation { name, .. }))) = entry.read() {
@@ -172,14 +158,14 @@ fn table<'a>(rows: impl ExactSizeIterator<Item = (&'a Row, &'static str)>) -> St
         return "no cluster entries\n".to_owned();
     }
     let mut table = Table::new(["ENTRY", "VALUE", "AUTHOR", "STATUS"]);
-    rows.for_each(|(row, status)| {
+    for (row, status) in rows {
         table.row([
             row.name.clone(),
             row.value.clone(),
             row.author.clone(),
             status.to_owned(),
-        ])
-    });
+        ]);
+    }
     table.render(&[])
 }
 

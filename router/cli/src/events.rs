@@ -49,7 +49,8 @@ struct Line<'a> {
 pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
     let mut before = snapshot(context)?;
     let first = &before.status;
-    let nothing = Status {
+    // Against this baseline, everything in the first snapshot is a change, even the readiness.
+    let baseline = Status {
         ready: !first.ready,
         peers: Vec::new(),
         attachments: Vec::new(),
@@ -59,34 +60,39 @@ pub(super) fn run(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         egress: Vec::new(),
         ..first.clone()
     };
-    show(context, &changes(&nothing, first))?;
-    let (mut unavailable, mut known) = (false, policy::refused(context)?);
+    show(context, &changes(&baseline, first))?;
+
+    let mut known_denials = policy::denials(context)?;
+    let mut is_responding = true;
     while !context.output.is_closed() {
         clock::pause(INTERVAL);
-        let name = before.status.peer.nickname.clone();
-        match snapshot(context).and_then(|now| Ok((now, policy::refused(context)?))) {
-            Ok((now, refused)) => {
-                if std::mem::take(&mut unavailable) {
-                    show(
-                        context,
-                        &[Event::new("router", &name, "is responding again")],
-                    )?;
-                }
-                show(context, &take_detached(&mut before, &now))?;
-                show(context, &changes(&before.status, &now.status))?;
-                let new = refused
-                    .iter()
-                    .filter(|one| known.binary_search(one).is_err());
-                show(context, &new.map(denial).collect::<Vec<_>>())?;
-                (before, known) = (now, refused);
-            }
+        let name = &before.status.peer.nickname;
+        let polled = snapshot(context).and_then(|now| Ok((now, policy::denials(context)?)));
+        let (now, denials) = match polled {
+            Ok(polled) => polled,
             Err(error) if error.is_router_unavailable() => {
-                if !std::mem::replace(&mut unavailable, true) {
-                    show(context, &[Event::new("router", &name, "is not responding")])?;
+                if is_responding {
+                    show(context, &[Event::new("router", name, "is not responding")])?;
                 }
+                is_responding = false;
+                continue;
             }
             Err(error) => return Err(error),
+        };
+        if !is_responding {
+            let event = Event::new("router", name, "is responding again");
+            show(context, &[event])?;
         }
+        is_responding = true;
+
+        show(context, &take_detached(&mut before, &now))?;
+        show(context, &changes(&before.status, &now.status))?;
+        let new = denials
+            .iter()
+            .filter(|denial| known_denials.binary_search(denial).is_err());
+        show(context, &new.map(denial).collect::<Vec<_>>())?;
+        before = now;
+        known_denials = denials;
     }
     Ok(ExitCode::Done)
 }
@@ -138,11 +144,12 @@ impl Event {
 /// containers from `before`, so that the snapshot comparison does not report them again.
 fn take_detached(before: &mut Metrics, now: &Metrics) -> Vec<Event> {
     let same_run = before.status.peer.incarnation == now.status.peer.incarnation;
-    let seen = before
-        .detached
-        .last()
-        .filter(|_| same_run)
-        .map_or(0, |(number, _)| *number);
+    // Each run of the router numbers its detachments anew.
+    let seen = match before.detached.last() {
+        Some((number, _)) if same_run => *number,
+        _ => 0,
+    };
+
     let known = &mut before.status.attachments;
     let mut events = Vec::new();
     for (_, gone) in now.detached.iter().filter(|(number, _)| *number > seen) {
@@ -151,6 +158,7 @@ fn take_detached(before: &mut Metrics, now: &Metrics) -> Vec<Event> {
             .position(|one| one.id == gone.id && one.interface == gone.interface)
         {
             Some(index) => drop(known.remove(index)),
+            // It was attached and detached between the two snapshots.
             None => events.extend(container_event(None, Some(gone))),
         }
         events.extend(container_event(Some(gone), None));
@@ -172,6 +180,7 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
         };
         events.push(Event::new("router", &now.peer.nickname, text));
     }
+
     let changed = pairs(&before.peers, &now.peers, |peer| {
         (&peer.nickname, &peer.name)
     });
@@ -179,24 +188,24 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
         let name = &now.or(before)?.nickname;
         Some(Event::new("peer", name, peer(before, now)?))
     }));
+
     let changed = pairs(&before.attachments, &now.attachments, |one| {
         (&one.netns, &one.id, &one.interface)
     });
     events.extend(changed.filter_map(|(before, now)| container_event(before, now)));
-    let (owners_before, owners) = (owners(before), owners(now));
-    for (address, [host, _]) in owners
-        .into_iter()
-        .filter(|(address, owner)| owners_before.get(address) != Some(owner))
-    {
-        events.push(Event::new(
-            "address",
-            &address.to_string(),
-            host.map_or_else(
-                || "has no owner".to_owned(),
-                |host| format!("is owned by {host}"),
-            ),
-        ));
+
+    let owners_before = owners(before);
+    for (address, owner) in owners(now) {
+        if owners_before.get(&address) == Some(&owner) {
+            continue;
+        }
+        let text = match owner.nickname {
+            Some(host) => format!("is owned by {host}"),
+            None => "has no owner".to_owned(),
+        };
+        events.push(Event::new("address", &address.to_string(), text));
     }
+
     events.extend(drops(before, now));
     events
 }
@@ -204,49 +213,59 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
 /// Returns an event for each drop counter that has grown, with the containers that it concerns.
 fn drops(before: &Status, now: &Status) -> Vec<Event> {
     let mut containers: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-    for (before, now) in pairs(&before.container_drops, &now.container_drops, |one| {
-        (&one.container, &one.reason)
-    }) {
-        if let Some(grown) = now.filter(|_| before != now) {
+    let counters = pairs(&before.container_drops, &now.container_drops, |drops| {
+        (&drops.container, &drops.reason)
+    });
+    for (before, now) in counters {
+        if before != now
+            && let Some(grown) = now
+        {
             containers
                 .entry(grown.reason)
                 .or_default()
                 .push(&grown.container);
         }
     }
-    let events = now.drops.iter().filter_map(|(reason, count)| {
+
+    let mut events = Vec::new();
+    for (reason, count) in &now.drops {
         let more = count.saturating_sub(before.drops.get(reason).copied().unwrap_or_default());
-        let whose = containers
-            .get(reason)
-            .map(|names| format!(" of {}", printable(&names.join(", "))));
-        (more > 0).then(|| {
-            Event::new(
-                "drop",
-                reason.as_str(),
-                format!("{more} frames{}", whose.unwrap_or_default()),
-            )
-        })
-    });
-    events.collect()
+        if more == 0 {
+            continue;
+        }
+        let text = match containers.get(reason) {
+            Some(names) => format!("{more} frames of {}", printable(&names.join(", "))),
+            None => format!("{more} frames"),
+        };
+        events.push(Event::new("drop", reason.as_str(), text));
+    }
+    events
 }
 
-/// Returns the nickname and the peer name of each VIP's owner.
-fn owners(status: &Status) -> BTreeMap<IpAddr, [Option<&str>; 2]> {
-    let published = status
-        .published
-        .iter()
-        .map(|line| (line.address, [&line.host, &line.peer]));
-    let egress = status
-        .egress
-        .iter()
-        .map(|line| (line.address, [&line.host, &line.peer]));
-    published
-        .chain(egress)
-        .map(|(address, owner)| (address, owner.map(Option::as_deref)))
-        .collect()
+/// The owner of a VIP, if it has one.
+#[derive(PartialEq)]
+struct Owner<'a> {
+    nickname: Option<&'a str>,
+    /// The peer name, which tells hosts with the same nickname apart.
+    peer: Option<&'a str>,
 }
 
-fn denial(refused: &DeniedConnection) -> Event {
+fn owners(status: &Status) -> BTreeMap<IpAddr, Owner<'_>> {
+    let mut owners = BTreeMap::new();
+    for vip in &status.published {
+        let nickname = vip.host.as_deref();
+        let peer = vip.peer.as_deref();
+        owners.insert(vip.address, Owner { nickname, peer });
+    }
+    for vip in &status.egress {
+        let nickname = vip.host.as_deref();
+        let peer = vip.peer.as_deref();
+        owners.insert(vip.address, Owner { nickname, peer });
+    }
+    owners
+}
+
+fn denial(denied: &DeniedConnection) -> Event {
     let DeniedConnection {
         from,
         to,
@@ -254,10 +273,10 @@ fn denial(refused: &DeniedConnection) -> Event {
         policy,
         direction,
         ..
-    } = refused;
+    } = denied;
     let text = printable(&format!("→ {to} {port} denied by {policy} ({direction})"));
     Event {
-        connection: Some(refused.clone()),
+        connection: Some(denied.clone()),
         ..Event::new("drop", from, text)
     }
 }
@@ -269,11 +288,12 @@ fn pairs<'a, T, K: Ord>(
     key: impl Fn(&'a T) -> K,
 ) -> impl Iterator<Item = (Option<&'a T>, Option<&'a T>)> {
     let mut pairs: BTreeMap<K, (Option<&T>, Option<&T>)> = BTreeMap::new();
-    before
-        .iter()
-        .for_each(|one| pairs.entry(key(one)).or_default().0 = Some(one));
-    now.iter()
-        .for_each(|one| pairs.entry(key(one)).or_default().1 = Some(one));
+    for item in before {
+        pairs.entry(key(item)).or_default().0 = Some(item);
+    }
+    for item in now {
+        pairs.entry(key(item)).or_default().1 = Some(item);
+    }
     pairs.into_values()
 }
 
@@ -305,11 +325,8 @@ fn peer(before: Option<&Peer>, now: Option<&Peer>) -> Option<String> {
 }
 
 fn container_event(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<Event> {
-    Some(Event::new(
-        "container",
-        &now.or(before)?.display_name(),
-        container(before, now)?,
-    ))
+    let name = now.or(before)?.display_name();
+    Some(Event::new("container", &name, container(before, now)?))
 }
 
 fn container(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<String> {

@@ -8,11 +8,13 @@ use crate::exit_code::ExitCode;
 
 pub(super) fn run(context: &mut Context<'_>, cidr: Option<String>) -> Result<ExitCode, CliError> {
     let response = context.call(&Request::Expose { cidr })?;
-    for attachment in status::get(context)?
-        .attachments
-        .iter()
-        .filter(|attachment| attachment.default_route)
-    {
+
+    // Repeating an attachment adds its default route. The CLI does that, because the path of a
+    // network namespace may not be visible to the router.
+    for attachment in status::get(context)?.attachments {
+        if !attachment.default_route {
+            continue;
+        }
         let again = attachment
             .again()
             .and_then(|(request, descriptors)| context.client.call_with(&request, &descriptors));

@@ -74,13 +74,12 @@ pub(super) fn grouped(weft: Command) -> Command {
         list.push_str(&format!("{heading} Commands:\n"));
         for name in names {
             let about = weft.find_subcommand(name).and_then(Command::get_about);
-            list.push_str(&format!(
-                "  {name:width$}  {}\n",
-                about.cloned().unwrap_or_default()
-            ));
+            let about = about.cloned().unwrap_or_default();
+            list.push_str(&format!("  {name:width$}  {about}\n"));
         }
         list.push('\n');
     }
+
     let weft = weft.mut_subcommands(|command| {
         if command.get_name() == "launch" {
             with_headings(command)

@@ -247,10 +247,8 @@ pub(super) fn explain(command: &Command, error: &clap::Error) -> Option<String> 
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let word = context(ContextKind::InvalidSubcommand)?;
-            Some(format!(
-                "unknown command '{word}'; {}",
-                closest_hint(command, &word)
-            ))
+            let hint = closest_hint(command, &word);
+            Some(format!("unknown command '{word}'; {hint}"))
         }
         ErrorKind::UnknownArgument => {
             let word = context(ContextKind::InvalidArg)?;
@@ -260,9 +258,8 @@ pub(super) fn explain(command: &Command, error: &clap::Error) -> Option<String> 
                     "{name} one container at a time: run `weft {name} {word}` separately"
                 ));
             }
-            let hint = if let Some((_, hint)) =
-                known_words(command).find(|(known_word, _)| *known_word == word)
-            {
+            let known = known_words(command).find(|(known_word, _)| *known_word == word);
+            let hint = if let Some((_, hint)) = known {
                 hint.to_owned()
             } else if let Some(similar) = context(ContextKind::SuggestedArg) {
                 format!("did you mean {similar}?")
@@ -311,6 +308,7 @@ fn closest_hint(command: &Command, word: &str) -> String {
         .map(|name| (name, format!("did you mean `{parent} {name}`?")))
         .collect();
     known.extend(known_words(command).map(|(known_word, hint)| (known_word, hint.to_owned())));
+
     let distance = |name: &str| strsim::damerau_levenshtein(name, word);
     known.retain(|(name, _)| {
         distance(name) <= word.len() / 3 || (word.len() >= 2 && name.starts_with(word))

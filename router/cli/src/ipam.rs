@@ -34,6 +34,5 @@ pub(super) fn run(context: &mut Context<'_>, command: IpamCommand) -> Result<Exi
             cidr: cidr.map(|cidr| cidr.to_string()),
         },
     };
-    let response = context.call(&request)?;
-    context.show(response)
+    context.call_and_show(&request)
 }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use ipnet::IpNet;
 use tracing_subscriber::filter::Targets;
 use weft_api::ApiError;
 use weft_gossip::{Keyring, TransportKind};
@@ -80,6 +81,7 @@ pub(super) fn run(
         .secret_file
         .clone()
         .filter(|path| path != Path::new(NONE));
+    // The files that a reload reads again.
     let files = invocation
         .config_path
         .iter()
@@ -87,12 +89,17 @@ pub(super) fn run(
         .cloned()
         .collect();
     let exposed = secret_file.clone().filter(|path| is_world_readable(path));
-    let used_secret = secret.clone().filter(|_| arguments.secret_file.is_none());
+    // The secret file takes precedence over the environment.
+    let used_secret = match arguments.secret_file {
+        Some(_) => None,
+        None => secret.clone(),
+    };
     let launch = invocation.settings(used_secret).map_err(|error| {
         ApiError::failed(format!(
             "the router cannot describe its settings: {error:#}"
         ))
     });
+
     let (config, filter) = config(*arguments, socket, secret.clone())?;
     if config.secret.is_none()
         && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty())
@@ -104,16 +111,26 @@ pub(super) fn run(
     if !has_cap_net_admin() {
         return Err(anyhow::anyhow!(NEEDS_ROOT).into());
     }
+
     let log = log::start(filter, config.log_format);
     if let Some(file) = exposed {
-        tracing::warn!(file = %file.display(), "the secret file is world-readable; run `chmod 600` \
-                                                on it");
+        tracing::warn!(
+            file = %file.display(),
+            "the secret file is world-readable; run `chmod 600` on it"
+        );
     }
     let read = move || {
         invocation
             .reload(secret.clone(), &log)
             .map_err(|error| ConfigError(error.to_string()))
     };
+    let source = ConfigSource {
+        files,
+        secret_file,
+        launch,
+        read: Box::new(read),
+    };
+
     // A port in use ends only a first launch. By then, the router has dropped the capabilities to
     // find its holder.
     let is_first = matches!(store::identity(&config.state_dir), Ok(None));
@@ -122,27 +139,21 @@ pub(super) fn run(
     } else {
         Vec::new()
     };
-    let Err(error) = daemon::run(
-        config,
-        ConfigSource {
-            files,
-            secret_file,
-            launch,
-            read: Box::new(read),
-        },
-    ) else {
+    let Err(error) = daemon::run(config, source) else {
         return Ok(ExitCode::Done);
     };
-    let is_port = error
+
+    let is_addr_in_use = error
         .downcast_ref::<io::Error>()
         .is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse);
-    if let Some(port) = ports_in_use.first().filter(|_| is_port) {
+    if is_addr_in_use && let Some(port) = ports_in_use.first() {
         return Err(anyhow::anyhow!("{error:#}; {}; {}", port.message, port.remedy).into());
     }
     // A refusal has its own exit code, after which systemd does not restart the router.
-    Err(error
-        .downcast::<ConfigError>()
-        .map_or_else(CliError::from, CliError::from))
+    match error.downcast::<ConfigError>() {
+        Ok(refusal) => Err(refusal.into()),
+        Err(error) => Err(CliError::Failed(error)),
+    }
 }
 
 /// Returns the metrics page of an idle router with the default settings.
@@ -164,7 +175,8 @@ pub(super) fn has_cap_net_admin() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let held = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let held = held.and_then(|held| u64::from_str_radix(held.trim(), 16).ok());
-    held.is_none_or(|held| held >> CAP_NET_ADMIN & 1 == 1)
+    // If `/proc` does not say, the launch is attempted.
+    held.is_none_or(|held| held & (1 << CAP_NET_ADMIN) != 0)
 }
 
 /// Builds the configuration; `secret` is the value of `WEFT_SECRET`.
@@ -175,29 +187,22 @@ fn config(
 ) -> Result<(Config, Targets), CliError> {
     let router = launch.router;
     let filter = log::filter(&launch.log)?;
-    let mut peers = launch.peers;
+    let mut peers = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
-    peers.retain(|peer| seen.insert(peer.clone()));
+    for peer in launch.peers {
+        if seen.insert(peer.clone()) {
+            peers.push(peer);
+        }
+    }
+
     let config = Config {
         nickname: launch.nickname.map_or_else(host_name, Ok)?,
         listen: launch.listen.filter(|address| !address.is_unspecified()),
         ports: Ports::new(router.port, router.vxlan_port)?,
         vni: launch.vni,
-        secret: match (launch.secret_file, secret) {
-            (Some(path), _) if path == Path::new(NONE) => Some(Keyring::OPEN),
-            (Some(path), _) => Some(read_secret(&path)?),
-            (None, Some(secret)) => Some(
-                parse_keyring(&secret)
-                    .map_err(|error| ConfigError(format!("WEFT_SECRET: {error}")))?,
-            ),
-            (None, None) => None,
-        },
+        secret: keyring(launch.secret_file, secret)?,
         cluster_id: launch.cluster_id,
-        trusted_subnets: launch
-            .trusted_subnets
-            .iter()
-            .map(ipnet::IpNet::trunc)
-            .collect(),
+        trusted_subnets: launch.trusted_subnets.iter().map(IpNet::trunc).collect(),
         limits: weft_fastpath::PortLimits {
             multicast: launch.multicast_limit,
             broadcast: launch.broadcast_limit,
@@ -208,11 +213,7 @@ fn config(
         dns_pending_limit: launch.dns_pending_limit,
         uplink_rate: launch.uplink_rate,
         downlink_rate: launch.downlink_rate,
-        routed_subnets: launch
-            .routed_subnets
-            .iter()
-            .map(ipnet::IpNet::trunc)
-            .collect(),
+        routed_subnets: launch.routed_subnets.iter().map(IpNet::trunc).collect(),
         route_masquerade: !launch.no_route_masquerade,
         range: launch.range.0,
         former_range: launch.former_range,
@@ -239,10 +240,31 @@ fn config(
         log_format: launch.log_format,
         peers,
     };
-    if let Some(peer) = config
+    check_conflicts(&config)?;
+    Ok((config, filter))
+}
+
+/// Returns the keys in the secret file, or else in `secret`, the value of `WEFT_SECRET`.
+fn keyring(file: Option<PathBuf>, secret: Option<String>) -> Result<Option<Keyring>, CliError> {
+    let keyring = match (file, secret) {
+        (Some(path), _) if path == Path::new(NONE) => Keyring::OPEN,
+        (Some(path), _) => read_secret(&path)?,
+        (None, Some(secret)) => {
+            parse_keyring(&secret).map_err(|error| ConfigError(format!("WEFT_SECRET: {error}")))?
+        }
+        (None, None) => return Ok(None),
+    };
+    Ok(Some(keyring))
+}
+
+/// Rejects settings that are valid alone, but not together.
+fn check_conflicts(config: &Config) -> Result<(), CliError> {
+    let quic_peer = config
         .peers
         .iter()
-        .find(|peer| peer.transport() == TransportKind::Quic && !config.gateway)
+        .find(|peer| peer.transport() == TransportKind::Quic);
+    if !config.gateway
+        && let Some(peer) = quic_peer
     {
         let text = format!(
             "{peer}: QUIC links require --gateway; add it, or specify the peer without quic://"
@@ -271,7 +293,7 @@ fn config(
                     --no-sleeve and '--range none'";
         return Err(CliError::Usage(text.to_owned()));
     }
-    Ok((config, filter))
+    Ok(())
 }
 
 fn ipv6(prefix: Ipv6Prefix, range: Range) -> Result<Option<Ipv6Addresses>, CliError> {
@@ -297,14 +319,12 @@ pub(super) fn host_name() -> Result<Nickname, CliError> {
     })
 }
 
-/// Whether a file is world-readable.
 fn is_world_readable(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o004 != 0)
+    fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & libc::S_IROTH != 0)
 }
 
 fn read_secret(path: &Path) -> Result<Keyring, CliError> {
     let shown = path.display();
-    let mut text = String::new();
     let file = fs::File::open(path).map_err(|error| {
         let advice = if error.kind() == io::ErrorKind::PermissionDenied {
             "; the service reads it as the user `weft`: give it group weft and mode 640"
@@ -317,6 +337,8 @@ fn read_secret(path: &Path) -> Result<Keyring, CliError> {
             "cannot read the secret file {shown}: {error}{advice}"
         ))
     })?;
+
+    let mut text = String::new();
     let read = file.take(SECRET_FILE_LIMIT + 1).read_to_string(&mut text);
     let length =
         read.map_err(|error| ConfigError(format!("cannot read the secret file {shown}: {error}")))?;

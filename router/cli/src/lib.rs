@@ -62,6 +62,7 @@ use clap::{
     builder::Resettable,
     error::{ContextKind, ErrorKind},
 };
+use serde_json::json;
 use weft_api::{Client, Request, Response};
 
 use args::{Args, OutputFormat};
@@ -99,20 +100,24 @@ impl Context<'_> {
         Ok(self.client.call(request)?)
     }
 
+    /// Sends one request to the router, and prints the response.
+    fn call_and_show(&mut self, request: &Request) -> Result<ExitCode, CliError> {
+        let response = self.call(request)?;
+        self.show(response)
+    }
+
     /// Prints a response as text or JSON.
     fn show(&mut self, response: Response) -> Result<ExitCode, CliError> {
         match response {
-            Response::Done(lines) if self.json => {
-                self.output.json(&serde_json::json!({ "messages": lines }))
+            Response::Done(lines) if self.json => self.output.json(&json!({ "messages": lines })),
+            Response::Addresses(addresses) if self.json => {
+                self.output.json(&json!({ "addresses": addresses }))
             }
-            Response::Addresses(addresses) if self.json => self
-                .output
-                .json(&serde_json::json!({ "addresses": addresses })),
             Response::Founded(founded) if self.json => self.output.json(&founded),
             Response::Founded(founded) => self.output.lines(&founded.messages),
-            Response::Authorized(hosts) if self.json => self
-                .output
-                .json(&serde_json::json!({ "authorized": hosts })),
+            Response::Authorized(hosts) if self.json => {
+                self.output.json(&json!({ "authorized": hosts }))
+            }
             Response::Authorized(hosts) if hosts.is_empty() => self
                 .output
                 .text("nothing to do: no host waits for its authorization\n"),
@@ -124,7 +129,7 @@ impl Context<'_> {
             }
             Response::Written { changed, messages } if self.json => self
                 .output
-                .json(&serde_json::json!({ "changed": changed, "messages": messages })),
+                .json(&json!({ "changed": changed, "messages": messages })),
             Response::Written { messages, .. } => self.output.lines(&messages),
             Response::Plan(lines) if self.json => self.output.json(&lines),
             Response::Plan(lines) if lines.is_empty() => self
@@ -178,13 +183,9 @@ fn command() -> Command {
 
 /// Builds the clap command whose defaults are the values in the config file.
 fn configured_command(settings: &ConfigFile) -> Command {
-    let is_empty = |arg: &Arg| {
-        arg.get_env()
-            .and_then(std::env::var_os)
-            .is_some_and(|value| value.is_empty())
-    };
     let unset = |arg: Arg| {
-        if is_empty(&arg) {
+        let value = arg.get_env().and_then(std::env::var_os);
+        if value.is_some_and(|value| value.is_empty()) {
             arg.env(Resettable::Reset)
         } else {
             arg
@@ -228,61 +229,80 @@ fn run(
     output: &mut Output,
 ) -> Result<ExitCode, CliError> {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    let mut settings = ConfigFile::default();
-    let mut parsed = parse(arguments.iter().cloned(), &settings);
-    if let Ok(args) = &parsed {
-        let may_be_missing = matches!(
-            args.command,
-            args::Command::Init(_) | args::Command::Join { .. } | args::Command::Uninstall { .. }
-        );
-        let starts_router = matches!(
-            args.command,
-            args::Command::Init(_) | args::Command::Join { .. } | args::Command::Launch { .. }
-        );
-        let reader = if starts_router {
-            Reader::Router
-        } else {
-            Reader::Client
-        };
-        if !may_be_missing || args.config.as_ref().is_none_or(|path| path.exists()) {
-            settings = ConfigFile::read(args.config.as_deref(), reader)?;
-        }
-        parsed = parse(arguments.iter().cloned(), &settings);
+    // The first pass finds the config file, whose values are the defaults of the second.
+    let settings = match parse(arguments.iter().cloned(), &ConfigFile::default()) {
+        Ok(args) => read_config(&args)?,
+        Err(error) => return explain_usage(&error, &arguments, output),
+    };
+    match parse(arguments.iter().cloned(), &settings) {
+        Ok(args) => dispatch(args, arguments, settings, output),
+        Err(error) => explain_usage(&error, &arguments, output),
     }
-    if parsed.is_err()
-        && let Some(message) =
-            hints::weave::misread_arguments(named_command(&arguments).get_name(), &arguments)
-    {
+}
+
+/// Reads the config file as strictly as the command needs it.
+fn read_config(args: &Args) -> Result<ConfigFile, CliError> {
+    use args::Command::{Init, Join, Launch, Uninstall};
+
+    let may_be_missing = matches!(args.command, Init(_) | Join { .. } | Uninstall { .. });
+    if may_be_missing && args.config.as_ref().is_some_and(|path| !path.exists()) {
+        return Ok(ConfigFile::default());
+    }
+    let starts_router = matches!(args.command, Init(_) | Join { .. } | Launch { .. });
+    let reader = if starts_router {
+        Reader::Router
+    } else {
+        Reader::Client
+    };
+    ConfigFile::read(args.config.as_deref(), reader)
+}
+
+/// Answers a command line that runs no command: with the help, or with an error and a hint.
+fn explain_usage(
+    error: &clap::Error,
+    arguments: &[OsString],
+    output: &mut Output,
+) -> Result<ExitCode, CliError> {
+    let mut command = named_command(arguments);
+    if let Some(message) = hints::weave::misread_arguments(command.get_name(), arguments) {
         return Err(CliError::Usage(message));
     }
-    let args = match parsed {
-        Ok(args) => args,
-        Err(error) if !error.use_stderr() => {
-            return output.text(&error.to_string()).map(|()| ExitCode::Done);
-        }
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
-            ) =>
-        {
-            output.usage(&named_command(&arguments).render_help().to_string());
-            return Ok(ExitCode::Usage);
-        }
-        Err(error) => {
-            // Ignore everything from the unknown command on, so that `weft get policy` is not taken
-            // for `weft policy`.
-            let unknown = error
-                .get(ContextKind::InvalidSubcommand)
-                .map(|word| OsString::from(word.to_string()));
-            let known: Vec<_> = arguments
-                .into_iter()
-                .take_while(|word| Some(word) != unknown.as_ref())
-                .collect();
-            let hint = hints::explain(&named_command(&known), &error);
-            return Err(hint.map_or_else(|| CliError::usage(&error), CliError::Usage));
-        }
-    };
+    // Clap also reports `--help` and `--version` as errors.
+    if !error.use_stderr() {
+        output.text(&error.to_string())?;
+        return Ok(ExitCode::Done);
+    }
+    if matches!(
+        error.kind(),
+        ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    ) {
+        output.usage(&command.render_help().to_string());
+        return Ok(ExitCode::Usage);
+    }
+
+    // Ignore everything from the unknown command on, so that `weft get policy` is not taken for
+    // `weft policy`.
+    let unknown = error
+        .get(ContextKind::InvalidSubcommand)
+        .map(|word| OsString::from(word.to_string()));
+    let known: Vec<_> = arguments
+        .iter()
+        .take_while(|word| Some(*word) != unknown.as_ref())
+        .cloned()
+        .collect();
+    let hint = hints::explain(&named_command(&known), error);
+    Err(hint.map_or_else(|| CliError::usage(error), CliError::Usage))
+}
+
+/// Runs the command in `args`, which was parsed from `arguments` with the defaults in `settings`.
+fn dispatch(
+    args: Args,
+    arguments: Vec<OsString>,
+    settings: ConfigFile,
+    output: &mut Output,
+) -> Result<ExitCode, CliError> {
+    use args::{Command, SecretCommand};
+
     let json = args.json || args.output == OutputFormat::Json;
     let mut context = Context {
         client: Client::new(&args.socket),
@@ -293,25 +313,20 @@ fn run(
     };
     let config = args.config.as_deref();
     match args.command {
-        args::Command::Init(flags) => {
-            setup::run(&mut context, config, None, &arguments, &flags.router)
-        }
-        args::Command::Join { token, flags } => setup::run(
+        Command::Init(flags) => setup::run(&mut context, config, None, &arguments, &flags.router),
+        Command::Join { token, flags } => setup::run(
             &mut context,
             config,
             Some(&token),
             &arguments,
             &flags.router,
         ),
-        args::Command::Token { command, new } => setup::token(&mut context, command, &new),
-        args::Command::Uninstall { consent, router } => {
+        Command::Token { command, new } => setup::token(&mut context, command, &new),
+        Command::Uninstall { consent, router } => {
             setup::uninstall(&mut context, config, consent, &router)
         }
-        args::Command::Launch { flags, check: true } => launch::check(&mut context, *flags),
-        args::Command::Launch {
-            flags,
-            check: false,
-        } => {
+        Command::Launch { flags, check: true } => launch::check(&mut context, *flags),
+        Command::Launch { flags, .. } => {
             let invocation = launch::Invocation {
                 arguments,
                 config_path: args.config,
@@ -319,73 +334,51 @@ fn run(
             };
             launch::run(flags, context.socket, invocation)
         }
-        args::Command::Status {
+        Command::Status {
             section,
-            wait: Some(limit),
-            ..
-        } => status::wait(&mut context, section, limit),
-        args::Command::Status {
-            section,
-            watch: true,
-            ..
-        } => status::watch(&mut context, section),
-        args::Command::Status {
-            section,
-            watch: false,
-            ..
-        } => status::run(&mut context, section),
-        args::Command::Map { no_open } => map::run(&mut context, !no_open),
-        args::Command::Report => report::run(&mut context),
-        args::Command::Ping { to, count } => ping::run(&mut context, &to, count),
-        args::Command::Events => events::run(&mut context),
-        args::Command::Capture(capture) => capture::run(&mut context, &capture),
-        args::Command::Peer(command) => peer::run(&mut context, command),
-        args::Command::Connect(add) => peer::add(&mut context, &add),
-        args::Command::Forget(forget) => peer::forget(&mut context, &forget),
-        args::Command::Rmpeer(remove) => peer::remove(&mut context, &remove),
-        args::Command::Attach(attach) => attach::attach(&mut context, attach),
-        args::Command::Detach(detach) => attach::detach(&mut context, detach),
-        args::Command::Expose { cidr } => {
-            expose::run(&mut context, cidr.map(|cidr| cidr.to_string()))
-        }
-        args::Command::Hide => {
-            let response = context.call(&Request::Hide)?;
-            context.show(response)
-        }
-        args::Command::Ipam(command) => ipam::run(&mut context, command),
-        args::Command::Cni(command) => cni::run(&mut context, command),
-        args::Command::Policy(command) => policy::run(&mut context, command),
-        args::Command::Publish(publish) => vip::publish(&mut context, publish),
-        args::Command::Egress(egress) => vip::egress(&mut context, egress),
-        args::Command::Route(route) => route::run(&mut context, &route),
-        args::Command::Found { force } => {
-            let response = context.call(&Request::Found { force })?;
-            context.show(response)
-        }
-        args::Command::Prime(wait) => {
-            let response = context.call(&Request::Prime {
-                timeout_ms: wait.timeout.as_millis(),
-            })?;
-            context.show(response)
-        }
-        args::Command::Doctor { plan: true, .. } => {
-            let response = context.call(&Request::Plan)?;
-            context.show(response)
-        }
-        args::Command::Doctor {
+            wait,
+            watch,
+        } => match wait {
+            Some(limit) => status::wait(&mut context, section, limit),
+            None if watch => status::watch(&mut context, section),
+            None => status::run(&mut context, section),
+        },
+        Command::Map { no_open } => map::run(&mut context, !no_open),
+        Command::Report => report::run(&mut context),
+        Command::Ping { to, count } => ping::run(&mut context, &to, count),
+        Command::Events => events::run(&mut context),
+        Command::Capture(capture) => capture::run(&mut context, &capture),
+        Command::Peer(command) => peer::run(&mut context, command),
+        Command::Connect(add) => peer::add(&mut context, &add),
+        Command::Forget(forget) => peer::forget(&mut context, &forget),
+        Command::Rmpeer(remove) => peer::remove(&mut context, &remove),
+        Command::Attach(attach) => attach::attach(&mut context, attach),
+        Command::Detach(detach) => attach::detach(&mut context, detach),
+        Command::Expose { cidr } => expose::run(&mut context, cidr.map(|cidr| cidr.to_string())),
+        Command::Hide => context.call_and_show(&Request::Hide),
+        Command::Ipam(command) => ipam::run(&mut context, command),
+        Command::Cni(command) => cni::run(&mut context, command),
+        Command::Policy(command) => policy::run(&mut context, command),
+        Command::Publish(publish) => vip::publish(&mut context, publish),
+        Command::Egress(egress) => vip::egress(&mut context, egress),
+        Command::Route(route) => route::run(&mut context, &route),
+        Command::Found { force } => context.call_and_show(&Request::Found { force }),
+        Command::Prime(wait) => context.call_and_show(&Request::Prime {
+            timeout_ms: wait.timeout.as_millis(),
+        }),
+        Command::Doctor { plan: true, .. } => context.call_and_show(&Request::Plan),
+        Command::Doctor {
             plan: false,
             outside,
             router,
         } => doctor::run(&mut context, &router, outside),
-        args::Command::ConnectivityTest { arguments } => connectivity::run(json, &arguments),
-        args::Command::Reset { consent, router } => reset::run(&mut context, consent, &router),
-        args::Command::Secret(args::SecretCommand::Generate) => secret::generate(&mut context),
-        args::Command::Secret(args::SecretCommand::Rotate) => setup::rotate(&mut context),
-        args::Command::Secret(args::SecretCommand::Retire { force }) => {
-            setup::retire(&mut context, force)
-        }
-        args::Command::Entries { command } => entries::run(&mut context, command),
-        args::Command::Completions { shell } => {
+        Command::ConnectivityTest { arguments } => connectivity::run(json, &arguments),
+        Command::Reset { consent, router } => reset::run(&mut context, consent, &router),
+        Command::Secret(SecretCommand::Generate) => secret::generate(&mut context),
+        Command::Secret(SecretCommand::Rotate) => setup::rotate(&mut context),
+        Command::Secret(SecretCommand::Retire { force }) => setup::retire(&mut context, force),
+        Command::Entries { command } => entries::run(&mut context, command),
+        Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command(), "weft", &mut script);
             context
@@ -393,18 +386,16 @@ fn run(
                 .text(&String::from_utf8_lossy(&script))
                 .map(|()| ExitCode::Done)
         }
-        args::Command::Man { directory } => {
+        Command::Man { directory } => {
             let written = clap_mangen::generate_to(command(), &directory);
             written.with_context(|| format!("cannot write to {}", directory.display()))?;
             Ok(ExitCode::Done)
         }
-        args::Command::Reference { directory } => reference::write(&directory),
-        args::Command::Version => {
+        Command::Reference { directory } => reference::write(&directory),
+        Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             if json {
-                context
-                    .output
-                    .json(&serde_json::json!({ "version": version }))?;
+                context.output.json(&json!({ "version": version }))?;
             } else {
                 context.output.text(&format!("weft {version}\n"))?;
             }

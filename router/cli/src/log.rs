@@ -48,6 +48,7 @@ impl LogFilter {
 pub(super) fn start(filter: Targets, format: LogFormat) -> LogFilter {
     let (filter, handle) = reload::Layer::new(filter);
     let log = tracing_subscriber::registry().with(filter);
+    // `Journal` writes to stderr, and keeps the last lines for `weft report`.
     let lines = fmt::layer().with_writer(|| Journal);
     let _ = match format {
         // The module path is of use only to developers, so text logs omit it.

@@ -17,39 +17,36 @@ use weft_router::io::signals::Signals;
 
 /// Serves the page until SIGINT or SIGTERM.
 pub(super) fn run(context: &mut Context<'_>, open: bool) -> Result<ExitCode, CliError> {
-    let host = status::get(context)?.peer.nickname; // Fail early if no router is running.
+    // This also fails early if no router is running.
+    let host = status::get(context)?.peer.nickname;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    let runtime = runtime.context("cannot start the map's HTTP server")?;
+        .build()
+        .context("cannot start the map's HTTP server")?;
     let served = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot install signal handlers")?;
         let server = Server::bind(context.client.clone()).await?;
         let address = server.address();
+        let output = &mut context.output;
         if context.json {
-            context
-                .output
-                .json(&serde_json::json!({ "address": address }))?;
+            output.json(&serde_json::json!({ "address": address }))?;
         } else {
-            context
-                .output
-                .progress("Serving the map at this URL; press Ctrl-C to stop:");
-            context.output.text(&format!("{address}\n"))?;
+            output.progress("Serving the map at this URL; press Ctrl-C to stop:");
+            output.text(&format!("{address}\n"))?;
             let port = server.port();
-            context
-                .output
-                .progress("To view it from another machine, first run this on that machine:");
-            context
-                .output
-                .progress(&format!("ssh -N -L {port}:127.0.0.1:{port} {host}"));
+            output.progress("To view it from another machine, first run this on that machine:");
+            output.progress(&format!("ssh -N -L {port}:127.0.0.1:{port} {host}"));
         }
-        let _redirect = open.then(|| browser::open(&address));
+
+        // The browser reads this file at an unknown time, so it stays while the server runs.
+        let _redirect = if open { browser::open(&address) } else { None };
         tokio::select! {
             () = server.serve() => {}
             _ = signals.next() => {}
         }
         Ok(ExitCode::Done)
     });
-    runtime.shutdown_background(); // A request to an unresponsive router must not delay the exit.
+    // A request to an unresponsive router must not delay the exit.
+    runtime.shutdown_background();
     served
 }

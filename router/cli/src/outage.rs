@@ -46,10 +46,8 @@ pub(super) fn obstacles(context: &Context<'_>) -> Vec<Problem> {
     {
         let message = format!("the router refuses to start: {refusal}");
         let remedy = "correct that, and confirm it with `weft launch --check`";
-        problems.insert(
-            0,
-            Problem::error(Code::LaunchHindered, path.display(), message, remedy),
-        );
+        let problem = Problem::error(Code::LaunchHindered, path.display(), message, remedy);
+        problems.insert(0, problem);
     }
     problems
 }
@@ -63,11 +61,13 @@ fn refusal(file: Option<&Path>, config: Result<Config, CliError>) -> Option<CliE
     let Ok(config) = config else {
         return config.err();
     };
-    let refusal = daemon::check(&config)
+    if let Err(error) = daemon::check(&config)
+        && let Ok(refusal) = error.downcast::<ConfigError>()
+    {
+        return Some(refusal.into());
+    }
+    setup::check_service_can_read(file)
         .err()
-        .and_then(|error| error.downcast::<ConfigError>().ok());
-    refusal
-        .or_else(|| setup::check_service_can_read(file).err())
         .map(CliError::from)
 }
 
@@ -100,6 +100,7 @@ pub(super) fn hung(context: &Context<'_>, error: &ApiError) -> Problem {
             Remedy::new("if that lasts, restart it; containers stay attached"),
         );
     };
+
     let kill = |signal: &str| Command::local(["kill", signal, &pid.to_string()]);
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let state = status

@@ -89,14 +89,15 @@ impl Output {
 
     /// Prints an error to stderr as one line. On a terminal, a long line is word-wrapped.
     pub(super) fn error(&mut self, message: &str) {
-        // A token in the wrong place is quoted like any other invalid argument.
+        // Clap quotes an invalid argument, which may be a token in the wrong place.
         let line = weft_api::Token::redact(message)
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ");
         let mut text = format!("weft: {line}");
-        if let Some(width) =
-            table::terminal_width().filter(|width| *width > 0 && io::stderr().is_terminal())
+        if let Some(width) = table::terminal_width()
+            && width > 0
+            && io::stderr().is_terminal()
         {
             text = wrap(&text, "", "      ", width.into());
         }
@@ -118,11 +119,19 @@ impl Output {
 /// Wraps a text to `width` columns. The first line begins with `first`, and the others with
 /// `indent`. A command in backticks is never split, so that it can be copied.
 pub(super) fn wrap(text: &str, first: &str, indent: &str, width: usize) -> String {
-    let mut quoted = false;
-    let words = text.split(|letter| {
-        quoted ^= letter == '`';
-        letter == ' ' && !quoted
-    });
+    let mut words = Vec::new();
+    let mut start = 0;
+    let mut is_quoted = false;
+    for (index, character) in text.char_indices() {
+        if character == '`' {
+            is_quoted = !is_quoted;
+        } else if character == ' ' && !is_quoted {
+            words.push(&text[start..index]);
+            start = index + 1;
+        }
+    }
+    words.push(&text[start..]);
+
     let mut lines: Vec<String> = Vec::new();
     for word in words {
         match lines.last_mut() {

@@ -28,8 +28,7 @@ pub(super) fn run(context: &mut Context<'_>, command: PeerCommand) -> Result<Exi
         PeerCommand::Forget(arguments) => forget(context, &arguments),
         PeerCommand::Remove(arguments) => remove(context, &arguments),
         PeerCommand::Authorize(signing) => {
-            let response = context.call(&signing.read()?.wrap(Request::PeerAuthorize))?;
-            context.show(response)
+            context.call_and_show(&signing.read()?.wrap(Request::PeerAuthorize))
         }
         PeerCommand::List => status::run(context, Some(Section::Peers)),
     }
@@ -46,36 +45,35 @@ pub(super) fn add(context: &mut Context<'_>, arguments: &PeerAdd) -> Result<Exit
     };
     context.call(&request)?;
     let (status, mut results) = wait(context, &targets)?;
+
     let is_foreign = |target: &String| dial_error(&status, target) == Some(DialError::OtherCluster);
     if targets.iter().any(is_foreign) {
-        let added = targets
-            .iter()
-            .filter(|target| !arguments.replace && !is_foreign(target))
-            .cloned();
-        let peers = before.into_iter().chain(added).collect();
+        // The former targets come back. A `--replace` is taken back as a whole.
+        let mut peers = before;
+        if !arguments.replace {
+            peers.extend(targets.iter().filter(|target| !is_foreign(target)).cloned());
+        }
         context.call(&Request::PeerAdd {
             peers,
             replace: true,
         })?;
-        for (target, result) in targets
-            .iter()
-            .zip(&mut results)
-            .filter(|(target, _)| is_foreign(target))
-        {
-            *result = Err(other_cluster(&status, target));
+        for (target, result) in targets.iter().zip(&mut results) {
+            if is_foreign(target) {
+                *result = Err(other_cluster(&status, target));
+            }
         }
     }
+
     let connected = results
         .iter()
         .filter_map(|result| result.as_ref().ok())
         .cloned();
     context.show(Response::Done(connected.collect()))?;
+
     let errors: Vec<ApiError> = results.into_iter().filter_map(Result::err).collect();
-    let Some(worst) = errors
-        .iter()
-        .map(|error| error.code)
-        .min_by_key(|code| *code as u8)
-    else {
+    // `Failed` sorts before `NotNow`, so one refusal decides the exit code.
+    let codes = errors.iter().map(|error| error.code);
+    let Some(code) = codes.min_by_key(|code| *code as u8) else {
         return Ok(ExitCode::Done);
     };
     let message = errors
@@ -83,11 +81,7 @@ pub(super) fn add(context: &mut Context<'_>, arguments: &PeerAdd) -> Result<Exit
         .map(|error| error.message)
         .collect::<Vec<_>>()
         .join("; ");
-    Err(ApiError {
-        code: worst,
-        message,
-    }
-    .into())
+    Err(ApiError { code, message }.into())
 }
 
 pub(super) fn tokens(context: &Context<'_>) -> Result<Vec<weft_api::ListedToken>, CliError> {
@@ -97,6 +91,8 @@ pub(super) fn tokens(context: &Context<'_>) -> Result<Vec<weft_api::ListedToken>
     Ok(tokens)
 }
 
+/// Fetches the status for polling. Unlike [`status::get`], this waits for no fresh counters, and
+/// diagnoses no outage.
 pub(super) fn status(context: &Context<'_>) -> Result<Status, CliError> {
     let Response::Status(status) = context.call(&Request::Status)? else {
         return Err(CliError::Unexpected);
@@ -117,9 +113,9 @@ fn wait(context: &Context<'_>, targets: &[String]) -> Result<(Status, Vec<DialRe
             .iter()
             .map(|target| result(&status, target))
             .collect();
-        let open =
+        let is_pending =
             |result: &DialResult| matches!(result, Err(error) if error.code == ErrorCode::NotNow);
-        if clock::now() >= deadline || !results.iter().any(open) {
+        if clock::now() >= deadline || !results.iter().any(is_pending) {
             return Ok((status, results));
         }
         clock::pause(INTERVAL);
@@ -127,19 +123,19 @@ fn wait(context: &Context<'_>, targets: &[String]) -> Result<(Status, Vec<DialRe
 }
 
 /// Returns the dial to a target; `None` if the target's peer was already connected.
-pub(super) fn dial<'a>(status: &'a Status, target: &str) -> Option<&'a Connection> {
+fn dial<'a>(status: &'a Status, target: &str) -> Option<&'a Connection> {
     status
         .connections
         .iter()
         .find(|connection| connection.address == target)
 }
 
-pub(super) fn dial_error(status: &Status, target: &str) -> Option<DialError> {
+fn dial_error(status: &Status, target: &str) -> Option<DialError> {
     dial(status, target)?.error_code
 }
 
 /// Returns the current result of a dial.
-pub(super) fn result(status: &Status, target: &str) -> DialResult {
+fn result(status: &Status, target: &str) -> DialResult {
     let dialled = dial(status, target);
     let error = dialled
         .and_then(|connection| connection.error.as_deref())
@@ -160,10 +156,10 @@ pub(super) fn result(status: &Status, target: &str) -> DialResult {
         Some(ConnectionState::Failed) => Ok(format!("{target} is this router itself")),
         Some(ConnectionState::Established) | None => {
             let name = dialled.and_then(|connection| connection.nickname.as_deref());
-            Ok(name.map_or_else(
-                || format!("connected to {target}"),
-                |name| format!("connected to {name} ({target})"),
-            ))
+            Ok(match name {
+                Some(name) => format!("connected to {name} ({target})"),
+                None => format!("connected to {target}"),
+            })
         }
     }
 }
@@ -185,10 +181,9 @@ pub(super) fn forget(
     context: &mut Context<'_>,
     arguments: &PeerForget,
 ) -> Result<ExitCode, CliError> {
-    let response = context.call(&Request::PeerForget {
+    context.call_and_show(&Request::PeerForget {
         peers: addresses(&arguments.peers),
-    })?;
-    context.show(response)
+    })
 }
 
 pub(super) fn remove(
@@ -206,25 +201,31 @@ pub(super) fn remove(
             ApiError::failed("no peer was removed: all peers of this site are reachable").into(),
         );
     }
+
     let mut lines = Vec::new();
     let mut removed = Vec::new();
-    // A later failure must not hide which hosts are locked out already.
-    let result = names
-        .into_iter()
-        .enumerate()
-        .try_for_each(|(position, name)| {
-            let request = key_file.wrap(Request::PeerRemove {
-                name,
-                force: arguments.force,
-                may_return: position >= named,
-            });
-            let Response::Removed { peer, messages } = context.call(&request)? else {
-                return Err(CliError::Unexpected);
-            };
-            removed.push(peer);
-            lines.extend(messages);
-            Ok(())
+    let mut result = Ok(ExitCode::Done);
+    for (position, name) in names.into_iter().enumerate() {
+        let request = key_file.wrap(Request::PeerRemove {
+            name,
+            force: arguments.force,
+            // Only the hosts that the user has named are locked out.
+            may_return: position >= named,
         });
+        match context.call(&request) {
+            Ok(Response::Removed { peer, messages }) => {
+                removed.push(peer);
+                lines.extend(messages);
+            }
+            Ok(_) => result = Err(CliError::Unexpected),
+            Err(error) => result = Err(error),
+        }
+        if result.is_err() {
+            break;
+        }
+    }
+
+    // A later failure must not hide which hosts are locked out already.
     if !context.json {
         context.output.lines(&lines)?;
     } else if !removed.is_empty() {
@@ -232,7 +233,7 @@ pub(super) fn remove(
             .output
             .json(&serde_json::json!({ "removed": removed, "messages": lines }))?;
     }
-    result.map(|()| ExitCode::Done)
+    result
 }
 
 /// Returns the unreachable peers of this site, and the hosts without a record that own addresses.
@@ -247,18 +248,17 @@ fn unreachable(context: &Context<'_>) -> Result<BTreeSet<String>, CliError> {
     let mut names: BTreeSet<String> = ipam.owners.into_iter().map(|owner| owner.peer).collect();
     names.retain(|name| *name != me.name && peers.iter().all(|peer| peer.name != *name));
     // A suspended host may be running, in any site.
-    for problem in problems
-        .iter()
-        .filter(|problem| matches!(problem.code, Code::SecretMismatch | Code::NotAuthorized))
-    {
-        names.retain(|name| !problem.peers.contains(name));
+    for problem in problems {
+        if matches!(problem.code, Code::SecretMismatch | Code::NotAuthorized) {
+            names.retain(|name| !problem.peers.contains(name));
+        }
     }
-    names.extend(
-        peers
-            .into_iter()
-            .filter(|peer| !peer.reachable && peer.site == me.site)
-            .map(|peer| peer.name),
-    );
+
+    for peer in peers {
+        if !peer.reachable && peer.site == me.site {
+            names.insert(peer.name);
+        }
+    }
     Ok(names)
 }
 

@@ -56,8 +56,11 @@ struct Summary {
 }
 
 pub(super) fn run(context: &mut Context<'_>, to: &str, count: u32) -> Result<ExitCode, CliError> {
-    let address = to.parse::<IpAddr>().ok();
-    let summary = match address.map_or_else(|| named(context, to), |address| Ok(Some(address)))? {
+    let address = match to.parse::<IpAddr>() {
+        Ok(address) => Some(address),
+        Err(_) => resolve(context, to)?,
+    };
+    let summary = match address {
         Some(address) => container(context, address, count)?,
         None => peer(context, to, count)?,
     };
@@ -66,6 +69,7 @@ pub(super) fn run(context: &mut Context<'_>, to: &str, count: u32) -> Result<Exi
     } else if summary.received > 0 {
         context.output.text(&summary.text())?;
     }
+
     if let Some(denial) = &summary.denial {
         let text = format!(
             "no reply from {to}: pings are {denial}; `weft policy test` checks other traffic"
@@ -90,7 +94,7 @@ pub(super) fn run(context: &mut Context<'_>, to: &str, count: u32) -> Result<Exi
 
 /// Resolves a container name to its IPv4 address. Returns `None` if `name` is also a peer's
 /// nickname.
-fn named(context: &Context<'_>, name: &str) -> Result<Option<IpAddr>, CliError> {
+fn resolve(context: &Context<'_>, name: &str) -> Result<Option<IpAddr>, CliError> {
     let status = status::get(context)?;
     if status.peer.nickname == name || status.peers.iter().any(|peer| peer.nickname == name) {
         return Ok(None);
@@ -106,6 +110,8 @@ fn named(context: &Context<'_>, name: &str) -> Result<Option<IpAddr>, CliError> 
     if let Some(address) = addresses.find(IpAddr::is_ipv4) {
         return Ok(Some(address));
     }
+
+    // The user may have left the namespace out.
     let names = endpoints
         .iter()
         .flat_map(|endpoint| &endpoint.names)
@@ -145,10 +151,12 @@ fn peer(context: &Context<'_>, name: &str, count: u32) -> Result<Summary, CliErr
         match context.client.call(&request) {
             Ok(Response::Pong(pong)) => {
                 round_trips.push(pong.rtt_us);
-                (summary.peer, summary.datapath, summary.path) =
-                    (pong.nickname, Some(pong.datapath), pong.path);
+                summary.peer = pong.nickname;
+                summary.datapath = Some(pong.datapath);
+                summary.path = pong.path;
             }
             Ok(_) => return Err(CliError::Unexpected),
+            // This request counts as lost.
             Err(error) if error.code == ErrorCode::NotNow => {}
             Err(error) => return Err(error.into()),
         }
@@ -167,29 +175,25 @@ fn container(context: &Context<'_>, address: IpAddr, count: u32) -> Result<Summa
     let status = status::get(context)?;
     let mut summary = Summary::new(&address.to_string(), &endpoint.nickname);
     if let Some(peer) = status.peers.iter().find(|peer| peer.name == endpoint.peer) {
-        let nickname = |name: &String| {
-            let relay = status.peers.iter().find(|peer| peer.name == *name);
-            relay.map_or_else(|| name.clone(), |relay| relay.nickname.clone())
-        };
         summary.is_remote = true;
-        (summary.datapath, summary.path) =
-            (peer.datapath, peer.path.iter().map(nickname).collect());
+        summary.datapath = peer.datapath;
+        summary.path = status::relays(&status, peer);
     }
+
     let id = format!("ping-{}", std::process::id());
     let client = &context.client;
     let (round_trips, denial) = temp_container::run(client, &id, Vec::new(), |_| {
         let round_trips = measure(address, count);
-        let is_silent = round_trips.as_ref().is_ok_and(Vec::is_empty);
-        (
-            round_trips,
-            is_silent.then(|| denial(client, &id, address)).flatten(),
-        )
+        // The router can evaluate the policies only while the temporary container is attached.
+        let denial = match &round_trips {
+            Ok(replies) if replies.is_empty() => denial(client, &id, address),
+            _ => None,
+        };
+        (round_trips, denial)
     })?;
     summary.denial = denial;
-    Ok(summary.with(
-        count,
-        &round_trips.context("cannot send ICMP echo requests")?,
-    ))
+    let round_trips = round_trips.context("cannot send ICMP echo requests")?;
+    Ok(summary.with(count, &round_trips))
 }
 
 /// Returns the verdict of the network policies if they deny pings from the container with the id
@@ -203,6 +207,7 @@ fn denial(client: &Client, from: &str, to: Ipv4Addr) -> Option<String> {
     let Ok(Response::PolicyVerdict(verdict)) = client.call(&request) else {
         return None;
     };
+    // A lagging host may enforce other policies, so the verdict would be a guess.
     (!verdict.allowed && verdict.lagging.is_empty()).then_some(verdict.reason)
 }
 
@@ -226,8 +231,9 @@ fn measure(address: Ipv4Addr, count: u32) -> std::io::Result<Vec<u64>> {
         if number > 0 {
             clock::pause(INTERVAL);
         }
-        let answer = pinger.ping(address, Duration::from_millis(TIMEOUT_MS))?;
-        round_trips.extend(answer.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)));
+        if let Some(rtt) = pinger.ping(address, Duration::from_millis(TIMEOUT_MS))? {
+            round_trips.push(u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX));
+        }
     }
     Ok(round_trips)
 }

@@ -33,25 +33,28 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
         } => {
             let namespace = namespace.map(String::from);
             let applied = Applied::fetch(context)?;
-            let change = match all {
-                true => applied.remove_all(namespace.as_deref()),
-                false => applied.remove(&names, namespace.as_deref())?,
+            let change = if all {
+                applied.remove_all(namespace.as_deref())
+            } else {
+                applied.remove(&names, namespace.as_deref())?
             };
             submit(context, change, Vec::new(), &signing)
         }
         PolicyCommand::Export => {
             let document = Manifest::export(&Applied::fetch(context)?.into_complete()?);
-            match context.json {
-                true => context.output.json(&document)?,
-                false => context.output.text(&file::to_yaml(&document)?)?,
+            if context.json {
+                context.output.json(&document)?;
+            } else {
+                context.output.text(&file::to_yaml(&document)?)?;
             }
             Ok(ExitCode::Done)
         }
         PolicyCommand::Drops => {
-            let refused = refused(context)?;
-            match context.json {
-                true => context.output.json(&refused)?,
-                false => context.output.text(&drops(&refused))?,
+            let denials = denials(context)?;
+            if context.json {
+                context.output.json(&denials)?;
+            } else {
+                context.output.text(&drops(&denials))?;
             }
             Ok(ExitCode::Done)
         }
@@ -59,9 +62,10 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
             let Response::Policies(policies) = context.call(&Request::PolicyShow)? else {
                 return Err(CliError::Unexpected);
             };
-            match context.json {
-                true => context.output.json(&policies)?,
-                false => context.output.text(&text(&policies))?,
+            if context.json {
+                context.output.json(&policies)?;
+            } else {
+                context.output.text(&text(&policies))?;
             }
             Ok(ExitCode::Done)
         }
@@ -71,9 +75,10 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
             else {
                 return Err(CliError::Unexpected);
             };
-            match context.json {
-                true => context.output.json(&verdict)?,
-                false => context.output.text(&format!("{}\n", verdict.reason))?,
+            if context.json {
+                context.output.json(&verdict)?;
+            } else {
+                context.output.text(&format!("{}\n", verdict.reason))?;
             }
             Ok(if verdict.allowed {
                 ExitCode::Done
@@ -106,10 +111,9 @@ impl Applied {
     /// Returns the change that removes these policies. Fails if one does not exist.
     fn remove(&self, names: &[String], namespace: Option<&str>) -> anyhow::Result<Change> {
         let mut change = Change::new();
+        let default_namespace = namespace_name(namespace.unwrap_or(""));
         for name in names {
-            let (own, bare) = name
-                .split_once('/')
-                .unwrap_or((namespace_name(namespace.unwrap_or("")), name));
+            let (own, bare) = name.split_once('/').unwrap_or((default_namespace, name));
             anyhow::ensure!(
                 namespace.is_none_or(|given| given == own),
                 "{name} is not in the given --namespace"
@@ -126,6 +130,8 @@ impl Applied {
 
     /// Returns the change that removes all policies of a namespace, or of the cluster.
     fn remove_all(&self, namespace: Option<&str>) -> Change {
+        // With no policy known to delete, this tombstone says that the cluster is meant to have
+        // none.
         if self.are_lost && namespace.is_none() {
             return Change::from([(AppliedPolicy::NONE.to_owned(), None)]);
         }
@@ -169,17 +175,14 @@ fn apply(
             .iter()
             .map(|policy| &*policy.namespace)
             .collect();
-        change.extend(
-            namespaces
-                .into_iter()
-                .flat_map(|namespace| applied.remove_all(Some(namespace))),
-        );
+        // The policies of the file overwrite their tombstones below.
+        for namespace in namespaces {
+            change.extend(applied.remove_all(Some(namespace)));
+        }
     }
     for policy in &manifest.policies {
-        change.insert(
-            AppliedPolicy::id_of(&policy.namespace, &policy.name),
-            Some(policy.into()),
-        );
+        let id = AppliedPolicy::id_of(&policy.namespace, &policy.name);
+        change.insert(id, Some(policy.into()));
     }
     submit(context, change, manifest.notes(), signing)
 }
@@ -193,6 +196,7 @@ fn submit(
 ) -> Result<ExitCode, CliError> {
     let change = Vec::from_iter(change);
     let submitted = cluster_entry::submit(context, signing, &change)?;
+
     let removed = change
         .iter()
         .filter(|(id, policy)| policy.is_none() && id != AppliedPolicy::NONE);
@@ -216,36 +220,29 @@ fn submit(
 }
 
 /// Fetches the recently denied connections of all hosts.
-pub(super) fn refused(context: &Context<'_>) -> Result<Vec<DeniedConnection>, CliError> {
-    let Response::Denied(refused) = context.call(&Request::PolicyDrops)? else {
+pub(super) fn denials(context: &Context<'_>) -> Result<Vec<DeniedConnection>, CliError> {
+    let Response::Denied(denials) = context.call(&Request::PolicyDrops)? else {
         return Err(CliError::Unexpected);
     };
-    Ok(refused)
+    Ok(denials)
 }
 
 /// Formats one row per denied connection.
-fn drops(refused: &[DeniedConnection]) -> String {
-    if refused.is_empty() {
+fn drops(denials: &[DeniedConnection]) -> String {
+    if denials.is_empty() {
         return "no connections denied since the routers started\n".to_owned();
     }
     let mut table = Table::new(["TIME (UTC)", "FROM", "TO", "PORT", "POLICY", "DIRECTION"]);
-    for DeniedConnection {
-        time,
-        from,
-        to,
-        port,
-        policy,
-        direction,
-        ..
-    } in refused.iter().cloned()
-    {
+    for denial in denials.iter().cloned() {
+        // An RFC 3339 time without its year and fraction: `MM-DD hh:mm:ss`.
+        let time = denial.time.get(5..19).unwrap_or(&denial.time);
         table.row([
-            time.get(5..19).unwrap_or(&time).replace('T', " "),
-            from,
-            to,
-            port,
-            policy,
-            direction,
+            time.replace('T', " "),
+            denial.from,
+            denial.to,
+            denial.port,
+            denial.policy,
+            denial.direction,
         ]);
     }
     table.render(&[])
@@ -263,33 +260,31 @@ fn text(policies: &[PolicyView]) -> String {
             Some([]) => "deny all".to_owned(),
             Some(rules) => rules.join("; "),
         };
-        let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
-        policy
-            .here
-            .iter()
-            .chain(&policy.elsewhere)
-            .for_each(|name| *counts.entry(name).or_default() += 1);
-        let counted = |(name, count): (&String, usize)| {
-            if count == 1 {
-                name.clone()
-            } else {
-                format!("{count}×{name}")
-            }
-        };
-        let names: Vec<String> = counts.into_iter().map(counted).collect();
         table.row([
             policy.name.clone(),
             policy.selects.clone(),
-            if names.is_empty() {
-                "-".to_owned()
-            } else {
-                names.join(" ")
-            },
+            selected(policy),
             rules(&policy.ingress),
             rules(&policy.egress),
         ]);
     }
     table.render(&[])
+}
+
+/// Formats the containers that a policy selects, such as `db 3×web`.
+fn selected(policy: &PolicyView) -> String {
+    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
+    for name in policy.here.iter().chain(&policy.elsewhere) {
+        *counts.entry(name).or_default() += 1;
+    }
+    if counts.is_empty() {
+        return "-".to_owned();
+    }
+    let names = counts.into_iter().map(|(name, count)| match count {
+        1 => name.clone(),
+        _ => format!("{count}×{name}"),
+    });
+    Vec::from_iter(names).join(" ")
 }
 
 #[cfg(test)]

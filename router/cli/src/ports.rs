@@ -37,34 +37,30 @@ enum Holder {
 /// Returns a problem for each port that a first launch with `config` needs, and that another
 /// program holds. It binds nothing, so it cannot disturb a router that is starting.
 pub(super) fn in_use(config: &Config) -> Vec<Problem> {
-    let mesh = SocketAddr::new(
-        config.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
-        config.ports.mesh,
-    );
-    let needed = [
-        ("port", Some(Port(Protocol::Tcp, mesh))),
-        ("port", config.sleeve.then_some(Port(Protocol::Udp, mesh))),
-        (
-            "metrics",
-            config.metrics.map(|address| Port(Protocol::Tcp, address)),
-        ),
-    ];
-    let problem = |(setting, port): (&str, Option<Port>)| {
-        let port = port?;
-        let holder = port.holder()?;
+    let listen = config.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+    let mesh = SocketAddr::new(listen, config.ports.mesh);
+    let mut needed = vec![("port", Port(Protocol::Tcp, mesh))];
+    if config.sleeve {
+        needed.push(("port", Port(Protocol::Udp, mesh)));
+    }
+    if let Some(metrics) = config.metrics {
+        needed.push(("metrics", Port(Protocol::Tcp, metrics)));
+    }
+
+    let mut problems = Vec::new();
+    for (setting, port) in needed {
+        let Some(holder) = port.holder() else {
+            continue;
+        };
         let remedy = if holder.is_weave() {
             WEAVE_ADVICE.to_owned()
         } else {
             format!("stop that process, or change the setting `{setting}`")
         };
-        Some(Problem::error(
-            Code::PortUnavailable,
-            port,
-            format!("{port} is in use by {holder}"),
-            remedy,
-        ))
-    };
-    needed.into_iter().filter_map(problem).collect()
+        let message = format!("{port} is in use by {holder}");
+        problems.push(Problem::error(Code::PortUnavailable, port, message, remedy));
+    }
+    problems
 }
 
 /// Adds the holder to each problem about a port, if this user can see it.
@@ -101,10 +97,8 @@ impl Port {
             ("UDP", number) => (Protocol::Udp, number),
             _ => return None,
         };
-        Some(Self(
-            protocol,
-            SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), number.parse().ok()?),
-        ))
+        let address = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), number.parse().ok()?);
+        Some(Self(protocol, address))
     }
 
     fn holder(self) -> Option<Holder> {
@@ -119,6 +113,7 @@ impl Port {
             .iter()
             .flat_map(|table| table.lines())
             .filter_map(|line| self.conflicting_inode(line));
+        // The socket of a VXLAN device belongs to the kernel, so no process has it open.
         inodes.find_map(|inode| {
             Holder::process(inode).or_else(|| Holder::weave_device(self.1.port()))
         })
@@ -143,7 +138,7 @@ impl Port {
 
 /// Parses `ADDRESS:PORT` in hexadecimal, where the address consists of 32-bit words in the host's
 /// byte order.
-fn parse_address(text: &str) -> Option<SocketAddr> {
+pub(super) fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let word = |at: usize| {
         u32::from_str_radix(address.get(8 * at..8 * at + 8)?, 16)
@@ -153,14 +148,11 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
     let address = if address.len() == 8 {
         IpAddr::from(word(0)?)
     } else {
-        IpAddr::from(
-            <[u8; 16]>::try_from([word(0)?, word(1)?, word(2)?, word(3)?].as_flattened()).ok()?,
-        )
+        let words = [word(0)?, word(1)?, word(2)?, word(3)?];
+        IpAddr::from(<[u8; 16]>::try_from(words.as_flattened()).ok()?)
     };
-    Some(SocketAddr::new(
-        address.to_canonical(),
-        u16::from_str_radix(port, 16).ok()?,
-    ))
+    let port = u16::from_str_radix(port, 16).ok()?;
+    Some(SocketAddr::new(address.to_canonical(), port))
 }
 
 impl Holder {
@@ -168,11 +160,11 @@ impl Holder {
     fn process(inode: &str) -> Option<Self> {
         let socket = format!("socket:[{inode}]");
         let has_socket = |pid: &u32| {
-            let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
-                .into_iter()
-                .flatten()
-                .flatten();
-            descriptors.any(|descriptor| {
+            // The process may have ended, or belong to another user.
+            let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+                return false;
+            };
+            descriptors.flatten().any(|descriptor| {
                 fs::read_link(descriptor.path()).is_ok_and(|link| link.as_os_str() == &*socket)
             })
         };

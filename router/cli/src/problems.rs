@@ -44,12 +44,11 @@ fn lines(problem: &Problem, width: usize) -> Vec<String> {
     } else {
         ":"
     };
+
+    // The severity replaces the first margin after wrapping, because its colour codes take no room.
+    let severity = problem.severity.as_str();
     let mut lines = vec![
-        format!(
-            "  {style}{:<7}{style:#}  {}",
-            problem.severity.as_str(),
-            message.trim_start()
-        ),
+        format!("  {style}{severity:<7}{style:#}  {}", message.trim_start()),
         paragraph(&format!("→ {}{colon}", problem.remedy.text), &inner),
     ];
     for command in &problem.remedy.commands {

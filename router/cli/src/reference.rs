@@ -80,33 +80,10 @@ fn settings(weft: &Command) -> String {
             .into_iter()
             .flat_map(Command::get_arguments)
     };
-    let row = |arg: &Arg| {
-        let key = arg.get_long().unwrap_or(arg.get_id().as_str());
-        let variable = arg
-            .get_env()
-            .filter(|_| !arg.is_hide_set() && !CLI_ONLY_FLAGS.contains(&key))?;
-        let default = arg
-            .get_default_values()
-            .iter()
-            .map(|value| format!(" Default: `{}`.", value.display()));
-        let (help, default) = (
-            cell(&arg.get_help()?.to_string()),
-            default.collect::<String>(),
-        );
-        let applied = if RELOADABLE.contains(&key) {
-            "reload"
-        } else {
-            "restart"
-        };
-        Some(format!(
-            "| `{key}`<br>`{}` | {help}.{default} | {applied} |\n",
-            variable.display()
-        ))
-    };
     let table = |heading: Option<&str>| {
         let rows: String = arguments()
             .filter(|arg| arg.get_help_heading() == heading)
-            .filter_map(row)
+            .filter_map(setting_row)
             .collect();
         format!("| Key and variable | Description | Applied by |\n|---|---|---|\n{rows}")
     };
@@ -119,6 +96,29 @@ fn settings(weft: &Command) -> String {
             .map(|(heading, _)| format!("\n## {heading}\n\n{}", table(Some(heading))))
             .concat()
     )
+}
+
+/// Returns the table row of a flag; `None` if it is hidden, or no setting.
+fn setting_row(arg: &Arg) -> Option<String> {
+    let key = arg.get_long().unwrap_or(arg.get_id().as_str());
+    if arg.is_hide_set() || CLI_ONLY_FLAGS.contains(&key) {
+        return None;
+    }
+    let variable = arg.get_env()?.display();
+    let help = cell(&arg.get_help()?.to_string());
+    let default: String = arg
+        .get_default_values()
+        .iter()
+        .map(|value| format!(" Default: `{}`.", value.display()))
+        .collect();
+    let applied = if RELOADABLE.contains(&key) {
+        "reload"
+    } else {
+        "restart"
+    };
+    Some(format!(
+        "| `{key}`<br>`{variable}` | {help}.{default} | {applied} |\n"
+    ))
 }
 
 /// Lists the metrics of a page in the OpenMetrics text format.
@@ -141,12 +141,11 @@ fn metrics(page: &str) -> String {
             .flat_map(|set| set.split(','))
             .filter_map(|pair| Some(pair.split_once('=')?.0))
             .collect();
-        labels.extend(
-            SPARSE_LABELS
-                .iter()
-                .filter(|(sparse, _)| *sparse == name)
-                .flat_map(|(_, labels)| *labels),
-        );
+        for (metric, sparse) in SPARSE_LABELS {
+            if metric == name {
+                labels.extend(sparse);
+            }
+        }
         let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
         format!(
             "| `{sample}` | {kind} | {} | {} |\n",
@@ -177,15 +176,13 @@ fn drop_reasons() -> String {
 
 fn problems() -> String {
     let row = |code: &Code| {
-        let marks = [
-            (code.makes_unready(), " The router is not ready."),
-            (code.needs_doctor(), " Only `weft doctor` reports it."),
-        ];
-        let notes: String = marks
-            .iter()
-            .filter(|(applies, _)| *applies)
-            .map(|(_, note)| *note)
-            .collect();
+        let mut notes = String::new();
+        if code.makes_unready() {
+            notes.push_str(" The router is not ready.");
+        }
+        if code.needs_doctor() {
+            notes.push_str(" Only `weft doctor` reports it.");
+        }
         format!("| `{code}` | {}{notes} |\n", cell(code.meaning()))
     };
     format!(
@@ -203,11 +200,8 @@ fn problems() -> String {
 
 fn exit_codes() -> String {
     let row = |code: &ExitCode| {
-        Some(format!(
-            "| {} | {} |\n",
-            *code as u8,
-            code.to_possible_value()?.get_help()?
-        ))
+        let value = code.to_possible_value()?;
+        Some(format!("| {} | {} |\n", *code as u8, value.get_help()?))
     };
     format!(
         "\n| Code | Meaning |\n|--:|---|\n{}",

@@ -102,6 +102,7 @@ pub(super) fn confirm(
              with `weft {command} --yes`"
         )));
     }
+
     let question = match status {
         Ok(Response::Status(status)) => prompt(&status.peer.nickname, &status.attachments),
         // Without a router, the command refuses to touch a host that has state, and tells the user
@@ -128,24 +129,17 @@ fn is_last_admin(status: &Status) -> bool {
 }
 
 fn prompt(host: &str, attachments: &[Attachment]) -> String {
-    let containers: Vec<String> = attachments
-        .iter()
-        .map(|one| {
-            let name = one.display_name();
-            printable(&format!(
-                "  {name} {} {}",
-                one.interface,
-                spaced(&one.addresses)
-            )) + "\n"
-        })
-        .collect();
-    let lost = match containers.len() {
-        0 => String::new(),
-        _ => format!(
-            "These containers will lose their interface and IP address:\n{}",
-            containers.concat()
-        ),
-    };
+    let mut lost = String::new();
+    if !attachments.is_empty() {
+        lost.push_str("These containers will lose their interface and IP address:\n");
+    }
+    for attachment in attachments {
+        let name = attachment.display_name();
+        let addresses = spaced(&attachment.addresses);
+        let line = format!("  {name} {} {addresses}", attachment.interface);
+        lost.push_str(&printable(&line));
+        lost.push('\n');
+    }
     format!(
         "{lost}Remove {} from the cluster permanently? [y/N] ",
         printable(host)

@@ -12,14 +12,14 @@ use crate::exit_code::ExitCode;
 pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCode, CliError> {
     let Some((subnet, host)) = arguments.subnet.zip(arguments.peer.as_deref()) else {
         let status = status::get(context)?;
-        return vip::list(
-            context,
-            &serde_json::json!({ "routes": status.routes }),
-            &text(&status),
-        );
+        let json = serde_json::json!({ "routes": status.routes });
+        return vip::list(context, &json, &text(&status));
     };
+
     let subnet = subnet.trunc();
     let id = (peer_name(context, host)?, id_of(subnet));
+    // One entry is set and the other deleted. Deleting the approval alone would not stop an admin,
+    // which needs none.
     let entries = [
         ClusterEntry::new(&id, (!arguments.remove).then_some(&RouteApproval)),
         ClusterEntry::new(&id, arguments.remove.then_some(&RouteWithdrawal)),
@@ -39,10 +39,8 @@ fn peer_name(context: &Context<'_>, host: &str) -> Result<PeerName, CliError> {
     if let Ok(name) = host.parse() {
         return Ok(name);
     }
-    let Response::PeerName(name) = context.call(&Request::PeerResolve {
-        name: host.to_owned(),
-    })?
-    else {
+    let name = host.to_owned();
+    let Response::PeerName(name) = context.call(&Request::PeerResolve { name })? else {
         return Err(CliError::Unexpected);
     };
     name.parse().map_err(|_| CliError::Unexpected)

@@ -43,9 +43,9 @@ impl Signing {
         } else {
             File::open(file).and_then(|file| io::read_to_string(file.take(KEY_FILE_LIMIT)))
         };
-        Ok(KeyFile(Some(text.with_context(|| {
-            format!("cannot read the secret from {}", file.display())
-        })?)))
+        let text =
+            text.with_context(|| format!("cannot read the secret from {}", file.display()))?;
+        Ok(KeyFile(Some(text)))
     }
 }
 

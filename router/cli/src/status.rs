@@ -6,7 +6,7 @@ mod text;
 
 #[cfg(test)]
 pub(super) use text::tests::status as sample;
-pub(super) use text::{or_nothing, round_trip};
+pub(super) use text::{or_nothing, relays, round_trip};
 
 use std::time::Duration;
 
@@ -39,6 +39,7 @@ pub(super) fn watch(
     context: &mut Context<'_>,
     section: Option<Section>,
 ) -> Result<ExitCode, CliError> {
+    // The first call must succeed. Later ones may fail while the router restarts.
     let mut status: Result<Status, CliError> = Ok(get(context)?);
     while !context.output.is_closed() {
         if !context.json && table::terminal_width().is_some() {
@@ -75,14 +76,14 @@ pub(super) fn wait(
                 None => return show(context, &status, section).map(|()| ExitCode::Done),
                 Some(obstacle) if is_late => {
                     show(context, &status, section)?;
-                    context.output.error(&table::printable(&format!(
-                        "the cluster is not healthy: {obstacle}"
-                    )));
+                    let message = format!("the cluster is not healthy: {obstacle}");
+                    context.output.error(&table::printable(&message));
                     return Ok(ExitCode::Failed);
                 }
                 Some(_) => {}
             },
             Err(error) if !error.is_router_unavailable() => return Err(error),
+            // A timeout always exits with 1, so the error loses its own exit code.
             Err(error) if is_late => return Err(anyhow::anyhow!("{error}").into()),
             Err(_) => {}
         }
@@ -103,16 +104,14 @@ pub(super) fn fetch(client: &Client) -> Result<Status, CliError> {
 
 /// Asks for the status. Falls back to stale counters if the data plane is too busy to respond.
 fn request(client: &Client) -> Result<Response, ApiError> {
-    match client
-        .clone()
-        .within(COUNTERS_TIMEOUT)
-        .call(&Request::Metrics)
-    {
+    let short_timeout = client.clone().within(COUNTERS_TIMEOUT);
+    match short_timeout.call(&Request::Metrics) {
         Err(error) if error.code == ErrorCode::NotNow => client.call(&Request::Status),
         answer => answer,
     }
 }
 
+/// Takes the status from either response that has one, and names the holders of ports in it.
 fn read(response: Response) -> Result<Status, CliError> {
     let mut status = if let Response::Metrics(metrics) = response {
         metrics.status

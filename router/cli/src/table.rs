@@ -51,14 +51,11 @@ impl Table {
 
     /// Hides the columns with these titles.
     pub(super) fn hide(&mut self, titles: &[&str]) {
-        let shown: Vec<String> = self.titles();
-        for (column, _) in self
-            .0
-            .column_iter_mut()
-            .zip(shown)
-            .filter(|(_, title)| titles.contains(&title.as_str()))
-        {
-            column.set_constraint(ColumnConstraint::Hidden);
+        let all = self.titles();
+        for (column, title) in self.0.column_iter_mut().zip(all) {
+            if titles.contains(&title.as_str()) {
+                column.set_constraint(ColumnConstraint::Hidden);
+            }
         }
     }
 
@@ -77,10 +74,8 @@ impl Table {
         self.wrap_widest_column();
         for (index, column) in self.0.column_iter_mut().enumerate() {
             column.set_padding((PADDING, 0));
-            if titles
-                .get(index)
-                .is_some_and(|title| numbers.contains(&title.as_str()))
-            {
+            let title = titles.get(index);
+            if title.is_some_and(|title| numbers.contains(&title.as_str())) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
@@ -105,11 +100,8 @@ impl Table {
             .map(|width| width + usize::from(PADDING))
             .sum();
         let needed = all - widths[widest] + MIN_WRAPPED_WIDTH;
-        if self
-            .0
-            .width()
-            .is_none_or(|width| needed > usize::from(width))
-        {
+        let available = self.0.width();
+        if available.is_none_or(|width| needed > usize::from(width)) {
             return;
         }
         for (index, column) in self.0.column_iter_mut().enumerate() {

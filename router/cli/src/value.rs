@@ -19,7 +19,10 @@ pub(super) struct AddressArgument {
 impl fmt::Display for AddressArgument {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.address)?;
-        self.prefix.map_or(Ok(()), |prefix| write!(f, "/{prefix}"))
+        if let Some(prefix) = self.prefix {
+            write!(f, "/{prefix}")?;
+        }
+        Ok(())
     }
 }
 
@@ -193,7 +196,7 @@ impl FromStr for Lifetime {
 /// seconds.
 fn duration(text: &str) -> Option<Duration> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match &text[digits.len()..] {
+    let unit_ms = match &text[digits.len()..] {
         "ms" => 1,
         "" | "s" => 1_000,
         "m" => 60_000,
@@ -202,7 +205,7 @@ fn duration(text: &str) -> Option<Duration> {
         _ => return None,
     };
     let number: u64 = digits.parse().ok()?;
-    number.checked_mul(unit).map(Duration::from_millis)
+    number.checked_mul(unit_ms).map(Duration::from_millis)
 }
 
 /// Parses the environment variable of a boolean flag. An empty value is false.

@@ -21,11 +21,8 @@ const INTERVAL: Duration = Duration::from_millis(50);
 pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<ExitCode, CliError> {
     let Some(VipPort(at, protocol)) = arguments.at else {
         let status = status::get(context)?;
-        return list(
-            context,
-            &serde_json::json!({ "published": status.published }),
-            &published(&status),
-        );
+        let json = serde_json::json!({ "published": status.published });
+        return list(context, &json, &published(&status));
     };
     let to = match (arguments.to, arguments.remove) {
         (_, true) => None,
@@ -40,47 +37,45 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
             )));
         }
     };
-    let is_it = |line: &weft_api::Published| {
+
+    let is_this_port = |line: &weft_api::Published| {
         SocketAddr::new(line.address, line.port) == at
             && line.protocol.eq_ignore_ascii_case(protocol.name())
     };
     let shown = port(at, &protocol.name().to_lowercase());
-    let is_unknown = to.is_none() && !status::get(context)?.published.iter().any(is_it);
+    let is_unknown = to.is_none() && !status::get(context)?.published.iter().any(is_this_port);
     let submitted =
         cluster_entry::submit(context, &arguments.signing, &[((at, protocol), to.clone())])?;
+
     let mut lines = Vec::new();
-    if let Some(entries::Published {
-        name,
-        port,
-        is_local,
-    }) = to
-    {
+    if let Some(backend) = to {
         let host = wait_for(context, |status| {
-            status.published.into_iter().find(is_it)?.host
+            status.published.into_iter().find(is_this_port)?.host
         })?;
         lines.push(format!(
-            "{shown} forwards to {name}:{port}{}, {}",
-            local_mark(is_local),
+            "{shown} forwards to {}:{}{}, {}",
+            backend.name,
+            backend.port,
+            local_mark(backend.is_local),
             owner_text(host)
         ));
     }
-    lines.extend(is_unknown.then(|| {
-        format!("nothing was published at {shown}; `weft publish` lists published services")
-    }));
+    if is_unknown {
+        lines.push(format!(
+            "nothing was published at {shown}; `weft publish` lists published services"
+        ));
+    }
     submitted.finish(context, lines)
 }
 
 pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<ExitCode, CliError> {
     let Some(FullName(name)) = arguments.name else {
         let status = status::get(context)?;
-        return list(
-            context,
-            &serde_json::json!({ "egress": status.egress }),
-            &egress_text(&status),
-        );
+        let json = serde_json::json!({ "egress": status.egress });
+        return list(context, &json, &egress_text(&status));
     };
     let address = arguments.address.map(|VipAddress(address)| address);
-    let new = address.filter(|_| !arguments.remove);
+    let new = if arguments.remove { None } else { address };
     if new.is_none() && !arguments.remove {
         return Err(CliError::Usage(format!(
             "missing egress IP, as in `weft egress {name} 192.0.2.51`"
@@ -91,12 +86,15 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
             .egress
             .iter()
             .all(|line| line.name != name);
+
+    // A name has one entry for each IP version. `--remove` without an address deletes both.
     let versions = address.map_or(vec![false, true], |address| vec![address.is_ipv6()]);
     let values: Vec<_> = versions
         .into_iter()
         .map(|is_ipv6| ((name.clone(), is_ipv6), new.map(entries::Egress)))
         .collect();
     let submitted = cluster_entry::submit(context, &arguments.signing, &values)?;
+
     let mut lines = Vec::new();
     if let Some(address) = new {
         let host = wait_for(context, |status| {
@@ -111,9 +109,11 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
             owner_text(host)
         ));
     }
-    lines.extend(
-        is_unknown.then(|| format!("{name} had no egress IP; `weft egress` lists egress IPs")),
-    );
+    if is_unknown {
+        lines.push(format!(
+            "{name} had no egress IP; `weft egress` lists egress IPs"
+        ));
+    }
     submitted.finish(context, lines)
 }
 
@@ -138,22 +138,23 @@ pub(super) fn local_mark(is_local: bool) -> &'static str {
 }
 
 fn owner_text(host: Option<String>) -> String {
-    host.map_or_else(
-        || "but the VIP has no owner yet; see `weft status`".to_owned(),
-        |host| format!("VIP owned by {host}"),
-    )
+    match host {
+        Some(host) => format!("VIP owned by {host}"),
+        None => "but the VIP has no owner yet; see `weft status`".to_owned(),
+    }
 }
 
+/// Prints a listing in the selected output format.
 pub(super) fn list(
     context: &mut Context<'_>,
     json: &serde_json::Value,
     text: &str,
 ) -> Result<ExitCode, CliError> {
     if context.json {
-        context.output.json(json)
+        context.output.json(json)?;
     } else {
-        context.output.text(text)
-    }?;
+        context.output.text(text)?;
+    }
     Ok(ExitCode::Done)
 }
 

@@ -29,10 +29,12 @@ pub(crate) struct RouterFlags {
     #[arg(long, value_name = "NAME", env = "WEFT_BRIDGE", default_value = "weft")]
     pub bridge: InterfaceName,
     /// TCP port for gossip, and UDP port for sleeve and QUIC
-    #[arg(long, value_name = "N", env = "WEFT_PORT", default_value = "6783", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", env = "WEFT_PORT", default_value = "6783")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub port: u16,
     /// UDP port for VXLAN [default: port + 1]
-    #[arg(long, value_name = "N", env = "WEFT_VXLAN_PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", env = "WEFT_VXLAN_PORT")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub vxlan_port: Option<u16>,
 }
 
@@ -147,22 +149,33 @@ pub(crate) struct Launch {
     #[arg(long, value_name = "N", env = "WEFT_MTU")]
     pub mtu: Option<Mtu>,
     /// Multicast frames per second that a container may send
-    #[arg(long, value_name = "N", env = "WEFT_MULTICAST_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().multicast)]
+    #[arg(long, value_name = "N", env = "WEFT_MULTICAST_LIMIT")]
+    #[arg(value_parser = limit(), default_value_t = PortLimits::default().multicast)]
     pub multicast_limit: u32,
     /// Broadcasts per second above which a container counts as a storm
-    #[arg(long, value_name = "N", env = "WEFT_BROADCAST_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().broadcast)]
+    #[arg(long, value_name = "N", env = "WEFT_BROADCAST_LIMIT")]
+    #[arg(value_parser = limit(), default_value_t = PortLimits::default().broadcast)]
     pub broadcast_limit: u32,
     /// ARP and NDP requests per second that a container may send
-    #[arg(long, value_name = "N", env = "WEFT_ARP_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().arp)]
+    #[arg(long, value_name = "N", env = "WEFT_ARP_LIMIT")]
+    #[arg(value_parser = limit(), default_value_t = PortLimits::default().arp)]
     pub arp_limit: u32,
     /// Packets per second that a container may send to the DNS server
-    #[arg(long, value_name = "N", env = "WEFT_DNS_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().dns)]
+    #[arg(long, value_name = "N", env = "WEFT_DNS_LIMIT")]
+    #[arg(value_parser = limit(), default_value_t = PortLimits::default().dns)]
     pub dns_limit: u32,
     /// DNS queries of all containers that may wait for a resolver
-    #[arg(long, value_name = "N", env = "WEFT_DNS_PENDING_LIMIT", default_value = "128", value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(
+        long,
+        value_name = "N",
+        env = "WEFT_DNS_PENDING_LIMIT",
+        default_value = "128"
+    )]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub dns_pending_limit: u16,
     /// MAC addresses behind a container without a spoof check
-    #[arg(long, value_name = "N", env = "WEFT_MAC_LIMIT", value_parser = limit(), default_value_t = PortLimits::default().macs)]
+    #[arg(long, value_name = "N", env = "WEFT_MAC_LIMIT")]
+    #[arg(value_parser = limit(), default_value_t = PortLimits::default().macs)]
     pub mac_limit: u32,
     /// Disable the DNS server for container names
     #[arg(long, env = "WEFT_NO_DNS", value_parser = switch)]

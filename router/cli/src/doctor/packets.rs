@@ -23,6 +23,7 @@ use crate::io::{
 };
 use weft_router::reconcile::io::host;
 
+// The names of the checks.
 const HOST: &str = "to host";
 const CONTAINER: &str = "to container";
 const PEERS: &str = "to peers";
@@ -43,19 +44,22 @@ const NOT_EXPOSED: &str = "this host has no address on the bridge; run `weft exp
 
 /// Runs all packet checks and returns their results, or the reason why they were skipped. `outside`
 /// is the external address to ping; it defaults to the host's default gateway.
-pub(super) fn lines(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Vec<Finding> {
+pub(super) fn run(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Vec<Finding> {
     let outside = outside.or_else(host::gateway);
-    let mut lines = try_all(client, status, outside).unwrap_or_else(|reason| {
+    let mut findings = try_all(client, status, outside).unwrap_or_else(|reason| {
         vec![Finding::skipped(
             "packets",
             format!("no test packets sent: {reason}"),
         )]
     });
-    lines.extend(outside.and_then(|target| docker::outside(client, status, target)));
-    lines.extend(published::missed_ports(client, status));
-    lines
+    if let Some(target) = outside {
+        findings.extend(docker::outside(client, status, target));
+    }
+    findings.extend(published::missed_ports(client, status));
+    findings
 }
 
+/// Runs the checks that need a temporary container. The error says why there can be none.
 fn try_all(
     client: &Client,
     status: &Status,
@@ -73,12 +77,18 @@ fn try_all(
         }
         IpamState::Ready => {}
     }
+
     // Open two ICMP sockets before entering the temporary container, so that they send from the
     // host's namespace.
-    let of_host = || Pinger::new().map_err(|error| format!("root is required ({error})"));
-    let (inward, outward) = (of_host()?, of_host()?);
+    let host_pinger = || Pinger::new().map_err(|error| format!("root is required ({error})"));
+    let inward = host_pinger()?;
+    let outward = host_pinger()?;
+
     let name = format!("weft-doctor-{}", process::id());
-    let names = status.dns.iter().map(|_| name.clone()).collect();
+    let names = match status.dns {
+        Some(_) => vec![name.clone()],
+        None => Vec::new(),
+    };
     let result = temp_container::run(client, &name, names, |addresses| {
         let checks = Checks {
             client,
@@ -86,18 +96,14 @@ fn try_all(
             name: &name,
             addresses,
         };
+        let single = |finding| vec![finding];
         // A new thread inherits the network namespace of its parent.
         thread::scope(|scope| {
             let running = [
-                scope.spawn(|| or_skipped(HOST, checks.host(inward).map(|line| vec![line]))),
+                scope.spawn(|| or_skipped(HOST, checks.host(inward).map(single))),
                 scope.spawn(|| or_skipped(CONTAINER, checks.container())),
                 scope.spawn(|| or_skipped(PEERS, checks.peers())),
-                scope.spawn(|| {
-                    or_skipped(
-                        OUTSIDE,
-                        checks.outside(outside, outward).map(|line| vec![line]),
-                    )
-                }),
+                scope.spawn(|| or_skipped(OUTSIDE, checks.outside(outside, outward).map(single))),
                 scope.spawn(|| checks.name().into_iter().collect()),
             ];
             running.into_iter().flat_map(join).collect()
@@ -112,8 +118,8 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
         .unwrap_or_else(|cause| panic::resume_unwind(cause))
 }
 
-fn or_skipped(check: &str, lines: io::Result<Vec<Finding>>) -> Vec<Finding> {
-    lines.unwrap_or_else(|error| {
+fn or_skipped(check: &str, findings: io::Result<Vec<Finding>>) -> Vec<Finding> {
+    findings.unwrap_or_else(|error| {
         vec![Finding::skipped(
             check,
             format!("cannot run the check: {error}"),
@@ -131,7 +137,7 @@ struct Checks<'a> {
 }
 
 impl Checks<'_> {
-    fn host(&self, mut of_host: Pinger) -> io::Result<Finding> {
+    fn host(&self, mut host_pinger: Pinger) -> io::Result<Finding> {
         let Some(host) = self.status.exposed.iter().find_map(|net| ipv4(net.addr())) else {
             return Ok(Finding::skipped(HOST, NOT_EXPOSED));
         };
@@ -145,7 +151,7 @@ impl Checks<'_> {
             ));
         }
         let own: Vec<Ipv4Addr> = self.addresses.iter().copied().filter_map(ipv4).collect();
-        Ok(match of_host.first_to_reply(&own)? {
+        Ok(match host_pinger.first_to_reply(&own)? {
             // A host firewall may well be meant to keep containers out.
             Some(_) => Finding::passed(
                 HOST,
@@ -182,28 +188,31 @@ impl Checks<'_> {
                 ),
             }
         };
-        let lines = temp_container::run(self.client, &second, Vec::new(), |_| {
+        let findings = temp_container::run(self.client, &second, Vec::new(), |_| {
             self.addresses.iter().map(connect).collect()
         });
         drop(listeners);
-        lines.map_err(|error| io::Error::other(error.message))
+        findings.map_err(|error| io::Error::other(error.message))
     }
 
     fn peers(&self) -> io::Result<Vec<Finding>> {
         let targets = self.addresses_of_peers()?;
-        let mut lines = thread::scope(|scope| {
+        let mut findings = thread::scope(|scope| {
             let chosen = targets.iter().take(PEER_LIMIT);
+            // Collecting starts all threads before the first is joined.
             let running: Vec<_> = chosen
-                .map(|((peer, name), there)| scope.spawn(|| self.peer(peer, name, there)))
+                .map(|((peer, name), addresses)| scope.spawn(|| self.peer(peer, name, addresses)))
                 .collect();
             running
                 .into_iter()
                 .map(join)
                 .collect::<io::Result<Vec<_>>>()
         })?;
-        let (tried, all) = (lines.len(), self.status.peers.len());
+
+        let tried = findings.len();
+        let all = self.status.peers.len();
         if tried == 0 {
-            lines.push(Finding::skipped(
+            findings.push(Finding::skipped(
                 PEERS,
                 "no containers are known on any reachable peer",
             ));
@@ -212,12 +221,12 @@ impl Checks<'_> {
                 PEER_LIMIT => "not tested; use `weft ping ADDRESS`",
                 _ => "unreachable, or no containers",
             };
-            lines.push(Finding::skipped(
+            findings.push(Finding::skipped(
                 PEERS,
                 format!("{} of {all} peers: {reason}", all - tried),
             ));
         }
-        Ok(lines)
+        Ok(findings)
     }
 
     /// Returns the IPv4 addresses of the containers on each reachable peer, keyed by nickname and
@@ -234,15 +243,11 @@ impl Checks<'_> {
             let peer = endpoint.peer.parse::<PeerName>();
             peer.is_ok_and(|peer| MacAddr::from_peer(peer.as_u64()).to_string() == endpoint.mac)
         };
-        for endpoint in endpoints
-            .into_iter()
-            .filter(|endpoint| !is_bridge(endpoint))
-        {
-            if self
-                .status
-                .peers
-                .iter()
-                .any(|peer| peer.name == endpoint.peer && peer.reachable)
+        for endpoint in endpoints {
+            let mut peers = self.status.peers.iter();
+            let is_reachable = peers.any(|peer| peer.name == endpoint.peer && peer.reachable);
+            if is_reachable
+                && !is_bridge(&endpoint)
                 && let Some(address) = endpoint.addresses.iter().copied().find_map(ipv4)
             {
                 found
@@ -254,8 +259,8 @@ impl Checks<'_> {
         Ok(found)
     }
 
-    fn peer(&self, peer: &str, name: &str, there: &[Ipv4Addr]) -> io::Result<Finding> {
-        let allowed = there
+    fn peer(&self, peer: &str, name: &str, addresses: &[Ipv4Addr]) -> io::Result<Finding> {
+        let allowed = addresses
             .iter()
             .filter(|to| !self.is_denied(self.name, (**to).into(), "icmp"));
         let allowed: Vec<Ipv4Addr> = allowed.take(ADDRESS_LIMIT).copied().collect();
@@ -288,13 +293,12 @@ impl Checks<'_> {
         }
         // One container may have a firewall of its own.
         let second = all.iter().copied().find(|other| *other != pinged);
-        if [pinged]
-            .into_iter()
-            .chain(second)
-            .any(|address| probe::answers_tcp(address.into()))
-        {
-            return Finding::passed(PEERS, format!("{ping}, and TCP passes"));
+        for address in [pinged].into_iter().chain(second) {
+            if probe::answers_tcp(address.into()) {
+                return Finding::passed(PEERS, format!("{ping}, and TCP passes"));
+            }
         }
+
         let mut datapaths = self
             .status
             .peers
@@ -314,7 +318,7 @@ impl Checks<'_> {
         )
     }
 
-    fn outside(&self, target: Option<Ipv4Addr>, mut of_host: Pinger) -> io::Result<Finding> {
+    fn outside(&self, target: Option<Ipv4Addr>, mut host_pinger: Pinger) -> io::Result<Finding> {
         if self.status.peer.bridge_addresses.is_empty() || self.status.confined {
             return Ok(Finding::skipped(OUTSIDE, NOT_EXPOSED));
         }
@@ -328,7 +332,7 @@ impl Checks<'_> {
         if self.is_denied(self.name, target.into(), "icmp") {
             return Ok(denied(OUTSIDE));
         }
-        if of_host.first_to_reply(&[target])?.is_none() {
+        if host_pinger.first_to_reply(&[target])?.is_none() {
             let text =
                 format!("the host itself cannot ping {target}; set another address with --outside");
             return Ok(Finding::skipped(OUTSIDE, text));

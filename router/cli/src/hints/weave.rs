@@ -135,6 +135,7 @@ pub(super) const WORDS: &[(&str, &str, &str)] = &[
 pub(crate) fn misread_arguments(command: &str, arguments: &[OsString]) -> Option<String> {
     let words: Vec<&str> = arguments.iter().filter_map(|word| word.to_str()).collect();
     let mut pairs = words.iter().copied().zip(words.iter().copied().skip(1));
+    // Weave's `expose -h NAME` gives the host a DNS name. Clap would print the help.
     if command == "expose"
         && let Some((_, name)) = pairs
             .clone()
@@ -145,6 +146,8 @@ pub(crate) fn misread_arguments(command: &str, arguments: &[OsString]) -> Option
              without it"
         ));
     }
+
+    // Weave takes addresses as `CIDR`, `ip:CIDR` or `net:CIDR`.
     let has_prefix = |word: &str| word.starts_with("net:") || word.starts_with("ip:");
     let (_, word) = pairs.find(|(before, word)| {
         *before != "--address" && (has_prefix(word) || word.parse::<Ipv4Net>().is_ok())

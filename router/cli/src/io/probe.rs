@@ -58,6 +58,7 @@ pub(crate) fn look_up(server: Ipv4Addr, name: &str, expected: &[IpAddr]) -> io::
     let name = Name::vec_from_str(&format!("{name}.{DNS_DOMAIN}")).map_err(io::Error::other)?;
     let mut query = MessageBuilder::new_vec().question();
     query.push((name, Rtype::A)).map_err(io::Error::other)?;
+
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((server, 53))?;
     socket.set_read_timeout(Some(INTERVAL))?;
@@ -71,13 +72,15 @@ pub(crate) fn look_up(server: Ipv4Addr, name: &str, expected: &[IpAddr]) -> io::
             .map_err(io::Error::other)?
             .limit_to::<A>()
             .flatten();
-        match records.any(|record| expected.contains(&record.data().addr().into())) {
-            true => Ok(()),
-            false => Err(io::ErrorKind::NotFound.into()),
+        if records.any(|record| expected.contains(&record.data().addr().into())) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::NotFound.into())
         }
     })
 }
 
+/// Makes up to [`ATTEMPTS`] attempts, at most one per [`INTERVAL`], until one succeeds.
 fn repeat<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 1..ATTEMPTS {
         let next = clock::now() + INTERVAL;

@@ -59,6 +59,7 @@ impl Sniffer {
             .and_then(pcap::Capture::setnonblock)
             .map_err(failed)?;
         handle.filter(filter, true).map_err(failed)?;
+
         let ending = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
         ending.thread_block()?;
         let signals =
@@ -76,15 +77,16 @@ impl Sniffer {
         }
         let mut saved = self.handle.savefile(file).map_err(failed)?;
         saved.flush().map_err(failed)?; // A reader on a pipe needs the file header at once.
-        let mut unwritten = false;
-        self.each(limit, &mut |packet| match packet {
-            Some(packet) => {
+        let mut needs_flush = false;
+        self.each(limit, &mut |packet| {
+            if let Some(packet) = packet {
                 saved.write(packet);
-                unwritten = true;
-                Ok(true)
+                needs_flush = true;
+            } else if needs_flush {
+                needs_flush = false;
+                saved.flush().map_err(failed)?;
             }
-            None if std::mem::take(&mut unwritten) => saved.flush().map_err(failed).map(|()| true),
-            None => Ok(true),
+            Ok(true)
         })
     }
 
@@ -104,10 +106,11 @@ impl Sniffer {
             let Some(packet) = packet else {
                 return Ok(true);
             };
-            let (seconds, micros) = (packet.header.ts.tv_sec, packet.header.ts.tv_usec);
-            let since = Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
-                + Duration::from_micros(u64::try_from(micros).unwrap_or_default());
-            let age = since.saturating_sub(*first.get_or_insert(since));
+            let seconds = u64::try_from(packet.header.ts.tv_sec).unwrap_or_default();
+            let micros = u64::try_from(packet.header.ts.tv_usec).unwrap_or_default();
+            let timestamp = Duration::from_secs(seconds) + Duration::from_micros(micros);
+            let start = *first.get_or_insert(timestamp);
+            let age = timestamp.saturating_sub(start);
             Ok(take(age, packet.data, packet.header.len))
         })
     }
@@ -129,13 +132,20 @@ impl Sniffer {
                     taken += 1;
                     take(Some(&packet))?
                 }
-                Err(pcap::Error::TimeoutExpired) => take(None)? && !self.wait()?,
+                Err(pcap::Error::TimeoutExpired) => {
+                    if !take(None)? {
+                        break;
+                    }
+                    let is_signalled = self.wait()?;
+                    !is_signalled
+                }
                 Err(error) => return Err(failed(error)),
             };
             if !goes_on {
                 break;
             }
         }
+        // This lets `save` flush the last frames.
         take(None)?;
         Ok(taken)
     }

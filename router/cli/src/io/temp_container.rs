@@ -46,10 +46,10 @@ pub(crate) fn run<T: Send>(
 ) -> Result<T, ApiError> {
     let id = id.to_owned();
     let inside = || {
-        let failed = |error: io::Error| {
+        unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| {
+            let error = io::Error::from(errno);
             ApiError::failed(format!("cannot create a network namespace: {error}"))
-        };
-        unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into()))?;
+        })?;
         let namespace = Namespace::open("/proc/thread-self/ns/net")?;
         let request = Request::Attach(Attach {
             id: Some(id.clone()),
@@ -70,6 +70,7 @@ pub(crate) fn run<T: Send>(
             ));
         };
         drop(descriptors);
+
         let addresses = addresses
             .iter()
             .filter_map(|text| text.split('/').next()?.parse().ok());
@@ -81,13 +82,13 @@ pub(crate) fn run<T: Send>(
         })?;
         Ok(result)
     };
+
+    // `unshare` moves only the calling thread, so a new one leaves the caller where it is.
     thread::scope(|scope| {
-        let ended = thread::Builder::new()
+        thread::Builder::new()
             .name("temp-container".to_owned())
-            .spawn_scoped(scope, inside);
-        let ended =
-            ended.map_err(|error| ApiError::failed(format!("cannot start a thread: {error}")))?;
-        ended
+            .spawn_scoped(scope, inside)
+            .map_err(|error| ApiError::failed(format!("cannot start a thread: {error}")))?
             .join()
             .unwrap_or_else(|_| Err(ApiError::failed("the temporary container thread panicked")))
     })
@@ -130,9 +131,8 @@ impl Pinger {
         self.sequence = self.sequence.wrapping_add(1);
         let sent = clock::now();
         self.send(to)?;
-        Ok(self
-            .receive(&[to], sent + timeout)?
-            .map(|_| clock::now().saturating_duration_since(sent)))
+        let reply = self.receive(&[to], sent + timeout)?;
+        Ok(reply.map(|_| clock::now().saturating_duration_since(sent)))
     }
 
     /// Pings all `addresses` repeatedly for up to two seconds, and returns the first that replies.
@@ -146,7 +146,9 @@ impl Pinger {
         // All requests share one sequence number, so that a late reply also counts.
         self.sequence = self.sequence.wrapping_add(1);
         for _ in 0..probe::ATTEMPTS {
-            addresses.iter().try_for_each(|to| self.send(*to))?;
+            for to in addresses {
+                self.send(*to)?;
+            }
             if let Some(address) = self.receive(addresses, clock::now() + probe::INTERVAL)? {
                 return Ok(Some(address));
             }
@@ -178,6 +180,7 @@ impl Pinger {
         let mut packet = [0; 1500];
         loop {
             let left = deadline.saturating_duration_since(clock::now()).as_micros();
+            // To the kernel, a timeout of zero means none.
             if left == 0 {
                 return Ok(None);
             }

@@ -54,14 +54,14 @@ impl Invocation {
         check_rereadable(flags.secret_file.as_deref())?;
         let (config, filter) = super::config(*flags, args.socket, secret)?;
         protection::check(&config)?;
-        let (before, after) = (self.values(&self.file)?, self.values(&file)?);
-        let changed = after
-            .into_iter()
-            .filter(|(name, value)| before.get(name) != Some(value));
-        let needs_restart = changed
-            .map(|(name, _)| name)
-            .filter(|name| !RELOADABLE.contains(&name.as_str()))
-            .collect();
+
+        let before = self.values(&self.file)?;
+        let mut needs_restart = Vec::new();
+        for (name, value) in self.values(&file)? {
+            if before.get(&name) != Some(&value) && !RELOADABLE.contains(&name.as_str()) {
+                needs_restart.push(name);
+            }
+        }
         log.set(filter);
         Ok(Reloaded {
             config,
@@ -82,10 +82,8 @@ impl Invocation {
         let values = launch.get_arguments().map(|arg| {
             let id = arg.get_id().as_str();
             let words = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
-            (
-                arg.get_long().unwrap_or(id).to_owned(),
-                words.map(OsString::from).collect(),
-            )
+            let key = arg.get_long().unwrap_or(id);
+            (key.to_owned(), words.map(OsString::from).collect())
         });
         Ok(values.collect())
     }
@@ -93,15 +91,12 @@ impl Invocation {
 
 /// Rejects a pipe or a terminal, which would block the control plane.
 fn check_rereadable(path: Option<&Path>) -> Result<(), CliError> {
-    let is_special = |path: &&Path| path.metadata().is_ok_and(|found| !found.is_file());
-    match path
-        .filter(|path| *path != Path::new("/dev/null"))
-        .filter(is_special)
+    if let Some(path) = path
+        && path != Path::new("/dev/null")
+        && path.metadata().is_ok_and(|found| !found.is_file())
     {
-        Some(path) => Err(CliError::Usage(format!(
-            "{} is not a regular file",
-            path.display()
-        ))),
-        None => Ok(()),
+        let message = format!("{} is not a regular file", path.display());
+        return Err(CliError::Usage(message));
     }
+    Ok(())
 }

@@ -61,7 +61,8 @@ pub(super) fn open(address: &str) -> Option<Redirect> {
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     // A separate process group keeps Ctrl-C from killing the browser.
-    command.process_group(0).spawn().ok().map(|_| redirect)
+    command.process_group(0).spawn().ok()?;
+    Some(redirect)
 }
 
 /// Returns an `xdg-open` command and the UID that it runs as. Under sudo, the command runs as the
@@ -79,12 +80,7 @@ fn opener() -> Option<(Command, u32)> {
         .ok()
         .filter(|id| *id != 0)?;
     let mut command = Command::new("sudo");
-    command.args([
-        "-n",
-        "-u",
-        &user,
-        &format!("XDG_RUNTIME_DIR=/run/user/{id}"),
-        "xdg-open",
-    ]);
+    let runtime_dir = format!("XDG_RUNTIME_DIR=/run/user/{id}");
+    command.args(["-n", "-u", &user, &runtime_dir, "xdg-open"]);
     Some((command, id))
 }

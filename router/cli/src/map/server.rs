@@ -9,14 +9,13 @@ use axum::{
     http::{HeaderMap, Method, StatusCode, Uri, header},
     response::{IntoResponse, Response as HttpResponse},
 };
-use rand::{TryRng, rngs::SysRng};
 use serde::Serialize;
 use tokio::{net::TcpListener, task::spawn_blocking};
 use weft_api::{Client, Endpoint, Request, Response, Status};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
-use crate::{error::CliError, status};
+use crate::{error::CliError, secret, status};
 use weft_router::api::io::limit::Bounded;
 use weft_router::status::io::http::devices::{self, VxlanTraffic};
 use weft_router::status::io::http::rebinding::is_for_loopback;
@@ -83,17 +82,14 @@ struct Snapshot {
 impl Server {
     /// Listens on a free port of the loopback interface.
     pub(super) async fn bind(client: Client) -> Result<Self, CliError> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
-        let listener = listener.context("cannot listen on 127.0.0.1")?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .context("cannot listen on 127.0.0.1")?;
         let port = listener
             .local_addr()
             .context("cannot get the listening port")?
             .port();
-        let mut random = [0; 16];
-        SysRng
-            .try_fill_bytes(&mut random)
-            .context("cannot get random bytes from the kernel")?;
-        let prefix = format!("/{}/", hex::encode(random));
+        let prefix = format!("/{}/", hex::encode(secret::random::<16>()?));
         Ok(Self {
             listener,
             port,
@@ -129,8 +125,11 @@ async fn answer(
     uri: Uri,
     headers: HeaderMap,
 ) -> HttpResponse {
-    let name = uri.path().strip_prefix(&page.prefix);
-    let Some(name) = name.filter(|_| method == Method::GET && is_for_loopback(&headers)) else {
+    // Another `Host` header may be that of a page that uses DNS rebinding.
+    if method != Method::GET || !is_for_loopback(&headers) {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    let Some(name) = uri.path().strip_prefix(&page.prefix) else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let response = if let Some((_, kind, text)) = FILES.iter().find(|(file, ..)| *file == name) {
@@ -173,28 +172,24 @@ fn snapshot(client: &Client) -> Result<Snapshot, CliError> {
 /// endpoints that have only a learned MAC address and no IP address.
 fn containers(endpoints: Vec<Endpoint>) -> BTreeMap<String, Vec<String>> {
     let mut containers: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for Endpoint {
-        mac,
-        addresses,
-        peer,
-        names,
-        out_of_rotation,
-        ..
-    } in endpoints
-    {
-        let host = peer
-            .parse()
-            .map(|name: PeerName| MacAddr::from_peer(name.as_u64()).to_string());
-        if !addresses.is_empty() && host.is_ok_and(|host| host != mac) {
-            let reason = out_of_rotation.map(|reason| format!("({reason})"));
-            let words: Vec<String> = names
-                .into_iter()
-                .take(1)
-                .chain(addresses.iter().map(ToString::to_string))
-                .chain(reason)
-                .collect();
-            containers.entry(peer).or_default().push(words.join(" "));
+    for endpoint in endpoints {
+        let Ok(peer) = endpoint.peer.parse::<PeerName>() else {
+            continue;
+        };
+        let is_bridge = MacAddr::from_peer(peer.as_u64()).to_string() == endpoint.mac;
+        if is_bridge || endpoint.addresses.is_empty() {
+            continue;
         }
+
+        let mut words: Vec<String> = endpoint.names.into_iter().take(1).collect();
+        words.extend(endpoint.addresses.iter().map(ToString::to_string));
+        if let Some(reason) = endpoint.out_of_rotation {
+            words.push(format!("({reason})"));
+        }
+        containers
+            .entry(endpoint.peer)
+            .or_default()
+            .push(words.join(" "));
     }
     containers
 }

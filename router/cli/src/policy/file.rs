@@ -42,10 +42,8 @@ fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Manifest> {
 /// Splits a file into its documents. Several JSON objects in a row, as `jq` prints them, are not
 /// valid YAML.
 fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
-    if let Ok(documents) = serde_json::Deserializer::from_str(text)
-        .into_iter()
-        .collect()
-    {
+    let json = serde_json::Deserializer::from_str(text);
+    if let Ok(documents) = json.into_iter().collect() {
         return Ok(documents);
     }
     let options = serde_saphyr::options! {
@@ -78,7 +76,10 @@ spec:
   podSelector:
   ingress:
 ";
-    const JSON: &str = r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "db"}}"#;
+    const JSON: &str = concat!(
+        r#"{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "#,
+        r#""metadata": {"name": "db"}}"#
+    );
 
     #[test]
     fn a_file_is_yaml_or_json_with_any_number_of_objects() {
@@ -106,7 +107,10 @@ spec:
             name: word.replace('_', ""),
             spec: serde_json::json!({
                 "podSelector": {"matchLabels": {word: word, "empty": ""}},
-                "ingress": [{}, {"from": [{"ipBlock": {"cidr": "::/0"}}, {"podSelector": {}}], "ports": [{"port": 80}]}],
+                "ingress": [{}, {
+                    "from": [{"ipBlock": {"cidr": "::/0"}}, {"podSelector": {}}],
+                    "ports": [{"port": 80}],
+                }],
                 "egress": [],
             }),
         };

@@ -25,13 +25,16 @@ hook together, at priority -100 or 100.
 | Table | Hook | Type | Priority | What it does |
 |---|---|---|--:|---|
 {chains}
-Native routing adds two `netdev` chains with priority {NATIVE_PRIORITY}: ingress on the NIC, and egress on the VXLAN
-device. Where the `FORWARD` chain of iptables would drop the bridge's traffic, Weft adds rules to it.
+Native routing adds two `netdev` chains with priority {NATIVE_PRIORITY}: ingress on the NIC, and \
+egress on the VXLAN
+device. Where the `FORWARD` chain of iptables would drop the bridge's traffic, Weft adds \
+rules to it.
 
 ## Routing
 
 The main table has two routes for the container range, with metrics that begin with `0x76`: one to
-the bridge, and an `unreachable` one that outlasts it. Routed subnets and egress IPs add these rules:
+the bridge, and an `unreachable` one that outlasts it. Routed subnets and egress IPs add \
+these rules:
 
 | Priority | What it does |
 |--:|---|
@@ -45,7 +48,8 @@ With routed subnets, a NIC with a strict `rp_filter` gets `src_valid_mark`.
 {marks}
 ## Conntrack
 
-Policies cache their verdicts in the marks from `{VERDICT_MARKS:#x}` on, unless another program has set one.
+Policies cache their verdicts in the marks from `{VERDICT_MARKS:#x}` on, unless another \
+program has set one.
 
 | Label | Meaning |
 |--:|---|
@@ -54,16 +58,15 @@ Policies cache their verdicts in the marks from `{VERDICT_MARKS:#x}` on, unless 
     )
 }
 
-fn chain(
-    BaseChain {
+fn chain(chain: &BaseChain) -> String {
+    let BaseChain {
         family,
         table,
         hook,
         kind,
         priority,
         summary,
-    }: &BaseChain,
-) -> String {
+    } = chain;
     let table = table_name(table, &BridgeName::default());
     let hook = format!("{hook:?}").to_lowercase();
     format!("| `{family} {table}` | {hook} | {kind} | {priority} | {summary} |\n")

@@ -21,18 +21,20 @@ pub(super) fn obstacle(status: &Status) -> Option<String> {
     if let Some(problem) = status.problems.iter().find(|problem| problem.is_error()) {
         return Some(format!("{} has {}", status.peer.nickname, problem.code));
     }
-    let of_peer = status
-        .peers
-        .iter()
-        .find_map(|peer| match first_error(peer) {
-            Some(code) => Some(format!("{} has {code}", peer.nickname)),
-            None => is_lost(peer).then(|| format!("{} is unreachable", peer.nickname)),
-        });
-    let starting = status
-        .starting
-        .first()
-        .or((!status.ready).then_some(&status.peer.nickname));
-    of_peer.or_else(|| starting.map(|host| format!("{host} is still starting")))
+    for peer in &status.peers {
+        if let Some(code) = first_error(peer) {
+            return Some(format!("{} has {code}", peer.nickname));
+        }
+        if is_lost(peer) {
+            return Some(format!("{} is unreachable", peer.nickname));
+        }
+    }
+    let host = match status.starting.first() {
+        Some(host) => host,
+        None if !status.ready => &status.peer.nickname,
+        None => return None,
+    };
+    Some(format!("{host} is still starting"))
 }
 
 /// Returns the code of a peer's first error.
@@ -54,13 +56,13 @@ pub(super) fn worst_problems(all: &[Problem]) -> String {
     shown.sort_by_key(|problem| Reverse(problem.severity));
     shown.dedup_by_key(|problem| problem.code);
     shown.truncate(BRIEF);
-    for problem in shown
-        .iter_mut()
-        .filter(|problem| problem.remedy.commands.len() > BRIEF)
-    {
-        problem.remedy.commands.clear();
-        problem.remedy.text += "; `weft doctor` has the commands";
+    for problem in &mut shown {
+        if problem.remedy.commands.len() > BRIEF {
+            problem.remedy.commands.clear();
+            problem.remedy.text += "; `weft doctor` has the commands";
+        }
     }
+
     let text = problems::text(&shown);
     match all.len() - shown.len() {
         0 => text,
@@ -85,6 +87,7 @@ pub(super) fn problems_of_peers(status: &Status) -> String {
     if hosts.is_empty() {
         return String::new();
     }
+
     let mut table = Table::list();
     for ((Reverse(severity), code), hosts) in hosts.iter().take(CODE_LINES) {
         table.row([

@@ -7,7 +7,7 @@ use anstyle::{AnsiColor, Style};
 use weft_api::{Datapath, IpamState, Peer, Status};
 
 use super::health;
-use super::text::{NOTHING, notes, or_nothing, relay_notes, rtt_column};
+use super::text::{NOTHING, notes, or_nothing, relay_notes, relays, rtt_column};
 use crate::table::{Table, printable, spaced};
 use crate::vip::port;
 
@@ -31,15 +31,19 @@ fn is_brief(status: &Status) -> bool {
 pub(super) fn overview(status: &Status) -> String {
     let mut text = headline(status);
     let own = if is_brief(status) {
-        health::worst_problems
+        health::worst_problems(&status.problems)
     } else {
-        crate::problems::text
+        crate::problems::text(&status.problems)
     };
-    let mut problems = [own(&status.problems), health::problems_of_peers(status)];
-    if failing_peers(status) > 0 && !status.problems.iter().any(weft_api::Problem::is_error) {
-        problems.reverse();
-    }
-    let problems = problems.concat();
+    let of_peers = health::problems_of_peers(status);
+    // The errors of peers come before the warnings of this host.
+    let has_error = status.problems.iter().any(weft_api::Problem::is_error);
+    let problems = if failing_peers(status) > 0 && !has_error {
+        of_peers + &own
+    } else {
+        own + &of_peers
+    };
+
     if !problems.is_empty() {
         text.push('\n');
         text.push_str(&problems);
@@ -58,42 +62,41 @@ fn failing_peers(status: &Status) -> usize {
     status.peers.iter().filter_map(health::first_error).count()
 }
 
-/// Formats the first line: the router's health, and the numbers of peers and containers.
-fn headline(status: &Status) -> String {
-    let wrong = status
+/// Returns the colour and the words of the verdict, such as `is healthy, with 1 warning`.
+fn verdict(status: &Status) -> (AnsiColor, String) {
+    let errors = status
         .problems
         .iter()
         .filter(|problem| problem.is_error())
         .count();
-    let warnings = status.problems.len() - wrong;
-    let (colour, headline) = match (wrong, warnings) {
+    let warnings = status.problems.len() - errors;
+    let error_text = count(errors, "problem");
+    let warning_text = count(warnings, "warning");
+    let (colour, own) = match (errors, warnings) {
         (0, 0) => (AnsiColor::Green, "is healthy".to_owned()),
         (0, _) => (
             AnsiColor::Yellow,
-            format!("is healthy, with {}", count(warnings, "warning")),
+            format!("is healthy, with {warning_text}"),
         ),
-        (_, 0) => (AnsiColor::Red, format!("has {}", count(wrong, "problem"))),
+        (_, 0) => (AnsiColor::Red, format!("has {error_text}")),
         (_, _) => (
             AnsiColor::Red,
-            format!(
-                "has {} and {}",
-                count(wrong, "problem"),
-                count(warnings, "warning")
-            ),
+            format!("has {error_text} and {warning_text}"),
         ),
     };
-    let conjunction = if wrong == 0 { "but" } else { "and" };
-    let (colour, headline) = match failing_peers(status) {
-        0 => (colour, headline),
-        1 => (
-            AnsiColor::Red,
-            format!("{headline}, {conjunction} 1 peer has problems"),
-        ),
-        failing => (
-            AnsiColor::Red,
-            format!("{headline}, {conjunction} {failing} peers have problems"),
-        ),
+
+    let peers = match failing_peers(status) {
+        0 => return (colour, own),
+        1 => "1 peer has problems".to_owned(),
+        failing => format!("{failing} peers have problems"),
     };
+    let conjunction = if errors == 0 { "but" } else { "and" };
+    (AnsiColor::Red, format!("{own}, {conjunction} {peers}"))
+}
+
+/// Formats the first line: the router's health, and the numbers of peers and containers.
+fn headline(status: &Status) -> String {
+    let (colour, verdict) = verdict(status);
     let reachable = status
         .peers
         .iter()
@@ -113,7 +116,7 @@ fn headline(status: &Status) -> String {
         .map(|attachment| &attachment.id)
         .collect::<BTreeSet<_>>();
     let containers = count(containers.len(), "container");
-    format!("{style}{name} {headline}{style:#}: {peers}, {containers} attached\n")
+    format!("{style}{name} {verdict}{style:#}: {peers}, {containers} attached\n")
 }
 
 /// Formats a count with a singular or plural noun: `1 peer`, `2 peers`.
@@ -138,13 +141,13 @@ fn peers(status: &Status) -> String {
         "LAST CONTACT",
     ]);
     for peer in peers {
-        let elsewhere = peer.site != status.peer.site;
+        let name = if peer.site == status.peer.site {
+            peer.nickname.clone()
+        } else {
+            format!("{} ({})", peer.nickname, peer.site)
+        };
         table.row([
-            if elsewhere {
-                format!("{} ({})", peer.nickname, peer.site)
-            } else {
-                peer.nickname.clone()
-            },
+            name,
             datapath(status, peer),
             or_nothing(peer.rtt_us.map(rtt_column)),
             or_nothing(peer.sent_bytes.map(in_column)),
@@ -160,18 +163,24 @@ fn peers(status: &Status) -> String {
 
 /// Counts the peers by datapath, and names those that are unreachable.
 fn peer_summary(status: &Status) -> String {
-    let (lost, reached): (Vec<&Peer>, Vec<&Peer>) =
-        status.peers.iter().partition(|peer| health::is_lost(peer));
+    let mut lost = BTreeSet::new();
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-    for peer in reached {
-        *counts.entry(or_nothing(peer.datapath)).or_default() += 1;
+    for peer in &status.peers {
+        if health::is_lost(peer) {
+            lost.insert(peer.nickname.as_str());
+        } else {
+            *counts.entry(or_nothing(peer.datapath)).or_default() += 1;
+        }
     }
-    let lost: BTreeSet<&str> = lost.iter().map(|peer| peer.nickname.as_str()).collect();
-    let lost = (!lost.is_empty()).then(|| format!("{} unreachable", health::some_of(&lost)));
-    let counts = counts
-        .iter()
-        .map(|(datapath, number)| format!("{number} on {datapath}"));
-    Vec::from_iter(lost.into_iter().chain(counts)).join("; ")
+
+    let mut parts = Vec::new();
+    if !lost.is_empty() {
+        parts.push(format!("{} unreachable", health::some_of(&lost)));
+    }
+    for (datapath, number) in counts {
+        parts.push(format!("{number} on {datapath}"));
+    }
+    parts.join("; ")
 }
 
 /// Returns the working datapath to a peer, if any. Kernel datapaths can keep forwarding while the
@@ -186,11 +195,7 @@ fn datapath(status: &Status, peer: &Peer) -> String {
     let Some(datapath) = working_datapath(peer) else {
         return "none".to_owned();
     };
-    let nickname = |name: &String| {
-        let relay = status.peers.iter().find(|peer| peer.name == *name);
-        relay.map_or_else(|| name.clone(), |relay| relay.nickname.clone())
-    };
-    let relays: Vec<String> = peer.path.iter().map(nickname).collect();
+    let relays = relays(status, peer);
     match peer.address {
         Some(address) => format!("{datapath} to {address}"),
         None if relays.is_empty() => datapath.to_string(),
@@ -233,33 +238,37 @@ fn host(status: &Status) -> String {
             format!("{}, not exposed", spaced(&peer.bridge_addresses)),
         );
     }
-    for (title, command, lines) in vip_rows(status) {
+
+    let vips = [
+        ("Published", "publish", published_lines(status)),
+        ("Egress", "egress", egress_lines(status)),
+    ];
+    for (title, command, lines) in vips {
         if is_brief(status) && lines.len() > 1 {
             row(title, format!("{}; see `weft {command}`", lines.len()));
             continue;
         }
         let more = lines.len().saturating_sub(VIP_LINES);
-        let rest = (more > 0).then(|| format!("and {more} more"));
-        for (at, line) in lines.into_iter().take(VIP_LINES).chain(rest).enumerate() {
-            row(if at == 0 { title } else { "" }, line);
+        for (index, line) in lines.into_iter().take(VIP_LINES).enumerate() {
+            row(if index == 0 { title } else { "" }, line);
+        }
+        if more > 0 {
+            row("", format!("and {more} more"));
         }
     }
+
     if !status.drops.is_empty() {
         let drops: Vec<String> = status
             .drops
             .iter()
             .map(|(reason, count)| format!("{reason} {count}"))
             .collect();
-        row(
-            "Dropped",
-            format!(
-                "{} frames: {}",
-                status.drops.values().sum::<u64>(),
-                drops.join(", ")
-            ),
-        );
+        let total: u64 = status.drops.values().sum();
+        row("Dropped", format!("{total} frames: {}", drops.join(", ")));
         if !is_brief(status) {
-            container_drops(status).for_each(|line| row("", line));
+            for line in container_drops(status) {
+                row("", line);
+            }
         }
     }
     row(
@@ -270,28 +279,29 @@ fn host(status: &Status) -> String {
 }
 
 /// Formats the largest drop counters of containers.
-fn container_drops(status: &Status) -> impl Iterator<Item = String> {
+fn container_drops(status: &Status) -> Vec<String> {
     let mut all: Vec<_> = status.container_drops.iter().collect();
     all.sort_by_key(|drops| std::cmp::Reverse(drops.frames));
-    let rest = (all.len() > DROP_LINES).then(|| {
-        format!(
-            "and {} more in `weft status -o json`",
-            all.len() - DROP_LINES
-        )
-    });
-    let lines = all
-        .into_iter()
-        .map(|one| format!("{}: {} {}", one.container, one.reason, one.frames));
-    lines.take(DROP_LINES).chain(rest)
+    let largest = all.iter().take(DROP_LINES);
+    let mut lines: Vec<String> = largest
+        .map(|drops| format!("{}: {} {}", drops.container, drops.reason, drops.frames))
+        .collect();
+    let more = all.len() - lines.len();
+    if more > 0 {
+        lines.push(format!("and {more} more in `weft status -o json`"));
+    }
+    lines
 }
 
-/// Formats the published services and egress IPs, each with the owner of its VIP.
-fn vip_rows(status: &Status) -> [(&'static str, &'static str, Vec<String>); 2] {
-    let on = |host: &Option<String>| {
-        host.as_ref()
-            .map_or_else(|| "no owner".to_owned(), |host| format!("on {host}"))
-    };
-    let published = status.published.iter().map(|line| {
+fn vip_owner(host: Option<&str>) -> String {
+    match host {
+        Some(host) => format!("on {host}"),
+        None => "no owner".to_owned(),
+    }
+}
+
+fn published_lines(status: &Status) -> Vec<String> {
+    let lines = status.published.iter().map(|line| {
         let idle = match line.out_of_rotation.len() {
             0 => String::new(),
             idle => format!(", {} out of rotation", count(idle, "backend")),
@@ -301,17 +311,18 @@ fn vip_rows(status: &Status) -> [(&'static str, &'static str, Vec<String>); 2] {
             port(SocketAddr::new(line.address, line.port), &line.protocol),
             line.to,
             crate::vip::local_mark(line.is_local),
-            on(&line.host)
+            vip_owner(line.host.as_deref())
         )
     });
-    let egress = status
-        .egress
-        .iter()
-        .map(|line| format!("{} as {}, {}", line.name, line.address, on(&line.host)));
-    [
-        ("Published", "publish", published.collect()),
-        ("Egress", "egress", egress.collect()),
-    ]
+    lines.collect()
+}
+
+fn egress_lines(status: &Status) -> Vec<String> {
+    let lines = status.egress.iter().map(|egress| {
+        let owner = vip_owner(egress.host.as_deref());
+        format!("{} as {}, {owner}", egress.name, egress.address)
+    });
+    lines.collect()
 }
 
 fn addresses(status: &Status) -> String {
@@ -319,16 +330,11 @@ fn addresses(status: &Status) -> String {
     match (ipam.state, &ipam.range) {
         (IpamState::Off, _) | (_, None) => "IPAM disabled (--range none)".to_owned(),
         (IpamState::Ready, Some(range)) => {
-            match ipam
-                .owners
-                .iter()
-                .filter(|owner| !owner.reachable)
-                .map(|owner| owner.addresses)
-                .sum::<u64>()
-            {
+            let unreachable = ipam.owners.iter().filter(|owner| !owner.reachable);
+            match unreachable.map(|owner| owner.addresses).sum::<u64>() {
                 0 => format!("{} allocated on this host from {range}", ipam.used),
-                silent => format!(
-                    "{} allocated on this host from {range}; unreachable peers own {silent}",
+                stranded => format!(
+                    "{} allocated on this host from {range}; unreachable peers own {stranded}",
                     ipam.used
                 ),
             }
@@ -347,13 +353,15 @@ fn in_column(number: u64) -> String {
 /// Formats a byte count with up to three digits: `812 B`, `1.2 kB`, `34 MB`.
 fn bytes(number: u64) -> String {
     const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
-    let (mut scaled, mut unit) = (number, "B");
+    let mut scaled = number;
+    let mut unit = "B";
     let mut tenths = number.saturating_mul(10);
     for next in UNITS {
         if scaled < 1000 {
             break;
         }
-        (tenths, unit) = (scaled / 100, next);
+        unit = next;
+        tenths = scaled / 100;
         scaled /= 1000;
     }
     if unit == "B" || tenths >= 100 {

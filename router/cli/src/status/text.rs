@@ -12,9 +12,9 @@ pub(super) const NOTHING: &str = "-";
 /// Formats name-value pairs, one per line.
 fn list<T: ToString>(pairs: impl IntoIterator<Item = (T, String)>) -> String {
     let mut list = Table::list();
-    pairs
-        .into_iter()
-        .for_each(|(name, value)| list.row([name.to_string(), value]));
+    for (name, value) in pairs {
+        list.row([name.to_string(), value]);
+    }
     list.render(&[])
 }
 
@@ -27,25 +27,18 @@ pub(super) fn notes(notes: impl Iterator<Item = (String, String)>) -> String {
     if names.is_empty() {
         return String::new();
     }
-    format!(
-        "\n{}",
-        list(
-            names
-                .into_iter()
-                .map(|(note, names)| (names.join(", "), note))
-        )
-    )
+    let rows = names
+        .into_iter()
+        .map(|(note, names)| (names.join(", "), note));
+    format!("\n{}", list(rows))
 }
 
 /// Returns a footnote for each peer that should have a direct path, but is relayed.
 pub(super) fn relay_notes(status: &Status) -> impl Iterator<Item = (String, String)> {
-    let note = |peer: &Peer| {
-        Some((
-            peer.nickname.clone(),
-            format!("relayed: {}", peer.relay_reason.as_ref()?),
-        ))
-    };
-    status.peers.iter().filter_map(note)
+    status.peers.iter().filter_map(|peer| {
+        let reason = peer.relay_reason.as_ref()?;
+        Some((peer.nickname.clone(), format!("relayed: {reason}")))
+    })
 }
 
 /// Formats the table of connections, with footnotes that explain each connection's datapath or
@@ -78,6 +71,7 @@ pub(super) fn connections(status: &Status) -> String {
             or_nothing(connection.rtt_us.map(rtt_column)),
         ]);
     }
+
     let reasons = connections.into_iter().filter_map(|connection| {
         let name = connection.nickname.as_ref().unwrap_or(&connection.address);
         Some((name.clone(), reason(connection)?))
@@ -97,12 +91,22 @@ fn reason(connection: &Connection) -> Option<String> {
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
+/// Returns the nickname of a peer, or its peer name if it is unknown.
+fn nickname<'a>(status: &'a Status, name: &'a str) -> &'a str {
+    let peer = status.peers.iter().find(|peer| peer.name == name);
+    peer.map_or(name, |peer| &peer.nickname)
+}
+
+/// Returns the nicknames of the relays on the path to a peer.
+pub(crate) fn relays(status: &Status, peer: &Peer) -> Vec<String> {
+    peer.path
+        .iter()
+        .map(|name| nickname(status, name).to_owned())
+        .collect()
+}
+
 /// Formats the table of all hosts, with the path to each.
 pub(super) fn peers(status: &Status) -> String {
-    let nickname = |name: &String| {
-        let peer = status.peers.iter().find(|peer| peer.name == *name);
-        peer.map_or_else(|| name.clone(), |peer| peer.nickname.clone())
-    };
     let mut peers: Vec<_> = status.peers.iter().collect();
     let worst = |peer: &Peer| peer.problems.iter().map(|problem| problem.severity).max();
     peers.sort_by_key(|peer| (std::cmp::Reverse(worst(peer)), &peer.nickname));
@@ -122,7 +126,7 @@ pub(super) fn peers(status: &Status) -> String {
     for peer in &peers {
         let path = match &peer.via {
             _ if !peer.reachable => "none".to_owned(),
-            Some(relay) => format!("via {}", nickname(relay)),
+            Some(relay) => format!("via {}", nickname(status, relay)),
             None => "direct".to_owned(),
         };
         table.row([
@@ -138,34 +142,31 @@ pub(super) fn peers(status: &Status) -> String {
     if peers.iter().all(|peer| peer.site == own.site) {
         table.hide(&["SITE"]);
     }
-    let problems = peers
-        .iter()
-        .filter(|peer| !peer.problems.is_empty())
-        .map(|peer| {
+    table.render(&[]) + &peer_notes(status, &peers) + &remote_sites(status, &peers)
+}
+
+/// Formats the footnotes of the table of peers.
+fn peer_notes(status: &Status, peers: &[&Peer]) -> String {
+    let mut footnotes = Vec::from_iter(relay_notes(status));
+    for peer in peers {
+        if !peer.problems.is_empty() {
             let codes = Vec::from_iter(peer.problems.iter().map(|problem| problem.code.as_str()));
-            (
-                peer.nickname.clone(),
-                format!("reports {}", codes.join(", ")),
-            )
-        });
-    let held = peers
-        .iter()
-        .filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
-    let silent = "its router is unreachable; the kernel datapath to its host is still up";
-    table.render(&[])
-        + &notes(
-            problems
-                .chain(relay_notes(status))
-                .chain(held.map(|peer| (peer.nickname.clone(), silent.to_owned()))),
-        )
-        + &remote_sites(&peers, &status.peer.site, &nickname)
+            let note = format!("reports {}", codes.join(", "));
+            footnotes.push((peer.nickname.clone(), note));
+        }
+        if !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel) {
+            let note = "its router is unreachable; the kernel datapath to its host is still up";
+            footnotes.push((peer.nickname.clone(), note.to_owned()));
+        }
+    }
+    notes(footnotes.into_iter())
 }
 
 /// Formats the paths to peers in other sites, with their gateways and link quality.
-fn remote_sites(peers: &[&Peer], site: &str, nickname: &dyn Fn(&String) -> String) -> String {
+fn remote_sites(status: &Status, peers: &[&Peer]) -> String {
     let mut peers = peers
         .iter()
-        .filter(|peer| peer.site != site && peer.datapath.is_some())
+        .filter(|peer| peer.site != status.peer.site && peer.datapath.is_some())
         .peekable();
     if peers.peek().is_none() {
         return String::new();
@@ -179,11 +180,10 @@ fn remote_sites(peers: &[&Peer], site: &str, nickname: &dyn Fn(&String) -> Strin
         "RTT",
     ]);
     for peer in peers {
-        let gateways: Vec<String> = peer.path.iter().map(nickname).collect();
         table.row([
             peer.nickname.clone(),
             or_nothing(peer.datapath),
-            or_nothing(Some(gateways.join(", ")).filter(|gateways| !gateways.is_empty())),
+            cell(relays(status, peer).join(", ")),
             or_nothing(peer.mtu),
             or_nothing(peer.loss.map(|share| format!("{:.0} %", share * 100.0))),
             or_nothing(peer.rtt_us.map(rtt_column)),
@@ -203,7 +203,9 @@ pub(super) fn ipam(status: &Status) -> String {
         lines.push(("Range", range.to_string()));
         lines.push(("Owned here", ipam.owned.to_string()));
         lines.push(("Used here", ipam.used.to_string()));
-        lines.extend((ipam.unowned > 0).then(|| ("Without owner", ipam.unowned.to_string())));
+        if ipam.unowned > 0 {
+            lines.push(("Without owner", ipam.unowned.to_string()));
+        }
     }
     let mut text = list(lines);
     if !ipam.owners.is_empty() {
@@ -219,25 +221,14 @@ pub(super) fn ipam(status: &Status) -> String {
 
 fn duplicates(duplicates: &[Duplicate]) -> String {
     let mut table = Table::new(["DUPLICATE", "KEPT BY", "LOST BY", "SETTLEMENT", "ENDED"]);
-    for Duplicate {
-        address,
-        winner,
-        loser,
-        settlement,
-        ended,
-        ..
-    } in duplicates
-    {
-        table.row(
-            [
-                address.to_string().as_str(),
-                winner,
-                loser,
-                settlement.as_str(),
-                yes(*ended),
-            ]
-            .map(str::to_owned),
-        );
+    for duplicate in duplicates {
+        table.row([
+            duplicate.address.to_string(),
+            duplicate.winner.clone(),
+            duplicate.loser.clone(),
+            duplicate.settlement.as_str().to_owned(),
+            yes(duplicate.ended).to_owned(),
+        ]);
     }
     table.render(&[])
 }
@@ -250,7 +241,7 @@ fn owners(status: &Status) -> String {
     for owner in owners {
         let per_mille = u128::from(owner.addresses) * 1000 / u128::from(all.max(1));
         table.row([
-            or_nothing(Some(&owner.nickname).filter(|nickname| !nickname.is_empty())),
+            cell(owner.nickname.clone()),
             owner.peer.clone(),
             owner.addresses.to_string(),
             format!("{}.{} %", per_mille / 10, per_mille % 10),
@@ -283,6 +274,7 @@ pub(super) fn attachments(status: &Status) -> String {
         .partition(|attachment| attachment.pod.is_some());
     let (in_docker, namespaces): (Vec<&Attachment>, Vec<_>) =
         others.iter().copied().partition(|one| one.is_docker());
+
     let mut tables = Vec::new();
     if !namespaces.is_empty() {
         let mut table = Table::new(["ID", "NAMESPACE", "INTERFACE", "NAMES", "ADDRESS", "STATE"]);
@@ -291,7 +283,7 @@ pub(super) fn attachments(status: &Status) -> String {
                 attachment.id.clone(),
                 attachment.netns.clone(),
                 attachment.interface.clone(),
-                or_nothing(Some(attachment.names.join(" ")).filter(|names| !names.is_empty())),
+                cell(attachment.names.join(" ")),
                 or_none(&spaced(&attachment.addresses)),
                 attachment.state.to_string(),
             ]);
@@ -408,6 +400,15 @@ fn yes(value: bool) -> &'static str {
 
 pub(crate) fn or_nothing(value: Option<impl ToString>) -> String {
     value.map_or_else(|| NOTHING.to_owned(), |value| value.to_string())
+}
+
+/// Returns the text, or the placeholder if it is empty.
+fn cell(text: String) -> String {
+    if text.is_empty() {
+        NOTHING.to_owned()
+    } else {
+        text
+    }
 }
 
 fn or_none(text: &str) -> String {

@@ -33,11 +33,11 @@ impl FromStr for VipAddress {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        Self::checked(text.parse().map_err(|_| {
-            ConfigError(
-                "expected an IP address without a prefix length, such as 192.0.2.51".to_owned(),
-            )
-        })?)
+        let Ok(address) = text.parse() else {
+            let message = "expected an IP address without a prefix length, such as 192.0.2.51";
+            return Err(ConfigError(message.to_owned()));
+        };
+        Self::checked(address)
     }
 }
 
@@ -64,10 +64,8 @@ impl FromStr for VipPort {
             )
         };
         let (socket, protocol) = socket.zip(protocol).ok_or_else(malformed)?;
-        Ok(Self(
-            SocketAddr::new(VipAddress::checked(socket.ip())?.0, socket.port()),
-            protocol,
-        ))
+        let VipAddress(address) = VipAddress::checked(socket.ip())?;
+        Ok(Self(SocketAddr::new(address, socket.port()), protocol))
     }
 }
 

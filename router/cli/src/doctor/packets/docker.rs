@@ -20,14 +20,16 @@ const CONTAINER_LIMIT: usize = 3;
 /// Pings `target` from a Docker container. Returns `None` if there is none, or if the host gets no
 /// reply either.
 pub(super) fn outside(client: &Client, status: &Status, target: Ipv4Addr) -> Option<Finding> {
-    status
-        .attachments
-        .iter()
-        .find(|attachment| attachment.is_docker())?;
-    Pinger::new().ok()?.first_to_reply(&[target]).ok()??;
+    if !status.attachments.iter().any(Attachment::is_docker) {
+        return None;
+    }
+    let Ok(Some(_)) = Pinger::new().ok()?.first_to_reply(&[target]) else {
+        return None;
+    };
     let Ok(Response::DockerNamespaces(namespaces)) = client.call(&Request::DockerNamespaces) else {
         return None;
     };
+
     // An egress VIP does not use Docker's NAT.
     let has_egress_vip = |attachment: &Attachment| {
         status
@@ -45,6 +47,7 @@ pub(super) fn outside(client: &Client, status: &Status, target: Ipv4Addr) -> Opt
             .find_map(|path| open_inside(path, attachment, target))?;
         Some((attachment.names.first().unwrap_or(&attachment.id), pinger))
     });
+
     let mut finding = Finding::skipped(
         OUTSIDE,
         format!("found no Docker container that may ping {target}"),
@@ -71,6 +74,7 @@ pub(super) fn outside(client: &Client, status: &Status, target: Ipv4Addr) -> Opt
 /// to `target`.
 fn open_inside(path: &Path, attachment: &Attachment, target: Ipv4Addr) -> Option<Pinger> {
     inside(path, attachment, |socket| {
+        // Connecting a UDP socket sends nothing, but fails without a route.
         socket.connect((target, probe::PORT)).ok()?;
         Pinger::new().ok()
     })
@@ -85,7 +89,9 @@ pub(super) fn inside<T: Send>(
 ) -> Option<T> {
     let enter = || {
         setns(File::open(path).ok()?, CloneFlags::CLONE_NEWNET).ok()?;
-        work(UdpSocket::bind((attachment.addresses.first()?.addr(), 0)).ok()?)
+        let address = attachment.addresses.first()?.addr();
+        work(UdpSocket::bind((address, 0)).ok()?)
     };
+    // `setns` moves only the calling thread, so a new one leaves the caller where it is.
     thread::scope(|scope| join(scope.spawn(enter)))
 }

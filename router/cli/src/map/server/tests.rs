@@ -128,7 +128,10 @@ async fn the_snapshot_has_the_status_and_the_containers_of_every_host() {
         let status = status::sample();
         let endpoint = |mac: &str, addresses: &[&str], names: &[&str]| -> Endpoint {
             let peer = "1111222233334444";
-            let text = serde_json::json!({ "mac": mac, "addresses": addresses, "peer": peer, "nickname": "host2", "names": names });
+            let text = serde_json::json!({
+                "mac": mac, "addresses": addresses,
+                "peer": peer, "nickname": "host2", "names": names,
+            });
             serde_json::from_value(text).unwrap()
         };
         let endpoints = vec![
