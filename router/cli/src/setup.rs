@@ -2,7 +2,8 @@
 //! and undo that.
 //!
 //! ```text
-//!  flags, token ──► secret and config file ──► binaries and units ──► start the router ──► found or join ──► Docker, Podman
+//!  flags, token ──► plan ──► binaries and units ──► secret and config file
+//!               ──► start the router ──► found or join ──► Docker, Podman
 //! ```
 //!
 //! Every step converges: it changes only what differs from this build and these flags, and a failed
@@ -12,6 +13,7 @@
 mod cluster;
 mod docker;
 mod files;
+mod host;
 mod plan;
 mod podman;
 mod rollout;
@@ -24,23 +26,19 @@ mod token;
 mod uninstall;
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_api::{Command, ErrorCode, Finding, Remedy, Request, Response};
-use weft_gossip::Keyring;
-use weft_router::config::{ConfigError, parse_keyring};
+use weft_api::{Command, Finding, Remedy, Request};
+use weft_router::config::ConfigError;
 use weft_router::daemon;
 use weft_router::store::io::{self as store, Condition};
 
-use super::{
-    Context, args::RouterFlags, config_file, error::CliError, exit_code::ExitCode, launch::NONE,
-    peer,
-};
+use super::{Context, args::RouterFlags, error::CliError, exit_code::ExitCode, launch::NONE, peer};
 use cluster::Answer;
-use config_file::{ConfigFile, Reader};
 use docker::Docker;
 use files::Installed;
+use host::Host;
 use plan::{History, Plan, STALE_TOKEN};
 use rollout::Rollout;
 pub(super) use rotation::{retire, rotate};
@@ -53,8 +51,6 @@ pub(super) use token::command::run as token;
 pub use token::fuzz_token;
 pub(super) use uninstall::run as uninstall;
 
-/// The text of a new config file, which explains the common settings and sets none.
-const TEMPLATE: &str = include_str!("../../../packages/weft.toml");
 /// An empty file that says that Docker had no gateway bridge before Weft, so that `weft uninstall`
 /// may remove it.
 const OWNS_GATEWAY_BRIDGE: &str = "/etc/weft/owns-docker_gwbridge";
@@ -68,163 +64,6 @@ const HOW_TO_JOIN: [&str; 4] = [
     "",
     "  ssh THIS-HOST weft token | weft join -",
 ];
-
-/// The config file of this host, as it was when the command began.
-struct Host {
-    path: PathBuf,
-    config: ConfigFile,
-    /// The settings of `config` that a running router has from its flags or its environment.
-    flags: Settings,
-    /// The secret that it has from its environment.
-    secret: Option<String>,
-}
-
-impl Host {
-    /// Reads the given config file or the default one. It need not exist.
-    fn read(given: Option<&Path>) -> Result<Self, CliError> {
-        let path = given.unwrap_or(Path::new(config_file::DEFAULT_PATH));
-        let path = std::path::absolute(path).context("invalid path of the config file")?;
-        let config = if path.exists() {
-            ConfigFile::read(Some(&path), Reader::Client)?
-        } else {
-            ConfigFile::default()
-        };
-        Ok(Self {
-            path,
-            config,
-            flags: Settings::default(),
-            secret: None,
-        })
-    }
-
-    /// Reads the config file for a command that changes the host. No other such command runs until
-    /// it ends.
-    fn lock(given: Option<&Path>) -> Result<(Self, Installed), CliError> {
-        if !nix::unistd::geteuid().is_root() {
-            return Err(anyhow!("this command changes the host; run it as root").into());
-        }
-        let installed = Installed::open(Self::read(given)?.directory())?;
-        // Another command may have changed the file before this one had the lock.
-        Ok((Self::read(given)?, installed))
-    }
-
-    /// Whether this is the router of the host. One with another config file gets no binaries, units
-    /// or Docker plugin.
-    fn is_default(&self) -> bool {
-        self.path == Path::new(config_file::DEFAULT_PATH)
-    }
-
-    /// Whether the settings of the router are known, from the config file or from the running
-    /// router.
-    fn is_configured(&self) -> bool {
-        self.secret.is_some()
-            || self
-                .setting("secret-file")
-                .or(self.setting("cluster-id"))
-                .is_some()
-    }
-
-    fn directory(&self) -> &Path {
-        self.path.parent().unwrap_or(&self.path)
-    }
-
-    fn setting(&self, key: &str) -> Option<&str> {
-        self.config.get(key)?.first().map(String::as_str)
-    }
-
-    fn secret_file(&self) -> PathBuf {
-        self.setting("secret-file")
-            .map_or_else(|| self.directory().join("secret"), PathBuf::from)
-    }
-
-    /// Returns where a secret goes, also if the host has none so far.
-    fn writable_secret_file(&self) -> PathBuf {
-        Some(self.secret_file())
-            .filter(|file| file != Path::new(NONE))
-            .unwrap_or_else(|| self.directory().join("secret"))
-    }
-
-    /// Returns the content of the secret file; `None` if it does not exist yet.
-    fn keyring(&self) -> anyhow::Result<Option<Keyring>> {
-        let path = self.secret_file();
-        let text = match &self.secret {
-            Some(secret) => Some(secret.clone()),
-            None if path == Path::new(NONE) => Some(NONE.to_owned()),
-            None => files::read(&path)?,
-        };
-        text.as_deref()
-            .map(parse_keyring)
-            .transpose()
-            .with_context(|| format!("invalid secret file {}", path.display()))
-    }
-
-    /// Returns the text of the config file or of the template, with the flags of a running router.
-    fn text(&self) -> anyhow::Result<String> {
-        self.flags
-            .edit(&files::read(&self.path)?.unwrap_or_else(|| TEMPLATE.to_owned()))
-    }
-
-    /// Returns the settings of the running router, however it was launched; or those of the config
-    /// file.
-    fn running(context: &Context<'_>) -> Result<Self, CliError> {
-        let config = context.config.as_deref();
-        let launched = match context.client.call(&Request::Settings) {
-            Ok(Response::Settings(launched)) => launched,
-            Ok(_) => return Err(CliError::Unexpected),
-            Err(error) if error.code == ErrorCode::NoRouter => return Self::read(config),
-            Err(error) if error.code == ErrorCode::Usage => return Self::of_older_router(config),
-            Err(error) => return Err(error.into()),
-        };
-        let mut host = Self::read(Some(&launched.config))?;
-        host.flags = Settings(launched.overrides).changes_to(&host.config);
-        if host.setting("secret-file").is_none() && host.flags.get("secret-file").is_none() {
-            host.secret = launched.secret.map(|secret| secret.0);
-            if host.secret.is_none() && !peer::status(context)?.encryption {
-                host.flags.set("secret-file", NONE.to_owned());
-            }
-        }
-        host.config = ConfigFile::parse(&host.text()?, Reader::Client)
-            .map_err(|(_, error)| anyhow!(error))?;
-        Ok(host)
-    }
-
-    /// Returns the settings of a router that cannot be asked for them. `weft init` and `weft join`
-    /// put them all into the config file; those of any other router would be a guess.
-    fn of_older_router(config: Option<&Path>) -> Result<Self, CliError> {
-        let host = Self::read(config)?;
-        if !host.is_configured() {
-            return Err(anyhow!(
-                "the router is too old to report its settings, and {} does not have them; \
-                 restart it with this version, or use the `weft` of its own",
-                host.path.display()
-            )
-            .into());
-        }
-        Ok(host)
-    }
-
-    fn check_is_unmanaged(&self) -> anyhow::Result<()> {
-        ensure!(
-            self.setting("managed") != Some("true"),
-            "the DaemonSet runs this router; change its variables or its Secret"
-        );
-        Ok(())
-    }
-
-    /// Saves what only the running router has, so that a failed change can go back to it.
-    fn save_flags(&mut self, installed: &mut Installed) -> anyhow::Result<()> {
-        let file = self.writable_secret_file();
-        if let Some(secret) = &self.secret {
-            installed.put(&file, secret.as_bytes(), 0o600)?;
-            self.flags.set("secret-file", file.display().to_string());
-        }
-        if self.flags.iter().next().is_none() {
-            return Ok(());
-        }
-        installed.put(&self.path, self.text()?.as_bytes(), 0o644)?;
-        installed.commit()
-    }
-}
 
 /// Says how to start the router of this host. It never suggests a bare `weft launch`, which may
 /// lack settings.
@@ -281,19 +120,17 @@ pub(super) fn check_service_can_read(config: Option<&Path>) -> Result<(), Config
         return Ok(());
     };
     // The unit makes the default secret file readable before each start.
-    let secret = Some(host.secret_file()).filter(|file| *file != host.directory().join("secret"));
-    match [host.path]
-        .into_iter()
-        .chain(secret)
-        .find(|file| file.exists() && systemd::is_denied(file))
-    {
-        Some(file) => Err(ConfigError(format!(
-            "the service runs as the user `weft`, which cannot read {}: give it group weft and \
-             mode 640, in a directory that this user can enter",
-            file.display()
-        ))),
-        None => Ok(()),
+    let secret = Some(host.secret_file()).filter(|file| *file != host.default_secret_file());
+    for file in [host.path].into_iter().chain(secret) {
+        if file.exists() && systemd::is_denied(&file) {
+            return Err(ConfigError(format!(
+                "the service runs as the user `weft`, which cannot read {}: give it group weft and \
+                 mode 640, in a directory that this user can enter",
+                file.display()
+            )));
+        }
     }
+    Ok(())
 }
 
 /// Runs `weft init`, or `weft join` if there is a token. `arguments` is the whole command line.
@@ -309,6 +146,7 @@ pub(super) fn run(
         .transpose()?;
     let (mut host, mut installed) = Host::lock(config)?;
     if host.setting("cluster-id").is_none() {
+        // A router that was launched by hand is adopted with its settings.
         let running = Host::running(context)?;
         running.check_is_unmanaged()?;
         if running.path != host.path {
@@ -320,66 +158,44 @@ pub(super) fn run(
         }
         host = running;
     }
+
     let given = Settings::given(arguments)?;
     let brings_keys = token.is_some() || given.get("secret-file").is_some();
     let history = history(context, &host, &router.state_dir, brings_keys)?;
     let plan = Plan::new(&host, &history, token.as_ref(), given)?;
     host.save_flags(&mut installed)?;
     let host = &host;
-    let has_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
+
+    let had_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
     let service = Service::new(host, &context.socket)?;
     let had_its_ports = cluster::check_ports(context).is_ok();
     let mut rollout = Rollout::new(&service);
-    let answer = rollout
-        .apply(host, &plan, &mut installed)
-        .map_err(CliError::from);
-    let answer = answer.and_then(|()| match &token {
-        None => cluster::found(context, &plan),
-        Some(token) => cluster::join(context, &plan, token),
-    });
-    let answer = answer.and_then(|answer| match answer {
-        Answer::Pending(_) if token.is_some() && plan.offer == Offer::Unrelated => Err(anyhow!(
-            "no peer answers that has the token's secret; repeat this when one runs, unless \
-             {STALE_TOKEN}"
-        )
-        .into()),
-        Answer::Pending(_) | Answer::Member(_) if had_its_ports => {
-            cluster::check_ports(context).map(|()| answer)
-        }
-        Answer::Pending(_) | Answer::Member(_) => Ok(answer),
-    });
+    let answer = match rollout.apply(host, &plan, &mut installed) {
+        Ok(()) => enter_cluster(context, &plan, token.as_ref(), had_its_ports),
+        Err(error) => Err(error.into()),
+    };
     let answer = match answer {
         Ok(answer) => answer,
         Err(error) => {
-            let outcome = if plan.is_first {
-                if !has_bridge
-                    && peer::status(context).is_ok_and(|status| cluster::is_connected(&status))
-                {
-                    let _ = context.call(&Request::Reset { force: true }); // The peers would wait for it.
-                }
-                let undone = undo(&service, installed, router, has_bridge);
-                undone
+            let rollback = if plan.is_first {
+                undo(context, &service, installed, router, had_bridge)
                     .map(|()| "this host is unchanged")
                     .context("run `weft uninstall --force`")
             } else {
                 rollout
-                    .go_back(&mut installed)
+                    .roll_back(&mut installed)
                     .context("going back has failed too")
             };
-            let outcome = outcome.map_or_else(|left| format!("{left:#}"), str::to_owned);
+            let outcome = rollback.map_or_else(|failure| format!("{failure:#}"), str::to_owned);
             return Err(anyhow!("{error}; {outcome}").into());
         }
     };
     let mut changes = rollout.describe(host, &plan, &installed);
     installed.commit()?;
 
-    let mut lines = Vec::new();
-    let pending = match answer {
-        Answer::Member(said) => {
-            lines.extend(said);
-            None
-        }
-        Answer::Pending(error) => Some(error),
+    let (mut lines, pending) = match answer {
+        Answer::Member(lines) => (lines, None),
+        Answer::Pending(error) => (Vec::new(), Some(error)),
     };
     if plan.offer == Offer::Earlier {
         lines.push(format!(
@@ -388,22 +204,27 @@ pub(super) fn run(
     }
     lines.extend(service.describe());
     lines.extend(service.describe_shadows());
-    let docker = Docker::find().filter(|_| host.is_default());
-    let docker = docker
-        .map(|docker| set_up_docker(context, &docker, &service, &mut installed, &mut changes));
-    let docker = docker.transpose();
-    lines.extend(docker.iter().flatten().cloned());
-    let podman = (host.is_default() && podman::is_installed())
-        .then(|| {
-            podman::set_up(
-                &service.cni_plugin(),
-                service.socket(),
-                &mut installed,
-                &mut changes,
-            )
-        })
-        .transpose();
-    lines.extend(podman.iter().flatten().cloned());
+
+    // The router stays even if a container runtime fails, so these errors wait until the report is
+    // printed.
+    let docker = match Docker::find() {
+        Some(docker) if host.is_default() => {
+            set_up_docker(context, &docker, &service, &mut installed, &mut changes).map(Some)
+        }
+        _ => Ok(None),
+    };
+    let podman = if host.is_default() && podman::is_installed() {
+        let plugin = service.cni_plugin();
+        podman::set_up(&plugin, service.socket(), &mut installed, &mut changes).map(Some)
+    } else {
+        Ok(None)
+    };
+    for runtime in [&docker, &podman] {
+        if let Ok(Some(line)) = runtime {
+            lines.push(line.clone());
+        }
+    }
+
     let is_changed = !changes.is_empty();
     if !is_changed {
         lines.push("nothing was changed".to_owned());
@@ -423,9 +244,37 @@ pub(super) fn run(
     } else {
         context.output.lines(&lines)?;
     }
+
     docker.context("the router runs, but Docker is not set up; fix this and repeat the command")?;
     podman.context("the router runs, but Podman is not set up; fix this and repeat the command")?;
     pending.map_or(Ok(ExitCode::Done), |error| Err(CliError::Api(error)))
+}
+
+/// Founds or joins the cluster through the started router. An error rolls the command back.
+fn enter_cluster(
+    context: &Context<'_>,
+    plan: &Plan,
+    token: Option<&JoinToken>,
+    had_its_ports: bool,
+) -> Result<Answer, CliError> {
+    let answer = match token {
+        None => cluster::found(context, plan)?,
+        Some(token) => cluster::join(context, plan, token)?,
+    };
+
+    // Only a peer can confirm that an unrelated secret is newer than the one that it replaces.
+    if matches!(answer, Answer::Pending(_)) && token.is_some() && plan.offer == Offer::Unrelated {
+        return Err(anyhow!(
+            "no peer answers that has the token's secret; repeat this when one runs, unless \
+             {STALE_TOKEN}"
+        )
+        .into());
+    }
+    // A port that was missing before is not the fault of this change.
+    if had_its_ports {
+        cluster::check_ports(context)?;
+    }
+    Ok(answer)
 }
 
 /// Prints the result for a script. The cluster ID is null while the host waits for its first peers.
@@ -457,10 +306,12 @@ fn history(
             is_connected: false,
         });
     }
+
+    let are_settings_known = service::is_listening(&context.socket)
+        || host.is_configured()
+        || (brings_keys && host.secret_file().exists());
     ensure!(
-        service::is_listening(&context.socket)
-            || host.is_configured()
-            || brings_keys && host.secret_file().exists(),
+        are_settings_known,
         "{} holds the state of a router whose settings are unknown; start that router and repeat \
          this with its --socket; if only its config file is lost, give its former flags to `weft \
          join` with a new token, or to `weft init --secret-file BACKUP`; or discard the state with \
@@ -482,13 +333,18 @@ fn history(
 /// Takes a failed first call back. A bridge that existed before stays, because containers may be
 /// using it.
 fn undo(
+    context: &Context<'_>,
     service: &Service,
     mut installed: Installed,
     router: &RouterFlags,
-    has_bridge: bool,
+    had_bridge: bool,
 ) -> anyhow::Result<()> {
+    if !had_bridge && peer::status(context).is_ok_and(|status| cluster::is_connected(&status)) {
+        // The peers would wait for a router that has not told them that it leaves.
+        let _ = context.call(&Request::Reset { force: true });
+    }
     service.stop_router()?;
-    if has_bridge {
+    if had_bridge {
         store::erase(&router.state_dir)?;
     } else {
         daemon::offline_reset(&router.state_dir, &router.bridge)?;

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use weft_api::{
-    ApiError, Code, Connection, ConnectionState, DialError, Request, Response, Role, Severity,
-    Status,
+    ApiError, Code, Connection, ConnectionState, DialError, Request, Response, Role, Status,
 };
 use weft_router::io::clock;
 
@@ -58,23 +57,27 @@ pub(super) fn check_ports(context: &Context<'_>) -> Result<(), CliError> {
     context.call(&Request::Plan)?;
     let mut problems = status(context)?.problems;
     crate::ports::name_holders(&mut problems);
-    let mut errors = problems
-        .into_iter()
-        .filter(|problem| problem.severity == Severity::Error);
-    match errors.find(|problem| {
-        matches!(
-            problem.code,
-            Code::PortUnavailable | Code::ListenAddressMissing
-        )
-    }) {
+    let unbound = problems.into_iter().find(|problem| {
+        problem.is_error()
+            && matches!(
+                problem.code,
+                Code::PortUnavailable | Code::ListenAddressMissing
+            )
+    });
+    match unbound {
         Some(problem) => Err(ApiError::failed(problem.message).into()),
         None => Ok(()),
     }
 }
 
+/// Returns the first status of a router that may still be starting.
+fn await_start(context: &Context<'_>) -> Result<Status, CliError> {
+    wait(context, READY_TIMEOUT, |_| true)
+}
+
 /// Sends a request to a router that may still be starting.
 fn call(context: &Context<'_>, request: &Request) -> Result<Response, CliError> {
-    wait(context, READY_TIMEOUT, |_| true)?;
+    await_start(context)?;
     context.call(request)
 }
 
@@ -85,24 +88,24 @@ pub(super) fn found(context: &Context<'_>, plan: &Plan) -> Result<Answer, CliErr
     if plan.founds {
         call(context, &Request::Found { force: true })?;
     }
-    let has_cluster = wait(context, READY_TIMEOUT, |_| true)?.cluster_id.is_some();
-    if !has_cluster
-        && let Err(error) = context.client.call(&Request::Prime {
+    if await_start(context)?.cluster_id.is_none() {
+        let prime = Request::Prime {
             timeout_ms: ELECTION_TIMEOUT_MS,
-        })
-    {
-        return Ok(Answer::Pending(ApiError::not_now(format!(
-            "the router runs, but has no cluster yet: {error}"
-        ))));
+        };
+        if let Err(error) = context.client.call(&prime) {
+            let message = format!("the router runs, but has no cluster yet: {error}");
+            return Ok(Answer::Pending(ApiError::not_now(message)));
+        }
     }
-    if plan.offer == Offer::Unrelated
-        && !is_connected(&wait(context, ANSWER_TIMEOUT, is_connected)?)
-    {
-        return Err(ApiError::failed(
-            "no peer has the given secret; `weft secret rotate` starts a new one",
-        )
-        .into());
+
+    if plan.offer == Offer::Unrelated {
+        let status = wait(context, ANSWER_TIMEOUT, is_connected)?;
+        if !is_connected(&status) {
+            let message = "no peer has the given secret; `weft secret rotate` starts a new one";
+            return Err(ApiError::failed(message).into());
+        }
     }
+
     let status = wait(context, READY_TIMEOUT, |status| status.ready)?;
     if !status.ready {
         let reason = status.ipam.reason.as_deref().unwrap_or("see `weft status`");
@@ -145,23 +148,23 @@ fn await_admin(context: &Context<'_>, token: &JoinToken) -> Result<(), CliError>
         keys: token.keys(),
         hints: Vec::new(),
     };
-    while context.call(&request)? == (Response::Joined { authorized: false })
-        && clock::now() < deadline
-    {
-        let status = status(context)?;
-        let has_no_admin = status
-            .problems
-            .iter()
-            .any(|problem| problem.code == Code::NoAdmin)
-            || status.ready
-                && status.peer.role == Role::Member
-                && status.peers.iter().all(|peer| peer.role == Role::Member);
-        if has_no_admin {
-            break;
+    loop {
+        let is_pending = context.call(&request)? == Response::Joined { authorized: false };
+        if !is_pending || clock::now() >= deadline || lacks_admin(&status(context)?) {
+            return Ok(());
         }
         clock::pause(INTERVAL);
     }
-    Ok(())
+}
+
+fn lacks_admin(status: &Status) -> bool {
+    let is_reported = status
+        .problems
+        .iter()
+        .any(|problem| problem.code == Code::NoAdmin);
+    let has_only_members = status.peer.role == Role::Member
+        && status.peers.iter().all(|peer| peer.role == Role::Member);
+    is_reported || (status.ready && has_only_members)
 }
 
 /// Hands the token to the router, and waits for a peer to answer.
@@ -175,32 +178,25 @@ pub(super) fn join(
     } else {
         Vec::new()
     };
-    call(
-        context,
-        &Request::Join {
-            keys,
-            hints: plan.hints.clone(),
-        },
-    )?;
-    let is_answered = |status: &Status| {
-        is_connected(status) || dials(status).next().is_some() && dials(status).all(is_refused)
-    };
+    let hints = plan.hints.clone();
+    call(context, &Request::Join { keys, hints })?;
+
     let mut status = wait(context, ANSWER_TIMEOUT, is_answered)?;
     if plan.uses_token && is_connected(&status) {
         await_admin(context, token)?;
         status = wait(context, ANSWER_TIMEOUT, is_answered)?;
     }
     if is_connected(&status) {
-        return Ok(describe(
-            &wait(context, READY_TIMEOUT, |status| status.ready)?,
-            plan,
-        ));
+        let status = wait(context, READY_TIMEOUT, |status| status.ready)?;
+        return Ok(describe(&status, plan));
     }
+
     let Some(refused) = dials(&status).find(|dial| is_refused(dial)) else {
-        let mut problems = status.problems.iter();
-        let reason = match problems
-            .find(|one| matches!(one.code, Code::PathTooSmall | Code::TargetUnreachable))
-        {
+        let cause = status
+            .problems
+            .iter()
+            .find(|problem| matches!(problem.code, Code::PathTooSmall | Code::TargetUnreachable));
+        let reason = match cause {
             Some(cause) => format!(
                 "{}; {}. The router keeps trying",
                 cause.message, cause.remedy
@@ -217,6 +213,11 @@ pub(super) fn join(
         message = format!("{message}; {STALE_TOKEN}");
     }
     Err(ApiError::failed(message).into())
+}
+
+/// Whether a peer has accepted the router, or all that it dials have refused it.
+fn is_answered(status: &Status) -> bool {
+    is_connected(status) || (dials(status).next().is_some() && dials(status).all(is_refused))
 }
 
 /// Returns the connections, except those that have led back to this router.

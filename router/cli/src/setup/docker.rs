@@ -73,11 +73,8 @@ impl Docker {
 
     /// Creates [`NETWORK`] for the whole IPAM range, unless it exists. Returns whether it is new.
     pub(super) fn create_network(&self, range: Ipv4Net) -> Result<bool> {
-        if let Some(found) = self
-            .list()?
-            .into_iter()
-            .find(|network| network.name == NETWORK)
-        {
+        let networks = self.list()?;
+        if let Some(found) = networks.iter().find(|network| network.name == NETWORK) {
             ensure!(
                 found.driver == DRIVER,
                 "Docker has a network '{NETWORK}' with the driver {}",
@@ -87,8 +84,9 @@ impl Docker {
                 .as_str()
                 .and_then(|text| text.parse::<Ipv4Net>().ok());
             // A network without `--subnet` is listed with 0.0.0.0/0.
-            if let Some(subnet) =
-                subnet.filter(|subnet| subnet.prefix_len() > 0 && !range.contains(subnet))
+            if let Some(subnet) = subnet
+                && subnet.prefix_len() > 0
+                && !range.contains(&subnet)
             {
                 bail!(
                     "its network '{NETWORK}' has the subnet {subnet}, outside the range: run \
@@ -97,11 +95,12 @@ impl Docker {
             }
             return Ok(false);
         }
+
         let ipam = json!({"Driver": DRIVER, "Config": [{"Subnet": range}]});
         let network =
             json!({"Name": NETWORK, "Driver": DRIVER, "IPAM": ipam, "CheckDuplicate": true});
-        self.request("POST /networks/create", Some(&network))
-            .map(|_| true)
+        self.request("POST /networks/create", Some(&network))?;
+        Ok(true)
     }
 
     /// Returns the networks that use Weft's driver, with their containers.
@@ -143,21 +142,17 @@ impl Docker {
     /// Disconnects the containers of a network, which keep running, and removes it.
     pub(super) fn remove(&self, network: &Network) -> Result<()> {
         for container in network.containers() {
-            let which = json!({"Container": container, "Force": true});
-            self.request(
-                &format!("POST /networks/{}/disconnect", network.id),
-                Some(&which),
-            )?;
+            let request = format!("POST /networks/{}/disconnect", network.id);
+            let body = json!({"Container": container, "Force": true});
+            self.request(&request, Some(&body))?;
         }
-        self.request(&format!("DELETE /networks/{}", network.id), None)
-            .map(drop)
+        self.request(&format!("DELETE /networks/{}", network.id), None)?;
+        Ok(())
     }
 
     fn inspect(&self, network: &Network) -> Result<Network> {
-        Ok(serde_json::from_str(&self.request(
-            &format!("GET /networks/{}", network.id),
-            None,
-        )?)?)
+        let body = self.request(&format!("GET /networks/{}", network.id), None)?;
+        Ok(serde_json::from_str(&body)?)
     }
 
     fn list(&self) -> Result<Vec<Network>> {
@@ -165,34 +160,18 @@ impl Docker {
             .context("cannot decode Docker's networks")
     }
 
-    /// Sends one request and returns the body of the response. HTTP/1.0 keeps that free of chunked
-    /// encoding.
+    /// Sends one request and returns the body of the response, if that reports success.
     fn request(&self, request: &str, body: Option<&Value>) -> Result<String> {
         let body = body.map(Value::to_string).unwrap_or_default();
-        let exchange = || {
-            let mut stream = UnixStream::connect(&self.0)?;
-            stream.set_read_timeout(Some(TIMEOUT))?;
-            let headers = format!(
-                "Host: docker\r\nContent-Type: application/json\r\nContent-Length: {}",
-                body.len()
-            );
-            stream
-                .write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
-            let mut response = String::new();
-            stream
-                .take(LIMIT)
-                .read_to_string(&mut response)
-                .map(|_| response)
-        };
-        let response = exchange().with_context(|| format!("Docker does not answer on {SOCKET}"))?;
+        let response = self
+            .exchange(request, &body)
+            .with_context(|| format!("Docker does not answer on {SOCKET}"))?;
         let (head, body) = response
             .split_once("\r\n\r\n")
             .context("Docker's response is incomplete")?;
-        if !head
-            .split(' ')
-            .nth(1)
-            .is_some_and(|status| status.starts_with('2'))
-        {
+
+        let status = head.split(' ').nth(1);
+        if !status.is_some_and(|status| status.starts_with('2')) {
             let error: Value = serde_json::from_str(body).unwrap_or_default();
             bail!(
                 "Docker rejects {request}: {}",
@@ -200,5 +179,20 @@ impl Docker {
             );
         }
         Ok(body.to_owned())
+    }
+
+    /// Returns the raw response to a request. HTTP/1.0 keeps it free of chunked encoding.
+    fn exchange(&self, request: &str, body: &str) -> std::io::Result<String> {
+        let mut stream = UnixStream::connect(&self.0)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let headers = format!(
+            "Host: docker\r\nContent-Type: application/json\r\nContent-Length: {}",
+            body.len()
+        );
+        stream.write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
+
+        let mut response = String::new();
+        stream.take(LIMIT).read_to_string(&mut response)?;
+        Ok(response)
     }
 }

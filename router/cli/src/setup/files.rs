@@ -26,9 +26,15 @@ pub(super) struct Installed {
     /// Whether the directory is removed on drop, if it is empty.
     is_own_directory: bool,
     paths: Vec<PathBuf>,
-    /// The files that this command has changed, each with whether it existed before.
-    changed: Vec<(PathBuf, bool)>,
+    /// The files that this command has changed, in order.
+    changed: Vec<(PathBuf, Undo)>,
     lock: File,
+}
+
+/// How the change of a file is taken back.
+enum Undo {
+    Remove,
+    RestoreBackup,
 }
 
 impl Installed {
@@ -39,6 +45,7 @@ impl Installed {
             create_directory(directory)?;
         }
         let lock = lock(&directory.join(LOCK))?;
+        // From here on, `Drop` removes the lock file after an error.
         let mut installed = Self {
             directory: directory.to_owned(),
             is_own_directory,
@@ -61,10 +68,10 @@ impl Installed {
 
     /// Creates a file and its parent directories, unless it exists. Returns whether it is new.
     pub(super) fn create(&mut self, path: &Path, content: impl Read, mode: u32) -> Result<bool> {
-        let missing = path
+        let missing: Vec<&Path> = path
             .ancestors()
-            .take_while(|path| fs::symlink_metadata(path).is_err());
-        let missing: Vec<&Path> = missing.collect();
+            .take_while(|path| fs::symlink_metadata(path).is_err())
+            .collect();
         let [file, directories @ ..] = missing.as_slice() else {
             return Ok(false);
         };
@@ -73,19 +80,22 @@ impl Installed {
             create_directory(directory)?;
         }
         self.add(file)?;
-        replace(file, content, mode).map(|()| true)
+        replace(file, content, mode)?;
+        Ok(true)
     }
 
     /// Gives a file this content, until [`Self::restore`]. A new one gets `mode`. Returns whether
     /// it has changed.
     pub(super) fn put(&mut self, path: &Path, content: &[u8], mode: u32) -> Result<bool> {
         if self.create(path, content, mode)? {
-            self.changed.push((path.to_owned(), false));
+            self.changed.push((path.to_owned(), Undo::Remove));
             return Ok(true);
         }
+
         let shown = path.display();
         let backup = beside(path, "old");
         let is_same = fs::read(path).with_context(|| format!("cannot read {shown}"))? == content;
+        // A leftover backup counts as a change: the command that made it was interrupted.
         if is_same && !backup.exists() {
             return Ok(false);
         }
@@ -95,8 +105,9 @@ impl Installed {
         );
         remove_file(&backup)?;
         fs::hard_link(path, &backup).with_context(|| format!("cannot keep a copy of {shown}"))?;
-        self.changed.push((path.to_owned(), true));
-        replace(path, content, mode).map(|()| true)
+        self.changed.push((path.to_owned(), Undo::RestoreBackup));
+        replace(path, content, mode)?;
+        Ok(true)
     }
 
     /// Removes a file if Weft has created it, until [`Self::restore`]. Returns whether that is a
@@ -113,7 +124,7 @@ impl Installed {
         } else if !backup.exists() {
             return Ok(false);
         }
-        self.changed.push((path.to_owned(), true));
+        self.changed.push((path.to_owned(), Undo::RestoreBackup));
         Ok(true)
     }
 
@@ -124,9 +135,10 @@ impl Installed {
 
     /// Makes the changes final.
     pub(super) fn commit(&mut self) -> Result<()> {
-        self.changed
-            .drain(..)
-            .try_for_each(|(path, _)| remove_file(&beside(&path, "old")))?;
+        for (path, _) in self.changed.drain(..) {
+            remove_file(&beside(&path, "old"))?;
+        }
+
         // A later file at the path of one that is gone is not Weft's.
         let listed = self.paths.len();
         self.paths.retain(|path| path.exists());
@@ -139,15 +151,16 @@ impl Installed {
 
     /// Takes the changes back. That needs no free space.
     pub(super) fn restore(&mut self) -> Result<()> {
-        while let Some((path, has_existed)) = self.changed.pop() {
-            if has_existed {
-                let backup = beside(&path, "old");
-                fs::rename(&backup, &path)
-                    .with_context(|| format!("cannot restore {}", path.display()))?;
-                // A rename does nothing if both names are links to one file.
-                remove_file(&backup)?;
-            } else {
-                remove_file(&path)?;
+        while let Some((path, undo)) = self.changed.pop() {
+            match undo {
+                Undo::Remove => remove_file(&path)?,
+                Undo::RestoreBackup => {
+                    let backup = beside(&path, "old");
+                    fs::rename(&backup, &path)
+                        .with_context(|| format!("cannot restore {}", path.display()))?;
+                    // A rename does nothing if both names are links to one file.
+                    remove_file(&backup)?;
+                }
             }
         }
         Ok(())
@@ -177,6 +190,7 @@ impl Installed {
                 remove(path)?;
             }
         }
+        // The list does not say who created the config directory, so its name decides.
         self.is_own_directory |= self.directory.ends_with("weft");
         remove(&self.directory.join(LIST))
     }
@@ -199,10 +213,10 @@ fn check_is_trusted(list: &Path) -> Result<()> {
     let Ok(found) = fs::symlink_metadata(list) else {
         return Ok(());
     };
+    let is_ours = found.uid() == nix::unistd::geteuid().as_raw();
+    let others_can_write = found.mode() & (libc::S_IWGRP | libc::S_IWOTH) != 0;
     ensure!(
-        found.is_file()
-            && found.uid() == nix::unistd::geteuid().as_raw()
-            && found.mode() & 0o022 == 0,
+        found.is_file() && is_ours && !others_can_write,
         "{} names the files that `weft uninstall` deletes, but other users can change it; check \
          it, and make it a regular file that only root can write",
         list.display()
@@ -214,14 +228,12 @@ fn check_is_trusted(list: &Path) -> Result<()> {
 fn lock(path: &Path) -> Result<File> {
     const BUSY: &str = "another `weft init`, `join` or `uninstall` is running";
     let shown = path.display();
-    let mut options = OpenOptions::new();
-    options
+    let file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(false)
         .mode(0o600)
-        .custom_flags(libc::O_NOFOLLOW);
-    let file = options
+        .custom_flags(libc::O_NOFOLLOW)
         .open(path)
         .with_context(|| format!("cannot open {shown}"))?;
     match file.try_lock() {
@@ -271,6 +283,7 @@ pub(super) fn replace(path: &Path, mut content: impl Read, mode: u32) -> Result<
     let mode = found.as_ref().map_or(mode, |found| found.mode() & 0o777);
     let temporary = beside(path, "new");
     remove_file(&temporary)?;
+
     let mut write = || {
         let mut file = OpenOptions::new()
             .write(true)
@@ -281,22 +294,28 @@ pub(super) fn replace(path: &Path, mut content: impl Read, mode: u32) -> Result<
             std::os::unix::fs::fchown(&file, Some(found.uid()), Some(found.gid()))?;
         }
         io::copy(&mut content, &mut file)?;
+        // The umask has applied to the mode of `open`.
         file.set_permissions(Permissions::from_mode(mode))?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
-        path.parent()
-            .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        // A rename is durable only once its directory is synced.
+        if let Some(directory) = path.parent() {
+            File::open(directory)?.sync_all()?;
+        }
+        io::Result::Ok(())
     };
-    write()
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))
-        .with_context(|| format!("cannot write {shown}"))
+    let written = write();
+    if written.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    written.with_context(|| format!("cannot write {shown}"))
 }
 
 /// Removes a file, and what an interrupted command has left of it.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    [beside(path, "new"), beside(path, "old"), path.to_owned()]
-        .iter()
-        .try_for_each(|path| remove_file(path))
+    remove_file(&beside(path, "new"))?;
+    remove_file(&beside(path, "old"))?;
+    remove_file(path)
 }
 
 /// Removes a regular file. Anything else at `path` was not created by Weft, and stays.

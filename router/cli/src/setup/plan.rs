@@ -56,6 +56,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Combines the host's configuration with the token and with `wanted`, the user's flags.
     pub(super) fn new(
         host: &Host,
         history: &History,
@@ -64,6 +65,7 @@ impl Plan {
     ) -> anyhow::Result<Self> {
         let is_new = history.state.is_none();
         let is_first = is_new && host.setting("cluster-id").is_none();
+
         let mut offered = given_secret(wanted.remove("secret-file"))?;
         let mut hints = Vec::new();
         choose_cluster(host, history, token, &mut wanted)?;
@@ -74,12 +76,13 @@ impl Plan {
                 agrees,
                 "the token is for another secret; remove --secret-file and WEFT_SECRET"
             );
-            offered = Some(secrets::with_secrets(
-                token.keyring,
-                offered.unwrap_or(token.keyring),
-            ));
-            hints = token.complete(&mut wanted, &host.config, !is_first && host.is_configured())?;
+            let given = offered.unwrap_or(token.keyring);
+            offered = Some(secrets::with_secrets(token.keyring, given));
+            let is_member = !is_first && host.is_configured();
+            hints = token.complete(&mut wanted, &host.config, is_member)?;
         }
+
+        // Only a host without any sign of other hosts founds a cluster alone.
         let is_set = |key| {
             wanted
                 .get(key)
@@ -88,20 +91,16 @@ impl Plan {
         };
         let founds = is_first && !["peers", "cluster-id", "init"].into_iter().any(is_set);
         if founds {
-            wanted.set(
-                "cluster-id",
-                ClusterId::from_bytes(secret::random()?).to_string(),
-            );
+            let id = ClusterId::from_bytes(secret::random()?);
+            wanted.set("cluster-id", id.to_string());
         }
 
-        // A token or a flag repairs a damaged file.
-        let own = host.keyring().or_else(|error| {
-            if offered.is_some() && !is_first {
-                Ok(None)
-            } else {
-                Err(error)
-            }
-        })?;
+        let own = match host.keyring() {
+            Ok(own) => own,
+            // A token or a flag repairs a damaged file.
+            Err(_) if offered.is_some() && !is_first => None,
+            Err(error) => return Err(error),
+        };
         let file = host.writable_secret_file();
         let (keyring, offer) = match (own, offered) {
             (Some(own), Some(offered)) => secrets::merge(own, offered),
@@ -121,10 +120,13 @@ impl Plan {
                 )
             }
         };
+
+        // An old token must neither bring a retired key back, nor turn encryption off again.
         let is_stale = offer == Offer::Unrelated
             && (history.has_retired(keyring.current)
                 || keyring.keys().any(|key| key == ClusterKey::OPEN));
-        if is_first && offer != Offer::Current || founds && !secrets::is_secret(keyring.current) {
+        if (is_first && offer != Offer::Current) || (founds && !secrets::is_secret(keyring.current))
+        {
             bail!(
                 "this host has another secret ({}); remove it, or run `weft uninstall` first",
                 file.display()
@@ -144,29 +146,26 @@ impl Plan {
             );
         }
         ensure!(!is_stale, "{STALE_TOKEN}; this host is unchanged");
+
         let had_key = !is_new && own.is_some_and(|own| own.current == keyring.current);
-        let uses_token =
-            offer != Offer::Earlier && !(had_key && secrets::is_secret(keyring.current));
-        if let Some(token) = token.filter(|_| !had_key) {
+        let had_secret = had_key && secrets::is_secret(keyring.current);
+        let uses_token = offer != Offer::Earlier && !had_secret;
+        // A host that has joined may repeat the command after its token has expired.
+        if !had_key && let Some(token) = token {
             token.check_time(clock::unix_time())?;
         }
 
-        let is_off =
-            keyring == Keyring::OPEN && host.setting("secret-file").is_none_or(|file| file == NONE);
-        wanted.set(
-            "secret-file",
-            if is_off {
-                NONE.to_owned()
-            } else {
-                file.display().to_string()
-            },
-        );
-        let secret = (!is_off).then_some((file, keyring));
+        let has_no_file = host.setting("secret-file").is_none_or(|file| file == NONE);
+        let secret = if keyring == Keyring::OPEN && has_no_file {
+            wanted.set("secret-file", NONE.to_owned());
+            None
+        } else {
+            wanted.set("secret-file", file.display().to_string());
+            Some((file, keyring))
+        };
+
         let changes = wanted.changes_to(&host.config);
-        if let Some(key) = PERMANENT
-            .into_iter()
-            .find(|key| !is_first && changes.get(key).is_some())
-        {
+        if !is_first && let Some(key) = PERMANENT.iter().find(|key| changes.get(key).is_some()) {
             bail!(
                 "'{key}' cannot change on a host that is set up; omit it, or run `weft uninstall` \
                  first"
@@ -191,16 +190,12 @@ impl Plan {
         let Some((file, keyring)) = &self.secret else {
             return Ok(false);
         };
-        let found = fs::read_to_string(file)
-            .ok()
-            .filter(|found| parse_keyring(found) == Ok(*keyring));
-        installed.put(
-            file,
-            found
-                .unwrap_or_else(|| format_keys(keyring.keys()))
-                .as_bytes(),
-            0o600,
-        )
+        // A file with the right keys keeps its text, so that another spelling causes no reload.
+        let text = match fs::read_to_string(file) {
+            Ok(text) if parse_keyring(&text) == Ok(*keyring) => text,
+            _ => format_keys(keyring.keys()),
+        };
+        installed.put(file, text.as_bytes(), 0o600)
     }
 
     /// Writes the config file. Returns whether it has changed.
@@ -209,11 +204,8 @@ impl Plan {
         host: &Host,
         installed: &mut Installed,
     ) -> anyhow::Result<bool> {
-        installed.put(
-            &host.path,
-            self.changes.edit(&self.before)?.as_bytes(),
-            0o644,
-        )
+        let text = self.changes.edit(&self.before)?;
+        installed.put(&host.path, text.as_bytes(), 0o644)
     }
 }
 
@@ -251,6 +243,7 @@ fn choose_cluster(
              host instead, run `weft uninstall` here"
         ),
         (None, Some(id)) => wanted.set("cluster-id", id.to_string()),
+        // The state has outlived the config file.
         (Some(id), _) if !host.is_configured() => wanted.set("cluster-id", id.to_string()),
         _ => {}
     }

@@ -40,6 +40,7 @@ pub(super) fn set_up(
         "{} is missing; copy it from the archive",
         binary.display()
     );
+
     let script = format!(
         "#!/bin/sh\nexec {} netavark {} \"$@\"\n",
         quoted(binary),
@@ -62,17 +63,19 @@ pub(super) fn remove_networks(installed: &Installed) -> Result<Vec<String>> {
     if !is_installed() || !installed.contains(Path::new(PLUGIN)) {
         return Ok(Vec::new());
     }
-    let remove = |network: &str| {
+
+    let mut lines = Vec::new();
+    for network in networks()?.lines() {
         let filter = format!("--filter=network={network}");
         for container in podman(&["ps", "--all", "--quiet", &filter])?.lines() {
             // This fails for the members of a pod. `network rm` names a container that is still
             // connected.
             let _ = podman(&["network", "disconnect", "--force", network, container]);
         }
-        podman(&["network", "rm", network])
-            .map(|_| format!("removed the Podman network '{network}'"))
-    };
-    networks()?.lines().map(remove).collect()
+        podman(&["network", "rm", network])?;
+        lines.push(format!("removed the Podman network '{network}'"));
+    }
+    Ok(lines)
 }
 
 /// Returns the names of the networks that use the plugin, one per line.
@@ -83,19 +86,13 @@ fn networks() -> Result<String> {
 /// Runs this host's Podman, whatever connection the user has selected. It would wait for its locks
 /// without a limit.
 fn podman(words: &[&str]) -> Result<String> {
-    run(&[
-        &[
-            "timeout",
-            "--kill-after=10",
-            "90",
-            "podman",
-            "--remote=false",
-        ],
-        words,
-    ]
-    .concat())
+    let mut argv = vec!["timeout", "--kill-after=10", "90"];
+    argv.extend(["podman", "--remote=false"]);
+    argv.extend(words);
+    run(&argv)
 }
 
+/// Quotes a path for a POSIX shell.
 fn quoted(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }

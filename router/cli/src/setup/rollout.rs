@@ -57,6 +57,7 @@ impl<'a> Rollout<'a> {
         if plan.is_first {
             service.check_ports_are_free()?;
         }
+
         // Sessions outlast a reload, so only a restart shows whether the peers accept an unrelated
         // secret.
         let must_restart = has_new_build
@@ -75,19 +76,20 @@ impl<'a> Rollout<'a> {
             self.action = Some(Action::Reload);
             service.reload_router()?;
         } else {
-            service.start_router(installed)?; // This enables a service that was only started.
+            // This enables a service that was only started.
+            service.start_router(installed)?;
         }
+
         self.restarts_plugin =
             service.is_plugin_running() && (has_new_build || service.is_plugin_outdated());
         if self.restarts_plugin {
-            service.restart_plugin(installed)
-        } else {
-            Ok(())
+            service.restart_plugin(installed)?;
         }
+        Ok(())
     }
 
     /// Takes a failed change of a member back. Returns how the host is now, for the error message.
-    pub(super) fn go_back(&self, installed: &mut Installed) -> Result<&'static str> {
+    pub(super) fn roll_back(&self, installed: &mut Installed) -> Result<&'static str> {
         let has_changed = installed.changed().next().is_some();
         if !has_changed && !matches!(self.action, Some(Action::Restart)) {
             return Ok("no file was changed");
@@ -107,27 +109,27 @@ impl<'a> Rollout<'a> {
 
     /// Returns a line for each change. Call it before the files are committed.
     pub(super) fn describe(&self, host: &Host, plan: &Plan, installed: &Installed) -> Vec<String> {
-        let config = host.path.display();
-        let settings = plan
-            .changes
-            .iter()
-            .map(|(key, words)| format!("set '{key}' to {} in {config}", words.join(",")));
-        let files = installed.changed().filter(|path| *path != host.path);
-        let files = files.map(|path| {
+        let mut lines = Vec::new();
+        for path in installed.changed().filter(|path| *path != host.path) {
             let verb = if path.exists() { "updated" } else { "removed" };
-            format!("{verb} {}", path.display())
-        });
-        let mut lines: Vec<String> = files.chain(settings).collect();
-        let verb = self.action.map(|action| match action {
-            Action::Start => "started",
-            Action::Restart => "restarted",
-            Action::Reload => "reloaded",
-        });
-        lines.extend(verb.map(|verb| format!("{verb} the router")));
-        lines.extend(
-            self.restarts_plugin
-                .then(|| "restarted the Docker plugin".to_owned()),
-        );
+            lines.push(format!("{verb} {}", path.display()));
+        }
+        let config = host.path.display();
+        for (key, words) in plan.changes.iter() {
+            lines.push(format!("set '{key}' to {} in {config}", words.join(",")));
+        }
+
+        if let Some(action) = self.action {
+            let verb = match action {
+                Action::Start => "started",
+                Action::Restart => "restarted",
+                Action::Reload => "reloaded",
+            };
+            lines.push(format!("{verb} the router"));
+        }
+        if self.restarts_plugin {
+            lines.push("restarted the Docker plugin".to_owned());
+        }
         lines
     }
 }

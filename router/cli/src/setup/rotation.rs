@@ -25,6 +25,7 @@ const NEXT_STEPS: [&str; 6] = [
     "Then `weft secret retire` here ends the old secret, and shuts out the rest.",
 ];
 
+/// Returns the problem of an unfinished rotation. Its peers are those that lack the new secret.
 fn rotation(status: &Status) -> Option<&Problem> {
     status
         .problems
@@ -37,7 +38,9 @@ fn rotation(status: &Status) -> Option<&Problem> {
 pub(crate) fn rotate(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
     let is_started = |status: &Status| status.peer.role == Role::Admin && status.rotating;
     let status = peer::status(context)?;
-    if let Some(problem) = rotation(&status).filter(|_| is_started(&status)) {
+    if is_started(&status)
+        && let Some(problem) = rotation(&status)
+    {
         return Err(anyhow!(
             "a rotation is under way: {}; {}",
             problem.message,
@@ -45,37 +48,33 @@ pub(crate) fn rotate(context: &mut Context<'_>) -> Result<ExitCode, CliError> {
         )
         .into());
     }
+
     let new = ClusterKey::Secret(secret::random()?);
-    // If an admin has left a rotation unfinished, the older key is the one that all hosts have.
-    let shared = |old: Keyring| {
-        old.previous
-            .filter(|_| status.rotating)
-            .unwrap_or(old.current)
-    };
-    let file = edit(
-        context,
-        |old| Keyring {
+    let add_secret = |old: Keyring| {
+        // If an admin has left a rotation unfinished, the older key is the one that all hosts have.
+        let shared = match old.previous {
+            Some(previous) if status.rotating => previous,
+            _ => old.current,
+        };
+        Keyring {
             current: new,
-            previous: Some(shared(old)),
-        },
-        is_started,
-    )?;
-    let first = format!("this host is an admin with a new secret; back up {file}");
-    context.show(Response::Done(
-        [first]
-            .into_iter()
-            .chain(NEXT_STEPS.map(str::to_owned))
-            .collect(),
-    ))
+            previous: Some(shared),
+        }
+    };
+    let file = edit(context, add_secret, is_started)?;
+
+    let mut lines = vec![format!(
+        "this host is an admin with a new secret; back up {file}"
+    )];
+    lines.extend(NEXT_STEPS.map(str::to_owned));
+    context.show(Response::Done(lines))
 }
 
 /// Drops the previous key. The first admin that does so retires it on every host.
 pub(crate) fn retire(context: &mut Context<'_>, force: bool) -> Result<ExitCode, CliError> {
     let status = peer::status(context)?;
-    if Host::running(context)?
-        .keyring()?
-        .is_none_or(|keyring| keyring.previous.is_none())
-    {
+    let keyring = Host::running(context)?.keyring()?;
+    if keyring.is_none_or(|keyring| keyring.previous.is_none()) {
         return context.show(Response::Done(vec![
             "nothing to do: this host has only one secret".to_owned(),
         ]));
@@ -87,15 +86,13 @@ pub(crate) fn retire(context: &mut Context<'_>, force: bool) -> Result<ExitCode,
         .into());
     }
     let left_behind = rotation(&status).filter(|problem| !problem.peers.is_empty());
-    if let Some(problem) = left_behind.filter(|_| !force) {
+    if !force && let Some(problem) = left_behind {
         let advice = "run `weft join` there with a new token, or use --force to shut them out";
         return Err(anyhow!("{}; {advice}", problem.message).into());
     }
-    edit(
-        context,
-        |old| Keyring::new(old.current),
-        |status| !status.rotating,
-    )?;
+
+    let drop_previous = |old: Keyring| Keyring::new(old.current);
+    edit(context, drop_previous, |status| !status.rotating)?;
     let mut lines = vec!["retired the old secret".to_owned()];
     if let Some(problem) = left_behind {
         lines.push(format!(
@@ -121,10 +118,11 @@ fn edit(
     host.check_is_unmanaged()?;
     let is_off = host.secret_file() == Path::new(NONE);
     if host.setting("secret-file").is_none()
-        || is_off && configured.setting("secret-file").is_none()
+        || (is_off && configured.setting("secret-file").is_none())
     {
         return Err(anyhow!("the router has no secret file; `weft init` gives it one").into());
     }
+
     let old = host
         .keyring()?
         .context("the secret file is missing; run `weft join` with a new token")?;
@@ -133,15 +131,14 @@ fn edit(
     if is_off {
         let mut setting = Settings::default();
         setting.set("secret-file", file.display().to_string());
-        installed.put(
-            &host.path,
-            setting.edit(&configured.text()?)?.as_bytes(),
-            0o644,
-        )?;
+        let text = setting.edit(&configured.text()?)?;
+        installed.put(&host.path, text.as_bytes(), 0o644)?;
     }
     installed.commit()?;
+
     Service::new(&host, &context.socket)?.reload_router()?;
-    if !is_done(&cluster::wait(context, RELOAD_TIMEOUT, &is_done)?) {
+    let status = cluster::wait(context, RELOAD_TIMEOUT, &is_done)?;
+    if !is_done(&status) {
         return Err(anyhow!(
             "{} is changed, but the router has not applied it; see `weft status`",
             file.display()

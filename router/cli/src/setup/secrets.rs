@@ -21,18 +21,21 @@ pub(super) enum Offer {
 /// Returns the keys that a host has after an offer. It never gives up the secret of a key that
 /// stays.
 pub(super) fn merge(own: Keyring, offered: Keyring) -> (Keyring, Offer) {
-    let find = |ring: Keyring, key: ClusterKey| {
-        ring.keys()
-            .position(|other| other.public_key() == key.public_key())
+    let is_known = |key: ClusterKey| {
+        own.keys()
+            .any(|other| other.public_key() == key.public_key())
     };
-    let (chosen, offer) = match (
-        find(own, offered.current),
-        offered.previous.map(|key| find(own, key)),
-    ) {
-        (Some(0), Some(None)) => (own, Offer::Current),
-        (Some(0), _) | (None, Some(Some(_))) => (offered, Offer::Current),
-        (Some(_), _) => (own, Offer::Earlier),
-        (None, _) => (offered, Offer::Unrelated),
+    let (chosen, offer) = if offered.current.public_key() == own.current.public_key() {
+        // The offer may end a rotation, but not bring back a key that the host has dropped.
+        let adds_no_key = offered.previous.is_none_or(is_known);
+        (if adds_no_key { offered } else { own }, Offer::Current)
+    } else if is_known(offered.current) {
+        (own, Offer::Earlier)
+    } else if offered.previous.is_some_and(is_known) {
+        // A rotation starts from one of the host's keys.
+        (offered, Offer::Current)
+    } else {
+        (offered, Offer::Unrelated)
     };
     (with_secrets(with_secrets(chosen, own), offered), offer)
 }

@@ -58,6 +58,7 @@ pub(super) struct Service {
     bin: PathBuf,
     /// The directory for the logs of detached processes.
     logs: PathBuf,
+    /// See [`Host::is_default`].
     is_default: bool,
     uses_systemd: bool,
 }
@@ -72,27 +73,32 @@ impl Service {
         } else {
             std::env::current_exe().context("cannot find the path of this binary")?
         };
+        let logs = if is_default {
+            Path::new("/var/log")
+        } else {
+            host.directory()
+        };
         Ok(Self {
             config: host.path.clone(),
             socket: std::path::absolute(socket).context("invalid socket path")?,
             bin: bin.to_owned(),
             router,
-            logs: if is_default {
-                Path::new("/var/log")
-            } else {
-                host.directory()
-            }
-            .to_owned(),
+            logs: logs.to_owned(),
             is_default,
             uses_systemd: is_default && systemd::is_running(),
         })
+    }
+
+    /// Whether the binaries belong to a package.
+    fn is_packaged(&self) -> bool {
+        self.is_default && self.bin == Path::new(PACKAGE_BIN)
     }
 
     /// Installs the binaries and the units of this build. If a package has done that, removes those
     /// of an archive, which would take precedence. Returns whether a file has changed.
     pub(super) fn install(&self, installed: &mut Installed) -> Result<bool> {
         let mut is_changed = false;
-        if self.is_default && self.bin == Path::new(PACKAGE_BIN) {
+        if self.is_packaged() {
             ensure!(
                 have_same_content(Path::new(THIS_BINARY), &self.router),
                 "{PACKAGE_BIN}/{ROUTER} is another build of Weft, and belongs to a package; \
@@ -171,9 +177,10 @@ impl Service {
             return false;
         };
         let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
+        // The router binds its socket at launch, so that file's time is the start of the process.
         modified(&self.config) > modified(&self.socket)
             || !have_same_content(&binary, &self.router)
-            || self.uses_systemd && !self.is_unit(ROUTER, &self.socket)
+            || (self.uses_systemd && !self.is_unit(ROUTER, &self.socket))
     }
 
     /// Whether the Docker plugin runs from another binary than a start would use.
@@ -192,11 +199,11 @@ impl Service {
             .arg("--check")
             .output()
             .context("cannot run the new router")?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success(),
             "the router would not start: {}",
-            last_words(&said)
+            exit_reason(&stderr)
         );
         Ok(())
     }
@@ -223,10 +230,8 @@ impl Service {
             return systemd::last_failure(ROUTER);
         }
         let mut log = fs::File::open(self.log(ROUTER)).ok()?;
-        log.seek(SeekFrom::Start(
-            log.metadata().ok()?.len().saturating_sub(LOG_TAIL),
-        ))
-        .ok()?;
+        let start = log.metadata().ok()?.len().saturating_sub(LOG_TAIL);
+        log.seek(SeekFrom::Start(start)).ok()?;
         let mut tail = Vec::new();
         log.read_to_end(&mut tail).ok()?;
         String::from_utf8_lossy(&tail)
@@ -341,18 +346,19 @@ impl Service {
         if is_listening(socket) {
             return Ok(());
         }
+
         let log = self.log(name);
         installed.create(&log, io::empty(), 0o600)?;
         let mut child = detach(command, &log)?;
         let mut has_ended = false;
         let is_decided = wait(|| {
             has_ended = !matches!(child.try_wait(), Ok(None));
-            has_ended || is_listening(socket) && (name != ROUTER || answers(socket))
+            has_ended || (is_listening(socket) && (name != ROUTER || answers(socket)))
         });
         if has_ended || !is_decided {
             let _ = child.kill().and_then(|()| child.wait());
             let log = fs::read_to_string(&log).unwrap_or_default();
-            bail!("{}", last_words(&log));
+            bail!("{}", exit_reason(&log));
         }
         Ok(())
     }
@@ -401,10 +407,11 @@ impl Service {
     /// Returns a line for each file that Weft has not installed, and that takes precedence over one
     /// of the package.
     pub(super) fn describe_shadows(&self) -> Vec<String> {
-        let has_package = self.is_default && self.bin == Path::new(PACKAGE_BIN);
-        let shadows =
-            archive_files().filter(|path| has_package && path.is_file() && !path.is_symlink());
-        shadows
+        if !self.is_packaged() {
+            return Vec::new();
+        }
+        archive_files()
+            .filter(|path| path.is_file() && !path.is_symlink())
             .map(|path| {
                 format!(
                     "{} hides the package's file; remove it unless you need it",
@@ -421,14 +428,11 @@ impl Service {
 
 /// Returns the paths at which an archive installs what the package has elsewhere.
 fn archive_files() -> impl Iterator<Item = PathBuf> {
-    let units = systemd::is_packaged()
-        .then(systemd::archive_files)
-        .into_iter()
-        .flatten();
-    BINARIES
-        .into_iter()
-        .map(|name| Path::new(LOCAL_BIN).join(name))
-        .chain(units)
+    let mut paths = Vec::from(BINARIES.map(|name| Path::new(LOCAL_BIN).join(name)));
+    if systemd::is_packaged() {
+        paths.extend(systemd::archive_files());
+    }
+    paths.into_iter()
 }
 
 /// Returns a link to the binary of the process that listens on a socket.
@@ -450,6 +454,7 @@ pub(crate) fn listener(name: &str, socket: &Path) -> Result<Option<Pid>> {
     let pid = getsockopt(&stream, PeerCredentials)
         .with_context(|| format!("cannot identify {name}"))?
         .pid();
+    // The kernel reports 0 for a process that this PID namespace cannot see.
     ensure!(
         pid > 0,
         "{name} runs in another PID namespace; stop it there"
@@ -464,10 +469,8 @@ fn terminate(name: &str, socket: &Path) -> Result<()> {
     };
     kill(pid, Signal::SIGTERM).with_context(|| format!("cannot stop {name} (pid {pid})"))?;
     // The socket closes before the locks are released. A process that has exited has no executable.
-    ensure!(
-        wait(|| fs::read_link(format!("/proc/{pid}/exe")).is_err()),
-        "{name} (pid {pid}) does not stop"
-    );
+    let has_exited = wait(|| fs::read_link(format!("/proc/{pid}/exe")).is_err());
+    ensure!(has_exited, "{name} (pid {pid}) does not stop");
     Ok(())
 }
 
@@ -476,7 +479,7 @@ fn have_same_content(one: &Path, other: &Path) -> bool {
 }
 
 /// Returns the reason why a process has ended, given its log.
-fn last_words(log: &str) -> &str {
+fn exit_reason(log: &str) -> &str {
     log.lines().last().map_or("it has logged nothing", |line| {
         line.trim_start_matches("weft: ")
     })
@@ -484,10 +487,10 @@ fn last_words(log: &str) -> &str {
 
 /// Makes a command run like a service, which takes no settings from the environment.
 fn as_service(command: &mut Command) -> &mut Command {
-    for (name, _) in
-        std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"WEFT_"))
-    {
-        command.env_remove(name);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"WEFT_") {
+            command.env_remove(name);
+        }
     }
     command.current_dir("/").stdin(Stdio::null())
 }

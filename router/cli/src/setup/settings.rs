@@ -48,28 +48,23 @@ impl Settings {
                 .get_raw(id)
                 .into_iter()
                 .flatten()
-                .map(|word| word.to_str().map(str::to_owned));
-            self.set_list(
-                &key,
-                words
-                    .collect::<Option<_>>()
-                    .with_context(|| format!("--{key} is not valid UTF-8"))?,
-            );
+                .map(|word| word.to_str().map(str::to_owned))
+                .collect::<Option<_>>()
+                .with_context(|| format!("--{key} is not valid UTF-8"))?;
+            self.set_list(&key, words);
         }
         Ok(())
     }
 
     /// Makes the paths absolute that are relative to `directory`.
     fn resolve_paths(&mut self, directory: &Path) {
-        let paths = self
-            .0
-            .iter_mut()
-            .filter(|(key, _)| PATHS.contains(&key.as_str()));
-        for path in paths
-            .flat_map(|(_, words)| words)
-            .filter(|word| *word != super::NONE)
-        {
-            *path = directory.join(&path).display().to_string();
+        for key in PATHS {
+            let Some(words) = self.0.get_mut(key) else {
+                continue;
+            };
+            for path in words.iter_mut().filter(|word| *word != super::NONE) {
+                *path = directory.join(&path).display().to_string();
+            }
         }
     }
 
@@ -98,20 +93,11 @@ impl Settings {
     /// Keeps the settings that differ from `file`, or from the default where that has none.
     pub(super) fn changes_to(mut self, file: &ConfigFile) -> Self {
         let keys = config_file::keys();
-        let default = |key: &str| match keys.get(key)? {
-            arg if matches!(arg.get_action(), ArgAction::SetTrue) => Some("false".to_owned()),
-            arg => Some(
-                arg.get_default_values()
-                    .first()?
-                    .to_string_lossy()
-                    .into_owned(),
-            ),
-        };
         self.0.retain(|key, words| {
             let found = file
                 .get(key)
                 .map(|found| found.join(","))
-                .or_else(|| default(key));
+                .or_else(|| default_value(keys.get(key)?));
             found != Some(words.join(","))
         });
         self
@@ -123,6 +109,7 @@ impl Settings {
         let mut text = text.to_owned();
         let mut added = String::new();
         for (key, words) in self.iter() {
+            // Each replacement shifts the spans after it, so the text is parsed anew.
             let span = {
                 let table = DeTable::parse(&text).context("the config file is not valid TOML")?;
                 table
@@ -144,10 +131,19 @@ impl Settings {
     }
 }
 
+fn default_value(arg: &clap::Arg) -> Option<String> {
+    if matches!(arg.get_action(), ArgAction::SetTrue) {
+        return Some("false".to_owned());
+    }
+    let value = arg.get_default_values().first()?;
+    Some(value.to_string_lossy().into_owned())
+}
+
 /// Spells the value of a setting in TOML.
 fn value(key: &str, words: &[String]) -> String {
     // A JSON string is also a TOML string.
     let quoted = |word: &String| serde_json::Value::from(word.as_str()).to_string();
+    // A word such as `007` is no TOML number, and stays a string.
     let is_bare = |word: &str| {
         word.parse::<bool>().is_ok()
             || word

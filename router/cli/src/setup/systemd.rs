@@ -35,8 +35,8 @@ const LINKS: [(&str, &str); 2] = [
         "/etc/systemd/system/docker.service.wants/weft-docker.service",
     ),
 ];
-/// The files to install. One for another program is skipped if that program has no directory in
-/// `/etc`.
+/// The files to install: the directory of the program that reads it, the path below that, and the
+/// content. A file is skipped if that directory does not exist.
 const FILES: [(&str, &str, &str); 8] = [
     ("/etc", "tmpfiles.d/weft.conf", packaged!("weft.tmpfiles")),
     (
@@ -126,11 +126,12 @@ pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
         )?;
         run(&["systemd-sysusers", SYSUSERS])?;
     }
+
     let mut is_changed = false;
-    for (program, path, text) in FILES
-        .into_iter()
-        .filter(|(program, ..)| Path::new(program).is_dir())
-    {
+    for (program, path, text) in FILES {
+        if !Path::new(program).is_dir() {
+            continue;
+        }
         let text = text.replace("=/usr/bin/", &format!("={}/", bin.display()));
         let path = Path::new(program).join(path);
         // A symbolic link is how systemd masks a unit.
@@ -141,8 +142,10 @@ pub(super) fn install(bin: &Path, installed: &mut Installed) -> Result<bool> {
     if is_changed {
         read_units()?;
         for (unit, reload) in RELOADS {
-            // `weft doctor` reports a manager that still interferes.
-            let _ = run(&["systemctl", "is-active", unit]).and_then(|_| run(reload));
+            if run(&["systemctl", "is-active", unit]).is_ok() {
+                // `weft doctor` reports a manager that still interferes.
+                let _ = run(reload);
+            }
         }
     }
     Ok(is_changed)
@@ -166,44 +169,47 @@ pub(super) fn uninstall(installed: Installed) -> Result<()> {
         // The service has given this file to its group, whose ID becomes free.
         let _ = std::os::unix::fs::chown("/run/xtables.lock", None, Some(0));
         run(&["userdel", USER])?;
-        let _ = run(&["groupdel", USER]); // Most systems remove the group with its user.
+        // Most systems have removed the group with its user.
+        let _ = run(&["groupdel", USER]);
     }
     installed.remove_all()?;
     read_units()
 }
 
-/// Runs `systemctl` with a verb for a service. The error holds the last words of a service that has
-/// failed.
+/// Runs `systemctl` with a verb for a service. If the service fails, the error is the one that it
+/// has logged.
 pub(super) fn control(verb: &[&str], name: &str) -> Result<()> {
-    run(&[&["systemctl"], verb, &[name]].concat())
-        .map(drop)
-        .map_err(|error| {
-            let _ = run(&["journalctl", "--sync"]);
-            let log = run(&[
-                "journalctl",
-                "--unit",
-                name,
-                "--since=-2min",
-                "--output=cat",
-            ])
-            .unwrap_or_default();
-            let reason = log
-                .lines()
-                .rev()
-                .find_map(|line| line.strip_prefix("weft: "));
-            reason.map_or(error, |reason| anyhow::anyhow!("{reason}"))
-        })
+    let Err(error) = run(&[&["systemctl"], verb, &[name]].concat()) else {
+        return Ok(());
+    };
+
+    // journald may not have written the service's last lines yet.
+    let _ = run(&["journalctl", "--sync"]);
+    let query = [
+        "journalctl",
+        "--unit",
+        name,
+        "--since=-2min",
+        "--output=cat",
+    ];
+    let log = run(&query).unwrap_or_default();
+    match fatal_error(&log) {
+        Some(reason) => anyhow::bail!("{reason}"),
+        None => Err(error),
+    }
+}
+
+/// Returns the last error in a log with which `weft` has exited.
+fn fatal_error(log: &str) -> Option<&str> {
+    log.lines()
+        .rev()
+        .find_map(|line| line.strip_prefix("weft: "))
 }
 
 /// Returns why the last run of a service has failed; `None` if it has not.
 pub(super) fn last_failure(name: &str) -> Option<String> {
-    let properties = run(&[
-        "systemctl",
-        "show",
-        "--property=Result,ExecMainStatus,InvocationID",
-        name,
-    ])
-    .ok()?;
+    let selection = "--property=Result,ExecMainStatus,InvocationID";
+    let properties = run(&["systemctl", "show", selection, name]).ok()?;
     let property = |key: &str| {
         properties
             .lines()
@@ -212,52 +218,38 @@ pub(super) fn last_failure(name: &str) -> Option<String> {
     let result = property("Result").filter(|result| *result != "success")?;
     let invocation = format!("_SYSTEMD_INVOCATION_ID={}", property("InvocationID")?);
     let log = run(&["journalctl", &invocation, "--lines=20", "--output=cat"]).unwrap_or_default();
-    Some(
-        match log
-            .lines()
-            .rev()
-            .find_map(|line| line.strip_prefix("weft: "))
-        {
-            Some(reason) => reason.to_owned(),
-            None => format!(
-                "{result}, status {}; see `journalctl -u {name}`",
-                property("ExecMainStatus")?
-            ),
-        },
-    )
+    if let Some(reason) = fatal_error(&log) {
+        return Some(reason.to_owned());
+    }
+    let status = property("ExecMainStatus")?;
+    Some(format!(
+        "{result}, status {status}; see `journalctl -u {name}`"
+    ))
 }
 
 /// Whether the router is a service whose user may not read a file. Only root can find that out.
 pub(super) fn is_denied(file: &Path) -> bool {
+    if !is_running() || !nix::unistd::geteuid().is_root() {
+        return false;
+    }
     let file = file.to_string_lossy();
-    let is_unreadable = [
-        "setpriv",
-        "--reuid",
-        USER,
-        "--regid",
-        USER,
-        "--init-groups",
-        "test",
-        "!",
-        "-r",
-        &file,
-    ];
+    let mut test = vec!["setpriv", "--reuid", USER, "--regid", USER, "--init-groups"];
+    // The test is negated, so that a failure of `setpriv` itself does not count as a denial.
+    test.extend(["test", "!", "-r", &file]);
+    if run(&test).is_err() {
+        return false;
+    }
     // A drop-in may have changed the user.
-    let has_own_user = || {
-        run(&["systemctl", "show", "--property=User", "--value", "weft"])
-            .is_ok_and(|user| user.trim() == USER)
-    };
-    is_running()
-        && nix::unistd::geteuid().is_root()
-        && run(&is_unreadable).is_ok()
-        && has_own_user()
+    run(&["systemctl", "show", "--property=User", "--value", "weft"])
+        .is_ok_and(|user| user.trim() == USER)
 }
 
 /// Stops a service, and keeps it from starting at boot.
 pub(super) fn disable(name: &str) -> Result<()> {
     if has_unit(name) {
         run(&["systemctl", "disable", "--now", name])?;
-        let _ = run(&["systemctl", "reset-failed", name]); // This fails if systemd has already unloaded the unit.
+        // This fails if systemd has already unloaded the unit.
+        let _ = run(&["systemctl", "reset-failed", name]);
     }
     Ok(())
 }
@@ -269,16 +261,15 @@ fn has_user() -> bool {
 /// Runs a program and returns its output. systemd limits how long its own commands take.
 pub(super) fn run(words: &[&str]) -> Result<String> {
     let line = words.join(" ");
+    // `userdel` is in an `sbin` directory, which the caller's `PATH` may lack.
     let path = format!(
         "{}:/usr/sbin:/usr/bin:/sbin:/bin",
         std::env::var("PATH").unwrap_or_else(|_| "/bin".to_owned())
     );
-    let mut command = Command::new(words[0]);
-    command
+    let output = Command::new(words[0])
         .args(&words[1..])
         .env("PATH", path)
-        .stdin(Stdio::null());
-    let output = command
+        .stdin(Stdio::null())
         .output()
         .with_context(|| format!("cannot run `{line}`"))?;
     ensure!(

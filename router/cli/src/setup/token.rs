@@ -57,6 +57,12 @@ struct Contact {
     site: Option<String>,
 }
 
+/// Returns the keys of all settings that a token carries.
+fn shared_keys() -> impl Iterator<Item = &'static str> {
+    let fixed = FIXED.into_iter().map(|(key, _)| key);
+    fixed.chain(INHERITED).chain(OF_SITE)
+}
+
 /// Decodes any bytes as the text and as the content of a join token.
 ///
 /// # Panics
@@ -72,10 +78,8 @@ pub fn fuzz_token(bytes: &[u8]) {
         };
         let _ = token.check_time(Duration::from_secs(1 << 31));
         let _ = token.complete(&mut Settings::default(), &ConfigFile::default(), false);
-        assert!(
-            weft_gossip::schema::decode(&weft_gossip::schema::encode(&token), usize::MAX)
-                == Ok(token)
-        );
+        let encoded = weft_gossip::schema::encode(&token);
+        assert!(weft_gossip::schema::decode(&encoded, usize::MAX) == Ok(token));
     }
 }
 
@@ -94,13 +98,17 @@ impl JoinToken {
         let Response::Token(issued) = context.call(&key_file.wrap(request))? else {
             return Err(CliError::Unexpected);
         };
+
         let mut keyring = parse_keyring(&issued.keyring.0)?;
         if new.admin {
+            // The router returns public keys, so the secrets come from a file.
             let own = match &key_file.0 {
                 Some(text) => Some(parse_keyring(text)?),
                 None => host.keyring()?,
             };
-            keyring = own.map_or(keyring, |own| secrets::with_secrets(keyring, own));
+            if let Some(own) = own {
+                keyring = secrets::with_secrets(keyring, own);
+            }
             if !secrets::is_secret(keyring.current) {
                 return Err(anyhow!(
                     "{} does not have the secret that the router uses",
@@ -123,12 +131,7 @@ impl JoinToken {
             .as_ref()
             .context("this router belongs to no cluster yet; see `weft status`")?;
         let mut settings = Settings::default();
-        for key in FIXED
-            .map(|(key, _)| key)
-            .into_iter()
-            .chain(INHERITED)
-            .chain(OF_SITE)
-        {
+        for key in shared_keys() {
             if let Some(words) = host.config.get(key) {
                 settings.set_list(key, words.to_vec());
             }
@@ -136,6 +139,7 @@ impl JoinToken {
         if let Some(mtu) = status.mtu {
             settings.set("mtu", mtu.to_string());
         }
+
         let near = issued
             .this_site
             .into_iter()
@@ -241,6 +245,7 @@ impl JoinToken {
                 .map(|words| words.join(","))
         };
         let shared = |key: &str| self.settings.get(key).map(|words| words.join(","));
+
         let id = self.cluster.to_string();
         ensure!(
             own(flags, "cluster-id").is_none_or(|own| own == id),
@@ -261,28 +266,31 @@ impl JoinToken {
             }
         }
         // A member may differ for a while, because the cluster's MTU changes on one host at a time.
-        if let Some((own, shared)) = own(flags, "mtu").zip(shared("mtu")).filter(|_| !is_member) {
+        if !is_member
+            && let Some(own) = own(flags, "mtu")
+            && let Some(shared) = shared("mtu")
+        {
             ensure!(
                 own == shared,
                 "'mtu' must be the same on every host: the cluster has {shared}, not {own}"
             );
         }
+
         let site = shared("site").unwrap_or_else(|| "default".to_owned());
         let other_site = own(flags, "site").filter(|own| *own != site);
         // A host that is set up keeps its settings, whatever the issuer has changed since.
         if !is_member {
-            let of_site = OF_SITE.into_iter().filter(|_| other_site.is_none());
-            for key in FIXED
-                .map(|(key, _)| key)
-                .into_iter()
-                .chain(INHERITED)
-                .chain(of_site)
-            {
-                if let Some(words) = self.settings.get(key).filter(|_| own(flags, key).is_none()) {
+            for key in shared_keys() {
+                let applies = other_site.is_none() || !OF_SITE.contains(&key);
+                if applies
+                    && own(flags, key).is_none()
+                    && let Some(words) = self.settings.get(key)
+                {
                     flags.set_list(key, words.to_vec());
                 }
             }
         }
+
         if flags.get("peers").is_some() {
             return Ok(Vec::new());
         }
@@ -311,6 +319,8 @@ impl JoinToken {
             );
             return Ok(targets);
         }
+
+        // Between sites, only gateways connect, over QUIC.
         let gateways = self.peers.iter().filter(|peer| peer.is_gateway);
         let targets: Vec<String> = gateways
             .map(|peer| Target::quic(peer.address).to_string())

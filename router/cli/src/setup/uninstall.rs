@@ -58,14 +58,11 @@ pub(crate) fn run(
     }
 
     let mut lines = Vec::new();
-    if let Some(docker) = Docker::find().filter(|_| host.is_default()) {
-        match remove_networks(
-            context,
-            &docker,
-            &service,
-            &mut installed,
-            is_running && !force,
-        ) {
+    if let Some(docker) = Docker::find()
+        && host.is_default()
+    {
+        let needs_heir = is_running && !force;
+        match remove_networks(context, &docker, &service, &mut installed, needs_heir) {
             Ok(removed) => lines.extend(removed),
             Err(error) if force => lines.push(format!("did not remove Docker's networks: {error}")),
             Err(error) => return Err(error),
@@ -78,6 +75,7 @@ pub(crate) fn run(
             Err(error) => return Err(error),
         }
     }
+
     service.stop_router()?;
     // The service cannot remove its own state directory, and a stopped router has removed nothing.
     daemon::offline_reset(&router.state_dir, &router.bridge)?;
@@ -91,11 +89,10 @@ pub(crate) fn run(
         }
         lines.extend(cni::uninstall_default(&context.socket)?);
     }
+
     files::remove(&host.path)?;
     // A secret in another place is the user's own file.
-    if host.setting("secret-file").is_some()
-        && host.secret_file() == host.directory().join("secret")
-    {
+    if host.setting("secret-file").is_some() && host.secret_file() == host.default_secret_file() {
         files::remove(&host.secret_file())?;
     }
     service.uninstall(installed)?;
@@ -116,11 +113,10 @@ fn remove_networks(
     needs_heir: bool,
 ) -> Result<Vec<String>, CliError> {
     let mut networks = docker.networks()?;
-    if needs_heir
-        && networks
-            .iter()
-            .any(|network| network.containers().next().is_some())
-    {
+    let has_containers = networks
+        .iter()
+        .any(|network| network.containers().next().is_some());
+    if needs_heir && has_containers {
         let peers = peer::status(context)?.peers;
         if !peers.is_empty() && !peers.iter().any(|peer| peer.reachable) {
             return Err(CliError::Api(ApiError::not_now(
@@ -132,9 +128,9 @@ fn remove_networks(
     if !networks.is_empty() {
         service.start_plugin(installed)?;
     }
-    networks
-        .iter()
-        .try_for_each(|network| docker.remove(network))?;
+    for network in &networks {
+        docker.remove(network)?;
+    }
     if installed.contains(Path::new(OWNS_GATEWAY_BRIDGE))
         && let Some(bridge) = docker.unused_gateway_bridge()?
     {

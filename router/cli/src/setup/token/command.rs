@@ -19,9 +19,9 @@ pub(crate) fn run(
     command: Option<TokenCommand>,
     new: &NewToken,
 ) -> Result<ExitCode, CliError> {
-    if command.is_some()
-        && (new.ttl.is_some() || new.reusable || new.admin || new.signing.key_file.is_some())
-    {
+    let has_flags =
+        new.ttl.is_some() || new.reusable || new.admin || new.signing.key_file.is_some();
+    if command.is_some() && has_flags {
         return Err(CliError::Usage(
             "the flags before the subcommand are only for a new token".to_owned(),
         ));
@@ -33,12 +33,8 @@ pub(crate) fn run(
             .json(&serde_json::json!({ "tokens": peer::tokens(context)? }))?,
         Some(TokenCommand::List) => context.output.text(&table(&peer::tokens(context)?))?,
         Some(TokenCommand::Revoke { id, signing }) => {
-            let response = context.call(
-                &signing
-                    .read()?
-                    .wrap(Request::TokenRevoke { id: id.to_string() }),
-            )?;
-            return context.show(response);
+            let request = Request::TokenRevoke { id: id.to_string() };
+            return context.call_and_show(&signing.read()?.wrap(request));
         }
     }
     Ok(ExitCode::Done)
@@ -53,7 +49,11 @@ fn issue(context: &mut Context<'_>, new: &NewToken) -> Result<(), CliError> {
     }
     let terms = token.terms();
     if context.json {
-        return context.output.json(&serde_json::json!({ "token": token.encode(), "id": terms.id.to_string(), "expires": terms.expires }));
+        return context.output.json(&serde_json::json!({
+            "token": token.encode(),
+            "id": terms.id.to_string(),
+            "expires": terms.expires,
+        }));
     }
     context.output.text(&format!("{}\n", token.encode()))
 }
@@ -71,10 +71,8 @@ fn table(tokens: &[ListedToken]) -> String {
         };
         let state = match token.state {
             TokenState::Open => {
-                format!(
-                    "open for {}",
-                    span(token.expires.saturating_sub(clock::unix_time().as_secs()))
-                )
+                let remaining = token.expires.saturating_sub(clock::unix_time().as_secs());
+                format!("open for {}", span(remaining))
             }
             TokenState::Used => "used".to_owned(),
             TokenState::Expired => "expired".to_owned(),
@@ -85,16 +83,12 @@ fn table(tokens: &[ListedToken]) -> String {
             .iter()
             .map(|host| host.nickname.as_str())
             .collect();
-        table.row([
-            token.id.clone(),
-            admits,
-            state,
-            if hosts.is_empty() {
-                "-".to_owned()
-            } else {
-                hosts.join(", ")
-            },
-        ]);
+        let joined = if hosts.is_empty() {
+            "-".to_owned()
+        } else {
+            hosts.join(", ")
+        };
+        table.row([token.id.clone(), admits, state, joined]);
     }
     table.render(&[])
 }

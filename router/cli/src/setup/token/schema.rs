@@ -65,6 +65,7 @@ impl Schema for JoinToken {
         }
         let mut settings = Settings::default();
         for setting in wire.settings {
+            // A later version requires agreement on a setting that this one cannot check.
             if setting.is_fixed && !is_fixed(&setting.key) {
                 return Err(Unreadable);
             }
@@ -185,7 +186,10 @@ mod tests {
 
     proptest! {
             #[test]
-            fn a_mutated_token_is_refused_or_reads_back(edits in vec(any::<(usize, u8)>(), 0..4), tail in vec(any::<u8>(), 0..4)) {
+            fn a_mutated_token_is_refused_or_reads_back(
+                edits in vec(any::<(usize, u8)>(), 0..4),
+                tail in vec(any::<u8>(), 0..4),
+            ) {
                 let mut bytes = [schema::encode(&example()), tail].concat();
                 let length = bytes.len();
                 for (at, byte) in edits {
