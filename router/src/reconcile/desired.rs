@@ -4,15 +4,15 @@
 //! marks in [`Changed`] the parts that may be out of date, and the reconciler's `apply` writes
 //! these:
 //!
-//! | change | mark | what is written |
-//! |---|---|---|
-//! | rules or policies of containers | `tables` | [`DesiredKernel::tables`] |
-//! | a remote container that a policy names | `address_sets` | its elements in the policy table |
-//! | a remote backend or egress client of a VIP | `backends` | the same, and the VIP tables |
-//! | a peer's address, or whether it may use fastpath | `tables` | the tables, including [`DesiredKernel::filter`] |
-//! | anything about a peer | `peers` | the FDB entries of this peer |
-//! | the bridge, such as netfilter for the first policy | `links` | the tables, and [`DesiredKernel::interfaces`] |
-//! | another process removes an FDB or neighbour entry | `entries` | what a dump of all entries lacks |
+//! - `tables`, for the rules or policies of containers, and for a peer's address or permission to
+//!   use fastpath: [`DesiredKernel::tables`], including [`DesiredKernel::filter`].
+//! - `address_sets`, for a remote container that a policy names: its elements in the policy table.
+//! - `backends`, for a remote backend or egress client of a VIP: the same, and the VIP tables.
+//! - `peers`, for anything about a peer: the FDB entries of this peer.
+//! - `links`, for the bridge, as when the first policy enables netfilter on it: the tables, and
+//!   [`DesiredKernel::interfaces`].
+//! - `entries`, when another process removes an FDB or neighbour entry: what a dump of all entries
+//!   lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -65,17 +65,16 @@ impl DesiredHost {
                 "restart a Docker container, or repeat `weft attach` for a namespace"
             }
         };
-        let problems = stale
-            .into_iter()
-            .map(|((ifname, found, wanted), mut names)| {
-                names.sort_unstable();
-                let names = names.join(", ");
-                let text = format!(
-                    "MTU {found} instead of {wanted} on {ifname} of {names}: large packets are lost"
-                );
-                Problem::error(Code::ContainerMtu, names, text, remedy)
-            });
-        problems.collect()
+        let mut problems = Vec::new();
+        for ((ifname, found, wanted), mut names) in stale {
+            names.sort_unstable();
+            let names = names.join(", ");
+            let text = format!(
+                "MTU {found} instead of {wanted} on {ifname} of {names}: large packets are lost"
+            );
+            problems.push(Problem::error(Code::ContainerMtu, names, text, remedy));
+        }
+        problems
     }
 
     /// Whether `other` has a different bridge, bridge addresses or bridge settings. Container ports
@@ -86,6 +85,7 @@ impl DesiredHost {
             neighbours: BTreeMap::new(),
             ..links.clone()
         };
+        // VIPs need the containers' non-Weft interfaces, which are discovered with the links.
         bridge(&self.links) != bridge(&other.links)
             || self.rules.vips.has_ingress_or_egress() != other.rules.vips.has_ingress_or_egress()
     }
@@ -212,13 +212,12 @@ impl DesiredKernel {
         // The bridge would answer ARP requests for a local address with the MAC address of its
         // former, remote user.
         for address in &host.rules.local_addresses {
-            changed.entries |= self
-                .inherited
-                .neighbours
-                .remove(&(*address).into())
-                .is_some();
+            let stale = self.inherited.neighbours.remove(&(*address).into());
+            changed.entries |= stale.is_some();
         }
-        let (before, after) = (std::mem::replace(&mut self.local, host), &self.local);
+
+        let before = std::mem::replace(&mut self.local, host);
+        let after = &self.local;
         if before.links.neighbours != after.links.neighbours {
             // An entry from the previous run must not outlive its container.
             self.inherited
@@ -228,6 +227,7 @@ impl DesiredKernel {
                 .old_local_neighbours
                 .get_or_insert_with(|| before.links.neighbours.clone());
         }
+
         changed.tables |= before.rules != after.rules || before.enforcement != after.enforcement;
         changed.tables |= before.policy_hash != after.policy_hash;
         changed.vips |= before.rules.vips != after.rules.vips;
@@ -236,6 +236,8 @@ impl DesiredKernel {
         changed.subnets |= before.rules.subnets != after.rules.subnets;
         changed.links |= before.needs_other_bridge(after);
         changed.settings |= Needs::of(&before.host, &before.links, &before.rules) != self.needs();
+
+        // A port comes back up in the link sync, after its rules. Going down is a step of its own.
         let is_reconnected = |(id, port): (&PortId, &ContainerPort)| {
             !port.up && after.links.ports.get(id).is_some_and(|port| port.up)
         };
@@ -251,6 +253,7 @@ impl DesiredKernel {
         after: Option<Remote>,
         changed: &mut Changed,
     ) {
+        // The peer's record supersedes what the previous run left for it.
         if self.inherited != Fdb::default() {
             self.inherited.forget(&self.remotes.entries_of(&[id]));
         }
@@ -258,6 +261,8 @@ impl DesiredKernel {
         // fastpath permission.
         let source = |remote: &Remote| (remote.allows_fastpath, remote.address, remote.source);
         changed.tables |= before.as_ref().map(source) != after.as_ref().map(source);
+
+        // If a peer changes twice in one batch, the kernel still has its state before the first.
         let (_, newest) = changed.peers.entry(id).or_insert((before, None));
         *newest = after;
     }
@@ -267,13 +272,17 @@ impl DesiredKernel {
         match notification {
             KernelNotification::Links => changed.links = true,
             KernelNotification::Firewall => {
-                (changed.tables, changed.other_firewalls) = (true, true)
+                changed.tables = true;
+                changed.other_firewalls = true;
             }
             KernelNotification::Route(destination) => {
                 changed.routes |= self.needs().is_affected_by(destination);
                 changed.routes |= self.local.rules.subnets.is_affected_by(destination);
             }
-            KernelNotification::RoutingRule => (changed.routes, changed.vips) = (true, true),
+            KernelNotification::RoutingRule => {
+                changed.routes = true;
+                changed.vips = true;
+            }
             // Resync only if the FDB entry is still needed: the reconciler itself removes entries
             // whenever a remote container is detached.
             KernelNotification::EntryRemoved(mac) => {
@@ -292,6 +301,9 @@ impl DesiredKernel {
 
     /// Returns the remote MAC addresses whose IP addresses may have moved without notice: those of
     /// the peers whose uplink or unpinned endpoints have changed, or all in a resync.
+    ///
+    /// An endpoint is unpinned if it is announced without IP addresses, so that it has no permanent
+    /// neighbour entries.
     #[must_use]
     pub fn unpinned_macs(&self, changed: &Changed) -> BTreeSet<MacAddr> {
         fn unpinned(remote: &Remote) -> impl Iterator<Item = MacAddr> {
@@ -304,14 +316,18 @@ impl DesiredKernel {
         if changed.resolved {
             return self.remotes.peers().values().flat_map(unpinned).collect();
         }
-        let concerned = changed.peers.values().filter_map(|(before, after)| {
-            let after = after.as_ref()?;
-            let differs = |before: &Remote| {
+
+        let mut macs = BTreeSet::new();
+        for (before, after) in changed.peers.values() {
+            let Some(after) = after else { continue };
+            let differs = before.as_ref().is_none_or(|before| {
                 before.uplink != after.uplink || unpinned(before).ne(unpinned(after))
-            };
-            before.as_ref().is_none_or(differs).then_some(after)
-        });
-        concerned.flat_map(unpinned).collect()
+            });
+            if differs {
+                macs.extend(unpinned(after));
+            }
+        }
+        macs
     }
 
     /// Returns the MAC address of the container that has an IPv4 address, on any host.
@@ -335,9 +351,12 @@ impl DesiredKernel {
         let mut changes = Fdb::changes_for(&changed.peers, self.local.links.mac);
         // An address that has moved to this host or away from it keeps the entry of its new
         // container.
-        changes.retain(
-            |entry| !matches!(entry, Entry::Neighbour { address, .. } if local.contains_key(address)),
-        );
+        changes.retain(|entry| {
+            let Entry::Neighbour { address, .. } = entry else {
+                return true;
+            };
+            !local.contains_key(address)
+        });
         if let Some(old) = &changed.old_local_neighbours {
             let [mut before, after] = [old, local].map(|all| Fdb {
                 neighbours: all.clone(),
@@ -392,9 +411,11 @@ impl DesiredKernel {
     /// Discards the FDB entries and native routing neighbours that the previous run left for still
     /// unknown peers.
     pub fn forget_inherited(&mut self, changed: &mut Changed) {
-        changed.entries |= std::mem::take(&mut self.inherited) != Fdb::default();
+        changed.entries |= self.inherited != Fdb::default();
+        self.inherited = Fdb::default();
         if let Some(native) = &mut self.native {
-            changed.entries |= !std::mem::take(&mut native.neighbours).is_empty();
+            changed.entries |= !native.neighbours.is_empty();
+            native.neighbours.clear();
         }
     }
 
@@ -423,13 +444,11 @@ impl DesiredKernel {
             .iter()
             .filter(|(_, remote)| remote.address.is_ipv6());
         let remotes = over_ipv6.map(|(id, remote)| {
-            (
-                *id,
-                Remote {
-                    endpoints: BTreeMap::new(),
-                    ..*remote
-                },
-            )
+            let without_endpoints = Remote {
+                endpoints: BTreeMap::new(),
+                ..*remote
+            };
+            (*id, without_endpoints)
         });
         Desired {
             vxlan,
@@ -464,8 +483,12 @@ impl DesiredKernel {
         let mut old = NativeRouting::new(interface.clone(), *range, *device);
         let mut new = old.clone();
         for (id, (before, after)) in &changed.peers {
-            before.iter().for_each(|remote| old.add(*id, remote));
-            after.iter().for_each(|remote| new.add(*id, remote));
+            if let Some(remote) = before {
+                old.add(*id, remote);
+            }
+            if let Some(remote) = after {
+                new.add(*id, remote);
+            }
         }
         Some([old, new])
     }
@@ -475,14 +498,14 @@ impl DesiredKernel {
     pub fn tables<'a>(
         &'a self,
         filter: &'a Filter,
-        shares: Option<ConntrackLimits>,
+        limits: Option<ConntrackLimits>,
     ) -> Vec<OwnTable<'a>> {
         tables(
             &self.local.links.bridge,
             Some(filter),
             &self.local.rules,
             &self.local.enforcement,
-            shares,
+            limits,
         )
     }
 
@@ -490,21 +513,18 @@ impl DesiredKernel {
     /// frames.
     #[must_use]
     pub fn filter(&self) -> Filter {
-        let Self {
-            ports, listen, vni, ..
-        } = *self;
+        let ports = self.ports;
+        let DesiredHost { links, rules, .. } = &self.local;
+
         let mut filter = Filter::new(ports.vxlan);
+        if self.vni.is_none() {
+            filter.vxlan_port = None;
+        }
         filter.mesh_tcp.insert(ports.mesh);
         filter.mesh_udp.extend([ports.mesh, ports.vxlan]);
         filter.sources = weft_fastpath::sources(self.remotes.peers().values(), &self.inherited);
-        filter.destination = listen;
-        let Desired {
-            bridge,
-            ranges,
-            addresses,
-            ..
-        } = &self.local.links;
-        let rules = &self.local.rules;
+        filter.destination = self.listen;
+
         filter.outbound.exits = rules.subnets.admitted().collect();
         filter.outbound.hidden = rules.is_hidden.then(|| Hidden {
             name_server: rules.local_ports.and_then(|ports| ports.name_server),
@@ -520,14 +540,10 @@ impl DesiredKernel {
                 .is_some_and(|masquerade| masquerade.outward),
             serves_egress: !rules.vips.egress.is_empty(),
         });
-        filter.inbound = Inbound::new(
-            bridge,
-            ranges,
-            addresses,
-            &Vec::from_iter(rules.subnets.approved()),
-        );
+
+        let approved = Vec::from_iter(rules.subnets.approved());
+        filter.inbound = Inbound::new(&links.bridge, &links.ranges, &links.addresses, &approved);
         filter.inbound.has_subnet_clients = !rules.subnets.clients.is_empty();
-        filter.vxlan_port = filter.vxlan_port.filter(|_| vni.is_some());
         filter
     }
 }

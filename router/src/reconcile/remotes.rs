@@ -39,18 +39,19 @@ impl Remotes {
             let id = RemoteId(peer.as_u64());
             if self.peers.get(&id) != after.as_ref() {
                 let before = self.peers.remove(&id);
-                self.peers.extend(after.clone().map(|remote| (id, remote)));
+                if let Some(remote) = &after {
+                    self.peers.insert(id, remote.clone());
+                }
                 changed.insert(id, (before, after));
             }
         }
         self.entries.apply(&Fdb::changes_for(&changed, self.own));
         // A host that comes back under a new name shares its flood entry with its former self.
-        if changed.values().any(|(before, after)| {
-            before
-                .as_ref()
-                .and_then(flood)
-                .is_some_and(|to| after.as_ref().and_then(flood) != Some(to))
-        }) {
+        let has_removed_flood = changed.values().any(|(before, after)| {
+            let old = before.as_ref().and_then(flood);
+            old.is_some() && old != after.as_ref().and_then(flood)
+        });
+        if has_removed_flood {
             self.entries.floods = self.peers.values().filter_map(flood).collect();
         }
         changed
@@ -68,18 +69,17 @@ impl Remotes {
 
     /// Returns the entries of some peers.
     pub(super) fn entries_of(&self, peers: &[RemoteId]) -> Fdb {
-        Fdb::of(
-            peers
-                .iter()
-                .filter_map(|id| Some((*id, self.peers.get(id)?))),
-            Some(self.own),
-        )
+        let known = peers
+            .iter()
+            .filter_map(|id| Some((*id, self.peers.get(id)?)));
+        Fdb::of(known, Some(self.own))
     }
 
     /// Whether a VXLAN device needs an entry from `mac` to `vtep`. The flood entries have the
     /// all-zero address.
     pub(super) fn needs_vtep(&self, mac: MacAddr, vtep: IpAddr) -> bool {
         let wanted = if mac == MacAddr::ZERO {
+            // The entries are sorted by address, so this finds the VTEP with any port.
             self.entries.floods.range(SocketAddr::new(vtep, 0)..).next()
         } else {
             self.entries.hosts.get(&(Underlay::of(vtep), mac))

@@ -2,7 +2,7 @@
 //! applied.
 //!
 //! ```text
-//!  containers, policies, peers ──► UpdateTracker ──► KernelUpdate ──► reconciler (`io/reconciler.rs`)
+//!  containers, policies, peers ──► UpdateTracker ──► KernelUpdate ──► reconciler
 //!                                        ▲                                 │
 //!                                        └────────── KernelStatus ◄────────┘
 //! ```
@@ -98,24 +98,27 @@ impl KernelStatus {
 
     /// Returns whether a component is in the desired state, or the message of its first problem.
     pub(crate) fn check(&self, part: Component) -> Result<(), String> {
-        self.problems
-            .of(part)
-            .map_or(Ok(()), |problem| Err(problem.message.clone()))
+        match self.problems.of(part) {
+            Some(problem) => Err(problem.message.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether VXLAN works, or why not; `None` if it is disabled or could not be tried.
     pub(crate) fn fastpath(&self) -> Option<Result<(), String>> {
-        self.check(Component::Fastpath)
-            .map(|()| self.has_vxlan.then_some(()))
-            .transpose()
+        match self.check(Component::Fastpath) {
+            Ok(()) if !self.has_vxlan => None,
+            result => Some(result),
+        }
     }
 
     /// Returns the NIC for native routing, or why there is none; `None` if it is disabled or could
     /// not be tried.
     pub(crate) fn native(&self) -> Option<Result<Nic, String>> {
-        self.check(Component::Native)
-            .map(|()| self.nic.clone())
-            .transpose()
+        match self.check(Component::Native) {
+            Ok(()) => self.nic.clone().map(Ok),
+            Err(why) => Some(Err(why)),
+        }
     }
 }
 
@@ -161,6 +164,7 @@ pub(crate) struct UpdateTracker {
     /// Whether this host's links or firewall may have changed since the last update was sent.
     host_changed: bool,
     next: KernelUpdate,
+    /// The held calls, each with the generation that it waits for.
     waiting: Vec<(u64, CallId, Pending)>,
     status: Option<KernelStatus>,
 }
@@ -206,7 +210,7 @@ impl UpdateTracker {
     /// Forces an update with this host's links and rules, and holds a call until the reconciler has
     /// applied it.
     pub(crate) fn answer_when_applied(&mut self, call: CallId, answer: Pending) {
-        self.waiting.push((self.sent + 1, call, answer));
+        self.waiting.push((self.next_generation(), call, answer));
         self.change_host();
     }
 
@@ -264,11 +268,10 @@ impl UpdateTracker {
     }
 
     fn log_new_problems(&self, status: &KernelStatus) {
-        for (_, problem) in status
-            .problems
-            .iter()
-            .filter(|(_, problem)| !self.knows(problem))
-        {
+        for (_, problem) in status.problems.iter() {
+            if self.knows(problem) {
+                continue;
+            }
             tracing::warn!(code = %problem.code, remedy = %problem.remedy, "{}", problem.message);
         }
     }

@@ -95,7 +95,9 @@ fn removal_causes_a_dump(desired: &DesiredKernel, entry: Entry) -> bool {
 
 proptest! {
     #[test]
-    fn updates_lead_to_the_full_state_and_only_foreign_removals_cause_a_dump(batches in vec(vec(update(), 1..3), 1..20)) {
+    fn updates_lead_to_the_full_state_and_only_foreign_removals_cause_a_dump(
+        batches in vec(vec(update(), 1..3), 1..20),
+    ) {
         let mut desired = alone();
         let mut kernel = Fdb::default();
         for batch in batches {
@@ -109,7 +111,12 @@ proptest! {
             prop_assert_eq!(&kernel, &full.fdb());
             prop_assert_eq!(&kernel, desired.remotes.entries());
             prop_assert_eq!(desired.interfaces(true).links(), full.links());
-            prop_assert!(!changes.removals.iter().any(|entry| removal_causes_a_dump(&desired, *entry)));
+            prop_assert!(
+                !changes
+                    .removals
+                    .iter()
+                    .any(|entry| removal_causes_a_dump(&desired, *entry))
+            );
             prop_assert!(kernel.entries().all(|entry| removal_causes_a_dump(&desired, entry)));
         }
     }

@@ -60,9 +60,6 @@ impl BridgeClaim {
                 _name: Some(listener),
             }),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                let is_router = |owner: &UnixCredentials| {
-                    [0, UnixCredentials::new().uid()].contains(&owner.uid())
-                };
                 let Some(router) = owner(&name).filter(is_router) else {
                     tracing::warn!(
                         "another process has bound the socket @{name}, so a second router on this \
@@ -89,16 +86,18 @@ impl BridgeClaim {
     }
 }
 
+/// Whether a process runs as root or as our own user.
+fn is_router(process: &UnixCredentials) -> bool {
+    process.uid() == 0 || process.uid() == UnixCredentials::new().uid()
+}
+
 /// Returns the credentials of the process that listens on `name`; `None` if there is none or its
 /// backlog is full.
 fn owner(name: &str) -> Option<UnixCredentials> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let probe = socket(AddressFamily::Unix, SockType::Stream, flags, None).ok()?;
-    connect(
-        probe.as_raw_fd(),
-        &UnixAddr::new_abstract(name.as_bytes()).ok()?,
-    )
-    .ok()?;
+    let address = UnixAddr::new_abstract(name.as_bytes()).ok()?;
+    connect(probe.as_raw_fd(), &address).ok()?;
     getsockopt(&probe, PeerCredentials).ok()
 }
 

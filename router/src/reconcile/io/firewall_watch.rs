@@ -71,8 +71,10 @@ impl FirewallWatch {
     }
 }
 
+/// Describes the traffic that other firewalls must allow. One peer stands in for all of them.
 fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel) -> NeededTraffic {
-    let (local, ports) = (&desired.local, desired.ports);
+    let local = &desired.local;
+    let ports = desired.ports;
     let name_server = IpAddr::V4(weft_api::DNS_ADDRESS);
     let expose = (!networks.is_empty()).then(|| local.host.weft(["expose"]));
     let mut networks = networks.to_vec();
@@ -85,6 +87,7 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
             .find(|address| **address != name_server);
         networks.extend(address.map(|address| IpNet::V4(Ipv4Net::new_assert(*address, 24))));
     }
+
     let peers = || {
         desired
             .remotes
@@ -100,26 +103,21 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
     let any_peer = peers()
         .find(|peer| peer.allows_fastpath || !is_gateway)
         .map(|peer| peer.address.to_canonical());
+    let sleeve_peer = local.links.sleeve.and(any_peer);
+    let serves_dns = local.links.addresses.contains(&name_server.into());
+
     NeededTraffic {
         bridge: local.links.bridge.clone(),
         expose,
         networks,
         addresses: local.links.addresses.clone(),
-        name_server: local
-            .links
-            .addresses
-            .contains(&name_server.into())
-            .then_some(name_server),
+        name_server: serves_dns.then_some(name_server),
         netfilter: local.links.netfilter,
         published: local.rules.nat.is_public(),
         is_confined: local.rules.subnets.is_confined,
         subnets: local.rules.subnets.own.keys().copied().collect(),
         mesh: any_peer.map(|peer| (ports.mesh, peer)),
-        sleeve: local
-            .links
-            .sleeve
-            .and(any_peer)
-            .map(|peer| (ports.mesh, peer)),
+        sleeve: sleeve_peer.map(|peer| (ports.mesh, peer)),
         vxlan: over_vxlan.map(|peer| (ports.vxlan, peer)),
     }
 }
@@ -136,6 +134,8 @@ fn run(needed: &watch::Receiver<NeededTraffic>, reports: &mpsc::Sender<FirewallR
         let began = clock::now();
         let mut found = evaluator.poll(needed);
         took = clock::now() - began;
+
+        // A send fails only if the handle was dropped, which ends the loop.
         if found != reported && !found.is_empty() {
             let _ = reports.blocking_send(FirewallReport::Suspected);
             clock::pause(CONFIRMATION);
@@ -170,12 +170,13 @@ impl Evaluator {
     }
 
     fn update(&mut self, traffic: NeededTraffic) -> io::Result<()> {
-        let now = (OtherFirewalls::read()?, traffic);
+        let inputs = (OtherFirewalls::read()?, traffic);
         self.polls = self.polls.saturating_add(1);
-        if self.evaluated.as_ref() != Some(&now) || self.polls >= POLLS_PER_EVALUATION {
+        if self.evaluated.as_ref() != Some(&inputs) || self.polls >= POLLS_PER_EVALUATION {
+            let (firewalls, traffic) = &inputs;
             *self = Self {
-                problems: now.0.diagnose(&now.1)?,
-                evaluated: Some(now),
+                problems: firewalls.diagnose(traffic)?,
+                evaluated: Some(inputs),
                 polls: 0,
             };
         }

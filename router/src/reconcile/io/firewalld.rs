@@ -76,6 +76,7 @@ fn maintain_zone(bridge: &str) -> io::Result<()> {
             .map_err(io::Error::other)?;
     }
     loop {
+        // An error reply, as when firewalld is not running, leaves the work to the next signal.
         let has_no_zone = bus
             .call(&ZONES, "getZoneOfInterface", &[bridge])?
             .is_ok_and(|zone| zone.is_empty());
@@ -95,6 +96,7 @@ fn maintain_zone(bridge: &str) -> io::Result<()> {
     }
 }
 
+/// Returns the path of the system bus.
 fn socket() -> PathBuf {
     let address = env::var("DBUS_SYSTEM_BUS_ADDRESS").unwrap_or_default();
     let path = address
@@ -107,11 +109,15 @@ fn socket() -> PathBuf {
 /// namespace, as in the demo, can still reach the machine's system bus, but must not change the
 /// machine's firewall.
 fn is_of_this_host(socket: &Path) -> bool {
+    /// `__SO_ACCEPTCON` in the column `Flags`, which marks a listening socket.
     const LISTENS: &str = "00010000";
     let sockets = fs::read("/proc/thread-self/net/unix").unwrap_or_default();
     let bus_is_here = String::from_utf8_lossy(&sockets).lines().any(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        matches!(columns[..], [_, _, _, LISTENS, .., path] if Path::new(path).file_name() == socket.file_name())
+        let [_, _, _, LISTENS, .., path] = columns[..] else {
+            return false;
+        };
+        Path::new(path).file_name() == socket.file_name()
     });
     bus_is_here || OtherFirewalls::include_firewalld()
 }

@@ -35,8 +35,8 @@ impl Listening {
     #[must_use]
     pub fn free_lines(&self) -> Vec<Finding> {
         let Ports { mesh, vxlan } = self.ports;
-        let mut lines = vec![free("TCP", mesh, self.tcp(mesh))];
-        lines.extend([mesh, vxlan].map(|port| free("UDP", port, self.udp(port))));
+        let mut lines = vec![free("TCP", mesh, self.bind_tcp(mesh))];
+        lines.extend([mesh, vxlan].map(|port| free("UDP", port, self.bind_udp(port))));
         lines
     }
 
@@ -44,13 +44,15 @@ impl Listening {
     #[must_use]
     pub fn held_lines(&self, host: &Host) -> Vec<Finding> {
         if self.taken != TakenPorts::default() {
-            return Vec::new(); // The reconciler's status already reports ports that could not be bound.
+            // The reconciler's status already reports ports that could not be bound.
+            return Vec::new();
         }
         let mesh = self.ports.mesh;
-        let mut lines = vec![self.held(host, "TCP", self.tcp(mesh))];
+        let mut lines = vec![self.held(host, "TCP", self.bind_tcp(mesh))];
         if self.sleeve {
-            lines.push(self.held(host, "UDP", self.udp(mesh)));
+            lines.push(self.held(host, "UDP", self.bind_udp(mesh)));
         }
+        // A missing listen address gives the same finding for both protocols.
         lines.dedup();
         lines
     }
@@ -83,11 +85,11 @@ impl Listening {
         self.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into())
     }
 
-    fn tcp(&self, port: u16) -> io::Result<()> {
+    fn bind_tcp(&self, port: u16) -> io::Result<()> {
         TcpListener::bind((self.address(), port)).map(drop)
     }
 
-    fn udp(&self, port: u16) -> io::Result<()> {
+    fn bind_udp(&self, port: u16) -> io::Result<()> {
         UdpSocket::bind((self.address(), port)).map(drop)
     }
 }
@@ -95,12 +97,8 @@ impl Listening {
 /// Returns the kernel's random boot id.
 #[must_use]
 pub fn boot_id() -> Option<String> {
-    Some(
-        std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
-            .ok()?
-            .trim()
-            .to_owned(),
-    )
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(id.trim().to_owned())
 }
 
 /// Returns the source address for packets to a peer, without sending any.
@@ -129,6 +127,7 @@ pub fn gateway() -> Option<Ipv4Addr> {
         let gateway = u32::from_str_radix(gateway, 16)
             .ok()
             .filter(|gateway| *gateway != 0)?;
+        // The kernel prints the big-endian address as if it were a native integer.
         Some(gateway.to_ne_bytes().into())
     })
 }
@@ -245,7 +244,7 @@ pub(super) mod tests {
             taken: TakenPorts::default(),
         };
         let held = |bound| listening.held(&Host::default(), "UDP", bound);
-        assert_eq!(held(listening.udp(port)).problem(), None);
+        assert_eq!(held(listening.bind_udp(port)).problem(), None);
         assert!(assert_problem([held(Ok(()))], Code::PortUnavailable).is_error());
         assert_problem(
             [held(Err(ErrorKind::AddrNotAvailable.into()))],

@@ -1,8 +1,8 @@
 //! The reconciler: the task that keeps the kernel in the desired state.
 //!
 //! ```text
-//!  updates ────────────────────────┬──► Changed ──► apply ──► status ──► the job queued after these updates, if any
-//!  netlink notifications, timers ──┘
+//!  updates ────────────────────────┬──► Changed ──► apply ──► status ──► the job queued after
+//!  netlink notifications, timers ──┘                                     these updates, if any
 //! ```
 //!
 //! Queued updates are applied as one batch, so removing two hundred containers takes hardly longer
@@ -11,6 +11,7 @@
 //! The event loop must never wait for the reconciler, so the job queue is unbounded; in practice
 //! the numbers of peers and calls limit it. The reconciler may wait for the event loop.
 
+mod apply;
 mod drops;
 mod entries;
 mod inspect;
@@ -24,11 +25,8 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Problem, Response, Severity};
-use weft_fastpath::{
-    Component, ContainerLink, EntryChanges, Error, Fastpath, Fdb, KernelNotification, PortId,
-    Problems, Underlay, UplinkPort, attach,
-};
+use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Response};
+use weft_fastpath::{Component, ContainerLink, Fastpath, KernelNotification, PortId, attach};
 use weft_gossip::io::supervisor::Supervised;
 
 use super::firewall_watch::{FirewallReport, FirewallWatch};
@@ -37,8 +35,10 @@ use crate::api::CallId;
 use crate::reconcile::{
     Changed, DesiredKernel, Inspection, KernelReport, KernelStatus, KernelUpdate,
 };
+use apply::apply;
+pub use apply::apply_first;
 use drops::Drops;
-use entries::EntryUpkeep;
+use entries::{EntryUpkeep, Step};
 use monitors::{Monitors, Wakeup};
 pub(crate) use tables::disable_unguarded_vxlan;
 
@@ -177,11 +177,7 @@ impl Reconciler {
             tokio::select! {
                 Some(next) = inbox.recv() => job = Some(next),
                 wakeup = self.monitors.next(&self.desired) => self.handle_wakeup(wakeup).await,
-                step = self.entries.next() => {
-                    let mut status = self.status.clone();
-                    self.entries.run(step, &self.fastpath, &self.desired, &mut status.problems).await;
-                    self.report_status(status).await;
-                }
+                step = self.entries.next() => self.maintain_entries(step).await,
                 () = supervised.answer_pings() => {}
             }
         }
@@ -191,12 +187,22 @@ impl Reconciler {
     async fn apply_changes(&mut self, mut status: KernelStatus) {
         let changed = std::mem::take(&mut self.changed);
         if (changed.tables || changed.links) && !changed.other_firewalls {
-            // New rules may need others in the FORWARD chains. These follow with the notification.
+            // New rules may need new accept rules in the FORWARD chains of other firewalls. Without
+            // a revision, the notification of our own transaction counts as a change of those.
             self.firewall_revision = None;
         }
         let may_differ = apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
         self.entries
             .dump_if(may_differ, &self.fastpath, &mut status.problems)
+            .await;
+        self.report_status(status).await;
+    }
+
+    /// Runs one step of the comparison or refresh of the FDB, and reports the result.
+    async fn maintain_entries(&mut self, step: Step) {
+        let mut status = self.status.clone();
+        self.entries
+            .run(step, &self.fastpath, &self.desired, &mut status.problems)
             .await;
         self.report_status(status).await;
     }
@@ -208,6 +214,7 @@ impl Reconciler {
             self.monitors.resync_within(RETRY_INTERVAL);
         }
         if status != self.status {
+            // The list of links is a snapshot, which later reports must not repeat.
             self.status = KernelStatus {
                 links: None,
                 ..status.clone()
@@ -221,20 +228,12 @@ impl Reconciler {
     async fn connect(&mut self, call: CallId, link: &ContainerLink, descriptors: Descriptors) {
         let mut result = self.check_rules(link);
         if result.is_ok() {
-            let made = attach(
-                &mut self.fastpath,
-                link,
-                descriptors.netns.as_fd(),
-                descriptors.netlink,
-            )
-            .await;
-            result = made.map_err(|error| error.to_string());
+            let netns = descriptors.netns.as_fd();
+            let attached = attach(&mut self.fastpath, link, netns, descriptors.netlink).await;
+            result = attached.map_err(|error| error.to_string());
         }
-        self.report(KernelReport::Attached(
-            call,
-            result.map_err(ApiError::failed),
-        ))
-        .await;
+        let result = result.map_err(ApiError::failed);
+        self.report(KernelReport::Attached(call, result)).await;
     }
 
     /// Checks that a container's policies, anti-spoofing rules and published ports, if it has any,
@@ -243,33 +242,22 @@ impl Reconciler {
         let port = PortId::new(&link.id, &link.ifname).map_err(|error| error.to_string())?;
         let host_veth = self.fastpath.bridge().host_veth(&port);
         let enforcement = &self.desired.local.enforcement;
+        let rules = &self.desired.local.rules;
+
         let is_closed = enforcement
             .permits()
             .is_some_and(|permits| !permits.ports.contains(&host_veth));
         if is_closed || enforcement.isolates(&host_veth) {
             self.status.check(Component::Policies)?;
         }
-        if self
-            .desired
-            .local
-            .rules
-            .spoof_checks
-            .contains_key(&host_veth)
-        {
+        if rules.spoof_checks.contains_key(&host_veth) {
             let checked = self.status.check(Component::PortRules);
             checked.map_err(|error| {
                 format!("the container cannot be limited to its own addresses: {error}")
             })?;
         }
-        if self
-            .desired
-            .local
-            .rules
-            .nat
-            .containers
-            .get(&host_veth)
-            .is_some_and(|own| !own.ports.is_empty())
-        {
+        let nat = rules.nat.containers.get(&host_veth);
+        if nat.is_some_and(|own| !own.ports.is_empty()) {
             self.status.check(Component::HostPorts)?;
         }
         Ok(())
@@ -302,10 +290,14 @@ impl Reconciler {
         };
         let mut status = self.status.clone();
         apply(&mut self.fastpath, &self.desired, &changed, &mut status).await;
-        let (before, after) = (self.status.lines(), status.lines());
+        let before = self.status.lines();
+        let after = status.lines();
         self.report_status(status).await;
-        let [before, after] =
-            [before, after].map(|lines| Diagnosis::new(lines, &self.desired.local.host.nickname));
+
+        // The diagnosis also has the control plane's problems, so only the difference is applied.
+        let nickname = &self.desired.local.host.nickname;
+        let before = Diagnosis::new(before, nickname);
+        let after = Diagnosis::new(after, nickname);
         diagnosis
             .problems
             .retain(|one| after.problems.contains(one) || !before.problems.contains(one));
@@ -313,30 +305,28 @@ impl Reconciler {
             .problems
             .into_iter()
             .filter(|one| !before.problems.contains(one));
-        diagnosis.add(new.map(Finding::from), &self.desired.local.host.nickname);
+        diagnosis.add(new.map(Finding::from), nickname);
     }
 
     async fn tear_down(&mut self, call: CallId) {
         let errors = self.fastpath.teardown().await.errors;
-        self.send(Answer::TornDown(
-            call,
-            errors.iter().map(ToString::to_string).collect(),
-        ))
-        .await;
+        let errors = errors.iter().map(ToString::to_string).collect();
+        self.send(Answer::TornDown(call, errors)).await;
     }
 
     /// Handles a notification or a timer. Most of them only mark parts of the kernel as changed.
     async fn handle_wakeup(&mut self, wakeup: Wakeup) {
         match wakeup {
-            Wakeup::Notifications(all) => all.into_iter().for_each(|notification| {
-                self.desired
-                    .handle_notification(notification, &mut self.changed)
-            }),
+            Wakeup::Notifications(all) => {
+                for notification in all {
+                    self.desired
+                        .handle_notification(notification, &mut self.changed);
+                }
+            }
             Wakeup::Nftables => {
-                let before = std::mem::replace(
-                    &mut self.firewall_revision,
-                    self.fastpath.firewall.foreign_revision(),
-                );
+                // Our own transactions cause notifications too, but leave this revision as it is.
+                let before = self.firewall_revision;
+                self.firewall_revision = self.fastpath.firewall.foreign_revision();
                 if before.is_none() || before != self.firewall_revision {
                     self.desired
                         .handle_notification(KernelNotification::Firewall, &mut self.changed);
@@ -395,16 +385,13 @@ impl Reconciler {
         let host = &self.desired.local;
         self.changed.settings = true;
         self.changed.inner_mtus = self.status.problems.of(Component::InnerMtu).is_some();
-        self.changed.vips = self
-            .fastpath
-            .vips
-            .renew(&host.rules.vips, |held| held.needs_router)
-            .await
-            .is_err();
-        for report in self
-            .drops
-            .read(&mut self.fastpath.firewall, &host.enforcement)
-        {
+        // A VIP that needs the router has a short lifetime, so that it ends with the process.
+        let vips = &self.fastpath.vips;
+        let renewal = vips.renew(&host.rules.vips, |held| held.needs_router).await;
+        self.changed.vips = renewal.is_err();
+
+        let firewall = &mut self.fastpath.firewall;
+        for report in self.drops.read(firewall, &host.enforcement) {
             self.report(report).await;
         }
     }
@@ -434,352 +421,5 @@ impl Reconciler {
     async fn send(&self, answer: Answer) {
         // The channel is closed only when the event loop has exited.
         let _ = self.outbox.send(answer).await;
-    }
-}
-
-/// Applies the whole desired state before the reconciler starts. `found` has the entries that the
-/// previous run left.
-///
-/// # Errors
-/// Fails if the entries cannot be read again. Every other failure is a problem in the status.
-pub async fn apply_first(
-    fastpath: &mut Fastpath,
-    desired: &DesiredKernel,
-    mut found: Fdb,
-) -> Result<KernelStatus, Error> {
-    let mut status = KernelStatus::default();
-    if apply(
-        fastpath,
-        desired,
-        &Changed {
-            entries: false,
-            ..Changed::everything()
-        },
-        &mut status,
-    )
-    .await
-    {
-        found = fastpath.entries.dump().await?.finish().await?;
-    }
-    entries::compare_entries(fastpath, desired, found, &mut status.problems).await;
-    Ok(status)
-}
-
-/// Applies the desired state to the changed parts of the kernel, and updates their status. A part
-/// that fails does not stop the others. The order is fixed:
-///
-/// 1. Container links are removed or taken down, while their anti-spoofing rules and policies are
-///    still in place.
-/// 2. VIPs move, because clients are waiting. Their rules were written earlier.
-/// 3. Our nftables tables: the source filter before the VXLAN device, and a container's rules
-///    before its link.
-/// 4. Interfaces, addresses and FDB entries.
-/// 5. New permits, once the rules are written and the bridge passes packets to them.
-/// 6. Native routing, which needs the interfaces.
-/// 7. Host prerequisites: other firewalls, addresses, routes and sysctls.
-///
-/// Returns whether the FDB and neighbour entries may still differ, which takes a dump to find out.
-async fn apply(
-    fastpath: &mut Fastpath,
-    desired: &DesiredKernel,
-    changed: &Changed,
-    status: &mut KernelStatus,
-) -> bool {
-    disconnect_ports(fastpath, changed, &mut status.problems).await;
-    if changed.vips && !changed.links {
-        write_vips(fastpath, desired, status).await;
-    }
-    let mut is_unguarded = false;
-    let mut writes_tables =
-        shares_have_changed(fastpath, changed) || changed.tables || changed.links;
-    if changed.settings {
-        writes_tables |= fastpath.firewall.update_saved_ruleset();
-    }
-    writes_tables |= routing::observe(fastpath, desired, changed, status).await;
-    // If a partial write fails, the full write reports the error.
-    if changed.backends && !writes_tables {
-        writes_tables = status.problems.of(Component::Policies).is_some()
-            || tables::write_backends(fastpath, desired).is_err();
-    } else if changed.address_sets && !writes_tables {
-        writes_tables = tables::write_address_sets(fastpath, desired).is_err();
-    }
-    if writes_tables {
-        tables::write(fastpath, desired, &mut status.problems);
-        is_unguarded = status.has_vxlan && status.problems.of(Component::SourceFilter).is_some();
-    }
-    if writes_tables || changed.backends {
-        delete_stale_flows(fastpath, desired).await;
-    }
-    let mut lacks_entries = false;
-    // Skip the incremental FDB update while the VXLAN device is missing: all FDB entries are
-    // written when the device is created.
-    let changes = desired.entry_changes(changed);
-    if changes != EntryChanges::default() && status.problems.of(Component::Fastpath).is_none() {
-        lacks_entries = fastpath.entries.write(&changes).await.is_err();
-    }
-    // A link sync also removes the VXLAN device if its source filter is missing, and recreates the
-    // device if FDB entries could not be written.
-    let mut entries_may_differ = changed.entries;
-    if changed.links || is_unguarded || lacks_entries {
-        if write_links(fastpath, desired, status).await {
-            fastpath.native.uplinks_changed();
-            entries_may_differ = true;
-        }
-        if lacks_entries {
-            entries_may_differ |= fastpath.write_entries(&changes).await.is_err();
-        }
-        write_vips(fastpath, desired, status).await;
-    }
-    if writes_tables {
-        tables::grant_permits(fastpath, desired, status);
-        if status.check(Component::Policies).is_ok() {
-            status.vips.clone_from(&desired.local.rules.vips.closed);
-        }
-    }
-    routing::keep_guard(fastpath, desired, changed, &mut status.problems).await;
-    correct_arp_caches(fastpath, desired, changed).await;
-    discover_interfaces(fastpath, desired, changed, status).await;
-    write_native(fastpath, desired, changed, status).await;
-    maintain_prerequisites(fastpath, desired, changed, &mut status.problems).await;
-    if changed.inner_mtus {
-        let problems = match fastpath.inspector().inner_mtus().await {
-            Ok(actual) => desired.local.mtu_problems(&actual),
-            Err(error) => vec![Problem {
-                severity: Severity::Warning,
-                ..error.into()
-            }],
-        };
-        status.problems.set(Component::InnerMtu, problems);
-    }
-    entries_may_differ
-}
-
-/// Removes or takes down container links. `weft doctor` lists a link that cannot be removed as a
-/// leftover.
-async fn disconnect_ports(fastpath: &mut Fastpath, changed: &Changed, problems: &mut Problems) {
-    problems.set(
-        Component::Removal,
-        fastpath.detach_all(&changed.gone).await.into_values(),
-    );
-    for port in changed.down.difference(&changed.gone) {
-        if let Err(error) = fastpath.set_port_up(&port.id, &port.ifname, false).await {
-            tracing::warn!(%port, %error, "failed to take down a container's bridge port");
-        }
-    }
-}
-
-/// Corrects the ARP caches of the containers and of the host, where addresses may have moved.
-async fn correct_arp_caches(fastpath: &Fastpath, desired: &DesiredKernel, changed: &Changed) {
-    for (address, mac) in &changed.neighbours {
-        fastpath.announce_neighbour(&desired.local.links, *address, *mac);
-    }
-    let unpinned = desired.unpinned_macs(changed);
-    if !unpinned.is_empty()
-        && let Err(error) = fastpath.entries.forget_resolved(&unpinned).await
-    {
-        tracing::warn!(%error, "failed to remove old ARP entries; the next resync tries again");
-    }
-}
-
-/// Whether conntrack occupancy has crossed a threshold, which changes the per-container limits.
-fn shares_have_changed(fastpath: &mut Fastpath, changed: &Changed) -> bool {
-    let have_changed = changed.settings && fastpath.firewall.update_conntrack_limits();
-    fastpath.discovery.is_due |= have_changed;
-    have_changed
-}
-
-/// Deletes the conntrack entries that contradict the current NAT rules.
-async fn delete_stale_flows(fastpath: &mut Fastpath, desired: &DesiredKernel) {
-    let firewall = &mut fastpath.firewall;
-    if let Err(error) = firewall
-        .conntrack
-        .delete_stale(&desired.local.rules, &firewall.routing)
-        .await
-    {
-        tracing::warn!(%error, "failed to delete stale conntrack entries; connections may outlive \
-                                their container");
-    }
-}
-
-/// Compares all interfaces and addresses with the desired state, and corrects the differences.
-/// Returns whether the bridge or an uplink was changed or has recovered, so that it may lack
-/// entries.
-async fn write_links(
-    fastpath: &mut Fastpath,
-    desired: &DesiredKernel,
-    status: &mut KernelStatus,
-) -> bool {
-    let health = |status: &KernelStatus| {
-        [Component::Bridge, Component::Fastpath].map(|part| status.problems.of(part).is_none())
-    };
-    let before = health(status);
-    let no_filter = status.problems.of(Component::SourceFilter).cloned();
-    let result = fastpath
-        .converge_links(&desired.interfaces(no_filter.is_none()))
-        .await;
-    if let Ok(report) = &result
-        && desired.vni.is_some()
-    {
-        let obstacle = no_filter.or_else(|| {
-            report
-                .no_vxlan
-                .get(&Underlay::V4)
-                .cloned()
-                .map(Problem::from)
-        });
-        status.has_vxlan = obstacle.is_none();
-        status.problems.set(
-            Component::Fastpath,
-            obstacle.map(|cause| desired.vxlan_problem(cause)),
-        );
-        if let Some(error) = report.no_vxlan.get(&Underlay::V6)
-            && status.has_vxlan
-        {
-            tracing::warn!(%error, "VXLAN is unavailable for IPv6 peers");
-        }
-    }
-    let bridge = fastpath.bridge();
-    let has_entries = |link: &str| {
-        link == bridge.as_str()
-            || UplinkPort::ALL
-                .iter()
-                .any(|port| bridge.uplink(*port) == link)
-    };
-    let was_changed = result
-        .iter()
-        .flat_map(|report| &report.changes.links)
-        .any(|change| has_entries(change.link()));
-    status.problems.set(Component::Bridge, result.err());
-    if let Ok(underlay) = fastpath.inspector().underlay().await {
-        status.underlay = Some(underlay);
-    }
-    status.links = fastpath.attached_links().await.ok().map(Vec::from_iter);
-    was_changed || health(status) != before
-}
-
-async fn write_vips(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) {
-    let result = fastpath.vips.converge(&desired.local.rules.vips).await;
-    status.nics = match &result {
-        Ok(nics) => nics.clone(),
-        Err(_) => fastpath.vips.nics().await.ok(),
-    };
-    status.problems.set(Component::VipAddresses, result.err());
-    let result = fastpath
-        .subnets
-        .converge(&desired.local.rules.subnets)
-        .await;
-    status.problems.set(Component::SubnetRoutes, result.err());
-}
-
-/// Discovers the containers' non-Weft interfaces after a link change. Policies, conntrack limits
-/// and VIPs need the addresses of those interfaces, which are assigned after the link appears, so
-/// discovery is repeated at the next poll.
-async fn discover_interfaces(
-    fastpath: &mut Fastpath,
-    desired: &DesiredKernel,
-    changed: &Changed,
-    status: &mut KernelStatus,
-) {
-    let has_rules = desired.local.enforcement.has_tables()
-        || desired.local.rules.vips.has_ingress_or_egress()
-        || !desired.local.rules.subnets.routes.is_empty();
-    let needs_addresses = has_rules || fastpath.firewall.conntrack_limits().is_some();
-    let discovery = &mut fastpath.discovery;
-    if changed.links || (changed.settings && std::mem::take(&mut discovery.is_due)) {
-        match discovery.scan(needs_addresses).await {
-            Ok(found) => status.others = found,
-            Err(error) => {
-                tracing::warn!(%error, "failed to list the containers' non-Weft interfaces")
-            }
-        }
-    }
-    discovery.is_due |= needs_addresses && (changed.links || changed.tables);
-}
-
-/// Writes or removes the native routing rules. Native routing requires VXLAN for the packets that
-/// it does not carry.
-async fn write_native(
-    fastpath: &mut Fastpath,
-    desired: &DesiredKernel,
-    changed: &Changed,
-    status: &mut KernelStatus,
-) {
-    if !changed.native() {
-        return;
-    }
-    if status.has_vxlan
-        && !changed.entries
-        && let Some([before, after]) = desired.native_change(changed)
-        && let Some(nic) = fastpath.native.update(&before, &after).await
-    {
-        status.nic = Some(nic);
-        return;
-    }
-    match desired.native() {
-        Some(native) if status.has_vxlan => {
-            let nic = fastpath.native.converge(&native).await;
-            status.nic = nic.clone().ok();
-            status.problems.set(Component::Native, nic.err());
-        }
-        Some(_) => {}
-        None => {
-            if let Err(error) = fastpath.native.remove() {
-                tracing::warn!(%error, "failed to remove the native routing rules; natively routed \
-                                        packets are still accepted");
-            }
-        }
-    }
-}
-
-/// Maintains the host prerequisites that Weft does not own: other firewalls, addresses, routes and
-/// sysctls.
-async fn maintain_prerequisites(
-    fastpath: &mut Fastpath,
-    desired: &DesiredKernel,
-    changed: &Changed,
-    problems: &mut Problems,
-) {
-    if changed.other_firewalls {
-        let report = fastpath
-            .firewall
-            .forward
-            .converge(&desired.local.rules)
-            .await;
-        problems.set(Component::OtherFirewalls, report.unmet);
-    }
-    let (prerequisites, needs) = (&mut fastpath.prerequisites, desired.needs());
-    let or_error =
-        |found: Result<Vec<Problem>, Error>| found.unwrap_or_else(|error| vec![error.into()]);
-    if changed.links {
-        problems.set(
-            Component::OtherAddresses,
-            or_error(prerequisites.keep_addresses(&needs).await),
-        );
-    }
-    // The kernel sends no notification for IPv4 routes that are removed with their interface.
-    if changed.routes || changed.links {
-        problems.set(
-            Component::RangeGuard,
-            prerequisites.guard_ranges(&needs).await.err(),
-        );
-    }
-    if changed.routes || (changed.links && problems.of(Component::Routes).is_some()) {
-        problems.set(
-            Component::Routes,
-            or_error(prerequisites.keep_routes(&needs).await),
-        );
-    }
-    if changed.settings || changed.links {
-        routing::keep_forwarding(fastpath, desired, &needs, problems).await;
-        let warnings = fastpath.firewall.warnings();
-        problems.set(
-            Component::Settings,
-            fastpath
-                .prerequisites
-                .keep_settings(&needs)
-                .await
-                .into_iter()
-                .chain(warnings),
-        );
     }
 }

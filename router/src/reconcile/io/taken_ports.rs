@@ -44,6 +44,7 @@ impl TakenPorts {
         needed.still_taken()
     }
 
+    /// Returns the addresses for which a test bind fails.
     fn still_taken(self) -> Self {
         Self {
             mesh: self
@@ -108,6 +109,7 @@ impl TakenPorts {
                 )
             });
         }
+        // A missing listen address gives the same problem for both protocols.
         problems.dedup();
         problems
     }
@@ -134,6 +136,7 @@ fn is_unavailable<T>(bound: io::Result<T>) -> bool {
     })
 }
 
+/// Whether the host lacks the IP address. Binding port 0 tests that apart from the port.
 fn is_missing(address: SocketAddr) -> bool {
     UdpSocket::bind((address.ip(), 0))
         .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)

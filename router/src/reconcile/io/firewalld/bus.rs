@@ -2,9 +2,12 @@
 //! signal.
 //!
 //! ```text
-//! byte order 1 | kind 1 | flags 1 | version 1 | body length 4 | serial 4 | fields length 4 | fields | body
-//! field:  code 1 | signature | value            each field, and the body, begins at a multiple of 8
+//! message:  byte order 1 | kind 1 | flags 1 | version 1
+//!           body length 4 | serial 4 | fields length 4 | fields | body
+//! field:    code 1 | signature | value
 //! ```
+//!
+//! The sizes are in bytes. Each field, and the body, begins at a multiple of 8.
 //!
 //! See "Message Protocol" in the D-Bus specification. The existing D-Bus crates are as large as the
 //! whole router.
@@ -18,7 +21,10 @@ use std::time::Duration;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest message that is read, in bytes.
 const MESSAGE_LIMIT: usize = 1 << 20;
+/// The length of the header before its fields, in bytes.
 const HEADER: usize = 16;
+const LITTLE_ENDIAN: u8 = b'l';
+const VERSION: u8 = 1;
 
 /// The D-Bus message types.
 const CALL: u8 = 1;
@@ -62,6 +68,9 @@ impl Bus {
         let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
         stream.set_write_timeout(Some(ANSWER_TIMEOUT))?;
+
+        // SASL EXTERNAL with an empty identity makes the bus use the socket's credentials. It
+        // replies with two lines, `DATA` and `OK`.
         stream.write_all(b"\0AUTH EXTERNAL\r\nDATA\r\nBEGIN\r\n")?;
         let mut stream = BufReader::new(stream);
         let answer = stream.by_ref().take(1024).lines().nth(1).transpose()?;
@@ -73,6 +82,7 @@ impl Bus {
             serial: 0,
             signalled: false,
         };
+        // The bus accepts no other call before this one.
         bus.call(&BUS, "Hello", &[])?.map_err(io::Error::other)?;
         Ok(bus)
     }
@@ -85,6 +95,7 @@ impl Bus {
         method: &str,
         arguments: &[&str],
     ) -> io::Result<Result<String, String>> {
+        // Zero is not a valid serial.
         self.serial = self.serial.checked_add(1).unwrap_or(1);
         self.stream
             .get_mut()
@@ -106,13 +117,17 @@ impl Bus {
     /// Waits for a signal. Returns immediately if one has arrived since the last call.
     pub(super) fn wait_for_signal(&mut self) -> io::Result<()> {
         self.stream.get_ref().set_read_timeout(None)?;
-        while !std::mem::take(&mut self.signalled) {
-            self.signalled = decode(&mut self.stream)?.0 == SIGNAL;
+        while !self.signalled {
+            let (kind, _) = decode(&mut self.stream)?;
+            self.signalled = kind == SIGNAL;
         }
+        self.signalled = false;
         Ok(())
     }
 }
 
+/// Encodes a method call. The type codes are `o` for an object path, `s` for a string and `g` for a
+/// signature. A signature is its length, its type codes and a NUL.
 fn encode(serial: u32, object: &Object, method: &str, arguments: &[&str]) -> Vec<u8> {
     let mut fields = Vec::new();
     let named = [
@@ -126,20 +141,17 @@ fn encode(serial: u32, object: &Object, method: &str, arguments: &[&str]) -> Vec
         push_string(&mut fields, value);
         pad(&mut fields, 8);
     }
-    fields.extend([
-        SIGNATURE,
-        1,
-        b'g',
-        0,
-        u8::try_from(arguments.len()).unwrap_or(u8::MAX),
-    ]);
+    let count = u8::try_from(arguments.len()).unwrap_or(u8::MAX);
+    fields.extend([SIGNATURE, 1, b'g', 0, count]);
     fields.extend(arguments.iter().map(|_| b's').chain([0]));
+
     let mut body = Vec::new();
-    arguments
-        .iter()
-        .for_each(|argument| push_string(&mut body, argument));
+    for argument in arguments {
+        push_string(&mut body, argument);
+    }
+
     let mut message = [
-        [b'l', CALL, NO_AUTO_START, 1],
+        [LITTLE_ENDIAN, CALL, NO_AUTO_START, VERSION],
         length(&body),
         serial.to_le_bytes(),
         length(&fields),
@@ -171,7 +183,7 @@ fn decode(stream: &mut impl Read) -> io::Result<(u8, String)> {
     stream.read_exact(header.as_flattened_mut())?;
     let [[order, kind, ..], body, _serial, fields] = header;
     let length = |bytes| {
-        let length = if order == b'l' {
+        let length = if order == LITTLE_ENDIAN {
             u32::from_le_bytes(bytes)
         } else {
             u32::from_be_bytes(bytes)
@@ -187,10 +199,8 @@ fn decode(stream: &mut impl Read) -> io::Result<(u8, String)> {
     let text = rest[fields..]
         .split_first_chunk()
         .and_then(|(size, text)| text.get(..length(*size).ok()?));
-    Ok((
-        kind,
-        String::from_utf8_lossy(text.unwrap_or_default()).into_owned(),
-    ))
+    let text = String::from_utf8_lossy(text.unwrap_or_default());
+    Ok((kind, text.into_owned()))
 }
 
 #[cfg(test)]

@@ -13,20 +13,23 @@ use crate::reconcile::KernelReport;
 const DENIED_LIMIT: usize = 100;
 /// A reading dumps all rules, so for this many isolated containers a host skips one more poll.
 const CONTAINERS_PER_POLL: usize = 25;
+/// The maximum number of polls between two readings.
 const MOST_SKIPPED: usize = 3;
 
 /// The kernel's denied connections that have been reported.
 pub(super) struct Drops {
+    /// The IP protocol number, client and server of each connection.
     denied: BTreeSet<(u8, SocketAddr, SocketAddr)>,
     /// The number of polls to skip before the next reading.
-    skipped: usize,
+    polls_to_skip: usize,
 }
 
 impl Drops {
     pub(super) fn new(firewall: &Firewall) -> Self {
         Self {
+            // Connections that were denied before this run are not reported.
             denied: firewall.denied().unwrap_or_default(),
-            skipped: 0,
+            polls_to_skip: 0,
         }
     }
 
@@ -36,20 +39,20 @@ impl Drops {
         firewall: &mut Firewall,
         enforcement: &Enforcement,
     ) -> Vec<KernelReport> {
-        if self.skipped > 0 {
-            self.skipped -= 1;
+        if self.polls_to_skip > 0 {
+            self.polls_to_skip -= 1;
             return Vec::new();
         }
-        self.skipped = (enforcement.count() / CONTAINERS_PER_POLL).min(MOST_SKIPPED);
-        let more = firewall.newly_dropped();
+        self.polls_to_skip = (enforcement.count() / CONTAINERS_PER_POLL).min(MOST_SKIPPED);
+        let dropped = firewall.newly_dropped();
         let mut reports = Vec::new();
         // Reread the kernel's set of denied connections even without new drops, so that a
         // connection that has expired from the set is reported again the next time it is denied.
-        if enforcement.has_tables() && (!more.totals.is_empty() || !self.denied.is_empty()) {
+        if enforcement.has_tables() && (!dropped.totals.is_empty() || !self.denied.is_empty()) {
             reports.extend(self.read_denied(firewall));
         }
-        if more != Dropped::default() {
-            reports.push(KernelReport::Dropped(more));
+        if dropped != Dropped::default() {
+            reports.push(KernelReport::Dropped(dropped));
         }
         reports
     }
@@ -65,7 +68,10 @@ impl Drops {
         self.denied
             .retain(|connection| current.contains(connection));
         self.denied.extend(&connections);
-        (!connections.is_empty()).then(|| KernelReport::Denied {
+        if connections.is_empty() {
+            return None;
+        }
+        Some(KernelReport::Denied {
             time: clock::timestamp(),
             connections,
         })

@@ -31,6 +31,7 @@ pub(super) struct EntryUpkeep {
     /// Whether the kernel may have changed since the last dump began.
     needs_dump: bool,
     dumped_at: Instant,
+    /// The peers that the current refresh has yet to reach.
     unrefreshed: Vec<RemoteId>,
 }
 
@@ -91,6 +92,7 @@ impl EntryUpkeep {
         Step::Compare(found)
     }
 
+    /// Carries out a step from [`Self::next`]. Unlike that, it must not be cancelled.
     pub(super) async fn run(
         &mut self,
         step: Step,
@@ -104,14 +106,10 @@ impl EntryUpkeep {
             Step::Compare(Err(error)) => problems.set(Component::Fdb, [error]),
             Step::Compare(Ok(found)) => compare_entries(fastpath, desired, found, problems).await,
             Step::Refresh => {
-                let peers = self
-                    .unrefreshed
-                    .split_off(self.unrefreshed.len().saturating_sub(REFRESHED_AT_ONCE));
-                if let Err(error) = fastpath
-                    .entries
-                    .refresh(&desired.remotes.entries_of(&peers))
-                    .await
-                {
+                let remaining = self.unrefreshed.len().saturating_sub(REFRESHED_AT_ONCE);
+                let peers = self.unrefreshed.split_off(remaining);
+                let entries = desired.remotes.entries_of(&peers);
+                if let Err(error) = fastpath.entries.refresh(&entries).await {
                     tracing::debug!(%error, "failed to refresh FDB entries");
                     self.needs_dump = true;
                 }
@@ -130,10 +128,9 @@ pub(super) async fn compare_entries(
 ) {
     // The interface with the bridge's name may be foreign.
     if problems.of(Component::Bridge).is_none() {
-        let links = desired.links(problems.of(Component::SourceFilter).is_none());
-        problems.set(
-            Component::Fdb,
-            fastpath.converge_entries(&links, found).await.err(),
-        );
+        let has_filter = problems.of(Component::SourceFilter).is_none();
+        let links = desired.links(has_filter);
+        let result = fastpath.converge_entries(&links, found).await;
+        problems.set(Component::Fdb, result.err());
     }
 }

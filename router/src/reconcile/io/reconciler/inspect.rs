@@ -39,23 +39,15 @@ pub(super) async fn answer(
 /// Lists what the next resync would change.
 async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String>, Error> {
     let mut lines = Vec::new();
-    for table in desired.tables(&desired.filter(), fastpath.firewall.conntrack_limits()) {
-        lines.extend(
-            fastpath
-                .firewall
-                .plan(&table)?
-                .iter()
-                .map(ToString::to_string),
-        );
+    let firewall = &fastpath.firewall;
+    for table in desired.tables(&desired.filter(), firewall.conntrack_limits()) {
+        lines.extend(firewall.plan(&table)?.iter().map(ToString::to_string));
     }
-    lines.extend(
-        fastpath
-            .firewall
-            .unknown_tables()?
-            .iter()
-            .map(|table| format!("delete the {table}")),
-    );
+    for table in firewall.unknown_tables()? {
+        lines.push(format!("delete the {table}"));
+    }
     lines.extend(fastpath.plan(&desired.links(true)).await?.lines());
+
     // If the native routing interface is unusable, there are no rules to compare. `weft status`
     // says why.
     let native = fastpath
@@ -64,18 +56,13 @@ async fn plan(fastpath: &Fastpath, desired: &DesiredKernel) -> Result<Vec<String
         .await
         .unwrap_or_default();
     lines.extend(native.iter().map(ToString::to_string));
-    lines.extend(
-        fastpath
-            .firewall
-            .forward
-            .plan(&desired.local.rules)
-            .await?
-            .iter()
-            .map(ToString::to_string),
-    );
+
+    let forward = firewall.forward.plan(&desired.local.rules).await?;
+    lines.extend(forward.iter().map(ToString::to_string));
     Ok(lines)
 }
 
+/// Adds the checks of kernel support, ports, MTU and clock.
 async fn add_host_lines(
     diagnosis: &mut Diagnosis,
     fastpath: &Fastpath,
@@ -83,17 +70,11 @@ async fn add_host_lines(
     listening: Listening,
     peers: &[IpAddr],
 ) {
-    let mut lines = Vec::new();
-    lines.extend(
-        match fastpath
-            .inspector()
-            .support(Some(&desired.interfaces(true)))
-            .await
-        {
-            Ok(support) => support_lines(&support),
-            Err(error) => vec![Problem::from(error).into()],
-        },
-    );
+    let interfaces = desired.interfaces(true);
+    let mut lines = match fastpath.inspector().support(Some(&interfaces)).await {
+        Ok(support) => support_lines(&support),
+        Err(error) => vec![Problem::from(error).into()],
+    };
     lines.extend(listening.held_lines(&desired.local.host));
     // Ignore a netlink error here, because the kernel support check has already reported it.
     if let Ok(most) = fastpath.inspector().container_mtu(peers).await {
@@ -104,12 +85,11 @@ async fn add_host_lines(
             listening.sleeve,
         );
         // The desired MTU is only good news if the containers have it.
-        if line.problem().is_some()
-            || diagnosis
-                .problems
-                .iter()
-                .all(|other| other.code != Code::ContainerMtu)
-        {
+        let containers_have_it = diagnosis
+            .problems
+            .iter()
+            .all(|other| other.code != Code::ContainerMtu);
+        if line.problem().is_some() || containers_have_it {
             lines.push(line);
         }
     }

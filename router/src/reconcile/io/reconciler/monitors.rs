@@ -46,7 +46,7 @@ pub(super) enum Wakeup {
 /// error.
 pub(super) struct Monitors {
     links: Option<Monitor>,
-    filter: Option<Monitor>,
+    nftables: Option<Monitor>,
     addresses: Option<AddressMonitor>,
     /// The unreported changes of learned MAC addresses; `None` if some were lost.
     learned: Option<BTreeMap<MacAddr, bool>>,
@@ -63,7 +63,7 @@ impl Monitors {
         let now = Instant::now();
         Self {
             links: None,
-            filter: None,
+            nftables: None,
             addresses: None,
             learned: Some(BTreeMap::new()),
             learned_at: now,
@@ -77,13 +77,16 @@ impl Monitors {
     /// Opens any closed monitors. Returns whether changes of learned MAC addresses may have been
     /// missed. If opening fails, the periodic resync still finds all changes.
     pub(super) fn open(&mut self, fastpath: &Fastpath) -> bool {
-        self.links = self.links.take().or_else(|| Monitor::of_links().ok());
-        self.filter = self.filter.take().or_else(|| Monitor::of_firewall().ok());
+        if self.links.is_none() {
+            self.links = Monitor::of_links().ok();
+        }
+        if self.nftables.is_none() {
+            self.nftables = Monitor::of_firewall().ok();
+        }
         let missed = self.addresses.is_none();
-        self.addresses = self
-            .addresses
-            .take()
-            .or_else(|| AddressMonitor::open(fastpath).ok());
+        if missed {
+            self.addresses = AddressMonitor::open(fastpath).ok();
+        }
         missed
     }
 
@@ -94,9 +97,11 @@ impl Monitors {
 
     /// Schedules [`Wakeup::LearnedUnknown`], and ignores single changes until then.
     pub(super) fn list_learned_after(&mut self, time: Duration) {
-        (self.learned, self.learned_at) = (None, Instant::now() + time);
+        self.learned = None;
+        self.learned_at = Instant::now() + time;
     }
 
+    /// Adds a change to the next [`Wakeup::Learned`].
     fn collect(&mut self, change: &AddressChange) {
         let Some(learned) = &mut self.learned else {
             return;
@@ -113,28 +118,37 @@ impl Monitors {
     pub(super) async fn next(&mut self, desired: &DesiredKernel) -> Wakeup {
         loop {
             let has_learned = self.learned.as_ref().is_none_or(|macs| !macs.is_empty());
+            let address_change = or_never(self.addresses.as_mut().map(AddressMonitor::next));
             let error = tokio::select! {
                 result = or_never(self.links.as_mut().map(Monitor::changed)) => match result {
                     Ok(notification) => return Wakeup::Notifications(notification),
                     Err(error) => { self.links = None; error }
                 },
-                result = or_never(self.filter.as_mut().map(Monitor::changed)) => match result {
+                result = or_never(self.nftables.as_mut().map(Monitor::changed)) => match result {
                     Ok(_) => return Wakeup::Nftables,
-                    Err(error) => { self.filter = None; error }
+                    Err(error) => { self.nftables = None; error }
                 },
-                result = or_never(self.addresses.as_mut().map(AddressMonitor::next)) => match result {
+                result = address_change => match result {
                     Ok(change) => { self.collect(&change); continue }
                     Err(error) => { self.addresses = None; error }
                 },
                 () = expiry(&mut self.learned_at, LEARNED_INTERVAL), if has_learned => {
-                    return self.learned.replace(BTreeMap::new()).map_or(Wakeup::LearnedUnknown, Wakeup::Learned);
+                    return match self.learned.replace(BTreeMap::new()) {
+                        Some(macs) => Wakeup::Learned(macs),
+                        None => Wakeup::LearnedUnknown,
+                    };
                 }
                 Some(report) = self.firewalls.next(desired) => return Wakeup::Firewalls(report),
                 () = expiry(&mut self.resync_at, RESYNC_INTERVAL) => return Wakeup::Resync,
-                () = expiry(&mut self.refresh_at, KernelEntries::REFRESH_INTERVAL) => return Wakeup::Refresh,
+                () = expiry(&mut self.refresh_at, KernelEntries::REFRESH_INTERVAL) => {
+                    return Wakeup::Refresh;
+                }
                 () = expiry(&mut self.poll_at, POLL_INTERVAL) => return Wakeup::Poll,
             };
-            tracing::warn!(%error, "netlink monitor failed; it will be reopened at the next resync");
+            tracing::warn!(
+                %error,
+                "netlink monitor failed; it will be reopened at the next resync"
+            );
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use weft_fastpath::{Component, Fastpath, Needs, Problems, routing_tables};
+use weft_fastpath::{Component, Error, Fastpath, Firewall, Needs, Problems, routing_tables};
 
-use crate::reconcile::{Changed, DesiredKernel, KernelStatus};
+use crate::reconcile::{Changed, DesiredHost, DesiredKernel, KernelStatus};
 
+/// Whether the host's routing, or what Weft needs of it, may have changed.
 fn is_due(changed: &Changed) -> bool {
     changed.links || changed.routes || changed.subnets
 }
@@ -39,27 +40,22 @@ pub(super) async fn keep_guard(
     changed: &Changed,
     problems: &mut Problems,
 ) {
-    if is_due(changed) && problems.of(Component::SubnetGuard).is_none() {
-        let rules = &desired.local.rules;
-        let result = fastpath
-            .subnets
-            .keep_guard(
-                &rules.subnets,
-                &rules.nat.reserved,
-                &fastpath.firewall.routing,
-            )
-            .await;
-        problems.set(Component::SubnetGuard, result.err());
+    // After a failure of `observe`, the host's routing is not known.
+    if !is_due(changed) || problems.of(Component::SubnetGuard).is_some() {
+        return;
     }
-    if is_due(changed) && problems.of(Component::SubnetGuard).is_none() {
-        let found = fastpath
-            .subnets
-            .diverted(&desired.local.rules.subnets, &fastpath.firewall.routing)
-            .await;
-        problems.set(
-            Component::OtherRoutingRules,
-            found.unwrap_or_else(|error| vec![error.into()]),
-        );
+    let rules = &desired.local.rules;
+    let routing = &fastpath.firewall.routing;
+    let result = fastpath
+        .subnets
+        .keep_guard(&rules.subnets, &rules.nat.reserved, routing)
+        .await;
+    problems.set(Component::SubnetGuard, result.err());
+
+    if problems.of(Component::SubnetGuard).is_none() {
+        let diverted = fastpath.subnets.diverted(&rules.subnets, routing).await;
+        let found = diverted.unwrap_or_else(|error| vec![error.into()]);
+        problems.set(Component::OtherRoutingRules, found);
     }
 }
 
@@ -70,23 +66,23 @@ pub(super) async fn keep_forwarding(
     needs: &Needs,
     problems: &mut Problems,
 ) {
-    let Fastpath {
-        prerequisites,
-        firewall,
-        ..
-    } = fastpath;
-    if prerequisites
+    let prerequisites = &mut fastpath.prerequisites;
+    let firewall = &mut fastpath.firewall;
+    let has_changed = prerequisites
         .plan_forwarding(needs, &mut firewall.routing)
-        .await
-    {
-        let tables = routing_tables(&desired.local.links.bridge, &desired.local.rules);
-        let written = tables
-            .iter()
-            .try_for_each(|table| firewall.converge(table).map(drop));
-        let result = written.and_then(|()| firewall.protect(&desired.local.enforcement));
+        .await;
+    if has_changed {
+        let result = write_routing_tables(firewall, &desired.local);
         problems.set(Component::SubnetRules, result.err());
     }
     if problems.of(Component::SubnetRules).is_none() {
         prerequisites.enable_forwarding(&firewall.routing).await;
     }
+}
+
+fn write_routing_tables(firewall: &mut Firewall, host: &DesiredHost) -> Result<(), Error> {
+    for table in routing_tables(&host.links.bridge, &host.rules) {
+        firewall.converge(&table)?;
+    }
+    firewall.protect(&host.enforcement)
 }

@@ -13,31 +13,40 @@ use crate::reconcile::{DesiredKernel, KernelStatus};
 /// Updates the tables where they differ from the desired state. Permits are revoked, but not
 /// granted.
 pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: &mut Problems) {
-    let (firewall, enforcement) = (&mut fastpath.firewall, &desired.local.enforcement);
-    let permits = permits_tables(&desired.local.links.bridge, enforcement, Grant::Nothing);
-    let revoked: Vec<Error> = permits
-        .iter()
-        .filter_map(|table| firewall.converge(table).err())
-        .collect();
-    let mut errors = BTreeMap::from([(Component::Policies, revoked)]);
+    let firewall = &mut fastpath.firewall;
+    let enforcement = &desired.local.enforcement;
+
+    // Revoke first, so that a port is closed before it loses its policies.
+    let mut revocation_errors = Vec::new();
+    for table in permits_tables(&desired.local.links.bridge, enforcement, Grant::Nothing) {
+        if let Err(error) = firewall.converge(&table) {
+            revocation_errors.push(error);
+        }
+    }
+    // Each component that is written gets a list, because an empty one clears its old problems.
+    let mut errors = BTreeMap::from([(Component::Policies, revocation_errors)]);
+
     let filter = desired.filter();
     let tables = desired.tables(&filter, firewall.conntrack_limits());
-    if enforcement.has_tables()
-        && let Err(error) = firewall.change_together(&tables)
-    {
-        tracing::debug!(%error, "cannot change policies and NAT in one transaction; changing \
-                                 policies first");
+    if enforcement.has_tables() {
+        // The loop below writes the other tables, and these too if the transaction fails.
+        if let Err(error) = firewall.change_together(&tables) {
+            tracing::debug!(
+                %error,
+                "cannot change policies and NAT in one transaction; changing policies first"
+            );
+        }
     }
     for table in tables.iter().filter(|table| table.stage != Stage::Permits) {
         // A VIP must not forward to a new backend whose policies the kernel has rejected.
         let lacks_policies = enforcement.has_tables() && !errors[&Component::Policies].is_empty();
-        if !(lacks_policies && table.component == Component::VipRules) {
-            errors
-                .entry(table.component)
-                .or_default()
-                .extend(firewall.converge(table).err());
+        if lacks_policies && table.component == Component::VipRules {
+            continue;
         }
+        let error = firewall.converge(table).err();
+        errors.entry(table.component).or_default().extend(error);
     }
+
     let unprotected = firewall.protect(enforcement).err();
     errors
         .entry(Component::PortRules)
@@ -93,27 +102,33 @@ pub(crate) fn disable_unguarded_vxlan(
     fastpath: &mut Fastpath,
     desired: &mut DesiredKernel,
 ) -> Option<&'static str> {
-    let mut write_filter = |filter: Filter| {
-        let tables = desired.tables(&filter, None);
-        let mut filters = tables
-            .iter()
-            .filter(|table| table.component == Component::SourceFilter);
-        filters.try_for_each(|table| fastpath.firewall.converge(table).map(drop))
-    };
-    let error = write_filter(desired.filter()).err()?;
+    let error = write_filter(fastpath, desired, &desired.filter()).err()?;
     if error.errno() != Some(libc::EPERM) {
         return None;
     }
-    write_filter(Filter {
+    let without_vxlan = Filter {
         vxlan_port: None,
         ..desired.filter()
-    })
-    .ok()?;
+    };
+    write_filter(fastpath, desired, &without_vxlan).ok()?;
     desired.vni = None;
     Some(
         "its source filter needs nftables payload writes, which this kernel forbids in a user \
          namespace",
     )
+}
+
+fn write_filter(
+    fastpath: &mut Fastpath,
+    desired: &DesiredKernel,
+    filter: &Filter,
+) -> Result<(), Error> {
+    for table in desired.tables(filter, None) {
+        if table.component == Component::SourceFilter {
+            fastpath.firewall.converge(&table)?;
+        }
+    }
+    Ok(())
 }
 
 /// Opens the ports whose rules are in effect, and records which applied policies the kernel
@@ -123,7 +138,8 @@ pub(super) fn grant_permits(
     desired: &DesiredKernel,
     status: &mut KernelStatus,
 ) {
-    let (host, problems) = (&desired.local, &mut status.problems);
+    let host = &desired.local;
+    let problems = &mut status.problems;
     if host.enforcement.permits().is_some() {
         // The rules see no packets between containers until the bridge has been set up for them.
         let of_bridge = problems
@@ -135,13 +151,20 @@ pub(super) fn grant_permits(
         } else {
             Grant::Unrestricted
         };
-        let [addresses, ports] =
-            permits_tables(&host.links.bridge, &host.enforcement, grant).map(|table| {
-                fastpath.firewall.converge(&table).unwrap_or_else(|error| {
-                    problem.get_or_insert_with(|| error.into());
-                    Vec::new()
-                })
-            });
+
+        let mut write = |table| match fastpath.firewall.converge(&table) {
+            Ok(changes) => changes,
+            Err(error) => {
+                problem.get_or_insert_with(|| error.into());
+                Vec::new()
+            }
+        };
+        let [address_table, port_table] =
+            permits_tables(&host.links.bridge, &host.enforcement, grant);
+        let addresses = write(address_table);
+        let ports = write(port_table);
+
+        // The ARP requests of a closed container were dropped. Spare it the wait for its retry.
         if !ports.is_empty() {
             fastpath.answer_dropped_arp(&ports, |address| desired.mac_of(address));
         }
