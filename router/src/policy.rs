@@ -1,10 +1,12 @@
 //! Network policies, resolved for the containers of this host.
 //!
 //! ```text
-//!  weft-kube, leases ──► Kubernetes ─────────────────────┐          ┌──► nftables rules ──► reconciler
-//!  weft policy apply ──► entries ──► AppliedPolicies ────┼─ update ─┤
-//!  attachments, names ─► Workloads ──────────────────────┘          └──► Resolved ──► CLI, DNS server, Denials
+//!  weft-kube, leases ──► Kubernetes ───────┐          ┌──► nftables rules ──► reconciler
+//!  cluster entries ────► AppliedPolicies ──┼─ update ─┤
+//!  attachments, names ─► Workloads ────────┘          └──► Resolved ──► CLI, DNS server, Denials
 //! ```
+//!
+//! *Applied* policies are those of `weft policy apply`, as opposed to those of Kubernetes.
 //!
 //! The rules depend on the policies, the local containers and the identities of all other
 //! containers. A change of one of these sets a flag, and `PolicyEngine::update` recomputes them
@@ -91,7 +93,7 @@ pub(crate) struct PolicyEngine {
     /// The ports that Docker publishes, by container id; `None` while the plugin does not know
     /// them, or has not said.
     docker_ports: Option<BTreeMap<String, Vec<String>>>,
-    /// This host's addresses and published ports, and whether our record may have others.
+    /// This host's addresses and published ports.
     host_ports: HostPorts,
     /// Whether there were subnet routes when the host ports were published; `None` if they have
     /// changed since.
@@ -142,6 +144,7 @@ pub struct PolicyStart {
 
 /// All containers that policies can select.
 pub(crate) struct Workloads<'a> {
+    /// The connected containers of this host.
     here: Vec<LocalContainer>,
     /// The containers on all hosts, except Kubernetes pods, which `weft-kube` reports with the
     /// policies.
@@ -165,12 +168,14 @@ impl<'a> Workloads<'a> {
             ports: attachment.ports().to_vec(),
             since: attachment.since,
             is_docker: attachment.is_docker(),
-            identity: match attachment {
-                one if one.is_adopted() => Identification::Lost {
-                    has_all_addresses: one.spoof_check,
-                },
-                one if one.awaits_docker() => Identification::Pending,
-                _ => Identification::Final,
+            identity: if attachment.is_adopted() {
+                Identification::Lost {
+                    has_all_addresses: attachment.spoof_check,
+                }
+            } else if attachment.awaits_docker() {
+                Identification::Pending
+            } else {
+                Identification::Final
             },
         };
         Self {
@@ -237,6 +242,7 @@ impl PolicyEngine {
         let applied =
             AppliedPolicies::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
         let mut engine = Self {
+            // Permits in the kernel prove a policy even if the state file was lost.
             had_policy: had_policy || start.stamp.is_some() || kubernetes.unreadable.is_some(),
             kubernetes,
             hash: applied.hash(),
@@ -294,15 +300,19 @@ impl PolicyEngine {
         // lost nothing has the same.
         let are_lost = self.had_policy && !had_applied && !self.kubernetes.is_in_use();
         let is_refuted = are_lost && startup.catch_up == CatchUp::Done && self.is_confirmed(mesh);
-        let had_policy = had_applied || self.had_policy && !is_refuted;
-        let missing_applied = match startup.stage.has_entries() {
-            true => (are_lost && !is_refuted).then_some(Wait::LostPolicies),
-            false => Some(Wait::Peer),
+        let had_policy = had_applied || (self.had_policy && !is_refuted);
+        let missing_applied = if !startup.stage.has_entries() {
+            Some(Wait::Peer)
+        } else if are_lost && !is_refuted {
+            Some(Wait::LostPolicies)
+        } else {
+            None
         };
-        let must_save = std::mem::replace(&mut self.had_policy, had_policy) != had_policy;
-        self.changed |=
-            std::mem::replace(&mut self.missing_applied, missing_applied) != missing_applied;
-        self.changed |= must_save;
+
+        let must_save = self.had_policy != had_policy;
+        self.changed |= must_save || self.missing_applied != missing_applied;
+        self.had_policy = had_policy;
+        self.missing_applied = missing_applied;
         must_save
     }
 
@@ -316,9 +326,10 @@ impl PolicyEngine {
     /// Publishes the host's addresses while there are policies or subnet routes, and its ports
     /// while there are policies.
     pub(crate) fn publish_host_ports(&mut self, has_routes: bool, mesh: &mut Mesh, now: Instant) {
-        if self.host_ports_published.replace(has_routes) == Some(has_routes) {
+        if self.host_ports_published == Some(has_routes) {
             return;
         }
+        self.host_ports_published = Some(has_routes);
         let entry = if self.is_empty() {
             has_routes.then(|| HostPorts::new(&[], None, &self.others).truncated())
         } else {
@@ -347,7 +358,8 @@ impl PolicyEngine {
             },
             has_unreadable: !self.applied.are_readable(),
         };
-        if std::mem::replace(&mut self.published, state) != state {
+        if self.published != state {
+            self.published = state;
             mesh.set(&(), Some(&state), now);
         }
     }
@@ -363,7 +375,7 @@ impl PolicyEngine {
     pub(crate) fn missing_applied(&self, namespace: Option<&str>) -> Option<Wait> {
         self.missing_applied.or_else(|| {
             self.applied
-                .miss_policy_for(namespace)
+                .lacks_policy_for(namespace)
                 .then_some(Wait::Readable)
         })
     }
@@ -547,7 +559,8 @@ impl PolicyEngine {
     /// Stops keeping the previous run's rules, because gossip has delivered the remote containers
     /// or has timed out.
     pub(crate) fn end_inheritance(&mut self) {
-        self.changed |= std::mem::take(&mut self.may_inherit);
+        self.changed |= self.may_inherit;
+        self.may_inherit = false;
     }
 
     /// Returns the rules for the kernel.
@@ -584,6 +597,7 @@ impl PolicyEngine {
         if moved.is_empty() {
             return false;
         }
+
         self.moves += moved.len();
         self.changed |= self.moves >= MOVE_LIMIT
             || moved
@@ -592,10 +606,11 @@ impl PolicyEngine {
         if self.changed {
             return false;
         }
+
         let policies = Arc::make_mut(&mut self.resolved.policies);
-        sources
-            .into_iter()
-            .for_each(|source| source.apply_changes(policies));
+        for source in sources {
+            source.apply_changes(policies);
+        }
         let mut elements = 0;
         for address in moved {
             let endpoints = self.resolved.policies.at(address);
@@ -606,6 +621,7 @@ impl PolicyEngine {
             };
             elements += more;
         }
+
         self.moves += elements;
         self.changed = self.moves >= MOVE_LIMIT;
         if elements > 0 && self.resolved.restricts_egress {
@@ -619,6 +635,7 @@ impl PolicyEngine {
     fn move_backend(&mut self, address: IpAddr, endpoints: Vec<u32>) -> Option<usize> {
         let mut changed = 0;
         if let Some(before) = self.resolved.backends.remove(&address) {
+            // The chains can stay only if another backend still uses them.
             self.resolved.replica(address, &before)?;
             changed += self.enforcement.remove_backend(address);
         }
@@ -667,8 +684,9 @@ impl PolicyEngine {
             applied: first.map(|first: u32| first.saturating_add(at)),
         });
         let (mut members, closed) = self.admit(workloads.here.iter().zip(endpoints));
-        others::add_ports(&mut members, &self.others); // containers may also be on a Docker network
-        let backends = self.exemptions.backends(&policies, &members); // remote backends of published VIPs
+        // Containers may also be on a Docker network.
+        others::add_ports(&mut members, &self.others);
+        let backends = self.exemptions.backends(&policies, &members);
 
         // Build the kernel rules, omitting the rules of policies that exceed the size limits.
         let enforced = members.values().chain(&backends);
@@ -690,10 +708,8 @@ impl PolicyEngine {
         // Collect the results that the CLI and `weft doctor` report.
         let restricted_dns = docker::restricted_dns(&workloads.here, &policies, &members);
         let mut gaps = others::gaps(&workloads.here, &enforcement, &self.others);
-        gaps.extend(docker::resolver_gaps(
-            &workloads.here,
-            &(&restricted_dns & &self.with_host_resolver),
-        ));
+        let bypassing_dns = &restricted_dns & &self.with_host_resolver;
+        gaps.extend(docker::resolver_gaps(&workloads.here, &bypassing_dns));
         let restricts_egress = members.values().any(|member| {
             !policies
                 .about(&member.endpoints, Direction::Egress)
@@ -724,12 +740,10 @@ impl PolicyEngine {
             closed,
             restricted_dns,
         };
-        (
-            enforcement
-                .with_permits(permits)
-                .with_protection(is_protected),
-            resolved,
-        )
+        let enforcement = enforcement
+            .with_permits(permits)
+            .with_protection(is_protected);
+        (enforcement, resolved)
     }
 
     /// Sorts the local containers into those with a permit, by host veth, and those without.
@@ -744,7 +758,8 @@ impl PolicyEngine {
             applied: &self.applied,
             has_policies: !self.is_empty(),
         };
-        let (mut members, mut closed) = (BTreeMap::new(), Vec::new());
+        let mut members = BTreeMap::new();
+        let mut closed = Vec::new();
         for (one, endpoints) in containers {
             let Some(host_veth) = one.host_veth.clone() else {
                 continue;
@@ -777,6 +792,7 @@ impl PolicyEngine {
             .iter()
             .flat_map(|one| others::ports(&self.others, &one.host_veth));
         let may_restrict = !self.is_empty() || self.missing_applied.is_some() || !closed.is_empty();
+        // Closing a shared gateway bridge would cut off containers that are not on a Weft network.
         let closes_gateway = has_docker && may_restrict && !self.others.gateway_bridge.is_shared;
         let gateway = closes_gateway.then(|| docker::gateway_permits(&members, &self.others));
         Permits {

@@ -72,9 +72,11 @@ impl AppliedPolicies {
                 .filter(|entry| !entry.is_tombstone())
         };
         let hash = hash(entries());
-        if std::mem::replace(&mut self.hash, hash) == hash {
+        if self.hash == hash {
             return false;
         }
+        self.hash = hash;
+
         let isolated: Vec<Object> = self
             .in_force
             .values()
@@ -85,28 +87,13 @@ impl AppliedPolicies {
         for entry in entries() {
             let id = entry.id::<AppliedPolicy>().unwrap_or_default();
             let mut version = before.remove(&id);
-            let error = match entry.read::<AppliedPolicy>() {
-                Some((_, Read::Present(policy)))
-                    if version.as_ref().is_some_and(|(old, _)| *old == policy) =>
-                {
-                    None
-                }
-                Some((_, Read::Present(policy))) => match readable(&id, &policy) {
-                    Ok(object) => {
-                        version = Some((policy, object));
-                        None
-                    }
-                    Err(error) => Some(error.message),
-                },
-                Some((_, Read::Absent | Read::Unreadable)) | None => {
-                    Some("its encoding is unknown".to_owned())
-                }
-            };
-            if let Some(error) = error {
+            if let Err(error) = update_version(&mut version, &id, entry) {
                 tracing::error!(id, error, "cannot read a network policy");
                 self.unreadable.insert(id.clone(), error);
             }
-            self.in_force.extend(version.map(|version| (id, version)));
+            if let Some(version) = version {
+                self.in_force.insert(id, version);
+            }
         }
         self.keep_isolation(isolated);
         true
@@ -115,29 +102,32 @@ impl AppliedPolicies {
     /// Keeps what was `isolated` before a change, if no policy isolates it now and an unreadable
     /// entry could.
     fn keep_isolation(&mut self, isolated: Vec<Object>) {
-        let mut kept = std::mem::take(&mut self.isolation);
+        let previous = std::mem::take(&mut self.isolation);
         if self.are_readable() {
             return;
         }
-        kept.extend(isolated);
         let selection = |object: &Object| (object.namespace.clone(), object.spec.to_string());
         let in_force = self.in_force.values().map(|(_, object)| object);
         let mut covered: BTreeSet<_> = in_force
             .map(|object| selection(&object.without_rules()))
             .collect();
-        kept.retain(|object| {
-            self.unreadable
-                .keys()
-                .any(|id| could_select(id, &object.namespace))
-                && covered.insert(selection(object))
-        });
-        self.isolation = kept;
+        for object in previous.into_iter().chain(isolated) {
+            let mut unreadable = self.unreadable.keys();
+            if !unreadable.any(|id| could_select(id, &object.namespace)) {
+                continue;
+            }
+            if covered.insert(selection(&object)) {
+                self.isolation.push(object);
+            }
+        }
     }
 
     /// Returns the policies that only keep containers isolated, as JSON; `None` if there are none.
     pub(super) fn saved_isolation(&self) -> Option<String> {
-        let encode = || serde_json::to_string(&self.isolation).expect("all maps have string keys");
-        (!self.isolation.is_empty()).then(encode)
+        if self.isolation.is_empty() {
+            return None;
+        }
+        Some(serde_json::to_string(&self.isolation).expect("all maps have string keys"))
     }
 
     pub(super) fn fallbacks(&self) -> Fallbacks {
@@ -164,7 +154,7 @@ impl AppliedPolicies {
     }
 
     /// Whether an entry of which no version is readable could select a container of this namespace.
-    pub(super) fn miss_policy_for(&self, namespace: Option<&str>) -> bool {
+    pub(super) fn lacks_policy_for(&self, namespace: Option<&str>) -> bool {
         let own = namespace_of(namespace);
         let mut missing = self
             .unreadable
@@ -262,16 +252,15 @@ impl AppliedPolicies {
     ) -> Result<Vec<String>, ApiError> {
         let mut new = Vec::new();
         for (id, policy) in change {
-            new.extend(
-                policy
-                    .as_ref()
-                    .map(|policy| parse(id, policy))
-                    .transpose()?,
-            );
+            if let Some(policy) = policy {
+                new.push(parse(id, policy)?);
+            }
         }
         if new.is_empty() {
             return Ok(Vec::new());
         }
+
+        // The size limits apply to all policies together. Errors and hints concern only new ones.
         let others = self.objects(|id| !change.contains_key(id));
         let all = with_containers(
             [others, new.clone()].concat(),
@@ -283,24 +272,38 @@ impl AppliedPolicies {
             policies: new,
             ..all
         };
-        if let Some(problem) = alone
-            .resolve()
-            .problems
-            .first()
-            .or(together.too_large.first())
-        {
+        let problems = alone.resolve().problems;
+        if let Some(problem) = problems.first().or(together.too_large.first()) {
             return Err(ApiError::failed(problem.clone()));
         }
         Ok(alone.unmatched())
     }
 }
 
+/// Replaces the `version` in force with the policy in `entry`. If that is unreadable, keeps the
+/// version and returns the reason.
+fn update_version(
+    version: &mut Option<(AppliedPolicy, Object)>,
+    id: &str,
+    entry: &ClusterEntry,
+) -> Result<(), String> {
+    let Some((_, Read::Present(policy))) = entry.read::<AppliedPolicy>() else {
+        return Err("its encoding is unknown".to_owned());
+    };
+    if version.as_ref().is_none_or(|(old, _)| *old != policy) {
+        let object = readable(id, &policy).map_err(|error| error.message)?;
+        *version = Some((policy, object));
+    }
+    Ok(())
+}
+
 /// Hashes the bytes of the entries, so that the result does not depend on what this version can
 /// read.
 fn hash<'a>(entries: impl Iterator<Item = &'a ClusterEntry>) -> PolicyHash {
-    let hasher = entries.fold(Blake2s256::new(), |hasher, entry| {
-        hasher.chain_update(entry.encode())
-    });
+    let mut hasher = Blake2s256::new();
+    for entry in entries {
+        hasher.update(entry.encode());
+    }
     let digest: [u8; 32] = hasher.finalize().into();
     u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }
@@ -336,21 +339,14 @@ fn with_containers(
     Objects::of_containers(pods.collect(), policies)
 }
 
-pub(super) fn pod(
-    LocalContainer {
-        id,
-        names,
-        labels,
-        addresses,
-        ..
-    }: &LocalContainer,
-) -> Pod {
+/// Describes a local container as a pod that policies can select.
+pub(super) fn pod(container: &LocalContainer) -> Pod {
     Pod::container(
-        id.clone(),
-        namespace(names),
-        built_in_labels(Some(id), names),
-        labels,
-        addresses.clone(),
+        container.id.clone(),
+        namespace(&container.names),
+        built_in_labels(Some(&container.id), &container.names),
+        &container.labels,
+        container.addresses.clone(),
     )
 }
 
@@ -360,10 +356,10 @@ fn readable(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
     let problems = Objects::of_containers(Vec::new(), vec![object.clone()])
         .resolve()
         .problems;
-    problems
-        .into_iter()
-        .next()
-        .map_or(Ok(object), |problem| Err(ApiError::failed(problem)))
+    match problems.into_iter().next() {
+        Some(problem) => Err(ApiError::failed(problem)),
+        None => Ok(object),
+    }
 }
 
 /// Parses the policy of an entry, and checks that it is the one that the ID names.

@@ -42,7 +42,8 @@ pub(crate) struct Denials {
 }
 
 impl Denials {
-    /// Records a connection that the kernel of `host` denied at `time`.
+    /// Records a connection that the kernel of `host` denied at `time`. It consists of the IP
+    /// protocol number, the client and the server.
     pub(crate) fn add(
         &mut self,
         connection: (u8, SocketAddr, SocketAddr),
@@ -51,10 +52,8 @@ impl Denials {
         workloads: &Workloads<'_>,
     ) {
         let denied = explain(engine, connection, (time, host), workloads);
-        *self
-            .counts
-            .entry((denied.policy.clone(), denied.direction.clone()))
-            .or_default() += 1;
+        let labels = (denied.policy.clone(), denied.direction.clone());
+        *self.counts.entry(labels).or_default() += 1;
         let number = self.kept.back().map_or(0, |(last, _)| last + 1);
         self.kept.push_back((number, denied));
         if self.kept.len() > KEPT {
@@ -70,18 +69,13 @@ impl Denials {
     /// Publishes the newest denials in our record, subject to the rate limit.
     pub(crate) fn publish(&mut self, mesh: &mut Mesh, now: Instant) {
         if self.has_unpublished && self.next_publish.is_none_or(|until| until <= now) {
-            mesh.set_all(
-                self.kept
-                    .iter()
-                    .rev()
-                    .take(GOSSIPED)
-                    .map(|(number, denied)| (*number, Denied(denied.clone()))),
-                now,
-            );
-            (self.has_unpublished, self.next_publish) = (
-                false,
-                Some(now + mesh.records().map(|_| GOSSIP_INTERVAL).sum::<Duration>()),
-            );
+            let newest = self.kept.iter().rev().take(GOSSIPED);
+            let entries = newest.map(|(number, denied)| (*number, Denied(denied.clone())));
+            mesh.set_all(entries, now);
+            self.has_unpublished = false;
+
+            let pause: Duration = mesh.records().map(|_| GOSSIP_INTERVAL).sum();
+            self.next_publish = Some(now + pause);
         }
     }
 
@@ -156,10 +150,14 @@ fn explain(
         .evaluate(resolved.policies())
         .err()
     };
-    let (policy, direction) = match deny(owners[0], ends[1]).or_else(|| deny(ends[0], owners[1])) {
+    let [source, destination] = ends;
+    let [source_owner, destination_owner] = owners;
+    let denial = deny(source_owner, destination).or_else(|| deny(source, destination_owner));
+    let (policy, direction) = match denial {
         Some(denial) => (denial.policies.join(", "), denial.direction.as_str()),
         None => (UNKNOWN.to_owned(), UNKNOWN),
     };
+
     let [from, to] = owners.map(|end| {
         resolved
             .name_of(end, workloads, engine.pods())

@@ -32,11 +32,13 @@ impl DnsClients {
         engine: &PolicyEngine,
     ) -> Option<Clients> {
         let policies = engine.resolved().policies();
-        if self.sent.replace(engine.egress_version) == Some(engine.egress_version) {
+        if self.sent == Some(engine.egress_version) {
             return None;
         }
+        self.sent = Some(engine.egress_version);
+
         let client = |attachment: &Attachment| {
-            let (names, pod) = (&attachment.names, attachment.pod_name());
+            let pod = attachment.pod_name();
             // Until Docker describes a container, only a port on the gateway bridge shows that it
             // is not internal.
             let has_gateway = containers
@@ -44,7 +46,7 @@ impl DnsClients {
                 .is_some();
             Client {
                 is_internal: attachment.registration.is_internal
-                    || attachment.awaits_docker() && !has_gateway,
+                    || (attachment.awaits_docker() && !has_gateway),
                 addresses: attachment
                     .addresses
                     .iter()
@@ -54,7 +56,7 @@ impl DnsClients {
                 network: attachment.registration.network.clone(),
                 awaits_names: attachment.awaits_docker(),
                 awaits_policies: pod.is_some_and(|pod| !engine.knows(pod)),
-                namespace: namespace(names)
+                namespace: namespace(&attachment.names)
                     .or(pod.map(|pod| pod.namespace.as_str()))
                     .map(str::to_owned),
             }

@@ -31,7 +31,7 @@ pub(super) fn restricted_dns(
     policies: &Policies,
     members: &BTreeMap<String, Member>,
 ) -> BTreeSet<String> {
-    let is_free = |one: &LocalContainer| {
+    let is_unrestricted = |one: &LocalContainer| {
         let member = one
             .host_veth
             .as_ref()
@@ -41,7 +41,7 @@ pub(super) fn restricted_dns(
             .is_some_and(|(member, own)| may_query_all(policies, member, *own))
     };
     here.iter()
-        .filter(|one| one.is_docker && !is_free(one))
+        .filter(|one| one.is_docker && !is_unrestricted(one))
         .map(|one| one.id.clone())
         .collect()
 }

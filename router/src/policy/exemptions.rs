@@ -71,49 +71,64 @@ impl Exemptions {
             let protocol = Protocol::ALL
                 .into_iter()
                 .find(|known| known.number() == exemption.protocol);
-            let Some(protocol) = protocol.filter(|_| !members.is_empty()) else {
-                continue;
-            };
-            let blocks = exemption.hosts.iter().map(|host| Block {
-                net: (*host).into(),
-                except: Vec::new(),
-            });
-            let (all, name) = (opened.to_mut(), format!("{VIP_EXEMPTION}{number}"));
-            // A container may have several addresses. Open the port only on the addresses for which
-            // the forwarding hosts evaluate the policies.
-            let addresses = Group {
-                name: format!("addresses of {name}"),
-                members: [u32::try_from(all.endpoints.len()).unwrap_or(u32::MAX)].into(),
-            };
-            all.endpoints.push(Endpoint {
-                name: name.clone(),
-                addresses: exemption.containers.clone(),
-            });
-            let at = Some(all.groups.len());
-            all.groups.push(addresses);
-            let rule = Rule {
-                action: Action::Accept,
-                peers: Some(Peers {
-                    groups: BTreeSet::new(),
-                    blocks: blocks.collect(),
-                }),
-                ports: Some(vec![Ports {
-                    protocol,
-                    first: exemption.port,
-                    last: exemption.port,
-                    at,
-                }]),
-            };
-            let policy = Policy {
-                name: name.clone(),
-                tier: Tier::Admin,
-                selects: all.groups.len(),
-                ingress: Some(vec![rule]),
-                egress: None,
-            };
-            all.groups.push(Group { name, members });
-            all.policies.insert(0, policy);
+            if let Some(protocol) = protocol
+                && !members.is_empty()
+            {
+                let name = format!("{VIP_EXEMPTION}{number}");
+                exemption.prepend_to(opened.to_mut(), name, protocol, members);
+            }
         }
         opened
+    }
+}
+
+impl Exemption {
+    /// Adds a policy for the endpoints `members` that takes precedence over all others.
+    fn prepend_to(
+        &self,
+        all: &mut Policies,
+        name: String,
+        protocol: Protocol,
+        members: BTreeSet<u32>,
+    ) {
+        // A container may have several addresses. Open the port only on the addresses for which
+        // the forwarding hosts evaluate the policies.
+        let addresses = Group {
+            name: format!("addresses of {name}"),
+            members: [u32::try_from(all.endpoints.len()).unwrap_or(u32::MAX)].into(),
+        };
+        all.endpoints.push(Endpoint {
+            name: name.clone(),
+            addresses: self.containers.clone(),
+        });
+        let at = Some(all.groups.len());
+        all.groups.push(addresses);
+
+        let blocks = self.hosts.iter().map(|host| Block {
+            net: (*host).into(),
+            except: Vec::new(),
+        });
+        let rule = Rule {
+            action: Action::Accept,
+            peers: Some(Peers {
+                groups: BTreeSet::new(),
+                blocks: blocks.collect(),
+            }),
+            ports: Some(vec![Ports {
+                protocol,
+                first: self.port,
+                last: self.port,
+                at,
+            }]),
+        };
+        let policy = Policy {
+            name: name.clone(),
+            tier: Tier::Admin,
+            selects: all.groups.len(),
+            ingress: Some(vec![rule]),
+            egress: None,
+        };
+        all.groups.push(Group { name, members });
+        all.policies.insert(0, policy);
     }
 }

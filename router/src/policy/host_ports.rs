@@ -1,6 +1,6 @@
 //! The record entry with a host's addresses and published ports, by which `weft policy test`
-//! follows a connection on any host. It exists only while there are policies, and no rule depends
-//! on it.
+//! follows a connection on any host. The ports are published only while there are policies, and the
+//! addresses also while there are subnet routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

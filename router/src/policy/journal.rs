@@ -53,10 +53,10 @@ impl Journal {
 
 /// Applies the records of a journal, up to the first that this version cannot read.
 pub(super) fn replay(records: &[Vec<u8>], pods: &mut PodIndex) {
-    for changes in records
-        .iter()
-        .map_while(|record| serde_json::from_slice(record).ok())
-    {
+    for record in records {
+        let Ok(changes) = serde_json::from_slice(record) else {
+            break;
+        };
         pods.update(&changes);
     }
 }

@@ -83,9 +83,10 @@ impl Kubernetes {
                 "a first update, and one with nodes, must have the policies",
             ));
         }
-        if !policies.is_none_or(Policies::is_sound) {
+        if policies.is_some_and(|policies| !policies.is_sound()) {
             return Err(ApiError::usage("the policies refer to undefined groups"));
         }
+
         self.revision = Some(update.revision);
         if let Some(confirmed) = &mut self.confirmed {
             confirmed.clone_from(&update.confirmed);
@@ -100,6 +101,7 @@ impl Kubernetes {
             self.nodes.clone_from(&update.nodes);
             self.pods.set_endpoints(new, &update.nodes);
         }
+
         let changes = match update.since {
             Some(_) => self.pods.update(&update.pods),
             None => self.pods.replace(&update.pods.updated),
@@ -126,16 +128,14 @@ impl Kubernetes {
             self.pods = PodIndex::default();
             return false;
         }
-        let all = || {
-            network
-                .mesh
-                .records()
-                .map(|record| record.name)
-                .chain([settings.me])
-                .collect()
-        };
+
+        let outdated = self.outdated.replace(BTreeSet::new()).unwrap_or_else(|| {
+            // The first policy needs the leases of all routers.
+            let peers = network.mesh.records().map(|record| record.name);
+            peers.chain([settings.me]).collect()
+        });
         let mut has_other_bridges = false;
-        for peer in self.outdated.replace(BTreeSet::new()).unwrap_or_else(all) {
+        for peer in outdated {
             let leases = leases::read(peer, network, settings).unwrap_or_default();
             has_other_bridges |= self.pods.set_leases(&peer.to_string(), leases);
         }
@@ -202,10 +202,12 @@ impl Kubernetes {
         self.policies.is_none() && self.confirmed.is_some()
     }
 
+    /// Whether there is no policy. Unreadable JSON counts as one if nothing else is known.
     pub(super) fn is_empty(&self) -> bool {
-        self.policies
-            .as_ref()
-            .map_or(self.unreadable.is_none(), |all| all.policies.is_empty())
+        match &self.policies {
+            Some(all) => all.policies.is_empty(),
+            None => self.unreadable.is_none(),
+        }
     }
 
     /// Returns the policies with the addresses that the routers know, and each local container's

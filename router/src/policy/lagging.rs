@@ -28,6 +28,7 @@ struct Host {
 }
 
 impl Lagging {
+    /// Finds the hosts of this cluster that do not enforce the policies with this hash.
     pub(super) fn behind(hash: PolicyHash, network: &Network) -> Self {
         let mesh = &network.mesh;
         let records = [mesh.own_record()].into_iter().chain(mesh.records());
@@ -76,25 +77,22 @@ impl Lagging {
 
     /// Returns a phrase that names the hosts; `None` if there are none.
     pub(crate) fn describe(&self) -> Option<String> {
-        let (named, more) = self.0.split_at(self.0.len().min(NAMED));
+        if self.0.is_empty() {
+            return None;
+        }
         let name = |host: &Host| {
-            format!(
-                "{}{}",
-                host.nickname,
-                if host.is_reachable {
-                    ""
-                } else {
-                    " (unreachable)"
-                }
-            )
+            if host.is_reachable {
+                host.nickname.clone()
+            } else {
+                format!("{} (unreachable)", host.nickname)
+            }
         };
-        let names: Vec<String> = named.iter().map(name).collect();
-        let more = if more.is_empty() {
-            String::new()
-        } else {
-            format!(" and {} more", more.len())
-        };
-        (!names.is_empty()).then(|| format!("not in force on {}{more}", names.join(", ")))
+        let names: Vec<String> = self.0.iter().take(NAMED).map(name).collect();
+        let mut text = format!("not in force on {}", names.join(", "));
+        if self.0.len() > NAMED {
+            text += &format!(" and {} more", self.0.len() - NAMED);
+        }
+        Some(text)
     }
 
     /// Marks a verdict as unverified if any host lags.
@@ -116,12 +114,9 @@ impl Lagging {
     /// Reports the peers that cannot read a policy, and then the other hosts.
     pub(super) fn problems(self) -> impl Iterator<Item = Problem> {
         let (older, others) = self.0.into_iter().partition(|host| host.cannot_read);
-        [
-            Self(older).unreadable_problem(),
-            Self(others).stale_problem(),
-        ]
-        .into_iter()
-        .flatten()
+        let unreadable = Self(older).unreadable_problem();
+        let stale = Self(others).stale_problem();
+        [unreadable, stale].into_iter().flatten()
     }
 
     fn unreadable_problem(&self) -> Option<Problem> {

@@ -17,15 +17,16 @@ pub(super) fn read(peer: PeerName, network: &Network, settings: &Settings) -> Op
     let entries = network.mesh.record_entries(peer)?;
     let is_local = peer == settings.me;
     let mut pods = BTreeMap::<Ipv4Addr, String>::new();
-    for Naming { addresses, pod, .. } in entries
-        .readable::<Container>()
-        .filter_map(|(_, entry)| entry.naming)
-    {
+    for (_, container) in entries.readable::<Container>() {
+        let Some(Naming { addresses, pod, .. }) = container.naming else {
+            continue;
+        };
         let Some(name) = pod.and_then(|pod| pod.name) else {
             continue;
         };
         pods.extend(addresses.iter().map(|net| (net.addr(), name.to_string())));
     }
+
     let mut addresses = BTreeMap::new();
     let won = entries
         .readable::<Lease>()
@@ -39,12 +40,9 @@ pub(super) fn read(peer: PeerName, network: &Network, settings: &Settings) -> Op
             }
             arbiter::Lessee::External(_) => Lessee::Unnamed,
         };
-        addresses.extend(
-            settings
-                .with_ipv6(&[address.into()])
-                .iter()
-                .map(|net| (net.addr(), lessee.clone())),
-        );
+        for net in settings.with_ipv6(&[address.into()]) {
+            addresses.insert(net.addr(), lessee.clone());
+        }
     }
     Some(Leases {
         is_current: is_local || network.mesh.reaches(peer),

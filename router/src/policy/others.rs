@@ -10,7 +10,7 @@ use weft_fastpath::{Enforcement, Member, SecondaryInterface, SecondaryInterfaces
 
 use super::LocalContainer;
 
-/// Something of an isolated container on which its policies are not enforced.
+/// A path to or from an isolated container on which its policies are not enforced.
 #[derive(Debug)]
 pub(super) struct Gap {
     pub(super) container: String,
@@ -151,6 +151,7 @@ pub(super) fn aliases(
             .and_then(|host_veth| members.get(host_veth));
         let ports = member.into_iter().flat_map(|member| &member.other_ports);
         for alias in ports.flat_map(|port| &port.addresses) {
+            // `false` sorts first, so an address of the same version wins.
             let own = container
                 .addresses
                 .iter()
@@ -169,15 +170,13 @@ pub(super) fn gaps(
 ) -> Vec<Gap> {
     let mut gaps = Vec::new();
     for one in here {
-        let isolated = one
-            .host_veth
-            .as_ref()
-            .filter(|end| enforcement.isolates(end));
-        for interface in isolated
-            .and_then(|end| others.containers.get(end))
-            .into_iter()
-            .flatten()
-        {
+        let Some(host_veth) = &one.host_veth else {
+            continue;
+        };
+        if !enforcement.isolates(host_veth) {
+            continue;
+        }
+        for interface in others.containers.get(host_veth).into_iter().flatten() {
             let interface = match interface {
                 SecondaryInterface::Unenforced(interface) => interface.clone(),
                 SecondaryInterface::Weft(end) if !enforcement.isolates(end) => {
@@ -187,9 +186,7 @@ pub(super) fn gaps(
             };
             gaps.push(Gap::new(one, GapKind::Interface(interface)));
         }
-        if others.gateway_bridge.is_shared
-            && isolated.is_some_and(|end| others.gateway_port(end).is_some())
-        {
+        if others.gateway_bridge.is_shared && others.gateway_port(host_veth).is_some() {
             gaps.push(Gap::new(one, GapKind::SharedGateway));
         }
     }

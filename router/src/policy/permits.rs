@@ -19,6 +19,7 @@ const NAMED: usize = 3;
 /// How much of a container's identity (its names, namespace and labels) the router has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Identification {
+    /// The router has all of it.
     Final,
     /// Docker has started the container, and `weft-docker` has not sent its names yet.
     Pending,
@@ -162,16 +163,18 @@ impl Admission<'_> {
         endpoints: Endpoints,
     ) -> Result<Member, Wait> {
         // Kubernetes identifies a pod by its address if the router has lost the pod's name.
-        let is_found = container.identity
-            == Identification::Lost {
-                has_all_addresses: true,
+        let is_found = match container.identity {
+            Identification::Lost { has_all_addresses } => {
+                has_all_addresses && endpoints.kubernetes.is_some()
             }
-            && endpoints.kubernetes.is_some();
-        let is_pod = is_found || container.pod.is_some() && self.kubernetes.is_in_use();
+            Identification::Final | Identification::Pending => false,
+        };
+        let is_pod = is_found || (container.pod.is_some() && self.kubernetes.is_in_use());
         let policies = self.policies(container, is_pod, endpoints)?;
         Ok(permit(&self.identify(container, is_pod)?, policies))
     }
 
+    /// Checks that the container's identity is final. Without policies, any identity will do.
     fn identify<'a>(
         &self,
         container: &'a LocalContainer,
@@ -186,6 +189,7 @@ impl Admission<'_> {
         }
     }
 
+    /// Checks that the router has every policy that could select the container.
     fn policies(
         &self,
         container: &LocalContainer,
@@ -205,22 +209,18 @@ impl Admission<'_> {
         }
         // Applied policies do not select pods. A running container that the kernel never restricted
         // stays as it is.
-        if let Some(wait) = self.missing_applied.filter(|_| self.had_policy && !is_pod) {
+        if let Some(wait) = self.missing_applied
+            && self.had_policy
+            && !is_pod
+        {
             return Err(wait);
         }
-        if !is_pod
-            && self
-                .applied
-                .miss_policy_for(names::namespace(&container.names))
-        {
+        let namespace = names::namespace(&container.names);
+        if !is_pod && self.applied.lacks_policy_for(namespace) {
             return Err(Wait::Readable);
         }
-        Ok(KnownPolicies(
-            endpoints
-                .kubernetes
-                .into_iter()
-                .chain(endpoints.applied)
-                .collect(),
-        ))
+
+        let indices = [endpoints.kubernetes, endpoints.applied];
+        Ok(KnownPolicies(indices.into_iter().flatten().collect()))
     }
 }

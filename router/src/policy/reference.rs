@@ -39,13 +39,9 @@ impl PolicyEngine {
             .map(applied::pod)
             .chain(workloads.names.elsewhere().map(remote));
         let policies = Objects::of_containers(pods.collect(), self.applied.enforced()).resolve();
-        let (enforcement, _) = self.compile(
-            policies,
-            vec![None; workloads.here.len()],
-            Some(0),
-            bridge,
-            workloads,
-        );
+        // No container has an endpoint of Kubernetes, so the local ones begin at index 0.
+        let no_pods = vec![None; workloads.here.len()];
+        let (enforcement, _) = self.compile(policies, no_pods, Some(0), bridge, workloads);
         enforcement.has_same_tables(&self.enforcement)
     }
 }

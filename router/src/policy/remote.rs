@@ -26,21 +26,22 @@ impl RemoteContainers {
         if has_other_strings || !self.is_active {
             self.is_active = true;
             self.addresses = AddressMap::default();
-            names.elsewhere().for_each(|container| self.add(container));
+            for container in names.elsewhere() {
+                self.add(container);
+            }
         }
     }
 
     /// Follows a change on another host.
     pub(super) fn update(&mut self, difference: &Difference) {
         if self.is_active {
-            difference
-                .added
-                .iter()
-                .for_each(|container| self.add(container));
-            difference
-                .removed
-                .iter()
-                .for_each(|container| self.remove(container));
+            // Add first, so that a changed container does not drop its identity in between.
+            for container in &difference.added {
+                self.add(container);
+            }
+            for container in &difference.removed {
+                self.remove(container);
+            }
         }
     }
 
@@ -61,12 +62,10 @@ impl RemoteContainers {
         }
     }
 
-    fn attributes(
-        &self,
-        Listed {
+    fn attributes(&self, container: &Listed) -> Attributes {
+        let Listed {
             id, labels, named, ..
-        }: &Listed,
-    ) -> Attributes {
+        } = container;
         let all = labels
             .iter()
             .chain(built_in_labels(id.as_deref(), &named.names));

@@ -30,23 +30,23 @@ impl PolicyEngine {
         now: Timestamp,
         network: &Network,
     ) -> Vec<Finding> {
+        let mut problems = Vec::new();
         // A router that cannot attach containers yet already reports the peers that it waits for.
-        let knowledge = self
-            .knowledge_problem(network)
-            .filter(|_| !is_blocked || self.had_policy);
-        let problems = knowledge
-            .into_iter()
-            .chain(self.applied.problems())
-            .chain(self.kubernetes.problem());
-        let problems = problems.chain(self.resolved.problems(network, now));
-        self.kernel_line(result)
-            .into_iter()
-            .chain(problems.map(Finding::from))
-            .collect()
+        if !is_blocked || self.had_policy {
+            problems.extend(self.knowledge_problem(network));
+        }
+        problems.extend(self.applied.problems());
+        problems.extend(self.kubernetes.problem());
+        problems.extend(self.resolved.problems(network, now));
+
+        let mut findings = Vec::from_iter(self.kernel_line(result));
+        findings.extend(problems.into_iter().map(Finding::from));
+        findings
     }
 
     /// Reports the peers that may not enforce the current policies.
     pub(crate) fn lagging_problems(&self, network: &Network) -> impl Iterator<Item = Problem> {
+        // A router that lacks the policies has nothing to compare its peers with.
         self.lagging(network)
             .problems()
             .filter(|_| self.missing_applied.is_none())
@@ -54,10 +54,8 @@ impl PolicyEngine {
 
     /// Reports whether the kernel has accepted the rules.
     fn kernel_line(&self, result: Option<Result<(), String>>) -> Option<Finding> {
-        let (all, here) = (
-            self.resolved.policies().policies.len(),
-            self.enforcement.count(),
-        );
+        let all = self.resolved.policies().policies.len();
+        let here = self.enforcement.count();
         Some(match result {
             Some(Err(error)) => Finding::error(
                 Code::PoliciesRejected,
@@ -84,7 +82,9 @@ impl PolicyEngine {
             return None;
         }
         // Pods do not wait for these policies.
-        if let Some(wait) = self.missing_applied.filter(|_| !self.has_kubernetes()) {
+        if let Some(wait) = self.missing_applied
+            && !self.has_kubernetes()
+        {
             let text = format!("containers cannot be attached: {}", wait.reason());
             return Some(Problem::error(
                 Code::PoliciesUnknown,

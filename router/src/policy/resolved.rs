@@ -80,7 +80,12 @@ impl Resolved {
                 tracing::debug!(container = container.shown(), host_veth, "permit granted");
             }
             Some(wait) if !is_known(wait) => {
-                tracing::debug!(container = container.shown(), host_veth, waits_for = ?wait, "permit withheld");
+                tracing::debug!(
+                    container = container.shown(),
+                    host_veth,
+                    waits_for = ?wait,
+                    "permit withheld"
+                );
             }
             None | Some(_) => {}
         }
@@ -89,7 +94,7 @@ impl Resolved {
     /// Whether the owner of an address decides about rules, and not only about the elements of
     /// sets. The rules for IPv6 come with the first such address.
     pub(super) fn has_rules_for(&self, address: IpAddr) -> bool {
-        self.local.contains(&address) || address.is_ipv6() && !self.policies.has_ipv6()
+        self.local.contains(&address) || (address.is_ipv6() && !self.policies.has_ipv6())
     }
 
     /// Returns a backend that needs the same rules as one with this address and these endpoints.
@@ -161,37 +166,24 @@ impl Resolved {
 
     /// Reports the policies that are not enforced as written, and the closed containers.
     pub(super) fn problems(&self, network: &Network, now: Timestamp) -> Vec<Problem> {
-        let Self {
-            policies,
-            gaps,
-            closed,
-            ..
-        } = self;
+        let policies = &self.policies;
         let mut problems = Vec::new();
-        problems.extend(policies.problems.iter().map(|text| {
-            let advice =
-                "correct the policy, or upgrade Weft; a rule that Weft does not understand allows \
-                 no traffic";
-            Problem::warning(Code::PolicyInvalid, "policies", text, advice)
-        }));
+        for text in &policies.problems {
+            let advice = "correct the policy, or upgrade Weft; a rule that Weft does not \
+                          understand allows no traffic";
+            let problem = Problem::warning(Code::PolicyInvalid, "policies", text, advice);
+            problems.push(problem);
+        }
         let advice = "use fewer rules, selectors and ports; docs/network-policy.md has the limits";
         for text in &policies.too_large {
-            problems.push(Problem::error(
-                Code::PolicyInvalid,
-                "policies",
-                text,
-                advice,
-            ));
+            let problem = Problem::error(Code::PolicyInvalid, "policies", text, advice);
+            problems.push(problem);
         }
         for text in &policies.near_limit {
-            problems.push(Problem::warning(
-                Code::PolicyNearLimit,
-                "policies",
-                text,
-                advice,
-            ));
+            let problem = Problem::warning(Code::PolicyNearLimit, "policies", text, advice);
+            problems.push(problem);
         }
-        problems.extend(gaps.iter().map(|gap| {
+        problems.extend(self.gaps.iter().map(|gap| {
             Problem::warning(
                 Code::PolicyBypassed,
                 &gap.container,
@@ -199,17 +191,16 @@ impl Resolved {
                 gap.advice(),
             )
         }));
+
         let is_starting =
             |one: &Closed| one.wait == Wait::Docker && now.0.abs_diff(one.since.0) < NAMING_TIME;
         let mut waiting = BTreeMap::<Wait, Vec<String>>::new();
-        for one in closed.iter().filter(|one| !is_starting(one)) {
+        for one in self.closed.iter().filter(|one| !is_starting(one)) {
             waiting.entry(one.wait).or_default().push(one.name.clone());
         }
-        problems.extend(
-            waiting
-                .iter()
-                .map(|(wait, containers)| wait.problem(containers, network)),
-        );
+        for (wait, containers) in &waiting {
+            problems.push(wait.problem(containers, network));
+        }
         problems
     }
 
@@ -234,6 +225,7 @@ impl Resolved {
         )
     }
 
+    /// Combines the `verdict` of the policies with missing permits and gaps in enforcement.
     fn outcome(&self, connection: Connection, verdict: Result<(), Denial<'_>>) -> Outcome {
         let Connection { client, server, .. } = connection;
         let unfiltered = self.exempt(connection);
@@ -251,14 +243,13 @@ impl Resolved {
         } else {
             server
         };
-        let applies =
-            |gap: &&Gap| gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
-        let reason = match self
-            .gaps
-            .iter()
-            .filter(applies)
-            .find(|gap| gap.addresses.contains(&isolated))
-        {
+        let gap = self.gaps.iter().find(|gap| {
+            // Forwarded DNS queries bypass only egress rules.
+            let applies =
+                gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
+            applies && gap.addresses.contains(&isolated)
+        });
+        let reason = match gap {
             Some(gap) => format!("only partly {denial}:\n{gap}"),
             None => denial.to_string(),
         };
@@ -335,20 +326,21 @@ impl Resolved {
         workloads: &Workloads<'_>,
         pods: &PodIndex,
     ) -> String {
-        let here = workloads
-            .here
-            .iter()
-            .find(|one| one.addresses.contains(&address))
-            .map(|one| one.shown());
-        let elsewhere = || workloads.names.at(address).map(Listed::shown);
-        let pod = || pods.name_of(address).map(str::to_owned);
-        let has_it =
-            |endpoint: &&Endpoint| endpoint.addresses.contains(&address) && !endpoint.is_shared();
-        let node = || Some(self.policies.endpoints.iter().find(has_it)?.name.clone());
-        here.or_else(elsewhere)
-            .or_else(pod)
-            .or_else(node)
-            .unwrap_or_else(|| address.to_string())
+        let mut here = workloads.here.iter();
+        if let Some(local) = here.find(|one| one.addresses.contains(&address)) {
+            return local.shown();
+        }
+        if let Some(remote) = workloads.names.at(address) {
+            return remote.shown();
+        }
+        if let Some(pod) = pods.name_of(address) {
+            return pod.to_owned();
+        }
+        let mut endpoints = self.policies.endpoints.iter();
+        match endpoints.find(|one| one.addresses.contains(&address) && !one.is_shared()) {
+            Some(node) => node.name.clone(),
+            None => address.to_string(),
+        }
     }
 }
 
