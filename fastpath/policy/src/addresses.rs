@@ -54,6 +54,7 @@ impl AddressMap {
         }
     }
 
+    /// Records a gain or loss of `key`. It cancels an opposite change that is still pending.
     fn toggle_change(&mut self, key: (IpAddr, Owner)) {
         if !self.changed.remove(&key) {
             self.changed.insert(key);
@@ -61,6 +62,7 @@ impl AddressMap {
     }
 
     pub(crate) fn owners(&self, address: IpAddr) -> impl Iterator<Item = Owner> {
+        // `Unknown` is the smallest owner, so the range begins at the first key of the address.
         let keys = self
             .counts
             .range((address, Owner::Unknown)..)
@@ -93,6 +95,8 @@ impl AddressMap {
             .collect();
         self.unknown = unknown;
         self.changed.clear();
+
+        // Building a set from a sorted list is faster than inserting each address.
         let mut lists = vec![Vec::new(); policies.endpoints.len()];
         for (address, owner) in self.counts.keys() {
             if let Some(list) = self.endpoint(*owner).and_then(|index| lists.get_mut(index)) {
@@ -118,6 +122,7 @@ impl AddressMap {
             let Some(endpoint) = policies.endpoints.get_mut(index) else {
                 continue;
             };
+            // Several owners can share an endpoint, so another one may still hold the address.
             if self.endpoints(address).any(|other| other == index) {
                 endpoint.addresses.insert(address);
             } else {

@@ -13,20 +13,14 @@ impl Policies {
     /// value.
     pub fn add_aliases(&mut self, aliases: &BTreeMap<IpAddr, IpAddr>) {
         for (alias, own) in aliases {
-            for endpoint in self
-                .endpoints
-                .iter_mut()
-                .filter(|endpoint| endpoint.addresses.contains(own))
-            {
-                endpoint.addresses.insert(*alias);
+            for endpoint in &mut self.endpoints {
+                if endpoint.addresses.contains(own) {
+                    endpoint.addresses.insert(*alias);
+                }
             }
         }
         for policy in &mut self.policies {
-            let rules = policy
-                .ingress
-                .iter_mut()
-                .chain(&mut policy.egress)
-                .flatten();
+            let rules = policy.all_rules_mut();
             for peers in rules.filter_map(|rule| rule.peers.as_mut()) {
                 adjust_blocks(peers, aliases);
             }
@@ -34,6 +28,7 @@ impl Policies {
     }
 }
 
+/// Adds a block for each alias whose own address matches, and an exception for each other alias.
 fn adjust_blocks(peers: &mut Peers, aliases: &BTreeMap<IpAddr, IpAddr>) {
     let mut blocks = Vec::from_iter(std::mem::take(&mut peers.blocks));
     for (alias, own) in aliases {
@@ -44,10 +39,11 @@ fn adjust_blocks(peers: &mut Peers, aliases: &BTreeMap<IpAddr, IpAddr>) {
                 except: Vec::new(),
             });
         } else {
-            blocks
-                .iter_mut()
-                .filter(|block| block.contains(*alias))
-                .for_each(|block| block.except.push(net));
+            for block in &mut blocks {
+                if block.contains(*alias) {
+                    block.except.push(net);
+                }
+            }
         }
     }
     peers.blocks.extend(blocks);

@@ -40,13 +40,14 @@ impl fmt::Display for Block {
 pub fn ranges<'a>(blocks: impl Iterator<Item = &'a Block>, ipv4: bool) -> Vec<(IpAddr, IpAddr)> {
     let mut all = RangeInclusiveSet::<u128>::new();
     for block in blocks.filter(|block| block.net.addr().is_ipv4() == ipv4) {
+        // An exception applies only to its own block, so it is subtracted before the union.
         let mut one = RangeInclusiveSet::new();
         one.insert(ends(&block.net));
-        let except = block
-            .except
-            .iter()
-            .filter(|net| net.addr().is_ipv4() == ipv4);
-        except.for_each(|net| one.remove(ends(net)));
+        for net in &block.except {
+            if net.addr().is_ipv4() == ipv4 {
+                one.remove(ends(net));
+            }
+        }
         all.extend(one);
     }
     let address = |number: u128| match ipv4 {
@@ -126,10 +127,16 @@ mod tests {
     proptest! {
         #[test]
         fn an_address_is_in_a_range_if_it_is_in_a_block(
-            blocks in proptest::collection::vec((net(), proptest::collection::vec(net(), 0..3)), 0..4),
+            blocks in proptest::collection::vec(
+                (net(), proptest::collection::vec(net(), 0..3)),
+                0..4,
+            ),
             address in any::<u32>(),
         ) {
-            let blocks: Vec<Block> = blocks.into_iter().map(|(net, except)| Block { net, except }).collect();
+            let blocks: Vec<Block> = blocks
+                .into_iter()
+                .map(|(net, except)| Block { net, except })
+                .collect();
             let address = IpAddr::V4(Ipv4Addr::from_bits(address & 0x0300_0007));
             let ranges = ranges(blocks.iter(), true);
             let inside = ranges.iter().any(|(first, last)| (*first..=*last).contains(&address));

@@ -89,6 +89,7 @@ impl Budget {
         !self.exceeded
     }
 
+    /// Whether the current policy or its namespace has used enough to call for a warning.
     pub(crate) fn is_near_limit(&self) -> bool {
         is_near(self.policy, self.policy_limit) || is_near(self.namespace, self.namespace_limit)
     }

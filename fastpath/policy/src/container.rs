@@ -91,12 +91,11 @@ impl Objects {
             .iter()
             .map(|pod| pod.namespace.as_str())
             .filter(|name| is_namespace(name));
+        // The default namespace always exists.
         let names: BTreeSet<&str> = names.chain([""]).collect();
         let namespace = |name: &str| {
-            (
-                name.to_owned(),
-                labels([(NAMESPACE_LABEL, namespace_name(name))]),
-            )
+            let labels = labels([(NAMESPACE_LABEL, namespace_name(name))]);
+            (name.to_owned(), labels)
         };
         let namespaces = names.into_iter().map(namespace).collect();
         Self {

@@ -48,7 +48,7 @@ struct Sizes {
 
 impl Sizes {
     fn of(policies: &Policies) -> Self {
-        // A pod with two IP versions counts once.
+        // A pod with two IP versions counts once. IPv4 addresses sort first.
         let pods = |endpoint: &Endpoint| {
             endpoint
                 .addresses
@@ -71,7 +71,8 @@ impl Sizes {
         }
     }
 
-    fn allow(&self, limit: &Limit) -> usize {
+    /// Returns the value of a limit in a cluster of this size.
+    fn allowance(&self, limit: &Limit) -> usize {
         limit.base + limit.per_pod * self.pods
     }
 }
@@ -80,6 +81,7 @@ impl Sizes {
 #[derive(Default)]
 struct Cost {
     total: usize,
+    /// The size of each address set in `total`, by the indices of the groups that it unites.
     sets: BTreeMap<Vec<usize>, usize>,
 }
 
@@ -88,14 +90,9 @@ impl Cost {
     /// exceeds the per-policy limit, further address sets are not counted.
     fn of(policy: &Policy, selected: usize, policies: &Policies, sizes: &Sizes) -> Self {
         let mut cost = Self::default();
-        for (at, rule) in policy
-            .ingress
-            .iter()
-            .chain(&policy.egress)
-            .flatten()
-            .enumerate()
-        {
-            let (no_peers, ports) = (Peers::default(), rule.port_sets().unwrap_or_default());
+        let no_peers = Peers::default();
+        for (at, rule) in policy.all_rules().enumerate() {
+            let ports = rule.port_sets().unwrap_or_default();
             let peers = rule.peers.as_ref().unwrap_or(&no_peers);
             let groups = peers.group_sets();
             let blocks: usize = peers
@@ -104,22 +101,18 @@ impl Cost {
                 .map(|block| 1 + block.except.len())
                 .sum();
             let ranges: usize = ports.iter().map(|ports| ports.ranges.len()).sum();
-            cost.total += RULE * rule.lookups()
-                + 2 * (blocks + ranges)
-                + if at == 0 { 2 * selected } else { 0 };
-            for set in groups
-                .into_iter()
-                .chain(ports.iter().filter_map(|ports| Some(vec![ports.at?])))
-            {
-                let is_all = |at: &usize| {
-                    policies
-                        .groups
-                        .get(*at)
-                        .is_some_and(|group| ALL_PODS.contains(&&*group.name))
-                };
-                let is_free = set.iter().all(is_all);
+            // An interval takes two elements, one for each end.
+            cost.total += RULE * rule.lookups() + 2 * (blocks + ranges);
+            // The selected containers count once, and only if the policy has a rule.
+            if at == 0 {
+                cost.total += 2 * selected;
+            }
+
+            let named_ports = ports.iter().filter_map(|ports| Some(vec![ports.at?]));
+            for set in groups.into_iter().chain(named_ports) {
+                let is_free = set.iter().all(|group| is_all_pods(policies, *group));
                 if !is_free
-                    && cost.total <= sizes.allow(&POLICY_LIMIT)
+                    && cost.total <= sizes.allowance(&POLICY_LIMIT)
                     && !cost.sets.contains_key(&set)
                 {
                     // Count a pod again for each group that contains it, because building the set
@@ -145,6 +138,33 @@ impl Cost {
     }
 }
 
+fn is_all_pods(policies: &Policies, group: usize) -> bool {
+    let group = policies.groups.get(group);
+    group.is_some_and(|group| ALL_PODS.contains(&group.name.as_str()))
+}
+
+/// Returns the index and cost of each `NetworkPolicy` that selects an endpoint `here`, in one list
+/// for each namespace.
+fn costs_by_namespace(
+    policies: &Policies,
+    here: &BTreeSet<u32>,
+    sizes: &Sizes,
+) -> Vec<Vec<(usize, Cost)>> {
+    let mut namespaces = BTreeMap::<&str, Vec<_>>::new();
+    for (at, policy) in policies.policies.iter().enumerate() {
+        if policy.tier != Tier::Network {
+            continue;
+        }
+        let group = policies.groups.get(policy.selects);
+        let selected = group.map_or(0, |group| group.members.intersection(here).count());
+        if selected > 0 {
+            let costs = namespaces.entry(policy.namespace()).or_default();
+            costs.push((at, Cost::of(policy, selected, policies, sizes)));
+        }
+    }
+    namespaces.into_values().collect()
+}
+
 /// Strips the rules from each `NetworkPolicy` that exceeds a cost limit, and reports it in
 /// [`Policies::too_large`]. [`Policies::near_limit`] names the largest policy of each namespace
 /// that is close to that.
@@ -154,26 +174,9 @@ impl Cost {
 pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item = &'a u32>) {
     let here: BTreeSet<u32> = here.into_iter().copied().collect();
     let sizes = Sizes::of(policies);
-    let mut namespaces = BTreeMap::<&str, Vec<(usize, Cost)>>::new();
-    for (at, policy) in policies
-        .policies
-        .iter()
-        .enumerate()
-        .filter(|(_, policy)| policy.tier == Tier::Network)
-    {
-        let selected = policies
-            .groups
-            .get(policy.selects)
-            .map_or(0, |group| group.members.intersection(&here).count());
-        if selected > 0 {
-            namespaces
-                .entry(policy.namespace())
-                .or_default()
-                .push((at, Cost::of(policy, selected, policies, &sizes)));
-        }
-    }
-    let mut namespaces: Vec<_> = namespaces.into_values().collect();
+    let mut namespaces = costs_by_namespace(policies, &here, &sizes);
     namespaces.sort_by_cached_key(|costs| costs.iter().map(|(_, cost)| cost.total).sum::<usize>());
+
     let mut host = Cost::default();
     for mut costs in namespaces {
         costs.sort_by_key(|(_, cost)| cost.total);
@@ -188,7 +191,7 @@ pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item
             ];
             if let Some((_, limit)) = totals
                 .iter()
-                .find(|(total, limit)| *total > sizes.allow(limit))
+                .find(|(total, limit)| *total > sizes.allowance(limit))
             {
                 policy.allow_nothing();
                 policies.too_large.push(format!(
@@ -199,7 +202,7 @@ pub fn fit_into_kernel<'a>(policies: &mut Policies, here: impl IntoIterator<Item
             }
             if let Some((_, limit)) = totals
                 .iter()
-                .find(|(total, limit)| is_near(*total, sizes.allow(limit)))
+                .find(|(total, limit)| is_near(*total, sizes.allowance(limit)))
             {
                 warning = Some(format!(
                     "policy {}: {} are above 80 % of their size limit",

@@ -9,21 +9,18 @@ pub fn describe(policies: &Policies, rule: &Rule) -> String {
         Action::Deny => "deny ",
         Action::Pass => "pass ",
     };
-    let peers = rule
-        .peers
-        .as_ref()
-        .map_or_else(|| "any".to_owned(), |peers| others(policies, peers));
-    let ports = rule
-        .ports
-        .as_ref()
-        .map(|ports| list(ports.iter().map(port).collect(), "no port"));
-    format!(
-        "{action}{peers}{}",
-        ports.map(|ports| format!(": {ports}")).unwrap_or_default()
-    )
+    let peers = match &rule.peers {
+        Some(peers) => describe_peers(policies, peers),
+        None => "any".to_owned(),
+    };
+    let Some(ports) = &rule.ports else {
+        return format!("{action}{peers}");
+    };
+    let ports = list(ports.iter().map(describe_ports).collect(), "no port");
+    format!("{action}{peers}: {ports}")
 }
 
-fn others(policies: &Policies, peers: &Peers) -> String {
+fn describe_peers(policies: &Policies, peers: &Peers) -> String {
     let groups = peers
         .groups
         .iter()
@@ -32,14 +29,9 @@ fn others(policies: &Policies, peers: &Peers) -> String {
     list(groups.chain(blocks).collect(), "none")
 }
 
-fn port(ports: &Ports) -> String {
-    let Ports {
-        protocol,
-        first,
-        last,
-        ..
-    } = ports;
-    match (*first, *last) {
+fn describe_ports(ports: &Ports) -> String {
+    let protocol = ports.protocol;
+    match (ports.first, ports.last) {
         (0, u16::MAX) => protocol.to_string(),
         (first, last) if first == last => format!("{protocol} {first}"),
         (first, last) => format!("{protocol} {first}-{last}"),

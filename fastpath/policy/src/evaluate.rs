@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::model::{Action, Direction, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
+use crate::model::{Action, Direction, Peers, Policies, Protocol, Rule, Tier};
 
 /// The link-local address on which every router serves DNS to its containers (UDP and TCP port 53).
 /// It is the same on all hosts, so one resolver setting works wherever a container runs. No policy
@@ -66,32 +66,22 @@ impl Connection {
         direction: Direction,
     ) -> Result<(), Denial<'a>> {
         let ends = [policies.at(self.client), policies.at(self.server)];
+        let [client, server] = &ends;
         let own = match direction {
-            Direction::Ingress => &ends[1],
-            Direction::Egress => &ends[0],
+            Direction::Ingress => server,
+            Direction::Egress => client,
         };
-        let about: Vec<&Policy> = policies
-            .about(own, direction)
-            .into_iter()
-            .map(|(_, policy)| policy)
-            .collect();
-        let of = |tier| {
-            about
-                .iter()
-                .copied()
-                .filter(move |policy| policy.tier == tier)
+        let selecting = policies.about(own, direction);
+        let in_tier = |tier| {
+            let all = selecting.iter().map(|(_, policy)| *policy);
+            all.filter(move |policy| policy.tier == tier)
         };
-        let decide = |tier| {
-            let rules = |policy| -> Vec<(&Policy, &Rule)> {
-                Policy::rules(policy, direction)
-                    .into_iter()
-                    .flatten()
-                    .map(|rule| (policy, rule))
-                    .collect()
-            };
-            of(tier)
-                .flat_map(rules)
-                .find(|(_, rule)| self.matches(rule, policies, &ends, direction))
+        let first_match = |tier| {
+            in_tier(tier).find_map(|policy| {
+                let mut rules = policy.rules(direction)?.iter();
+                let rule = rules.find(|rule| self.matches(rule, policies, &ends, direction))?;
+                Some((policy, rule.action))
+            })
         };
         let deny = |policies| {
             Err(Denial {
@@ -99,23 +89,22 @@ impl Connection {
                 policies,
             })
         };
-        match decide(Tier::Admin).map(|(policy, rule)| (policy, rule.action)) {
+
+        match first_match(Tier::Admin) {
             Some((_, Action::Accept)) => return Ok(()),
             Some((policy, Action::Deny)) => return deny(vec![policy.name.as_str()]),
             Some((_, Action::Pass)) | None => {}
         }
-        if of(Tier::Network).next().is_some() {
-            return match decide(Tier::Network) {
-                Some(_) => Ok(()),
-                None => deny(
-                    of(Tier::Network)
-                        .map(|policy| policy.name.as_str())
-                        .collect(),
-                ),
-            };
+        // A `NetworkPolicy` that selects the endpoint isolates it, so the baseline does not apply.
+        if in_tier(Tier::Network).next().is_some() {
+            if first_match(Tier::Network).is_some() {
+                return Ok(());
+            }
+            let names = in_tier(Tier::Network).map(|policy| policy.name.as_str());
+            return deny(names.collect());
         }
-        match decide(Tier::Baseline) {
-            Some((policy, rule)) if rule.action == Action::Deny => deny(vec![policy.name.as_str()]),
+        match first_match(Tier::Baseline) {
+            Some((policy, Action::Deny)) => deny(vec![policy.name.as_str()]),
             Some(_) | None => Ok(()),
         }
     }
@@ -133,25 +122,23 @@ impl Connection {
             Direction::Ingress => (self.client, client),
             Direction::Egress => (self.server, server),
         };
-        let peer = |peers: &Peers| {
-            peers
-                .groups
-                .iter()
-                .any(|group| policies.is_member(endpoints, *group))
-                || peers.blocks.iter().any(|block| block.contains(other))
+        if let Some(Peers { groups, blocks }) = &rule.peers {
+            let is_in_group = groups.iter().any(|at| policies.is_member(endpoints, *at));
+            if !is_in_group && !blocks.iter().any(|block| block.contains(other)) {
+                return false;
+            }
+        }
+
+        let Some(ranges) = &rule.ports else {
+            return true;
         };
-        let port = |ports: &Ports| {
-            let numbers = ports.first..=ports.last;
-            self.port.is_some_and(|(protocol, port)| {
-                protocol == ports.protocol && numbers.contains(&port)
-            }) && ports
-                .at
-                .is_none_or(|group| policies.is_member(server, group))
+        let Some((protocol, port)) = self.port else {
+            return false;
         };
-        rule.peers.as_ref().is_none_or(peer)
-            && rule
-                .ports
-                .as_ref()
-                .is_none_or(|ports| ports.iter().any(port))
+        ranges.iter().any(|range| {
+            range.protocol == protocol
+                && (range.first..=range.last).contains(&port)
+                && range.at.is_none_or(|at| policies.is_member(server, at))
+        })
     }
 }

@@ -9,6 +9,7 @@
 //! or stops then only adds an address to an endpoint, or removes one, and nothing is resolved
 //! again.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -70,9 +71,9 @@ impl Identities {
     /// then gone, and the caller must add every pod again.
     pub fn set_policies<'a>(&mut self, policies: impl IntoIterator<Item = &'a Object>) -> bool {
         let mut strings = BTreeSet::new();
-        policies
-            .into_iter()
-            .for_each(|policy| collect_strings(&policy.spec, &mut strings));
+        for policy in policies {
+            collect_strings(&policy.spec, &mut strings);
+        }
         if strings.iter().eq(&self.strings) {
             return false;
         }
@@ -93,14 +94,11 @@ impl Identities {
         ports: impl IntoIterator<Item = NamedPort>,
     ) -> Attributes {
         let mut visible = Labels::new();
-        for (key, value) in labels
-            .into_iter()
-            .filter(|(key, _)| self.strings.contains(*key))
-        {
-            visible
-                .entry(key.to_owned())
-                .or_default()
-                .extend(self.strings.get(value).cloned());
+        for (key, value) in labels {
+            if self.strings.contains(key) {
+                let values = visible.entry(key.to_owned()).or_default();
+                values.extend(self.strings.get(value).cloned());
+            }
         }
         let ports = ports
             .into_iter()
@@ -121,23 +119,21 @@ impl Identities {
     /// Adds a pod, and returns its identity.
     pub fn add(&mut self, attributes: Attributes) -> Identity {
         let has_ports = !attributes.ports.is_empty();
-        let identity = *self
-            .by_attributes
-            .entry(attributes)
-            .or_insert_with_key(|attributes| {
-                self.is_changed = true;
+        let identity = match self.by_attributes.entry(attributes) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(new) => {
                 // With a hash, an identity keeps its number when the policies change or the process
                 // restarts.
-                let mut number = BuildHasherDefault::<DefaultHasher>::new().hash_one(attributes);
+                let mut number = BuildHasherDefault::<DefaultHasher>::new().hash_one(new.key());
                 while self.usage.contains_key(&Identity(number)) {
                     number = number.wrapping_add(1);
                 }
-                Identity(number)
-            });
-        self.usage
-            .entry(identity)
-            .or_insert(Usage { pods: 0, has_ports })
-            .pods += 1;
+                self.is_changed = true;
+                *new.insert(Identity(number))
+            }
+        };
+        let unused = Usage { pods: 0, has_ports };
+        self.usage.entry(identity).or_insert(unused).pods += 1;
         identity
     }
 
@@ -163,19 +159,12 @@ impl Identities {
         self.usage.retain(|_, usage| usage.pods > 0);
         self.by_attributes
             .retain(|_, identity| self.usage.contains_key(identity));
-        let pod = |(attributes, identity): (&Attributes, &Identity)| {
-            let Attributes {
-                namespace,
-                labels,
-                ports,
-            } = attributes.clone();
-            Pod {
-                namespace,
-                name: identity.to_string(),
-                labels,
-                addresses: BTreeSet::new(),
-                ports,
-            }
+        let pod = |(attributes, identity): (&Attributes, &Identity)| Pod {
+            namespace: attributes.namespace.clone(),
+            name: identity.to_string(),
+            labels: attributes.labels.clone(),
+            addresses: BTreeSet::new(),
+            ports: attributes.ports.clone(),
         };
         self.by_attributes.iter().map(pod).collect()
     }
@@ -185,12 +174,16 @@ fn collect_strings<'a>(value: &'a Value, strings: &mut BTreeSet<&'a str>) {
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
         Value::String(text) => _ = strings.insert(text),
-        Value::Array(items) => items.iter().for_each(|item| collect_strings(item, strings)),
+        Value::Array(items) => {
+            for item in items {
+                collect_strings(item, strings);
+            }
+        }
         Value::Object(fields) => {
-            strings.extend(fields.keys().map(String::as_str));
-            fields
-                .values()
-                .for_each(|field| collect_strings(field, strings));
+            for (key, field) in fields {
+                strings.insert(key);
+                collect_strings(field, strings);
+            }
         }
     }
 }

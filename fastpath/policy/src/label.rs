@@ -26,6 +26,8 @@ pub type ContainerLabels = BTreeMap<String, String>;
 
 /// Labels in one allocation, for the indexes that hold those of the whole cluster. A map would take
 /// ten times as much.
+///
+/// The text is `key=value,` for each label. No selectable label contains `=` or `,`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PackedLabels(Box<str>);
 
@@ -101,6 +103,7 @@ pub fn selectable_labels(labels: &ContainerLabels) -> ContainerLabels {
     labels.iter().filter_map(reduce).collect()
 }
 
+/// Returns the value that selectors see; `None` if they cannot name the key.
 fn selectable_value<'a>(key: &str, value: &'a str) -> Option<&'a str> {
     match check_label(key, value) {
         Err(LabelError::Key(_)) => None,
@@ -118,6 +121,7 @@ pub(crate) fn named_port(key: &str, value: &str) -> Option<NamedPort> {
     let protocol = Protocol::ALL
         .into_iter()
         .find(|known| known.as_str().eq_ignore_ascii_case(protocol))?;
+    // Only the canonical spelling counts: `parse` also accepts `+80` and `080`.
     let port = number
         .parse()
         .ok()

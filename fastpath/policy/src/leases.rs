@@ -4,11 +4,10 @@
 //! address only after the pod has started, and never learns a node's bridge address. The routers
 //! know both, from their leases.
 //!
-//! | The leased address is that of | It belongs to |
-//! |---|---|
-//! | a pod that is scheduled on the router's node | that pod |
-//! | any other pod, such as one of another cluster | the group [`UNKNOWN_PODS`], which only `Deny` rules use |
-//! | the bridge of a node | that node, and the IP blocks that match the node |
+//! - The leased address of a pod that is scheduled on the router's node belongs to that pod.
+//! - That of any other pod, such as one of another cluster, belongs to the group [`UNKNOWN_PODS`],
+//!   which only `Deny` rules use.
+//! - That of a node's bridge belongs to the node, and to the IP blocks that match the node.
 //!
 //! An address in a pod's status counts until a reachable router contradicts it. That covers the
 //! pods that have no lease because another network plugin has connected them, as during a
@@ -113,13 +112,12 @@ impl NamesByAddress {
             .map(|(_, name)| &**name)
     }
 
-    fn set(&mut self, address: IpAddr, name: &Arc<str>, is_present: bool) {
-        let key = (address, Arc::clone(name));
-        if is_present {
-            self.0.insert(key);
-        } else {
-            self.0.remove(&key);
-        }
+    fn insert(&mut self, address: IpAddr, name: &Arc<str>) {
+        self.0.insert((address, Arc::clone(name)));
+    }
+
+    fn remove(&mut self, address: IpAddr, name: &Arc<str>) {
+        self.0.remove(&(address, Arc::clone(name)));
     }
 }
 
@@ -138,7 +136,7 @@ pub struct PodIndex {
     lessors: NamesByAddress,
     /// The bridge addresses by peer name.
     bridges: BTreeMap<String, Vec<IpAddr>>,
-    /// The result.
+    /// The owners of each address, derived from the fields above.
     pub addresses: AddressMap,
 }
 
@@ -156,16 +154,12 @@ impl PodIndex {
                 continue;
             }
             let name = Arc::from(endpoint.name.as_str());
-            let peer = peers.get(&endpoint.name).copied().map(Box::from);
-            let addresses = endpoint.addresses.iter().copied().collect();
-            self.set_pod(
-                &name,
-                Some(KnownPod {
-                    owner: Owner::Endpoint(index),
-                    peer,
-                    addresses,
-                }),
-            );
+            let pod = KnownPod {
+                owner: Owner::Endpoint(index),
+                peer: peers.get(&endpoint.name).copied().map(Box::from),
+                addresses: endpoint.addresses.iter().copied().collect(),
+            };
+            self.set_pod(&name, Some(pod));
             gone.remove(&name);
             self.listed.insert(name);
         }
@@ -174,27 +168,28 @@ impl PodIndex {
         }
     }
 
-    /// Changes the pods on other nodes. Returns the changes that had an effect.
+    /// Changes the pods on other nodes. Returns the changes that had an effect. Pods with an
+    /// endpoint of their own are left to [`Self::set_endpoints`].
     pub fn update(&mut self, changes: &PodChanges) -> PodChanges {
         let mut effective = PodChanges::default();
         for name in &changes.deleted {
-            if !self.listed.contains(name) && self.set_pod(name, None) {
+            if self.listed.contains(name) {
+                continue;
+            }
+            if self.set_pod(name, None) {
                 effective.deleted.push(Arc::clone(name));
             }
         }
         for pod in &changes.updated {
-            let RemotePod {
-                name,
-                identity,
-                peer,
-                addresses,
-            } = pod.clone();
+            if self.listed.contains(&pod.name) {
+                continue;
+            }
             let known = KnownPod {
-                owner: Owner::Identity(identity),
-                peer,
-                addresses,
+                owner: Owner::Identity(pod.identity),
+                peer: pod.peer.clone(),
+                addresses: pod.addresses.clone(),
             };
-            if !self.listed.contains(&name) && self.set_pod(&name, Some(known)) {
+            if self.set_pod(&pod.name, Some(known)) {
                 effective.updated.push(pod.clone());
             }
         }
@@ -219,52 +214,47 @@ impl PodIndex {
     /// Returns the pods on other nodes.
     pub fn remote_pods(&self) -> impl Iterator<Item = RemotePod> {
         self.pods.iter().filter_map(|(name, pod)| {
-            let KnownPod {
-                owner: Owner::Identity(identity),
-                peer,
-                addresses,
-            } = pod.clone()
-            else {
+            let Owner::Identity(identity) = pod.owner else {
                 return None;
             };
             Some(RemotePod {
                 name: Arc::clone(name),
                 identity,
-                peer,
-                addresses,
+                peer: pod.peer.clone(),
+                addresses: pod.addresses.clone(),
             })
         })
     }
 
     /// Returns a pod that has this address in its status, if no other router has a lease for it.
     pub fn unleased_pod(&self, address: IpAddr) -> Option<&str> {
-        self.reporters
-            .get(address)
-            .next()
-            .filter(|_| self.lessors.get(address).next().is_none())
+        let pod = self.reporters.get(address).next()?;
+        let is_leased = self.lessors.get(address).next().is_some();
+        if is_leased { None } else { Some(pod) }
     }
 
-    /// Returns whether the pod has changed.
+    /// Replaces or removes a pod, and reassigns its old and new addresses. Returns whether the pod
+    /// has changed.
     fn set_pod(&mut self, name: &Arc<str>, pod: Option<KnownPod>) -> bool {
         if self.pods.get(name) == pod.as_ref() {
             return false;
         }
         let mut affected = self.candidates(name);
         if let Some(old) = self.pods.remove(name) {
-            old.addresses
-                .iter()
-                .for_each(|address| self.reporters.set(*address, name, false));
+            for address in &old.addresses {
+                self.reporters.remove(*address, name);
+            }
         }
         if let Some(new) = pod {
-            new.addresses
-                .iter()
-                .for_each(|address| self.reporters.set(*address, name, true));
+            for address in &new.addresses {
+                self.reporters.insert(*address, name);
+            }
             self.pods.insert(Arc::clone(name), new);
         }
         affected.extend(self.candidates(name));
-        affected
-            .into_iter()
-            .for_each(|address| self.assign(address));
+        for address in affected {
+            self.assign(address);
+        }
         true
     }
 
@@ -287,22 +277,27 @@ impl PodIndex {
             .copied()
             .collect();
         for address in &affected {
-            self.lessors
-                .set(*address, &name, leases.addresses.contains_key(address));
+            if leases.addresses.contains_key(address) {
+                self.lessors.insert(*address, &name);
+            } else {
+                self.lessors.remove(*address, &name);
+            }
         }
+
         let bridges = leases
             .addresses
             .iter()
             .filter(|(_, lessee)| **lessee == Lessee::Bridge);
         let bridges: Vec<IpAddr> = bridges.map(|(address, _)| *address).collect();
-        let has_other_bridges = self.bridges.remove(peer).unwrap_or_default() != bridges;
+        let old_bridges = self.bridges.remove(peer).unwrap_or_default();
+        let has_other_bridges = old_bridges != bridges;
         if !leases.addresses.is_empty() {
             self.bridges.insert(peer.to_owned(), bridges);
             self.leases.insert(name, leases);
         }
-        affected
-            .into_iter()
-            .for_each(|address| self.assign(address));
+        for address in affected {
+            self.assign(address);
+        }
         has_other_bridges
     }
 
@@ -321,7 +316,7 @@ impl PodIndex {
             .collect()
     }
 
-    /// Returns the pods that have an address, by the table at the top of this module. `None` is an
+    /// Returns the pods that have an address, by the rules at the top of this module. `None` is an
     /// unknown pod.
     fn users(&self, address: IpAddr) -> Vec<Option<&str>> {
         let lease = |peer| (peer, &self.leases[peer].addresses[&address]);
@@ -330,6 +325,9 @@ impl PodIndex {
             .iter()
             .rfind(|(peer, _)| self.leases[*peer].is_current);
         let peer_of = |pod: &str| self.pods.get(pod)?.peer.as_deref();
+
+        // A pod's status counts unless a reachable router has the address on another node, or for
+        // something else.
         let is_undisputed = |pod: &&str| {
             current.is_none_or(|(peer, lessee)| {
                 peer_of(pod).is_none_or(|own| own == *peer) && lessee.may_be_pod(pod)
@@ -344,7 +342,9 @@ impl PodIndex {
         if users.is_empty() {
             for (peer, lessee) in leases {
                 let Lessee::Pod(pod) = lessee else { continue };
-                users.push((peer_of(pod) == Some(peer)).then_some(pod));
+                // A router can claim an address only for a pod of its own node.
+                let is_scheduled_there = peer_of(pod) == Some(peer);
+                users.push(is_scheduled_there.then_some(pod));
             }
         }
         users
@@ -355,10 +355,12 @@ impl PodIndex {
         let owner = |user: Option<&str>| user.map_or(Owner::Unknown, |pod| self.pods[pod].owner);
         let new: BTreeSet<Owner> = self.users(address).into_iter().map(owner).collect();
         let old: BTreeSet<Owner> = self.addresses.owners(address).collect();
-        old.difference(&new)
-            .for_each(|owner| self.addresses.remove(address, *owner));
-        new.difference(&old)
-            .for_each(|owner| self.addresses.insert(address, *owner));
+        for owner in old.difference(&new) {
+            self.addresses.remove(address, *owner);
+        }
+        for owner in new.difference(&old) {
+            self.addresses.insert(address, *owner);
+        }
     }
 
     /// Returns the `NAMESPACE/NAME` of the pod that has an address.
@@ -378,20 +380,20 @@ impl PodIndex {
     /// Gives pods and nodes their addresses. The arguments are those of the last
     /// [`Self::set_endpoints`]. Endpoints and groups keep their indices.
     pub fn fill(&mut self, policies: &mut Policies, nodes: &[Node]) {
+        // These addresses come from the pods' status. The undisputed ones are added again below.
         for endpoint in &mut policies.endpoints {
             if self.listed.contains(endpoint.name.as_str()) {
                 endpoint.addresses.clear();
             }
         }
-        let unknown = policies
-            .groups
-            .iter()
-            .position(|group| group.name == UNKNOWN_PODS)
-            .map(|group| {
-                let endpoint = policies.add_endpoint(UNKNOWN_PODS.to_owned(), BTreeSet::new());
-                policies.groups[group].members.insert(endpoint);
-                endpoint
-            });
+
+        let mut unknown = None;
+        let mut groups = policies.groups.iter();
+        if let Some(group) = groups.position(|group| group.name == UNKNOWN_PODS) {
+            let endpoint = policies.add_endpoint(UNKNOWN_PODS.to_owned(), BTreeSet::new());
+            policies.groups[group].members.insert(endpoint);
+            unknown = Some(endpoint);
+        }
         self.addresses.fill(policies, 0, unknown);
         bridges::add(policies, nodes, &self.bridges);
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  NetworkPolicy, ClusterNetworkPolicy ─┐
-//!                                       ├─ resolve ──► Policies ──► evaluate: is this connection allowed?
-//!  pods or containers with their labels ┘                     └──► an nftables table (in `weft-fastpath`)
+//!                                       ├─ resolve ──► Policies ──► the verdict for a connection
+//!  pods or containers with their labels ┘                     └──► nftables (in `weft-fastpath`)
 //! ```
 //!
 //! [`Objects`] holds the input: policy objects, pods and namespaces. [`Objects::resolve`] evaluates
@@ -14,7 +14,8 @@
 //! use serde_json::json;
 //! use weft_policy::{Connection, Kind, Object, Objects, Pod, Protocol, labels};
 //!
-//! let (client, server) = ([10, 32, 0, 1].into(), [10, 32, 0, 2].into());
+//! let client = [10, 32, 0, 1].into();
+//! let server = [10, 32, 0, 2].into();
 //! let pod = |name: &str, address| Pod {
 //!     namespace: "shop".into(),
 //!     name: name.into(),
@@ -22,11 +23,19 @@
 //!     addresses: [address].into(),
 //!     ports: Vec::new(),
 //! };
-//! let spec = json!({"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [{"ports": [{"port": 5432}]}]});
+//! let policy = Object {
+//!     kind: Kind::NetworkPolicy,
+//!     namespace: "shop".into(),
+//!     name: "db".into(),
+//!     spec: json!({
+//!         "podSelector": {"matchLabels": {"app": "db"}},
+//!         "ingress": [{"ports": [{"port": 5432}]}],
+//!     }),
+//! };
 //! let objects = Objects {
 //!     pods: vec![pod("web", client), pod("db", server)],
 //!     namespaces: [("shop".into(), labels([("team", "shop")]))].into(),
-//!     policies: vec![Object { kind: Kind::NetworkPolicy, namespace: "shop".into(), name: "db".into(), spec }],
+//!     policies: vec![policy],
 //!     nodes: Vec::new(),
 //! };
 //!
@@ -49,6 +58,7 @@
 //! resolve    objects → model
 //! identity   the classes of pods that no policy can tell apart
 //! addresses  the addresses of the endpoints, and their changes
+//! aliases    a container's addresses on other bridges
 //! leases     which pod has an address, by the API server and by gossip
 //! budget     limits on the CPU time and memory spent on resolving
 //! cost       limits on the size of the nftables ruleset

@@ -61,10 +61,11 @@ impl Manifest {
     /// in Kubernetes, or it names another namespace than `namespace`.
     pub fn read(documents: &[Value], namespace: Option<&str>) -> Result<Self, ManifestError> {
         let mut manifest = Self::default();
-        for (number, document) in (1..)
-            .zip(documents)
-            .filter(|(_, document)| !document.is_null())
-        {
+        for (number, document) in (1..).zip(documents) {
+            // An empty YAML document, as after a trailing `---`, is null.
+            if document.is_null() {
+                continue;
+            }
             manifest.add(document, &format!("document {number}"), None, namespace)?;
         }
         Ok(manifest)
@@ -73,11 +74,15 @@ impl Manifest {
     /// Returns the document from which [`Self::read`] and `kubectl apply` read these policies.
     pub fn export(policies: &[Object]) -> Value {
         let item = |policy: &Object| {
-            let metadata =
-                json!({"name": policy.name, "namespace": namespace_name(&policy.namespace)});
-            json!({"apiVersion": API_VERSION, "kind": policy.kind, "metadata": metadata, "spec": policy.spec})
+            json!({
+                "apiVersion": API_VERSION,
+                "kind": policy.kind,
+                "metadata": {"name": policy.name, "namespace": namespace_name(&policy.namespace)},
+                "spec": policy.spec,
+            })
         };
-        json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(policies.iter().map(item))})
+        let items: Vec<Value> = policies.iter().map(item).collect();
+        json!({"apiVersion": "v1", "kind": "List", "items": items})
     }
 
     /// Returns messages about the objects that are not applied.
@@ -108,21 +113,18 @@ impl Manifest {
             invalid,
         };
         let (version, kind) = type_of(&root, of_list).map_err(unnamed)?;
-        if let Some(item_kind) = kind
-            .strip_suffix("List")
-            .filter(|_| object.get("items").is_some())
+        if let Some(item_kind) = kind.strip_suffix("List")
+            && object.get("items").is_some()
         {
-            let of_list = Some((version, item_kind)).filter(|_| !item_kind.is_empty());
+            let is_typed = !item_kind.is_empty();
+            let of_list = is_typed.then_some((version, item_kind));
             for (number, item) in (1..).zip(root.get("items").items().map_err(unnamed)?) {
-                self.add(
-                    item.value,
-                    &format!("{position}, item {number}"),
-                    of_list,
-                    namespace,
-                )?;
+                let position = format!("{position}, item {number}");
+                self.add(item.value, &position, of_list, namespace)?;
             }
             return Ok(());
         }
+
         let name = object["metadata"]["name"]
             .as_str()
             .filter(|name| !name.is_empty());
@@ -186,10 +188,10 @@ fn type_of<'a>(
     )?;
     let read = |name, inherited: Option<&'a str>| {
         let field = root.get(name);
-        let text = Some(field.text()?)
-            .filter(|text| !text.is_empty())
-            .or(inherited);
-        text.ok_or_else(|| field.invalid("is required"))
+        match field.text()? {
+            "" => inherited.ok_or_else(|| field.invalid("is required")),
+            text => Ok(text),
+        }
     };
     let (version, kind) = of_list.unzip();
     Ok((read("apiVersion", version)?, read("kind", kind)?))
@@ -200,6 +202,7 @@ fn type_of<'a>(
 fn is_meant_as_policy(version: &str, kind: &str) -> bool {
     let group = version.split_once('/').map_or("", |(group, _)| group);
     if group == "networking.k8s.io" {
+        // These are the group's other kinds, so anything else is a misspelling.
         return !["Ingress", "IngressClass", "IPAddress", "ServiceCIDR"].contains(&kind);
     }
     let is_built_in = !group.contains('.') || group.contains("k8s");
@@ -212,15 +215,15 @@ fn read_metadata<'a>(
     given: Option<&str>,
 ) -> Result<(String, &'a str), Invalid> {
     let used = ["name", "namespace", "labels", "annotations"];
-    metadata.entries()?.iter().try_for_each(|(key, field)| {
-        let is_known = used.contains(key) || OTHER_METADATA.contains(key);
-        field.ensure(
-            is_known,
-            format!("unknown field; expected one of {}", used.join(", ")),
-        )
-    })?;
+    for (key, field) in metadata.entries()? {
+        if !used.contains(&key) && !OTHER_METADATA.contains(&key) {
+            let expected = used.join(", ");
+            return Err(field.invalid(format!("unknown field; expected one of {expected}")));
+        }
+    }
     spec::check_labels(&metadata.get("labels"))?;
     for (key, annotation) in metadata.get("annotations").entries()? {
+        // Unlike that of a label, the prefix of an annotation may have capital letters.
         annotation.accept(label::check_key(&key.to_ascii_lowercase()))?;
         annotation.text()?;
     }
@@ -235,10 +238,10 @@ fn read_metadata<'a>(
     )?;
 
     let field = metadata.get("namespace");
-    let namespace = Some(field.text()?)
-        .filter(|own| !own.is_empty())
-        .or(given)
-        .unwrap_or(DEFAULT_NAMESPACE);
+    let namespace = match field.text()? {
+        "" => given.unwrap_or(DEFAULT_NAMESPACE),
+        own => own,
+    };
     field.ensure(
         is_namespace(namespace),
         "use at most 63 lowercase letters, digits, '-' and '_', without '-' at either end",

@@ -5,7 +5,8 @@
 //!
 //! ```text
 //! Admin      the first matching rule decides: accept, deny, or pass to the next tier
-//! Network    accept if any rule of any policy matches; otherwise deny if any policy selects the endpoint
+//! Network    accept if any rule of any policy matches; otherwise deny if any policy selects the
+//!            endpoint
 //! Baseline   like Admin, for endpoints that no Network policy selects; accept if no rule matches
 //! ```
 
@@ -127,16 +128,22 @@ impl Rule {
         peers.max(1) * self.port_sets().map_or(1, |sets| sets.len().max(1))
     }
 
+    /// Returns the indices of the groups that its peers and named ports refer to.
+    fn groups(&self) -> impl Iterator<Item = usize> {
+        let peers = self.peers.iter().flat_map(|peers| &peers.groups);
+        let servers = self.ports.iter().flatten().filter_map(|ports| ports.at);
+        peers.copied().chain(servers)
+    }
+
     /// Groups the ports into one set per protocol and one per resolved named port. `None` means any
     /// port.
     pub fn port_sets(&self) -> Option<Vec<PortSet>> {
         let mut sets = BTreeMap::<_, RangeInclusiveSet<u16>>::new();
-        for ports in self
-            .ports
-            .as_ref()?
-            .iter()
-            .filter(|ports| ports.first <= ports.last)
-        {
+        for ports in self.ports.as_ref()? {
+            // An inverted range matches nothing, and the range set would panic on it.
+            if ports.first > ports.last {
+                continue;
+            }
             sets.entry((ports.protocol, ports.at))
                 .or_default()
                 .insert(ports.first..=ports.last);
@@ -267,10 +274,9 @@ impl Direction {
 
     /// Returns the name of the direction, as used in a policy spec.
     pub fn as_str(self) -> &'static str {
-        if self == Self::Ingress {
-            "ingress"
-        } else {
-            "egress"
+        match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
         }
     }
 }
@@ -286,10 +292,18 @@ impl Policy {
     /// Removes all rules. A `Network` policy then denies all traffic in the directions that it
     /// restricts.
     pub(crate) fn allow_nothing(&mut self) {
-        self.ingress
-            .iter_mut()
-            .chain(&mut self.egress)
-            .for_each(|rules| *rules = Vec::new());
+        for rules in self.ingress.iter_mut().chain(&mut self.egress) {
+            *rules = Vec::new();
+        }
+    }
+
+    /// Returns the ingress rules, and then the egress rules.
+    pub(crate) fn all_rules(&self) -> impl Iterator<Item = &Rule> {
+        self.ingress.iter().chain(&self.egress).flatten()
+    }
+
+    pub(crate) fn all_rules_mut(&mut self) -> impl Iterator<Item = &mut Rule> {
+        self.ingress.iter_mut().chain(&mut self.egress).flatten()
     }
 
     /// The rules for this direction; `None` if the policy does not restrict it.
@@ -338,6 +352,7 @@ impl Policies {
 
     /// Whether any endpoint has an IPv6 address.
     pub fn has_ipv6(&self) -> bool {
+        // IPv6 addresses sort last.
         self.endpoints
             .iter()
             .any(|endpoint| endpoint.addresses.last().is_some_and(IpAddr::is_ipv6))
@@ -346,39 +361,20 @@ impl Policies {
     /// Whether all group and endpoint indices are in range. Check this on policies received from
     /// another process.
     pub fn is_sound(&self) -> bool {
-        let endpoint = |at: &u32| usize::try_from(*at).is_ok_and(|at| at < self.endpoints.len());
-        let group = |at: &usize| *at < self.groups.len();
-        let sound = |rule: &Rule| {
-            let at = rule
-                .ports
-                .iter()
-                .flatten()
-                .filter_map(|ports| ports.at.as_ref());
-            rule.peers
-                .iter()
-                .flat_map(|peers| &peers.groups)
-                .chain(at)
-                .all(group)
-        };
-        let policy = |policy: &Policy| {
-            group(&policy.selects)
-                && policy
-                    .ingress
-                    .iter()
-                    .chain(&policy.egress)
-                    .flatten()
-                    .all(sound)
-        };
-        self.groups
-            .iter()
-            .all(|group| group.members.iter().all(endpoint))
-            && self.policies.iter().all(policy)
+        let mut members = self.groups.iter().flat_map(|group| &group.members);
+        let mut groups = self.policies.iter().flat_map(|policy| {
+            let of_rules = policy.all_rules().flat_map(Rule::groups);
+            of_rules.chain([policy.selects])
+        });
+        members.all(|at| (*at as usize) < self.endpoints.len())
+            && groups.all(|at| at < self.groups.len())
     }
 
     /// Merges two sets of policies from different sources. Policies of the same tier are evaluated
     /// together.
     #[must_use]
     pub fn join(mut self, mut other: Self) -> Self {
+        // The endpoints and groups of `other` go behind ours, so its indices shift.
         let endpoints = u32::try_from(self.endpoints.len()).unwrap_or(u32::MAX);
         let groups = self.groups.len();
         for group in &mut other.groups {
@@ -390,22 +386,16 @@ impl Policies {
         }
         for policy in &mut other.policies {
             policy.selects += groups;
-            for rule in policy
-                .ingress
-                .iter_mut()
-                .chain(&mut policy.egress)
-                .flatten()
-            {
+            for rule in policy.all_rules_mut() {
                 if let Some(peers) = &mut rule.peers {
                     peers.groups = peers.groups.iter().map(|at| at + groups).collect();
                 }
-                rule.ports
-                    .iter_mut()
-                    .flatten()
-                    .filter_map(|ports| ports.at.as_mut())
-                    .for_each(|at| *at += groups);
+                for ports in rule.ports.iter_mut().flatten() {
+                    ports.at = ports.at.map(|at| at + groups);
+                }
             }
         }
+
         self.endpoints.append(&mut other.endpoints);
         self.groups.append(&mut other.groups);
         self.policies.append(&mut other.policies);

@@ -23,7 +23,7 @@ use crate::selector::{Groups, Selector, Within, null_as_default};
 /// The error for a rule that has `to` instead of `from`, or the reverse.
 const WRONG_END: &str = "ingress rules have `from`, egress rules have `to`";
 /// The maximum number of problems reported per policy.
-const PROBLEMS: usize = 8;
+const PROBLEM_LIMIT: usize = 8;
 
 impl Objects {
     /// Resolves all selectors to groups. Unknown and invalid fields are reported in
@@ -31,33 +31,34 @@ impl Objects {
     pub fn resolve(&self) -> Policies {
         let mut resolver = Resolver {
             groups: Groups::new(self),
-            read: Policies::default(),
+            output: Policies::default(),
         };
         let of_cluster = cluster::read_all(
             &self.policies,
             &mut resolver.groups,
-            &mut resolver.read.problems,
+            &mut resolver.output.problems,
         );
+
+        // Each namespace has its own budget, so that one tenant cannot exhaust another's.
         let mut namespaces = BTreeMap::<&str, Vec<&Object>>::new();
-        for object in self
-            .policies
-            .iter()
-            .filter(|object| object.kind == Kind::NetworkPolicy)
-        {
-            namespaces
-                .entry(&object.namespace)
-                .or_default()
-                .push(object);
+        for object in &self.policies {
+            if object.kind == Kind::NetworkPolicy {
+                namespaces
+                    .entry(&object.namespace)
+                    .or_default()
+                    .push(object);
+            }
         }
         for objects in namespaces.into_values() {
             resolver.groups.budget = Budget::for_namespace(self.pods.len() + self.namespaces.len());
             resolver.namespace(objects);
         }
-        let Resolver { groups, mut read } = resolver;
-        read.policies
-            .sort_by(|one, other| one.name.cmp(&other.name));
-        read.policies.extend(of_cluster);
-        read.policies.sort_by_key(|policy| policy.tier); // stable, so each tier keeps its order
+
+        let mut output = resolver.output;
+        output.policies.sort_by(|a, b| a.name.cmp(&b.name));
+        output.policies.extend(of_cluster);
+        // The sort is stable, so each tier keeps its order.
+        output.policies.sort_by_key(|policy| policy.tier);
         let endpoint = |pod: &Pod| Endpoint {
             name: pod.full_name(),
             addresses: pod.addresses.clone(),
@@ -65,8 +66,8 @@ impl Objects {
         let endpoints = self.pods.iter().chain(&self.nodes).map(endpoint).collect();
         Policies {
             endpoints,
-            groups: groups.all,
-            ..read
+            groups: resolver.groups.all,
+            ..output
         }
     }
 }
@@ -75,7 +76,7 @@ impl Objects {
 struct Resolver<'a> {
     groups: Groups<'a>,
     /// The policies resolved so far, and their problems.
-    read: Policies,
+    output: Policies,
 }
 
 impl Resolver<'_> {
@@ -85,18 +86,15 @@ impl Resolver<'_> {
         let mut near_limit = None;
         for (at, object) in objects.iter().enumerate() {
             if self.read(object) {
-                near_limit = self
-                    .groups
-                    .budget
-                    .is_near_limit()
-                    .then_some(object)
-                    .or(near_limit);
+                if self.groups.budget.is_near_limit() {
+                    near_limit = Some(object);
+                }
             } else if !self.read_without_rules(object) {
                 return self.isolate_namespace(object, objects.len() - at - 1);
             }
         }
         if let Some(name) = near_limit.map(|object| object.full_name()) {
-            self.read.near_limit.push(format!(
+            self.output.near_limit.push(format!(
                 "policy {name} is above 80 % of the size limit, alone or together with the \
                  other policies of its namespace"
             ));
@@ -109,19 +107,20 @@ impl Resolver<'_> {
         if !self.groups.budget.begin_policy(&object.spec) {
             return false;
         }
-        let (before, mut problems) = (self.groups.all.len(), Vec::new());
-        let policy = Reader {
+        let before = self.groups.all.len();
+        let mut problems = Vec::new();
+        let mut reader = Reader {
             object,
             groups: &mut self.groups,
             problems: &mut problems,
-        }
-        .network_policy();
+        };
+        let policy = reader.network_policy();
         if self.groups.budget.exceeded {
             self.groups.truncate(before);
             return false;
         }
-        self.read.policies.push(policy);
-        self.read.problems.append(&mut problems);
+        self.output.policies.push(policy);
+        self.output.problems.append(&mut problems);
         true
     }
 
@@ -131,7 +130,7 @@ impl Resolver<'_> {
         let fits = self.read(&object.without_rules());
         if fits {
             let name = object.full_name();
-            self.read.too_large.push(format!(
+            self.output.too_large.push(format!(
                 "policy {name} allows nothing: it exceeds the size limit, alone or \
                  together with the other policies of its namespace"
             ));
@@ -145,11 +144,11 @@ impl Resolver<'_> {
     fn isolate_namespace(&mut self, first: &Object, more: usize) {
         self.groups.budget = Budget::unlimited();
         let name = first.full_name();
-        self.read.too_large.push(format!(
+        self.output.too_large.push(format!(
             "policy {name} and {more} more allow nothing and isolate every container in \
              their namespace: together they exceed the size limit"
         ));
-        self.read
+        self.output
             .policies
             .push(isolate_all(first, &mut self.groups));
     }
@@ -158,13 +157,12 @@ impl Resolver<'_> {
 /// Returns a deny-all policy for the object's whole namespace, under the object's name.
 fn isolate_all(object: &Object, groups: &mut Groups<'_>) -> Policy {
     let selects = groups.pods(&Within::Namespace(&object.namespace), &Selector::default());
-    let (ingress, egress) = (Some(Vec::new()), Some(Vec::new()));
     Policy {
         name: object.full_name(),
         tier: Tier::Network,
         selects,
-        ingress,
-        egress,
+        ingress: Some(Vec::new()),
+        egress: Some(Vec::new()),
     }
 }
 
@@ -174,6 +172,7 @@ impl Object {
     #[must_use]
     pub fn without_rules(&self) -> Self {
         let spec = &self.spec;
+        // Without `policyTypes`, the egress rules imply egress isolation, which must outlast them.
         let types = match (spec["policyTypes"].get(0), spec["egress"].get(0)) {
             (None, Some(_)) => &json!(["Ingress", "Egress"]),
             _ => &spec["policyTypes"],
@@ -209,10 +208,9 @@ impl NetworkPolicy {
         if self.policy_types.is_empty() {
             return direction == Direction::Ingress || !self.egress.is_empty();
         }
-        let opposite = if direction == Direction::Ingress {
-            "Egress"
-        } else {
-            "Ingress"
+        let opposite = match direction {
+            Direction::Ingress => "Egress",
+            Direction::Egress => "Ingress",
         };
         self.policy_types.iter().any(|kind| kind != opposite)
     }
@@ -271,13 +269,17 @@ struct Reader<'r, 'o> {
 impl Reader<'_, '_> {
     /// Parses one part of the object, and records a problem if that fails.
     fn part<T: DeserializeOwned>(&mut self, part: &str, value: &Value) -> Option<T> {
-        let read = T::deserialize(value);
-        read.map_err(|error| self.problem(format!("{part}: {error}")))
-            .ok()
+        match T::deserialize(value) {
+            Ok(parsed) => Some(parsed),
+            Err(error) => {
+                self.problem(format!("{part}: {error}"));
+                None
+            }
+        }
     }
 
     fn problem(&mut self, text: String) {
-        if self.problems.len() < PROBLEMS {
+        if self.problems.len() < PROBLEM_LIMIT {
             self.problems
                 .push(format!("policy {}: {text}", self.object.full_name()));
         }
@@ -287,6 +289,7 @@ impl Reader<'_, '_> {
         let Some(spec) = self.part::<NetworkPolicy>("spec", &self.object.spec) else {
             return isolate_all(self.object, self.groups);
         };
+        // An invalid selector fails closed: like an empty one, it isolates the whole namespace.
         let selector = self
             .part::<Option<Selector>>("podSelector", &spec.pod_selector)
             .flatten();
@@ -319,14 +322,15 @@ impl Reader<'_, '_> {
         direction: Direction,
         selects: usize,
     ) -> Option<Vec<Rule>> {
-        let rules = if direction == Direction::Ingress {
-            &spec.ingress
-        } else {
-            &spec.egress
+        let values = match direction {
+            Direction::Ingress => &spec.ingress,
+            Direction::Egress => &spec.egress,
         };
         let before = self.groups.all.len();
-        let read = |(at, rule)| self.network_rule(direction, at, rule, selects);
-        let rules = (1..).zip(rules).filter_map(read).collect();
+        let mut rules = Vec::new();
+        for (at, value) in (1..).zip(values) {
+            rules.extend(self.network_rule(direction, at, value, selects));
+        }
         if !spec.isolates(direction) {
             // The rules have no effect. They were parsed only to report unknown fields.
             self.groups.truncate(before);
@@ -335,6 +339,7 @@ impl Reader<'_, '_> {
         Some(rules)
     }
 
+    /// Parses the rule with the number `at`, which counts from 1; `None` if it is invalid.
     fn network_rule(
         &mut self,
         direction: Direction,
@@ -352,24 +357,22 @@ impl Reader<'_, '_> {
             self.problem(format!("{part}: {WRONG_END}"));
             return None;
         }
-        let peers = (!others.is_empty()).then(|| {
-            let mut peers = Peers::default();
-            others
-                .iter()
-                .for_each(|peer| self.network_peer(part, peer, &mut peers));
-            peers
-        });
-        let servers = if direction == Direction::Ingress {
-            Some(selects)
-        } else {
-            peers.as_ref().and_then(only_group)
+
+        // An empty list matches everything, while a list of invalid entries matches nothing.
+        let mut peers = None;
+        for peer in others {
+            self.network_peer(part, peer, peers.get_or_insert_default());
+        }
+        // A named port is looked up on the servers, or on all pods if these are not one group.
+        let servers = match direction {
+            Direction::Ingress => Some(selects),
+            Direction::Egress => peers.as_ref().and_then(only_group),
         };
-        let ports = (!rule.ports.is_empty()).then(|| {
-            rule.ports
-                .iter()
-                .flat_map(|port| self.network_port(part, port, servers))
-                .collect()
-        });
+        let mut ports: Option<Vec<Ports>> = None;
+        for port in &rule.ports {
+            let ranges = self.network_port(part, port, servers);
+            ports.get_or_insert_default().extend(ranges);
+        }
         Some(Rule {
             action: Action::Accept,
             peers,
@@ -382,11 +385,8 @@ impl Reader<'_, '_> {
             return;
         };
         let pods = peer.pod_selector.unwrap_or_default();
-        match (
-            value.get("podSelector"),
-            peer.namespace_selector,
-            peer.ip_block,
-        ) {
+        let pods_field = value.get("podSelector");
+        match (pods_field, peer.namespace_selector, peer.ip_block) {
             (None, None, Some(block)) => {
                 into.blocks.insert(Block {
                     net: block.cidr,
@@ -394,14 +394,12 @@ impl Reader<'_, '_> {
                 });
             }
             (_, Some(namespaces), None) => {
-                into.groups
-                    .insert(self.groups.pods(&Within::Selected(&namespaces), &pods));
+                let within = Within::Selected(&namespaces);
+                into.groups.insert(self.groups.pods(&within, &pods));
             }
             (Some(_), None, None) => {
-                into.groups.insert(
-                    self.groups
-                        .pods(&Within::Namespace(&self.object.namespace), &pods),
-                );
+                let within = Within::Namespace(&self.object.namespace);
+                into.groups.insert(self.groups.pods(&within, &pods));
             }
             (_, _, Some(_)) | (None, None, None) => {
                 self.problem(format!(
@@ -426,9 +424,8 @@ impl Reader<'_, '_> {
         };
         match (port.port, port.end_port) {
             (None, None) => range(0, u16::MAX),
-            (Some(PortNumber::Number(first)), last) if last.is_none_or(|last| first <= last) => {
-                range(first, last.unwrap_or(first))
-            }
+            (Some(PortNumber::Number(port)), None) => range(port, port),
+            (Some(PortNumber::Number(first)), Some(last)) if first <= last => range(first, last),
             (Some(PortNumber::Name(name)), None) => self.named_port(&name, Some(protocol), servers),
             (_, Some(last)) => {
                 self.problem(format!(
@@ -436,7 +433,6 @@ impl Reader<'_, '_> {
                 ));
                 Vec::new()
             }
-            (Some(PortNumber::Number(_)), None) => Vec::new(), // a port is never larger than itself
         }
     }
 
@@ -460,9 +456,8 @@ impl Reader<'_, '_> {
 
 /// Returns the group if the peers consist of exactly one group and no IP blocks.
 fn only_group(peers: &Peers) -> Option<usize> {
-    peers
-        .groups
-        .first()
-        .copied()
-        .filter(|_| peers.groups.len() == 1 && peers.blocks.is_empty())
+    if peers.groups.len() != 1 || !peers.blocks.is_empty() {
+        return None;
+    }
+    peers.groups.first().copied()
 }

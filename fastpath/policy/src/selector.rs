@@ -57,10 +57,10 @@ impl Selector {
 
     /// Whether the selector matches these labels.
     pub(crate) fn selects(&self, labels: &Labels) -> bool {
-        let is = |(key, value): (&String, &String)| {
+        let has_label = |(key, value): (&String, &String)| {
             labels.get(key).is_some_and(|values| values.contains(value))
         };
-        self.match_labels.iter().all(is)
+        self.match_labels.iter().all(has_label)
             && self.match_expressions.iter().all(|one| one.is_met(labels))
     }
 
@@ -125,13 +125,9 @@ impl fmt::Display for Selector {
 
 impl fmt::Display for Requirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            key,
-            operator,
-            values,
-        } = self;
-        let values = values.join(", ");
-        match operator {
+        let key = &self.key;
+        let values = self.values.join(", ");
+        match self.operator {
             Operator::In => write!(f, "{key} in ({values})"),
             Operator::NotIn => write!(f, "{key} not in ({values})"),
             Operator::Exists => write!(f, "with {key}"),
@@ -162,6 +158,7 @@ pub(crate) struct Groups<'a> {
     /// The named ports, keyed by port name and pod index.
     ports: BTreeMap<&'a str, BTreeMap<u32, Vec<&'a NamedPort>>>,
     pub(crate) all: Vec<Group>,
+    /// The index in `all` of each group, by name.
     known: BTreeMap<String, usize>,
     /// The budget of the current policy. Once it is exhausted, selectors match nothing.
     pub(crate) budget: Budget,
@@ -169,19 +166,13 @@ pub(crate) struct Groups<'a> {
 
 impl<'a> Groups<'a> {
     pub(crate) fn new(objects: &'a Objects) -> Self {
-        let (mut pods, mut ports) = (
-            BTreeMap::<_, Vec<u32>>::new(),
-            BTreeMap::<_, BTreeMap<_, Vec<_>>>::new(),
-        );
+        let mut pods = BTreeMap::<_, Vec<u32>>::new();
+        let mut ports = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
         for (at, pod) in (0..).zip(&objects.pods) {
             pods.entry(pod.namespace.as_str()).or_default().push(at);
             for port in &pod.ports {
-                ports
-                    .entry(port.name.as_str())
-                    .or_default()
-                    .entry(at)
-                    .or_default()
-                    .push(port);
+                let by_pod = ports.entry(port.name.as_str()).or_default();
+                by_pod.entry(at).or_default().push(port);
             }
         }
         Self {
@@ -210,6 +201,7 @@ impl<'a> Groups<'a> {
         if let Some(known) = self.known.get(&name) {
             return *known;
         }
+
         let namespaces: Vec<&str> = match within {
             Within::Namespace(namespace) => vec![*namespace],
             Within::Selected(selector) => self.namespaces(selector),
@@ -219,12 +211,18 @@ impl<'a> Groups<'a> {
             .filter_map(|namespace| self.pods.get(namespace))
             .flatten()
             .copied();
-        let selected = |at: &u32| selector.selects(&self.objects.pods[*at as usize].labels);
         let comparisons = selector.comparisons();
-        let members = pods
-            .take_while(|_| self.budget.spend(comparisons))
-            .filter(selected)
-            .collect();
+        // A set is built faster from a list than by single insertions.
+        let mut selected = Vec::new();
+        for at in pods {
+            if !self.budget.spend(comparisons) {
+                break;
+            }
+            if selector.selects(&self.objects.pods[at as usize].labels) {
+                selected.push(at);
+            }
+        }
+        let members = BTreeSet::from_iter(selected);
         self.add(name, members)
     }
 
@@ -259,8 +257,7 @@ impl<'a> Groups<'a> {
     /// Returns the group of the pods that the API server does not list. It is empty until the
     /// router fills it.
     pub(crate) fn unknown_pods(&mut self) -> usize {
-        let known = self.known.get(UNKNOWN_PODS).copied();
-        known.unwrap_or_else(|| self.add(UNKNOWN_PODS.to_owned(), BTreeSet::new()))
+        self.find_or_add(UNKNOWN_PODS.to_owned(), BTreeSet::new())
     }
 
     /// Resolves a named port to its port numbers. Returns each protocol and number with the group
@@ -276,19 +273,22 @@ impl<'a> Groups<'a> {
         servers: Option<usize>,
     ) -> Vec<(Protocol, u16, usize)> {
         let servers = servers.and_then(|at| self.all.get(at));
-        let Some(pods) = self
-            .ports
-            .get(name)
-            .filter(|pods| self.budget.spend(pods.len()))
-        else {
+        let Some(pods) = self.ports.get(name) else {
             return Vec::new();
         };
+        if !self.budget.spend(pods.len()) {
+            return Vec::new();
+        }
+
         let mut found = BTreeMap::<_, BTreeSet<u32>>::new();
-        for (pod, ports) in pods
-            .iter()
-            .filter(|(pod, _)| servers.is_none_or(|group| group.members.contains(pod)))
-        {
-            for port in ports.iter().take_while(|_| self.budget.spend(1)) {
+        for (pod, ports) in pods {
+            if servers.is_some_and(|group| !group.members.contains(pod)) {
+                continue;
+            }
+            for port in ports {
+                if !self.budget.spend(1) {
+                    break;
+                }
                 found
                     .entry((port.protocol, port.port))
                     .or_default()
@@ -296,26 +296,30 @@ impl<'a> Groups<'a> {
             }
         }
         found.retain(|(one, _), _| protocol.is_none_or(|protocol| protocol == *one));
+
+        // The name of each new group repeats that of the servers, which can be long.
         let among = servers.map_or("pods", |group| &group.name).to_owned();
-        if !self
-            .budget
-            .spend(found.len() * (budget::VALUE + budget::BYTE * among.len()))
-        {
+        let charge_per_group = budget::VALUE + budget::BYTE * among.len();
+        if !self.budget.spend(found.len() * charge_per_group) {
             return Vec::new();
         }
-        let group = |((protocol, port), members)| {
+        let mut numbers = Vec::new();
+        for ((protocol, port), members) in found {
             let text = format!("port {name} {port}/{protocol} of {among}");
-            let known = self.known.get(&text).copied();
-            (
-                protocol,
-                port,
-                known.unwrap_or_else(|| self.add(text, members)),
-            )
-        };
-        found.into_iter().map(group).collect()
+            numbers.push((protocol, port, self.find_or_add(text, members)));
+        }
+        numbers
+    }
+
+    fn find_or_add(&mut self, name: String, members: BTreeSet<u32>) -> usize {
+        match self.known.get(&name) {
+            Some(known) => *known,
+            None => self.add(name, members),
+        }
     }
 
     fn add(&mut self, name: String, members: BTreeSet<u32>) -> usize {
+        // If this exceeds the budget, the resolver discards the policy and its groups afterwards.
         self.budget.spend(budget::MEMBER * members.len());
         let at = self.all.len();
         self.known.insert(name.clone(), at);
@@ -350,15 +354,21 @@ mod tests {
                 false,
             ),
             (
-                json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["db", "web"]}]}),
+                json!({
+                    "matchExpressions": [{"key": "app", "operator": "In", "values": ["db", "web"]}],
+                }),
                 true,
             ),
             (
-                json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["db"]}]}),
+                json!({
+                    "matchExpressions": [{"key": "app", "operator": "NotIn", "values": ["db"]}],
+                }),
                 true,
             ),
             (
-                json!({"matchExpressions": [{"key": "none", "operator": "NotIn", "values": ["db"]}]}),
+                json!({
+                    "matchExpressions": [{"key": "none", "operator": "NotIn", "values": ["db"]}],
+                }),
                 true,
             ),
             (

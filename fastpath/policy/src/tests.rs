@@ -61,7 +61,14 @@ fn an_isolated_pod_accepts_only_what_its_rules_allow() {
         "podSelector": {"matchLabels": {"pod": "a"}},
         "ingress": [
             {"from": [{"podSelector": {}}], "ports": [{"port": 80, "endPort": 82}]},
-            {"from": [{"namespaceSelector": {"matchLabels": {"ns": "y"}}, "podSelector": {"matchLabels": {"pod": "b"}}}]},
+            {
+                "from": [
+                    {
+                        "namespaceSelector": {"matchLabels": {"ns": "y"}},
+                        "podSelector": {"matchLabels": {"pod": "b"}},
+                    },
+                ],
+            },
             {"ports": [{"port": "http"}]},
         ],
     });
@@ -99,7 +106,12 @@ fn tiers_are_evaluated_in_order() {
     let cluster = |name, tier: &str, priority: u32, action: &str, port: u16| {
         let to = json!([{"tcp": {"destinationPort": {"number": port}}}]);
         let rule = json!({"action": action, "from": [{"namespaces": {}}], "protocols": to});
-        let spec = json!({"tier": tier, "priority": priority, "subject": {"namespaces": {}}, "ingress": [rule]});
+        let spec = json!({
+            "tier": tier,
+            "priority": priority,
+            "subject": {"namespaces": {}},
+            "ingress": [rule],
+        });
         (Kind::ClusterNetworkPolicy, name, spec)
     };
     let policies = objects(&[
@@ -202,7 +214,12 @@ fn an_invalid_cluster_rule_denies_unless_its_action_is_accept() {
         ("Pass", "denied by new (egress)"),
         ("Deny", "denied by new (egress)"),
     ] {
-        let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": rule(action)});
+        let spec = json!({
+            "tier": "Admin",
+            "priority": 1,
+            "subject": {"namespaces": {}},
+            "egress": rule(action),
+        });
         let policies = objects(&[(Kind::ClusterNetworkPolicy, "new", spec)]).resolve();
         assert_eq!(policies.problems.len(), 1);
         assert_eq!(verdict(&policies, 1, 2, 9), expected, "{action}");
@@ -223,7 +240,10 @@ fn an_invalid_cluster_rule_denies_unless_its_action_is_accept() {
 fn nodes_are_selected_by_their_labels() {
     let to =
         json!([{"nodes": {"matchLabels": {"disk": "fast"}}}, {"domainNames": ["example.com"]}]);
-    let rules = json!([{"action": "Accept", "to": to}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
+    let rules = json!([
+        {"action": "Accept", "to": to},
+        {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]},
+    ]);
     let spec =
         json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": rules});
     let node = |(at, disk): (u8, &str)| Pod {
@@ -250,7 +270,12 @@ fn nodes_are_selected_by_their_labels() {
 
 #[test]
 fn policies_of_two_sources_count_as_one_set() {
-    let rule = |pod: &str| json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": {"matchLabels": {"pod": pod}}}]}]});
+    let rule = |pod: &str| {
+        json!({
+            "podSelector": {},
+            "ingress": [{"from": [{"podSelector": {"matchLabels": {"pod": pod}}}]}],
+        })
+    };
     let one = objects(&[(Kind::NetworkPolicy, "one", rule("a"))]).resolve();
     let mut other = objects(&[(Kind::NetworkPolicy, "other", rule("b"))]);
     other.pods.truncate(2);
@@ -263,8 +288,15 @@ fn policies_of_two_sources_count_as_one_set() {
 #[test]
 fn a_rule_is_described_by_its_peers_and_ports() {
     let spec = json!({"podSelector": {}, "egress": [
-        {"to": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}}, {"podSelector": {"matchLabels": {"pod": "a"}}}],
-         "ports": [{"port": 53, "protocol": "UDP"}, {"protocol": "SCTP"}, {"port": 1, "endPort": 9}]},
+        {"to": [
+            {"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}},
+            {"podSelector": {"matchLabels": {"pod": "a"}}},
+        ],
+         "ports": [
+             {"port": 53, "protocol": "UDP"},
+             {"protocol": "SCTP"},
+             {"port": 1, "endPort": 9},
+         ]},
         {},
     ]});
     let policies = objects(&[(Kind::NetworkPolicy, "out", spec)]).resolve();
@@ -293,7 +325,12 @@ fn a_cluster_policy_with_an_invalid_field_keeps_only_its_deny_rules() {
         ("tier", json!("Newer")),
         ("ingress", json!({})),
     ] {
-        let mut spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules});
+        let mut spec = json!({
+            "tier": "Admin",
+            "priority": 1,
+            "subject": {"namespaces": {}},
+            "ingress": rules,
+        });
         spec[field] = value;
         let policies = objects(&[(Kind::ClusterNetworkPolicy, "all", spec)]).resolve();
         assert_eq!(

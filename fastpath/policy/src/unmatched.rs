@@ -39,7 +39,7 @@ struct Review<'a> {
 
 impl<'a> Review<'a> {
     fn run(&mut self) {
-        let (objects, spec) = (self.objects, &self.policy.spec);
+        let spec = &self.policy.spec;
         let selected = self.select("spec.podSelector", spec);
         let selector = selector(&spec["podSelector"]).unwrap_or_default();
         if self.policy.namespace.is_empty()
@@ -47,25 +47,28 @@ impl<'a> Review<'a> {
         {
             self.other_namespaces(&selector);
         }
+
         for (direction, end) in [("ingress", "from"), ("egress", "to")] {
             for (at, rule) in items(&spec[direction]).enumerate() {
                 let mut peers = Vec::new();
                 for (index, peer) in items(&rule[end]).enumerate() {
                     if peer["ipBlock"].is_null() {
-                        peers.extend(
-                            self.select(&format!("spec.{direction}[{at}].{end}[{index}]"), peer),
-                        );
+                        let path = format!("spec.{direction}[{at}].{end}[{index}]");
+                        peers.extend(self.select(&path, peer));
                     }
                 }
+                // Without selected peers, any container may be the one that defines a named port.
                 if peers.is_empty() {
-                    peers.extend(&objects.pods);
+                    peers.extend(&self.objects.pods);
                 }
                 let servers = if direction == "ingress" {
                     &selected
                 } else {
                     &peers
                 };
-                items(&rule["ports"]).for_each(|port| self.named_port(port, servers));
+                for port in items(&rule["ports"]) {
+                    self.named_port(port, servers);
+                }
             }
         }
     }
@@ -73,32 +76,7 @@ impl<'a> Review<'a> {
     /// Returns the containers that the selectors in `fields` match, and notes those that have no
     /// effect.
     fn select(&mut self, path: &str, fields: &Value) -> Vec<&'a Pod> {
-        let (
-            Objects {
-                pods, namespaces, ..
-            },
-            own,
-        ) = (self.objects, &self.policy.namespace);
-        let (candidates, scope): (Vec<&Pod>, _) = match selector(&fields["namespaceSelector"]) {
-            Some(selector) => {
-                let is_in = |pod: &&Pod| {
-                    namespaces
-                        .get(&pod.namespace)
-                        .is_some_and(|one| selector.selects(one))
-                };
-                (
-                    pods.iter().filter(is_in).collect(),
-                    format!("namespaces {selector}"),
-                )
-            }
-            None => {
-                let scope = format!("namespace {}", namespace_name(own));
-                (
-                    pods.iter().filter(|pod| pod.namespace == *own).collect(),
-                    scope,
-                )
-            }
-        };
+        let (candidates, scope) = self.candidates(&fields["namespaceSelector"]);
         let selector = selector(&fields["podSelector"]).unwrap_or_default();
         let selected: Vec<&Pod> = candidates
             .iter()
@@ -120,6 +98,22 @@ impl<'a> Review<'a> {
             }
         }
         selected
+    }
+
+    /// Returns the containers of the selected namespaces, or else of the policy's own, and a
+    /// description of these namespaces.
+    fn candidates(&self, namespace_selector: &Value) -> (Vec<&'a Pod>, String) {
+        let pods = self.objects.pods.iter();
+        let Some(selector) = selector(namespace_selector) else {
+            let own = &self.policy.namespace;
+            let pods = pods.filter(|pod| pod.namespace == *own);
+            return (pods.collect(), format!("namespace {}", namespace_name(own)));
+        };
+        let pods = pods.filter(|pod| {
+            let labels = self.objects.namespaces.get(&pod.namespace);
+            labels.is_some_and(|labels| selector.selects(labels))
+        });
+        (pods.collect(), format!("namespaces {selector}"))
     }
 
     /// Notes the namespaces in which the policy would select containers, and which have no policy.
@@ -146,6 +140,7 @@ impl<'a> Review<'a> {
         }
     }
 
+    /// Notes a named port that none of the `servers` defines.
     fn named_port(&mut self, port: &Value, servers: &[&Pod]) {
         let Some(name) = port["port"].as_str() else {
             return;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::Node;
 use crate::blocks::Block;
-use crate::model::{Group, Peers, Policies};
+use crate::model::{Group, Peers, Policies, Policy};
 
 /// The addresses of a node.
 struct NodeAddresses {
@@ -27,6 +27,7 @@ pub(super) fn add(
         .map(|node| (node.name.as_str(), node))
         .collect();
     let mut all = Vec::new();
+    // The loop appends endpoints, which it must not visit.
     for at in 0..policies.endpoints.len() {
         let Some(node) = nodes.get(policies.endpoints[at].name.as_str()) else {
             continue;
@@ -37,10 +38,8 @@ pub(super) fn add(
         };
         for address in bridges.get(&node.peer).into_iter().flatten() {
             policies.endpoints[at].addresses.insert(*address);
-            found.bridge.push((
-                *address,
-                policies.add_endpoint(node.name.clone(), [*address].into()),
-            ));
+            let endpoint = policies.add_endpoint(node.name.clone(), [*address].into());
+            found.bridge.push((*address, endpoint));
         }
         all.push(found);
     }
@@ -49,27 +48,17 @@ pub(super) fn add(
 
 /// Makes every IP block treat the bridge addresses of a node as it treats the node. Those that it
 /// gains form a group, so that the kernel has them once, however many rules name that block.
-fn extend_blocks(
-    Policies {
-        policies, groups, ..
-    }: &mut Policies,
-    nodes: &[NodeAddresses],
-) {
+fn extend_blocks(policies: &mut Policies, nodes: &[NodeAddresses]) {
     let mut extended = BTreeMap::new();
-    let policies = policies.iter_mut();
-    let rules = policies.flat_map(|policy| {
-        policy
-            .ingress
-            .iter_mut()
-            .chain(&mut policy.egress)
-            .flatten()
-    });
+    let groups = &mut policies.groups;
+    let rules = policies.policies.iter_mut().flat_map(Policy::all_rules_mut);
     for peers in rules.filter_map(|rule| rule.peers.as_mut()) {
         let blocks = std::mem::take(&mut peers.blocks);
-        let more = extended.entry(blocks);
-        let more = more.or_insert_with_key(|blocks| with_bridges(blocks, nodes, groups));
-        peers.blocks.clone_from(&more.blocks);
-        peers.groups.extend(&more.groups);
+        let replacement = extended
+            .entry(blocks)
+            .or_insert_with_key(|blocks| with_bridges(blocks, nodes, groups));
+        peers.blocks.clone_from(&replacement.blocks);
+        peers.groups.extend(&replacement.groups);
     }
 }
 
@@ -95,14 +84,15 @@ fn with_bridges(
             if inside.peek().is_none() {
                 continue;
             }
-            let is_match = inside.all(|own| block.contains(*own));
+            let matches_node = inside.all(|own| block.contains(*own));
             let same_version =
                 |(address, _): &&(IpAddr, u32)| address.is_ipv4() == block.net.addr().is_ipv4();
             for (address, endpoint) in node.bridge.iter().filter(same_version) {
-                match (is_match, block.contains(*address)) {
-                    (true, false) => _ = members.insert(*endpoint),
-                    (false, true) => narrowed.except.push((*address).into()),
-                    (true, true) | (false, false) => {}
+                let matches_bridge = block.contains(*address);
+                if matches_node && !matches_bridge {
+                    members.insert(*endpoint);
+                } else if matches_bridge && !matches_node {
+                    narrowed.except.push((*address).into());
                 }
             }
         }

@@ -86,7 +86,12 @@ impl Cluster {
     }
 
     fn with_admin_rules(direction: &str, rules: &Value) -> Self {
-        let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, direction: rules});
+        let spec = json!({
+            "tier": "Admin",
+            "priority": 1,
+            "subject": {"namespaces": {}},
+            direction: rules,
+        });
         Self::new(Kind::ClusterNetworkPolicy, spec)
     }
 
@@ -289,7 +294,9 @@ fn a_rule_that_denies_all_pods_denies_those_of_another_cluster() {
             false,
         ),
         (
-            json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"is": "client"}}}}),
+            json!({
+                "pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"is": "client"}}},
+            }),
             false,
         ),
     ] {

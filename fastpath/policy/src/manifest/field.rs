@@ -60,12 +60,11 @@ impl<'a> Field<'a> {
     pub(super) fn items(&self) -> Result<Vec<Self>, Invalid> {
         self.ensure(!self.is_set() || self.value.is_array(), "must be a list")?;
         let items = self.value.as_array().into_iter().flatten().enumerate();
-        Ok(items
-            .map(|(at, value)| Self {
-                value,
-                path: format!("{}[{at}]", self.path),
-            })
-            .collect())
+        let fields = items.map(|(at, value)| Self {
+            value,
+            path: format!("{}[{at}]", self.path),
+        });
+        Ok(fields.collect())
     }
 
     pub(super) fn entries(&self) -> Result<Vec<(&'a str, Self)>, Invalid> {
@@ -80,13 +79,13 @@ impl<'a> Field<'a> {
 
     /// Checks that this is a map without other fields than the `known` ones.
     pub(super) fn has_only(&self, known: &[&str]) -> Result<(), Invalid> {
-        match self.entries()?.iter().find(|(key, _)| !known.contains(key)) {
-            Some((_, field)) => Err(field.invalid(format!(
-                "unknown field; expected one of {}",
-                known.join(", ")
-            ))),
-            None => Ok(()),
+        for (key, field) in self.entries()? {
+            if !known.contains(&key) {
+                let expected = known.join(", ");
+                return Err(field.invalid(format!("unknown field; expected one of {expected}")));
+            }
         }
+        Ok(())
     }
 
     pub(super) fn ensure(&self, condition: bool, reason: impl fmt::Display) -> Result<(), Invalid> {

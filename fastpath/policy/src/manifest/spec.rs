@@ -58,12 +58,13 @@ fn without_nulls(within: &str, value: &Value) -> Value {
 
 /// Checks a map of labels, and returns its keys.
 pub(super) fn check_labels<'a>(labels: &Field<'a>) -> Result<Vec<&'a str>, Invalid> {
-    let check = |(key, value): (&'a str, Field<'a>)| {
+    let mut keys = Vec::new();
+    for (key, value) in labels.entries()? {
         labels.accept(label::check_key(key))?;
         value.accept(label::check_value(value.text()?))?;
-        Ok(key)
-    };
-    labels.entries()?.into_iter().map(check).collect()
+        keys.push(key);
+    }
+    Ok(keys)
 }
 
 /// Checks a label selector, and returns the keys that it tests.
@@ -85,9 +86,9 @@ fn check_selector<'a>(selector: &Field<'a>) -> Result<Vec<&'a str>, Invalid> {
             }
             _ => return Err(operator.invalid("must be In, NotIn, Exists or DoesNotExist")),
         }
-        listed
-            .iter()
-            .try_for_each(|value| value.accept(label::check_value(value.text()?)))?;
+        for value in &listed {
+            value.accept(label::check_value(value.text()?))?;
+        }
         keys.push(key.text()?);
     }
     Ok(keys)
@@ -112,10 +113,8 @@ fn check_peer(peer: &Field<'_>) -> Result<(), Invalid> {
     check_selector(&pods)?;
     // Kubernetes accepts any key here. But no namespace can ever have another label, so the
     // selector would match none of them, or all.
-    match check_selector(&namespaces)?
-        .into_iter()
-        .find(|key| *key != NAMESPACE_LABEL)
-    {
+    let keys = check_selector(&namespaces)?;
+    match keys.into_iter().find(|key| *key != NAMESPACE_LABEL) {
         Some(key) => Err(namespaces.invalid(format!(
             "a namespace cannot have the label {key}; select namespaces by name instead, with the \
              label {NAMESPACE_LABEL}"

@@ -23,7 +23,13 @@ fn error(documents: &[Value]) -> String {
 
 #[test]
 fn lists_and_the_fields_of_the_api_server_are_accepted() {
-    let written = json!({"name": "a", "namespace": "shop", "creationTimestamp": null, "uid": "1", "generation": 2});
+    let written = json!({
+        "name": "a",
+        "namespace": "shop",
+        "creationTimestamp": null,
+        "uid": "1",
+        "generation": 2,
+    });
     let mut exported = policy(&written, &json!({}));
     exported["status"] = json!({});
     let list = json!({"apiVersion": "v1", "kind": "List", "items": [exported], "metadata": {}});
@@ -34,7 +40,13 @@ fn lists_and_the_fields_of_the_api_server_are_accepted() {
 
 #[test]
 fn other_kinds_are_skipped_with_a_note() {
-    let other = |version: &str, kind: &str| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "x"}});
+    let other = |version: &str, kind: &str| {
+        json!({
+            "apiVersion": version,
+            "kind": kind,
+            "metadata": {"name": "x"},
+        })
+    };
     let documents = [
         other("v1", "Service"),
         other("v1", "Service"),
@@ -89,7 +101,11 @@ fn the_given_namespace_fills_in_but_does_not_override() {
 fn null_means_what_it_means_in_kubernetes() {
     let peer = json!({"podSelector": null, "ipBlock": {"cidr": "10.0.0.0/8", "except": null}});
     let selector = json!({"matchLabels": {"a": null, "values": "b"}, "matchExpressions": null});
-    let spec = json!({"podSelector": selector, "ingress": [null, {"from": [peer], "ports": null}], "egress": null});
+    let spec = json!({
+        "podSelector": selector,
+        "ingress": [null, {"from": [peer], "ports": null}],
+        "egress": null,
+    });
     let read = Manifest::read(&[policy(&json!({"name": "a"}), &spec)], None).unwrap();
     let rules = json!([{}, {"from": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]}]);
     let selector = json!({"matchLabels": {"a": "", "values": "b"}});

@@ -23,6 +23,13 @@ use crate::selector::{Groups, Selector, Within, null_as_default};
 const NO_NAMES: &str =
     "domainNames are not enforced, so they allow no traffic; use `networks` instead";
 
+/// What replaces an invalid rule that may have been meant to restrict traffic.
+const DENY_ALL: Rule = Rule {
+    action: Action::Deny,
+    peers: None,
+    ports: None,
+};
+
 /// The spec of a `ClusterNetworkPolicy`. Each field is parsed separately, so an invalid one cannot
 /// hide deny rules.
 #[derive(Default, Deserialize)]
@@ -112,10 +119,11 @@ pub(super) fn read_all(
     problems: &mut Vec<String>,
 ) -> Vec<Policy> {
     let mut policies = Vec::new();
-    for object in objects
-        .iter()
-        .filter(|object| object.kind == Kind::ClusterNetworkPolicy)
-    {
+    for object in objects {
+        if object.kind != Kind::ClusterNetworkPolicy {
+            continue;
+        }
+        // Each policy gets a list of its own, because the reader limits the list's length.
         let mut found = Vec::new();
         policies.push(read(&mut Reader {
             object,
@@ -131,9 +139,11 @@ pub(super) fn read_all(
 /// Parses one `ClusterNetworkPolicy`, and returns its priority and the resolved policy.
 fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     let spec: ClusterPolicy = reader.part("spec", &reader.object.spec).unwrap_or_default();
-    spec.unknown
-        .keys()
-        .for_each(|field| reader.problem(format!("spec: unknown field `{field}`")));
+    for field in spec.unknown.keys() {
+        reader.problem(format!("spec: unknown field `{field}`"));
+    }
+
+    // An invalid field gets its strictest value: the first tier, priority 0, and all pods.
     let tier = if spec.tier == "Baseline" {
         Tier::Baseline
     } else {
@@ -150,32 +160,48 @@ fn read(reader: &mut Reader<'_, '_>) -> (u32, Policy) {
     let selects = subject.unwrap_or_else(|| reader.groups.pods(&Within::Selected(&all), &all));
     let understood =
         spec.unknown.is_empty() && known_tier && priority.is_some() && subject.is_some();
-    let mut rules = |direction, rules: &Value| -> Option<Vec<Rule>> {
-        let Some(rules) = reader.part::<Option<Vec<Value>>>("rules", rules) else {
-            return Some(vec![Rule {
-                action: Action::Deny,
-                peers: None,
-                ports: None,
-            }]);
-        };
-        let read = |(at, rule)| cluster_rule(reader, direction, at, rule);
-        let mut rules: Vec<Rule> = (1..).zip(rules.iter().flatten()).map(read).collect();
-        // Fail closed: a policy with an invalid field keeps only its deny rules.
-        rules.retain(|rule| understood || rule.action == Action::Deny);
-        (!rules.is_empty()).then_some(rules)
+
+    let policy = Policy {
+        name: reader.object.full_name(),
+        tier,
+        selects,
+        ingress: cluster_rules(reader, Direction::Ingress, &spec.ingress, understood),
+        egress: cluster_rules(reader, Direction::Egress, &spec.egress, understood),
     };
-    let ingress = rules(Direction::Ingress, &spec.ingress);
-    let egress = rules(Direction::Egress, &spec.egress);
-    (
-        priority.flatten().unwrap_or_default(),
-        Policy {
-            name: reader.object.full_name(),
-            tier,
-            selects,
-            ingress,
-            egress,
-        },
-    )
+    (priority.flatten().unwrap_or_default(), policy)
+}
+
+/// Parses the rules of one direction; `None` if there are none. Unless the rest of the policy was
+/// `understood`, only its deny rules are kept.
+fn cluster_rules(
+    reader: &mut Reader<'_, '_>,
+    direction: Direction,
+    list: &Value,
+    understood: bool,
+) -> Option<Vec<Rule>> {
+    let Some(values) = reader.part::<Option<Vec<Value>>>("rules", list) else {
+        return Some(vec![DENY_ALL]);
+    };
+    let mut rules = Vec::new();
+    for (at, value) in (1..).zip(values.iter().flatten()) {
+        let rule = cluster_rule(reader, direction, at, value).unwrap_or_else(|| fail_closed(value));
+        if understood || rule.action == Action::Deny {
+            rules.push(rule);
+        }
+    }
+    if rules.is_empty() { None } else { Some(rules) }
+}
+
+/// Returns the rule that takes the place of an invalid one.
+fn fail_closed(invalid: &Value) -> Rule {
+    if invalid["action"] != "Accept" {
+        return DENY_ALL;
+    }
+    Rule {
+        action: Action::Accept,
+        peers: Some(Peers::default()),
+        ports: None,
+    }
 }
 
 /// Returns the index of the group of pods that `peer` selects, or `None` if it is not a pod or
@@ -192,41 +218,50 @@ fn selected_pods(reader: &mut Reader<'_, '_>, peer: &ClusterPeer) -> Option<usiz
     Some(reader.groups.pods(&Within::Selected(namespaces), pods))
 }
 
-fn cluster_rule(reader: &mut Reader<'_, '_>, direction: Direction, at: u32, value: &Value) -> Rule {
+/// Parses the rule with the number `at`, which counts from 1; `None` if it is invalid.
+fn cluster_rule(
+    reader: &mut Reader<'_, '_>,
+    direction: Direction,
+    at: u32,
+    value: &Value,
+) -> Option<Rule> {
     let part = &format!("{} rule {at}", direction.as_str());
-    let read = reader.part::<ClusterRule>(part, value).and_then(|rule| {
-        let (others, unexpected) = match direction {
-            Direction::Ingress => (rule.from, rule.to),
-            Direction::Egress => (rule.to, rule.from),
-        };
-        let right = !others.is_empty() && unexpected.is_empty();
-        if !right {
-            reader.problem(format!("{part}: {WRONG_END}"));
-        }
-        let has_names = others
-            .iter()
-            .any(|peer| matches!(peer, ClusterPeer::DomainNames(_)));
-        if has_names {
-            reader.problem(format!("{part}: {NO_NAMES}"));
-        }
-        let understood = right && (!has_names || rule.action == Action::Accept);
-        understood.then_some((rule.action, others, rule.protocols))
-    });
-    let Some((action, others, protocols)) = read else {
-        let accepts = value.get("action").and_then(Value::as_str) == Some("Accept");
-        let peers = accepts.then(Peers::default);
-        return Rule {
-            action: if accepts {
-                Action::Accept
-            } else {
-                Action::Deny
-            },
-            peers,
-            ports: None,
-        };
+    let rule: ClusterRule = reader.part(part, value)?;
+    let (others, unexpected) = match direction {
+        Direction::Ingress => (rule.from, rule.to),
+        Direction::Egress => (rule.to, rule.from),
     };
+    let has_wrong_end = others.is_empty() || !unexpected.is_empty();
+    if has_wrong_end {
+        reader.problem(format!("{part}: {WRONG_END}"));
+    }
+    let has_names = others
+        .iter()
+        .any(|peer| matches!(peer, ClusterPeer::DomainNames(_)));
+    if has_names {
+        reader.problem(format!("{part}: {NO_NAMES}"));
+    }
+    // Leaving the domain names out is safe only in an `Accept` rule.
+    if has_wrong_end || (has_names && rule.action != Action::Accept) {
+        return None;
+    }
+
+    let peers = cluster_peers(reader, &others, rule.action);
+    let mut ports: Option<Vec<Ports>> = None;
+    for protocol in &rule.protocols {
+        let ranges = cluster_ports(reader, protocol);
+        ports.get_or_insert_default().extend(ranges);
+    }
+    Some(Rule {
+        action: rule.action,
+        peers: Some(peers),
+        ports,
+    })
+}
+
+fn cluster_peers(reader: &mut Reader<'_, '_>, list: &[ClusterPeer], action: Action) -> Peers {
     let mut peers = Peers::default();
-    for peer in &others {
+    for peer in list {
         match peer {
             ClusterPeer::Namespaces(_) | ClusterPeer::Pods(_) => {
                 peers.groups.extend(selected_pods(reader, peer));
@@ -246,15 +281,7 @@ fn cluster_rule(reader: &mut Reader<'_, '_>, direction: Direction, at: u32, valu
             ClusterPeer::DomainNames(_) => {} // not enforced, so they match nothing
         }
     }
-    let ports = protocols
-        .iter()
-        .flat_map(|ports| cluster_ports(reader, ports))
-        .collect();
-    Rule {
-        action,
-        peers: Some(peers),
-        ports: (!protocols.is_empty()).then_some(ports),
-    }
+    peers
 }
 
 fn cluster_ports(reader: &mut Reader<'_, '_>, ports: &ClusterPorts) -> Vec<Ports> {
