@@ -78,7 +78,7 @@ impl Error {
     ) -> Self {
         let errno = error.raw_os_error();
         let cause = errno
-            .and_then(human)
+            .and_then(describe_errno)
             .map_or_else(|| error.to_string(), str::to_owned);
         Self::Kernel {
             object: object.into(),
@@ -168,7 +168,7 @@ impl From<weft_nftables::Error> for Error {
 }
 
 /// Describes the errno values for which `strerror` is too vague.
-fn human(errno: i32) -> Option<&'static str> {
+fn describe_errno(errno: i32) -> Option<&'static str> {
     Some(match errno {
         libc::EPERM | libc::EACCES => "not permitted (CAP_NET_ADMIN is needed)",
         libc::EEXIST => "it already exists",

@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 use ipnet::IpNet;
 use weft_problem::{Code, Command, Host, Problem, Remedy};
 
-use crate::firewall::host_rules::HostRules;
+use crate::firewall::host_rules::{HostRules, Masquerade};
 use crate::link::desired::Desired;
 use crate::names::BridgeName;
 use crate::subnets::NextHop;
@@ -64,6 +64,9 @@ pub struct Needs {
 impl Needs {
     /// Derives the requirements from the desired links and firewall rules.
     pub fn of(host: &Host, links: &Desired, rules: &HostRules) -> Self {
+        let subnets = &rules.subnets;
+        let routed = || subnets.routes.keys();
+        let is_outward = |masquerade: &Masquerade| masquerade.outward;
         Self {
             host: host.clone(),
             bridge: links.bridge.clone(),
@@ -71,40 +74,18 @@ impl Needs {
             addresses: links.addresses.clone(),
             answers_without_route: links.answers_without_route() && links.ranges.is_empty(),
             name_server: rules.local_ports.and_then(|ports| ports.name_server),
-            has_routes: rules
-                .subnets
-                .routes
-                .values()
-                .any(|hop| *hop != NextHop::Here),
-            other_bridges: rules.subnets.other_bridges.clone(),
+            has_routes: subnets.routes.values().any(|hop| *hop != NextHop::Here),
+            other_bridges: subnets.other_bridges.clone(),
             has_egress: links.has_egress,
             forwarding6: rules.vips.forwarding6.clone(),
-            is_next_hop: !rules.subnets.own.is_empty()
-                && !rules.subnets.is_uniform
-                && rules
-                    .subnets
-                    .routes
-                    .keys()
-                    .any(|subnet| !rules.subnets.own.contains_key(subnet)),
+            is_next_hop: !subnets.own.is_empty()
+                && !subnets.is_uniform
+                && routed().any(|subnet| !subnets.own.contains_key(subnet)),
             forwards: rules.nat.publishes()
-                || rules
-                    .subnets
-                    .routes
-                    .keys()
-                    .any(|subnet| subnet.addr().is_ipv4())
-                || rules
-                    .masquerade
-                    .as_ref()
-                    .is_some_and(|masquerade| masquerade.outward),
-            forwards6: rules
-                .subnets
-                .routes
-                .keys()
-                .any(|subnet| subnet.addr().is_ipv6())
-                || rules
-                    .masquerade6
-                    .as_ref()
-                    .is_some_and(|masquerade| masquerade.outward),
+                || routed().any(|subnet| subnet.addr().is_ipv4())
+                || rules.masquerade.as_ref().is_some_and(is_outward),
+            forwards6: routed().any(|subnet| subnet.addr().is_ipv6())
+                || rules.masquerade6.as_ref().is_some_and(is_outward),
         }
     }
 

@@ -35,24 +35,26 @@
 //! A module imports only the modules listed before it. Each feature makes its system calls in its
 //! own `io` submodule.
 //!
-//! | module | contents |
-//! |---|---|
-//! | `error`, `problem` | errors, and the problems that `weft status` reports with a remedy |
-//! | `checksum`, `uplink`, `names` | the IP checksum, uplink ports, and names |
-//! | `pipeline` | all hooks, priorities, marks, labels and routing rules, in order |
-//! | `io/` | netlink sockets, routes, `/proc/sys` and ioctls, for all features |
-//! | `drops/` | the counters of dropped packets, by reason and by container |
-//! | `multicast/` | IGMP and MLD, by which the router learns the groups of its containers |
-//! | `vxlan/` | the settings of the VXLAN devices, their source filter, and path probes |
-//! | `link/` | the bridge, its ports and its FDB: desired state, actual state, plan, and attaching containers |
-//! | `native/` | native routing between the hosts of one subnet |
-//! | `nat/` | published ports (DNAT), and the conntrack entries that a change makes stale |
-//! | `vip/` | virtual IPs in the LAN, for ingress and egress |
-//! | `subnets/` | subnet routes, and IP forwarding for Weft alone |
-//! | `policy/` | enforcement of network policies, also on the secondary interfaces of containers |
-//! | `firewall/` | masquerade, anti-spoofing, the list of all nftables tables, and the diagnosis of other firewalls |
-//! | `host/` | host prerequisites: kernel support, sysctls, routes, and capacity in the kernel's tables |
-//! | `kernel/` | [`Fastpath`], which combines all features, and the monitors for changes by other programs |
+//! - `error`, `problem`: errors, and the problems that `weft status` reports with a remedy
+//! - `checksum`, `uplink`, `names`: the IP checksum, uplink ports, and names
+//! - `pipeline`: all hooks, priorities, marks, labels and routing rules, in order
+//! - `io/`: netlink sockets, routes, `/proc/sys` and ioctls, for all features
+//! - `drops/`: the counters of dropped packets, by reason and by container
+//! - `multicast/`: IGMP and MLD, by which the router learns the groups of its containers
+//! - `vxlan/`: the settings of the VXLAN devices, their source filter, and path probes
+//! - `link/`: the bridge, its ports and its FDB: desired state, actual state, plan, and attaching
+//!   containers
+//! - `native/`: native routing between the hosts of one subnet
+//! - `nat/`: published ports (DNAT), and the conntrack entries that a change makes stale
+//! - `vip/`: virtual IPs in the LAN, for ingress and egress
+//! - `subnets/`: subnet routes, and IP forwarding for Weft alone
+//! - `policy/`: enforcement of network policies, also on the secondary interfaces of containers
+//! - `firewall/`: masquerade, anti-spoofing, the list of all nftables tables, and the diagnosis of
+//!   other firewalls
+//! - `host/`: host prerequisites: kernel support, sysctls, routes, and capacity in the kernel's
+//!   tables
+//! - `kernel/`: [`Fastpath`], which combines all features, and the monitors for changes by other
+//!   programs
 //!
 //! The crate `weft-nftables` reads and writes the nftables tables.
 

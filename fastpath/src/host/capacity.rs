@@ -15,6 +15,9 @@ use crate::firewall::conntrack_limits::conntrack_problem;
 /// How long a table is reported as full after its last overflow.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
+/// The kernel's default for `gc_thresh3`.
+const DEFAULT_LIMIT: u32 = 1024;
+
 /// One sample of the statistics of a neighbour table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reading {
@@ -40,14 +43,19 @@ impl NeighbourTable {
         reading: Reading,
         now: Instant,
     ) -> Option<Problem> {
+        // The counter runs since boot, so the first sample says nothing about the present.
         let last = self.last.replace(reading)?;
         if reading.limit > last.limit {
             self.full_until = None;
         } else if reading.overflows > last.overflows {
             self.full_until = Some(now + REMEMBERED);
         }
-        self.full_until.filter(|until| now < *until)?;
-        let (limit, larger) = (reading.limit, u64::from(reading.limit.max(1024)) * 8);
+        if self.full_until.is_none_or(|until| until <= now) {
+            return None;
+        }
+
+        let limit = reading.limit;
+        let larger = u64::from(limit.max(DEFAULT_LIMIT)) * 8;
         let name = format!("net.{protocol}.neigh.default.gc_thresh3");
         Some(Problem::error(
             Code::Sysctl,
@@ -63,12 +71,11 @@ impl NeighbourTable {
 
 /// Returns a problem if the conntrack table is at least 99 % full. A limit of 0 means unlimited.
 pub(crate) fn connections(count: u64, limit: u64) -> Option<Problem> {
-    (limit > 0 && count * 100 >= limit * 99).then(|| {
-        conntrack_problem(
-            limit,
-            format!("the conntrack table is full ({limit} entries): new connections may fail"),
-        )
-    })
+    if limit == 0 || count * 100 < limit * 99 {
+        return None;
+    }
+    let text = format!("the conntrack table is full ({limit} entries): new connections may fail");
+    Some(conntrack_problem(limit, text))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use weft_problem::Problem;
 
 use super::capacity::{self, NeighbourTable};
-use super::settings::{MARK_IS_VALID, Nics, needed};
+use super::settings::{MARK_IS_VALID, Nics, Setting, needed};
 use super::{Needs, routes as check};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all};
@@ -62,10 +62,8 @@ impl Prerequisites {
     /// # Errors
     /// Fails if the netlink request fails or times out.
     pub async fn overlapping_routes(&self, needs: &Needs) -> Result<Vec<Problem>, Error> {
-        Ok(check::overlapping(
-            needs,
-            &affecting(&self.kernel, needs).await?,
-        ))
+        let routes = affecting(&self.kernel, needs).await?;
+        Ok(check::overlapping(needs, &routes))
     }
 
     /// Writes the routes that keep packets for containers off the default route.
@@ -106,33 +104,35 @@ impl Prerequisites {
         self.nics.has_default_route = defaults.clone().next().is_some();
         let defaults = defaults.filter(|route| route.is_main);
         self.nics.outward = defaults.filter_map(|route| route.device.clone()).collect();
+
         for address in check::missing(needs, &found) {
             routes::add(&self.kernel, self.bridge.as_str(), address).await?;
             tracing::info!(network = %address.trunc(), "restored the route of the bridge");
         }
+
+        // A dump of routes does not show the effect of routing rules, so look up the route to a
+        // sample address in each network of the bridge.
         let mut problems = check::overlapping(needs, &found);
         for address in needs.routed() {
-            let Some(other) = address
-                .hosts()
-                .skip(1)
-                .find(|other| *other != address.addr())
-            else {
+            let mut hosts = address.hosts().skip(1);
+            let Some(other) = hosts.find(|other| *other != address.addr()) else {
                 continue;
             };
             let device = routes::device_towards(&self.kernel, other).await?;
-            if device
-                .as_ref()
-                .is_none_or(|device| device != self.bridge.as_str() && device != "lo")
+            // The route leads to `lo` if the sample is another address of this host.
+            if let Some(device) = &device
+                && (device == self.bridge.as_str() || device == "lo")
             {
-                // No routing rule helps against a route of the main table.
-                match check::capturing(needs, &found, address.trunc(), other) {
-                    Some(overlap) => {
-                        problems.retain(|problem| problem.subject != overlap.subject);
-                        problems.push(overlap);
-                    }
-                    None => {
-                        problems.push(check::diverted(needs, address.trunc(), device.as_deref()))
-                    }
+                continue;
+            }
+            // No routing rule helps against a route of the main table.
+            match check::capturing(needs, &found, address.trunc(), other) {
+                Some(overlap) => {
+                    problems.retain(|problem| problem.subject != overlap.subject);
+                    problems.push(overlap);
+                }
+                None => {
+                    problems.push(check::diverted(needs, address.trunc(), device.as_deref()));
                 }
             }
         }
@@ -185,20 +185,18 @@ impl Prerequisites {
         self.nics.is_router = settings::is_router(false);
         self.nics.is_router6 = settings::is_router(true);
         self.nics.filtered.clear();
-        let four = self
-            .nics
-            .addressed
-            .union(&self.nics.outward)
-            .filter(|_| needs.forwards);
-        let wanted = four
-            .map(|name| (name, false))
-            .chain(needs.forwarding6.iter().map(|name| (name, true)));
-        let wanted: BTreeSet<_> = wanted
-            .map(|(name, is_ipv6)| Forwarding {
-                interface: name.clone(),
-                is_ipv6,
-            })
-            .collect();
+
+        let forwarding = |name: &String, is_ipv6| Forwarding {
+            interface: name.clone(),
+            is_ipv6,
+        };
+        let mut wanted = BTreeSet::new();
+        if needs.forwards {
+            let nics = self.nics.addressed.union(&self.nics.outward);
+            wanted.extend(nics.map(|name| forwarding(name, false)));
+        }
+        wanted.extend(needs.forwarding6.iter().map(|name| forwarding(name, true)));
+
         let mut opened = BTreeSet::new();
         for nic in wanted.union(&host.opened) {
             let is_router = if nic.is_ipv6 {
@@ -206,13 +204,16 @@ impl Prerequisites {
             } else {
                 self.nics.is_router
             };
-            if !is_router && (nic.is_tagged() || wanted.contains(nic) && nic.is_off()) {
-                opened.insert(nic.clone());
-            } else if is_router
-                && host.opened.contains(nic)
-                && let Err(error) = nic.close(&self.kernel).await
-            {
-                tracing::debug!(%error, "failed to remove the tag of an interface");
+            if !is_router {
+                // An interface that forwards without our tag was configured by the administrator.
+                if nic.is_tagged() || (wanted.contains(nic) && nic.is_off()) {
+                    opened.insert(nic.clone());
+                }
+            } else if host.opened.contains(nic) {
+                // The whole host forwards now, so this interface no longer does for Weft alone.
+                if let Err(error) = nic.close(&self.kernel).await {
+                    tracing::debug!(%error, "failed to remove the tag of an interface");
+                }
             }
         }
         let has_changed = opened != host.opened;
@@ -224,7 +225,11 @@ impl Prerequisites {
     /// [`Self::keep_settings`] reports a failure.
     pub async fn enable_forwarding(&mut self, host: &HostRouting) {
         for nic in &host.opened {
-            if nic.is_tagged() || nic.open(&self.kernel).await.is_ok() {
+            let mut is_open = nic.is_tagged();
+            if !is_open {
+                is_open = nic.open(&self.kernel).await.is_ok();
+            }
+            if is_open {
                 self.nics.filtered.insert(nic.clone());
             }
         }
@@ -235,37 +240,18 @@ impl Prerequisites {
     /// these changes. A call reads about a dozen small files, so it is cheap enough to run every
     /// second.
     pub async fn keep_settings(&mut self, needs: &Needs) -> Vec<Problem> {
-        let nics = self
-            .nics
-            .addressed
-            .difference(&needs.other_bridges)
-            .filter(|_| needs.has_routes);
-        self.nics.strict = nics
-            .filter(|nic| settings::has_strict_rp_filter(nic))
-            .cloned()
-            .collect();
+        self.nics.strict.clear();
+        if needs.has_routes {
+            let nics = self.nics.addressed.difference(&needs.other_bridges);
+            let strict = nics.filter(|nic| settings::has_strict_rp_filter(nic));
+            self.nics.strict.extend(strict.cloned());
+        }
+
         let mut problems = Vec::new();
         for setting in needed(needs, &self.nics) {
-            let Some(value) =
-                settings::read(&setting.path).filter(|value| !setting.good.contains(value))
-            else {
-                continue;
-            };
-            if setting.is_managed
-                && settings::write(&self.kernel, &setting.path, setting.good[0])
-                    .await
-                    .is_ok()
-            {
-                tracing::info!(
-                    setting = setting.name(),
-                    from = value,
-                    to = setting.good[0],
-                    "changed a sysctl"
-                );
-            } else {
-                problems.push(setting.problem(value));
-            }
+            problems.extend(self.keep_setting(&setting).await);
         }
+
         let now = Instant::now().into_std();
         if let Some(reading) = neighbours::read_table(AddressFamily::Inet) {
             problems.extend(self.neighbours.update("ipv4", reading, now));
@@ -277,6 +263,28 @@ impl Prerequisites {
             problems.extend(capacity::connections(count.into(), limit.into()));
         }
         problems
+    }
+
+    /// Corrects one sysctl if the router manages it. Returns a problem if its value stays wrong.
+    async fn keep_setting(&self, setting: &Setting) -> Option<Problem> {
+        let value = settings::read(&setting.path)?;
+        if setting.good.contains(&value) {
+            return None;
+        }
+        if setting.is_managed {
+            let to = setting.good[0];
+            let written = settings::write(&self.kernel, &setting.path, to).await;
+            if written.is_ok() {
+                tracing::info!(
+                    setting = setting.name(),
+                    from = value,
+                    to,
+                    "changed a sysctl"
+                );
+                return None;
+            }
+        }
+        Some(setting.problem(value))
     }
 }
 

@@ -56,18 +56,14 @@ pub(crate) fn missing(needs: &Needs, routes: &[HostRoute]) -> Vec<IpNet> {
 /// Returns a warning for each foreign route that overlaps a container range.
 pub(crate) fn overlapping(needs: &Needs, routes: &[HostRoute]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for route in routes
-        .iter()
-        .filter(|route| !route.is_default() && !route.uses_bridge(needs))
-    {
-        let Some(range) = needs
-            .ranges
-            .iter()
-            .find(|range| overlap(**range, route.destination))
-        else {
+    for route in routes {
+        if route.is_default() || route.uses_bridge(needs) {
             continue;
-        };
-        problems.push(overlap_problem(needs, *range, route));
+        }
+        let mut ranges = needs.ranges.iter();
+        if let Some(range) = ranges.find(|range| overlap(**range, route.destination)) {
+            problems.push(overlap_problem(needs, *range, route));
+        }
     }
     problems.truncate(NAMED);
     problems
@@ -94,16 +90,14 @@ pub(crate) fn capturing(
 }
 
 fn overlap_problem(needs: &Needs, range: IpNet, route: &HostRoute) -> Problem {
-    let device = route
-        .device
-        .as_ref()
-        .map(|device| format!(" (device {device})"))
-        .unwrap_or_default();
-    let setting = needs.host.setting(if range.addr().is_ipv4() {
-        "range"
-    } else {
-        "ipv6-prefix"
-    });
+    let device = match &route.device {
+        Some(device) => format!(" (device {device})"),
+        None => String::new(),
+    };
+    let setting = match range {
+        IpNet::V4(_) => needs.host.setting("range"),
+        IpNet::V6(_) => needs.host.setting("ipv6-prefix"),
+    };
     Problem::warning(
         Code::RouteOverlap,
         route.destination,

@@ -67,25 +67,18 @@ impl Setting {
         };
         let mut remedy = remedy(&name, self.good[0]);
         remedy.text.insert_str(0, self.condition);
+        let text = format!("{name} is {value}: {}", self.harm);
         Problem {
             severity,
-            ..Problem::error(
-                Code::Sysctl,
-                &name,
-                format!("{name} is {value}: {}", self.harm),
-                remedy,
-            )
+            ..Problem::error(Code::Sysctl, &name, text, remedy)
         }
     }
 }
 
 /// Returns the remedy that sets a sysctl.
 pub(crate) fn remedy(name: &str, value: impl std::fmt::Display) -> Remedy {
-    Remedy::new("change the sysctl, and persist it in /etc/sysctl.d").with(Command::local([
-        "sysctl",
-        "-w",
-        &format!("{name}={value}"),
-    ]))
+    let command = Command::local(["sysctl", "-w", &format!("{name}={value}")]);
+    Remedy::new("change the sysctl, and persist it in /etc/sysctl.d").with(command)
 }
 
 /// The host's interfaces that Weft did not create.
@@ -106,81 +99,74 @@ pub(crate) struct Nics {
     pub(crate) filtered: BTreeSet<Forwarding>,
 }
 
+/// Returns the path of an interface's IPv4 sysctl.
+fn ipv4(interface: &str, name: &str) -> String {
+    format!("net/ipv4/conf/{interface}/{name}")
+}
+
 /// Lists the required sysctls, in the order in which they are set.
 pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
     let bridge = needs.bridge.as_str();
-    let ipv4 = |interface: &str, name: &str| format!("net/ipv4/conf/{interface}/{name}");
     let no_arp = "this host does not answer all ARP requests from containers and peers, so DNS or \
                   fastpath may fail";
+    // The larger of the two values counts. 2 ignores senders from other subnets, and 8 all senders.
     let mut settings = vec![
         Setting::managed(ipv4(bridge, "arp_ignore"), &[0, 1, 3], no_arp),
         Setting::reported(ipv4("all", "arp_ignore"), &[1, 0, 3], no_arp),
     ];
-    // Even the loose check needs some route back to the source.
+
+    // Even the loose check (2) needs some route back to the source.
     let not_strict: &[i32] = if nics.has_default_route {
         &[2, 0]
     } else {
         &[0]
     };
+    let rp_filter = |harm| Setting::reported(ipv4("all", "rp_filter"), not_strict, harm);
     if needs.answers_without_route {
         let harm = "containers get no DNS replies, unless `weft expose` gives this host an address \
                     in their network";
-        settings.push(Setting::reported(
-            ipv4("all", "rp_filter"),
-            not_strict,
-            harm,
-        ));
+        settings.push(rp_filter(harm));
     }
     if needs.has_egress {
         let harm = "packets from other hosts' routed subnets are dropped, and Docker containers \
                     get no replies while another host owns their `weft egress` VIP";
-        settings.push(Setting::reported(
-            ipv4("all", "rp_filter"),
-            not_strict,
-            harm,
-        ));
+        settings.push(rp_filter(harm));
     }
     for nic in &nics.strict {
         let harm =
             "rp_filter drops the connections that come from a routed subnet by this interface";
-        settings.push(Setting::managed(
-            ipv4(nic, "src_valid_mark"),
-            &[MARK_IS_VALID, 1],
-            harm,
-        ));
+        let path = ipv4(nic, "src_valid_mark");
+        settings.push(Setting::managed(path, &[MARK_IS_VALID, 1], harm));
     }
-    if needs
-        .addresses
-        .iter()
-        .any(|address| address.addr().is_ipv6())
-    {
+
+    if needs.addresses.iter().any(|net| net.addr().is_ipv6()) {
         let harm = "this host and its containers cannot reach each other over IPv6";
-        settings.push(Setting::managed(
-            format!("net/ipv6/conf/{bridge}/disable_ipv6"),
-            &[0],
-            harm,
-        ));
+        let path = format!("net/ipv6/conf/{bridge}/disable_ipv6");
+        settings.push(Setting::managed(path, &[0], harm));
     }
     if needs.is_next_hop && nics.is_router {
         let harm = "while Weft is not running, machines are told to bypass this host, and then \
                     send unencrypted";
-        let interfaces = nics.outward.iter().map(String::as_str).chain(["all"]);
-        settings.extend(
-            interfaces.map(|nic| Setting::managed(ipv4(nic, "send_redirects"), &[0], harm)),
-        );
+        // The kernel sends redirects if either the interface or `all` enables them.
+        for nic in nics.outward.iter().map(String::as_str).chain(["all"]) {
+            settings.push(Setting::managed(ipv4(nic, "send_redirects"), &[0], harm));
+        }
     }
     settings.extend(forwarding(needs, nics));
     settings
 }
 
+/// Lists the sysctls for IP forwarding.
 fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
+    let bridge = needs.bridge.as_str();
     let mut settings = Vec::new();
     let of_nic = |interface: &String, is_ipv6: bool, harm| {
         let nic = Forwarding {
             interface: interface.clone(),
             is_ipv6,
         };
-        let is_managed = nics.is_router && !is_ipv6 || nics.filtered.contains(&nic);
+        // Unless the host is a router anyway, forwarding is enabled only behind the filter.
+        let is_managed = (nics.is_router && !is_ipv6) || nics.filtered.contains(&nic);
         Setting {
             is_managed,
             ..Setting::reported(nic.path(), &[1], harm)
@@ -188,11 +174,7 @@ fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
     };
     if needs.forwards {
         let harm = "IP forwarding is off, so containers cannot reach external networks";
-        settings.push(Setting::managed(
-            format!("net/ipv4/conf/{}/forwarding", needs.bridge),
-            &[1],
-            harm,
-        ));
+        settings.push(Setting::managed(ipv4(bridge, "forwarding"), &[1], harm));
         settings.extend(nics.outward.iter().map(|nic| of_nic(nic, false, harm)));
         // On interfaces without a default route, the administrator may have disabled forwarding on
         // purpose, so report it but do not change it.
@@ -207,19 +189,13 @@ fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         }
     } else if nics.filtered.iter().any(|nic| !nic.is_ipv6) {
         let harm = "containers can send to external networks, although this host is not exposed";
-        settings.push(Setting::managed(
-            format!("net/ipv4/conf/{}/forwarding", needs.bridge),
-            &[0],
-            harm,
-        ));
+        settings.push(Setting::managed(ipv4(bridge, "forwarding"), &[0], harm));
     }
+
     if !nics.is_router6 {
-        settings.extend(
-            needs
-                .forwarding6
-                .iter()
-                .map(|nic| of_nic(nic, true, "IPv6 VIPs forward nothing")),
-        );
+        for nic in &needs.forwarding6 {
+            settings.push(of_nic(nic, true, "IPv6 VIPs forward nothing"));
+        }
     }
     if needs.forwards6 {
         let is_required = matches!(needs.host.installation, Installation::DaemonSet { .. });

@@ -16,7 +16,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
 
-use super::retrying::again;
+use super::retrying::retry;
 use super::sys;
 use crate::error::Error;
 
@@ -24,7 +24,7 @@ use crate::error::Error;
 /// for each of them.
 const BATCH_SIZE: usize = 100;
 /// The maximum size of a reply in bytes. An error reply echoes the request.
-const REPLY: usize = 4096;
+pub(super) const REPLY: usize = 4096;
 /// The size of a part of a dump in bytes, which is the most that the kernel sends. It walks an FDB
 /// from the start for every part, and makes the parts as large as the reads.
 const DUMP_PART: usize = 32 << 10;
@@ -81,27 +81,23 @@ impl Batches {
     pub(crate) fn through(netlink: OwnedFd) -> io::Result<Self> {
         let socket = sys::plain_netlink_socket(netlink);
         socket.set_non_blocking(true)?;
-        Ok(Self(Mutex::new((socket, u32::MAX / 2)))) // Other users of the socket start at sequence 0.
+        // Stay clear of the other users of the socket, whose sequence numbers start at 0.
+        Ok(Self(Mutex::new((socket, u32::MAX / 2))))
     }
 
     /// Sends all steps in order, and returns the first failure. A failure does not stop the later
     /// steps.
     pub(crate) async fn execute(&self, steps: Vec<Step>) -> Result<(), Error> {
-        let refused = self
-            .send(steps.iter().map(|step| step.request.clone()).collect())
-            .await;
-        let refused = refused.map_err(|error| Error::kernel("netlink socket", "use", &error))?;
-        match refused
-            .iter()
-            .find(|(at, error)| error.raw_os_error() != steps[*at].harmless)
-        {
-            Some((at, error)) => Err(Error::kernel(
-                &steps[*at].object,
-                steps[*at].operation,
-                error,
-            )),
-            None => Ok(()),
+        let requests = steps.iter().map(|step| step.request.clone()).collect();
+        let sent = self.send(requests).await;
+        let refused = sent.map_err(|error| Error::kernel("netlink socket", "use", &error))?;
+        for (at, error) in refused {
+            let step = &steps[at];
+            if error.raw_os_error() != step.harmless {
+                return Err(Error::kernel(&step.object, step.operation, &error));
+            }
         }
+        Ok(())
     }
 
     /// Sends all requests in order, even if some fail. Returns the index and the error of each
@@ -120,19 +116,20 @@ impl Batches {
         let mut requests = requests.into_iter();
         let mut sent = 0;
         loop {
-            let some: Vec<Request> = requests.by_ref().take(BATCH_SIZE).collect();
-            if some.is_empty() {
+            let batch: Vec<Request> = requests.by_ref().take(BATCH_SIZE).collect();
+            if batch.is_empty() {
                 return Ok(refused);
             }
-            let count = some.len();
-            let found = self.send_some(some, &mut each)?;
+            let count = batch.len();
+            let found = self.send_batch(batch, &mut each)?;
             refused.extend(found.into_iter().map(|(at, error)| (sent + at, error)));
             sent += count;
             tokio::task::yield_now().await;
         }
     }
 
-    fn send_some(
+    /// Sends requests in one datagram, and reads the replies up to the ACK of the last one.
+    fn send_batch(
         &self,
         requests: Vec<Request>,
         each: &mut dyn FnMut(RouteNetlinkMessage),
@@ -144,18 +141,16 @@ impl Batches {
         let mut bytes = Vec::new();
         for (at, (request, flags)) in requests.into_iter().enumerate() {
             *number = number.wrapping_add(1);
-            append(
-                &mut bytes,
-                (request, flags | if at == last { NLM_F_ACK } else { 0 }),
-                *number,
-            );
+            let ack = if at == last { NLM_F_ACK } else { 0 };
+            append(&mut bytes, (request, flags | ack), *number);
         }
-        again(|| socket.send(&bytes, 0))?;
+        retry(|| socket.send(&bytes, 0))?;
+
         let mut refused = Vec::new();
         let mut datagram = Vec::with_capacity(REPLY);
         loop {
             datagram.clear();
-            again(|| socket.recv(&mut datagram, 0))?;
+            retry(|| socket.recv(&mut datagram, 0))?;
             let reply = read(&datagram)?;
             // Skip replies to earlier batches, which are left in the socket after a failed read.
             let at = usize::try_from(reply.header.sequence_number.wrapping_sub(first));
@@ -167,6 +162,7 @@ impl Batches {
                     each(message);
                     continue;
                 }
+                // An error message without a code is an ACK.
                 NetlinkPayload::Error(error) if error.code.is_some() => {
                     refused.push((at, error.to_io()))
                 }
@@ -188,17 +184,16 @@ pub(crate) fn dump(
     let socket = Socket::new(NETLINK_ROUTE)?;
     let mut bytes = Vec::with_capacity(DUMP_PART);
     append(&mut bytes, (request, NLM_F_DUMP), 1);
-    again(|| socket.send(&bytes, 0))?;
+    retry(|| socket.send(&bytes, 0))?;
     loop {
         bytes.clear();
         // The kernel queues the next part during a read, so there is nothing to wait for.
-        again(|| socket.recv(&mut bytes, libc::MSG_DONTWAIT))?;
+        retry(|| socket.recv(&mut bytes, libc::MSG_DONTWAIT))?;
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let reply = read(rest)?;
-            rest = rest
-                .get((reply.header.length as usize).next_multiple_of(4)..)
-                .unwrap_or_default();
+            let aligned = (reply.header.length as usize).next_multiple_of(4);
+            rest = rest.get(aligned..).unwrap_or_default();
             match reply.payload {
                 NetlinkPayload::InnerMessage(row) => each(row),
                 NetlinkPayload::Done(done) if done.code >= 0 => return Ok(()),
@@ -213,7 +208,7 @@ pub(crate) fn dump(
 }
 
 /// Encodes a request at the end of `bytes`.
-fn append(bytes: &mut Vec<u8>, (request, flags): Request, sequence_number: u32) {
+pub(super) fn append(bytes: &mut Vec<u8>, (request, flags): Request, sequence_number: u32) {
     let mut message = NetlinkMessage::from(request);
     message.header.flags = NLM_F_REQUEST | flags;
     message.header.sequence_number = sequence_number;
@@ -224,7 +219,7 @@ fn append(bytes: &mut Vec<u8>, (request, flags): Request, sequence_number: u32) 
 }
 
 /// Parses the first message of a datagram.
-fn read(reply: &[u8]) -> io::Result<NetlinkMessage<RouteNetlinkMessage>> {
+pub(super) fn read(reply: &[u8]) -> io::Result<NetlinkMessage<RouteNetlinkMessage>> {
     let broken = |error| io::Error::other(format!("unreadable netlink reply: {error}"));
     NetlinkMessage::parse(&NetlinkBuffer::new_checked(&reply).map_err(broken)?).map_err(broken)
 }

@@ -13,9 +13,14 @@ pub(crate) const ANY_OF: u16 = 0x45;
 /// Ends the program. The argument is the number of bytes to accept; 0 drops the message.
 pub(crate) const RETURN: u16 = 0x06;
 
+/// The instruction that drops the message.
+pub(crate) const DROP: libc::sock_filter = step(RETURN, 0, 0, 0);
+/// The instruction that accepts the whole message.
+pub(crate) const ACCEPT: libc::sock_filter = step(RETURN, 0, 0, u32::MAX);
+
 /// Builds one BPF instruction. A conditional jump skips `if_true` or `if_false` instructions,
 /// depending on its result.
-pub(crate) fn step(code: u16, if_true: u8, if_false: u8, argument: u32) -> libc::sock_filter {
+pub(crate) const fn step(code: u16, if_true: u8, if_false: u8, argument: u32) -> libc::sock_filter {
     libc::sock_filter {
         code,
         jt: if_true,

@@ -131,23 +131,21 @@ impl Kernel {
     /// Looks up an interface by its index; None if there is none.
     pub(crate) async fn link_at(&self, index: u32) -> Result<Option<LinkMessage>, Error> {
         let request = || self.handle.link().get().match_index(index).execute();
-        match all(&format!("interface {index}"), "look up", request)
-            .await
-            .map(first)
-        {
-            Err(error) if error.is(&[libc::ENODEV]) => Ok(None),
-            found => found,
-        }
+        link_if_present(all(&format!("interface {index}"), "look up", request).await)
     }
 
     /// Looks up an interface by its name; None if there is none.
     pub(crate) async fn link(&self, name: &str) -> Result<Option<LinkMessage>, Error> {
         let request = || self.handle.link().get().match_name(name).execute();
-        match all(name, "look up", request).await.map(first) {
-            Ok(link) => Ok(link),
-            Err(error) if error.is(&[libc::ENODEV]) => Ok(None),
-            Err(error) => Err(error),
-        }
+        link_if_present(all(name, "look up", request).await)
+    }
+}
+
+/// Converts the result of looking up one link, for which `ENODEV` is not an error.
+fn link_if_present(found: Result<Vec<LinkMessage>, Error>) -> Result<Option<LinkMessage>, Error> {
+    match found {
+        Err(error) if error.is(&[libc::ENODEV]) => Ok(None),
+        found => found.map(first),
     }
 }
 

@@ -25,23 +25,21 @@ impl Release {
     /// Whether the kernel can tag an IP address with the program that added it (`IFA_PROTO`, Linux
     /// 5.18). On older kernels, Weft assumes that it added every address on its bridge.
     pub fn marks_addresses(self) -> bool {
-        self >= Self {
-            major: 5,
-            minor: 18,
-        }
+        self.is_at_least(5, 18)
     }
 
     /// Whether an nftables table can belong to a netlink socket (`NFT_TABLE_F_OWNER`, Linux 5.12).
     pub fn has_table_owners(self) -> bool {
-        self >= Self {
-            major: 5,
-            minor: 12,
-        }
+        self.is_at_least(5, 12)
     }
 
     /// Whether such a table can outlive its socket (`NFT_TABLE_F_PERSIST`, Linux 6.9).
     pub fn has_persistent_tables(self) -> bool {
-        self >= Self { major: 6, minor: 9 }
+        self.is_at_least(6, 9)
+    }
+
+    fn is_at_least(self, major: u32, minor: u32) -> bool {
+        self >= Self { major, minor }
     }
 }
 

@@ -12,12 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use futures_util::future::join_all;
-use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload, Parseable,
-};
+use netlink_packet_core::{NLM_F_ACK, NetlinkPayload};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_sys::Socket;
@@ -25,19 +23,17 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::LinkUnspec;
 use tokio::sync::oneshot;
 
+use super::batch;
 use super::netlink::{Kernel, REPLY_TIMEOUT, all, ask};
 use crate::error::Error;
 
 /// The minimum number of interfaces to delete as a link group. Fewer interfaces are deleted
 /// individually.
-const MANY: usize = 2;
+const MIN_GROUP_SIZE: usize = 2;
 
 /// The bit that marks a link group ID as temporary. The remaining bits hold the ifindex of one of
 /// the interfaces being deleted, which makes the ID unique.
 const REMOVAL_GROUP: u32 = 1 << 31;
-
-/// The maximum size of a reply in bytes. An error reply echoes the request.
-const ANSWER: usize = 4096;
 
 const OPERATION: &str = "remove";
 
@@ -54,19 +50,15 @@ impl Removal {
         let mut guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (socket, number) = &mut *guard;
         *number = number.wrapping_add(1);
-        let mut request = NetlinkMessage::from(RouteNetlinkMessage::DelLink(which));
-        request.header.flags = NLM_F_REQUEST | NLM_F_ACK;
-        request.header.sequence_number = *number;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
+        let request = (RouteNetlinkMessage::DelLink(which), NLM_F_ACK);
+        let mut bytes = Vec::new();
+        batch::append(&mut bytes, request, *number);
         socket.send(&bytes, 0)?;
-        let broken = |error| io::Error::other(format!("unreadable netlink reply: {error}"));
+
         loop {
-            let mut answer = Vec::with_capacity(ANSWER);
-            socket.recv(&mut answer, 0)?;
-            let answer = NetlinkBuffer::new_checked(&answer).map_err(broken)?;
-            let answer = NetlinkMessage::<RouteNetlinkMessage>::parse(&answer).map_err(broken)?;
+            let mut datagram = Vec::with_capacity(batch::REPLY);
+            socket.recv(&mut datagram, 0)?;
+            let answer = batch::read(&datagram)?;
             // Other sequence numbers are replies to earlier requests, left in the socket after a
             // failed read.
             if answer.header.sequence_number == *number {
@@ -92,9 +84,14 @@ pub(crate) async fn many(
     kernel: &Kernel,
     links: &BTreeMap<String, u32>,
 ) -> BTreeMap<String, Error> {
-    let together = links.len() >= MANY && remove_group(kernel, links).await;
     let mut failed = BTreeMap::new();
-    for (name, index) in links.iter().filter(|_| !together) {
+    if links.len() >= MIN_GROUP_SIZE {
+        let are_removed = remove_group(kernel, links).await;
+        if are_removed {
+            return failed;
+        }
+    }
+    for (name, index) in links {
         if let Err(error) = remove(kernel, name, LinkUnspec::new_with_index(*index).build()).await
             && !error.is(&[libc::ENODEV])
         {
@@ -112,12 +109,8 @@ async fn remove_group(kernel: &Kernel, links: &BTreeMap<String, u32>) -> bool {
     };
     let regroup = links.iter().map(|(name, index)| async move {
         let message = LinkUnspec::new_with_index(*index).link_group(group).build();
-        ask(
-            name,
-            "set the link group of",
-            kernel.handle.link().change(message).execute(),
-        )
-        .await
+        let request = kernel.handle.link().change(message).execute();
+        ask(name, "set the link group of", request).await
     });
     let moved: Vec<Result<(), Error>> = join_all(regroup).await;
     if moved
@@ -127,24 +120,23 @@ async fn remove_group(kernel: &Kernel, links: &BTreeMap<String, u32>) -> bool {
         return false;
     }
     if moved.iter().all(Result::is_err) {
+        // All errors are `ENODEV`, so nothing is left to delete.
         return true;
     }
+
+    // Deleting a group deletes all its members, whoever has put them there.
     let ours: BTreeSet<u32> = links.values().copied().collect();
-    let Ok(existing) = all("interfaces", "list", || {
-        kernel.handle.link().get().execute()
-    })
-    .await
-    else {
+    let request = || kernel.handle.link().get().execute();
+    let Ok(existing) = all("interfaces", "list", request).await else {
         return false;
     };
-    let in_it = |link: &&LinkMessage| link.attributes.contains(&LinkAttribute::Group(group));
-    if !existing
-        .iter()
-        .filter(in_it)
-        .all(|link| ours.contains(&link.header.index))
-    {
+    let has_foreign_member = existing.iter().any(|link| {
+        link.attributes.contains(&LinkAttribute::Group(group)) && !ours.contains(&link.header.index)
+    });
+    if has_foreign_member {
         return false;
     }
+
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::Group(group));
     match remove(kernel, "container links", message).await {
@@ -164,7 +156,7 @@ async fn remove(kernel: &Kernel, object: &str, which: LinkMessage) -> Result<(),
     let (reply, asked) = oneshot::channel();
     // Use a plain thread, because `spawn_blocking` panics if the system cannot create a thread.
     let thread = std::thread::Builder::new().name("weft-remove".to_owned());
-    if let Err(error) = thread.spawn(move || reply.send(Arc::as_ref(&removal).ask(which))) {
+    if let Err(error) = thread.spawn(move || reply.send(removal.ask(which))) {
         let error = io::Error::other(format!("cannot start a thread: {error}"));
         return Err(Error::kernel(object, OPERATION, &error));
     }

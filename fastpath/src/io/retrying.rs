@@ -48,7 +48,7 @@ fn until_done<T>(mut call: impl FnMut() -> Poll<io::Result<T>>) -> Poll<Option<i
 
 /// Retries a synchronous call after transient errors, and returns the last error if all attempts
 /// fail.
-pub(super) fn again<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub(super) fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     match until_done(|| Poll::Ready(call())) {
         Poll::Ready(Some(done)) => done,
         Poll::Ready(None) | Poll::Pending => call(),
@@ -69,6 +69,7 @@ impl AsyncSocket for Retrying {
     }
 
     fn poll_send(&self, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        // A request that cannot be sent counts as sent, because an error would end the connection.
         until_done(|| self.0.poll_send(cx, buf)).map(|sent| sent.unwrap_or(Ok(buf.len())))
     }
 

@@ -1,7 +1,9 @@
 //! Reads the routes of a namespace, and adds the connected routes of the bridge.
 
+use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_route::route::{
@@ -37,16 +39,9 @@ pub(crate) async fn add(kernel: &Kernel, device: &str, address: IpNet) -> Result
     route.header.protocol = RouteProtocol::Kernel;
     route.attributes.push(RouteAttribute::Oif(index));
     // Omit `NLM_F_REPLACE`, so that another program's route to the same network is not overwritten.
-    match ask(
-        &object,
-        "add",
-        kernel.send(
-            RouteNetlinkMessage::NewRoute(route),
-            NLM_F_CREATE | NLM_F_ACK,
-        ),
-    )
-    .await
-    {
+    let flags = NLM_F_CREATE | NLM_F_ACK;
+    let request = kernel.send(RouteNetlinkMessage::NewRoute(route), flags);
+    match ask(&object, "add", request).await {
         Err(error) if !error.is(&[libc::EEXIST]) => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
@@ -57,9 +52,8 @@ pub(crate) async fn device_towards(
     kernel: &Kernel,
     address: IpAddr,
 ) -> Result<Option<String>, Error> {
-    Ok(look_up(kernel, address)
-        .await?
-        .and_then(|route| device(kernel, &route)))
+    let route = look_up(kernel, address).await?;
+    Ok(route.and_then(|route| device(kernel, &route)))
 }
 
 /// Looks up the route for a destination, like `ip route get`.
@@ -73,6 +67,7 @@ pub(crate) async fn look_up(
     let query = query.build();
     let answer = || kernel.handle.route().get(query.clone()).execute();
     match all(&format!("route to {towards}"), "look up", answer).await {
+        // Missing, unreachable, prohibited and blackhole routes each have an errno of their own.
         Err(Error::Kernel { errno: Some(_), .. }) => Ok(None),
         found => found.map(first),
     }
@@ -88,16 +83,27 @@ pub(crate) async fn dump(
     kernel: &Kernel,
     family: AddressFamily,
 ) -> Result<Vec<RouteMessage>, Error> {
+    // For a family that it lacks, the kernel dumps the routes of all others.
+    dump_matching(kernel, family, |route| {
+        route.header.address_family == family
+    })
+    .await
+}
+
+/// Returns the wanted routes of one address family, or of all with `Unspec`.
+pub(crate) async fn dump_matching(
+    kernel: &Kernel,
+    family: AddressFamily,
+    is_wanted: impl Fn(&RouteMessage) -> bool,
+) -> Result<Vec<RouteMessage>, Error> {
     let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
     query.header.address_family = family;
-    let routes = all("routes", "list", || {
-        kernel.handle.route().get(query.clone()).execute()
-    })
-    .await?;
-    Ok(routes
-        .into_iter()
-        .filter(|route| route.header.address_family == family)
-        .collect())
+    let request = || {
+        let routes = kernel.handle.route().get(query.clone()).execute();
+        // Filter while streaming: a host that runs BGP may have a million routes.
+        routes.try_filter(|route| ready(is_wanted(route)))
+    };
+    all("routes", "list", request).await
 }
 
 /// Whether a route is a unicast default route in the main table.
@@ -109,34 +115,30 @@ pub(crate) fn is_default(route: &RouteMessage) -> bool {
 
 /// Returns the ifindex of a route's output interface.
 pub(crate) fn interface(route: &RouteMessage) -> Option<u32> {
-    route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Oif(index) => Some(*index),
-            _ => None,
-        })
+    let mut attributes = route.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        RouteAttribute::Oif(index) => Some(*index),
+        _ => None,
+    })
 }
 
 /// Returns the destination prefix of an IP route, or `None` for routes in the `local` table.
 pub(crate) fn destination(route: &RouteMessage) -> Option<IpNet> {
+    if route.header.table == libc::RT_TABLE_LOCAL {
+        return None;
+    }
     let any = match route.header.address_family {
-        _ if route.header.table == libc::RT_TABLE_LOCAL => return None,
         AddressFamily::Inet => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         _ => return None,
     };
-    let address = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-            RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
-            _ => None,
-        });
-    IpNet::new(
-        address.unwrap_or(any),
-        route.header.destination_prefix_length,
-    )
-    .ok()
+    let mut attributes = route.attributes.iter();
+    let address = attributes.find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+        _ => None,
+    });
+    // A default route has no destination attribute.
+    let address = address.unwrap_or(any);
+    IpNet::new(address, route.header.destination_prefix_length).ok()
 }

@@ -39,6 +39,7 @@ pub(crate) fn is_router(is_ipv6: bool) -> bool {
 /// Whether an interface accepts a packet only if the route to its source leaves there.
 pub(crate) fn has_strict_rp_filter(interface: &str) -> bool {
     let value = |name| read::<i32>(&format!("net/ipv4/conf/{name}/rp_filter"));
+    // The kernel uses the larger of the two values, and 1 is strict mode.
     value("all").max(value(interface)) == Some(1)
 }
 
@@ -57,10 +58,8 @@ pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
     let Err(error) = std::fs::write(format!("/proc/sys/{path}"), value.to_string()) else {
         return Ok(());
     };
-    let (interface, number) = match path
-        .strip_prefix("net/ipv4/conf/")
-        .and_then(|rest| rest.split_once('/'))
-    {
+    let per_interface = path.strip_prefix("net/ipv4/conf/");
+    let (interface, number) = match per_interface.and_then(|rest| rest.split_once('/')) {
         Some((interface, "forwarding")) => (interface, FORWARDING),
         Some((interface, "tag")) => (interface, TAG),
         Some((interface, "arp_ignore")) => (interface, ARP_IGNORE),
@@ -70,12 +69,8 @@ pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
     let message = named(interface)
         .append_extra_attribute(devconf(number, value.cast_unsigned()))
         .build();
-    ask(
-        path,
-        "write",
-        kernel.handle.link().change(message).execute(),
-    )
-    .await
+    let request = kernel.handle.link().change(message).execute();
+    ask(path, "write", request).await
 }
 
 /// Returns the current and the maximum number of conntrack entries, or `None` if conntrack is not
@@ -87,6 +82,7 @@ pub(crate) fn connections() -> Option<(u32, u32)> {
 /// Returns the netlink link attribute that sets a per-interface IPv4 sysctl. Unlike `/proc/sys`,
 /// netlink can also configure interfaces in other namespaces.
 pub(crate) fn devconf(setting: u16, value: u32) -> LinkAttribute {
+    // One nested attribute: its length in bytes, the number of the sysctl as its type, the value.
     let mut nest = 8u16.to_ne_bytes().to_vec();
     nest.extend(setting.to_ne_bytes());
     nest.extend(value.to_ne_bytes());

@@ -12,6 +12,7 @@ use tokio::io::unix::AsyncFd;
 
 /// `ETH_SS_FEATURES`: the ethtool string set that holds the names of device features.
 const SET_OF_FEATURES: u32 = 4;
+/// `ETHTOOL_GSTRINGS`, `ETHTOOL_GSSET_INFO`, `ETHTOOL_GFEATURES` and `ETHTOOL_SFEATURES`.
 const GET_STRINGS: u32 = 0x1b;
 const GET_SET_INFO: u32 = 0x37;
 const GET_FEATURES: u32 = 0x3a;
@@ -112,9 +113,13 @@ pub(crate) fn set_features(
     ];
     words.resize(2 + 2 * blocks, 0);
     for &(feature, on) in chosen.iter().filter(|(feature, _)| *feature < count) {
-        let (block, bit) = (2 + 2 * (feature / 32), 1 << (feature % 32));
-        words[block] |= bit;
-        words[block + 1] |= if on { bit } else { 0 };
+        let valid = 2 + 2 * (feature / 32);
+        let requested = valid + 1;
+        let bit = 1 << (feature % 32);
+        words[valid] |= bit;
+        if on {
+            words[requested] |= bit;
+        }
     }
     ethtool(socket, device, &mut words)
 }
@@ -139,13 +144,18 @@ pub(crate) fn query_option(
             &raw mut length,
         )
     };
-    if status < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    check(status)
 }
 
+/// Converts a system call's negative return value to its errno.
+fn check(status: c_int) -> io::Result<()> {
+    if status < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
+}
+
+/// Splits a 64-bit field into two words, in memory order.
 fn halves(mask: u64) -> [u32; 2] {
     let [a, b, c, d, e, f, g, h] = mask.to_ne_bytes();
     [
@@ -165,9 +175,7 @@ pub(crate) fn index(socket: BorrowedFd<'_>, device: &str) -> io::Result<u32> {
             &raw mut request,
         )
     };
-    if status < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    check(status)?;
     // SAFETY: the call has succeeded, so the union contains the index.
     u32::try_from(unsafe { request.ifr_ifru.ifru_ifindex }).map_err(io::Error::other)
 }
@@ -180,16 +188,11 @@ pub(crate) fn name(socket: BorrowedFd<'_>, index: u32) -> io::Result<String> {
     // name.
     let status =
         unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFNAME as _, &raw mut request) };
-    if status < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    check(status)?;
     let name = request.ifr_name.iter().take_while(|byte| **byte != 0);
-    Ok(String::from_utf8_lossy(
-        &name
-            .flat_map(|byte| byte.to_ne_bytes())
-            .collect::<Vec<u8>>(),
-    )
-    .into_owned())
+    // `c_char` is signed on some architectures and unsigned on others.
+    let bytes: Vec<u8> = name.flat_map(|byte| byte.to_ne_bytes()).collect();
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Returns an `ifreq` that is zeroed except for the interface name.
@@ -225,11 +228,7 @@ pub(crate) fn filter(socket: &impl AsRawFd, program: &[libc::sock_filter]) -> io
             length,
         )
     };
-    if status < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    check(status)
 }
 
 /// Binds a packet socket to one interface and one EtherType.
@@ -243,11 +242,7 @@ pub(crate) fn bind_packet(socket: BorrowedFd<'_>, index: u32, ethertype: u16) ->
         libc::socklen_t::try_from(size_of::<libc::sockaddr_ll>()).map_err(io::Error::other)?;
     // SAFETY: `address` outlives the call and `length` says how large it is.
     let status = unsafe { libc::bind(socket.as_raw_fd(), (&raw const address).cast(), length) };
-    if status < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    check(status)
 }
 
 /// Issues `SIOCETHTOOL`. The first word is the command, and the caller must size `words` for that
@@ -261,20 +256,14 @@ fn ethtool(socket: BorrowedFd<'_>, device: &str, words: &mut [u32]) -> io::Resul
     // as many blocks as its `size` field says.
     let status =
         unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) };
-    if status < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    check(status)
 }
 
 /// The network namespace a socket belongs to.
 pub(crate) fn namespace_of(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     // SAFETY: the request takes no argument and touches no memory of ours.
     let descriptor = unsafe { libc::ioctl(socket.as_raw_fd(), SOCKET_NAMESPACE as _) };
-    if descriptor < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    check(descriptor)?;
     // SAFETY: the ioctl has returned a new descriptor, which has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
@@ -299,11 +288,8 @@ fn socket_option(socket: BorrowedFd<'_>, option: c_int) -> io::Result<c_int> {
             &raw mut length,
         )
     };
-    if status < 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(value)
-    }
+    check(status)?;
+    Ok(value)
 }
 
 /// Registers a socket with the runtime.

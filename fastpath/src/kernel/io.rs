@@ -74,13 +74,6 @@ pub struct Converged {
     pub no_vxlan: BTreeMap<Underlay, Error>,
 }
 
-impl Converged {
-    /// Whether the VXLAN device for this underlay could not be set up.
-    fn lacks(&self, underlay: Option<Underlay>) -> bool {
-        underlay.is_some_and(|underlay| self.no_vxlan.contains_key(&underlay))
-    }
-}
-
 impl Fastpath {
     /// Opens the netlink sockets in the namespace of the calling thread. Must be called within a
     /// tokio runtime that has timers and I/O enabled.
@@ -140,9 +133,8 @@ impl Fastpath {
     /// # Errors
     /// Fails if a netlink request fails or times out.
     pub async fn observe(&self) -> Result<Actual, Error> {
-        Ok(observe::observe(&self.kernel, &self.bridge, None)
-            .await?
-            .actual)
+        let observed = observe::observe(&self.kernel, &self.bridge, None).await?;
+        Ok(observed.actual)
     }
 
     /// Reads the actual state without the FDB and neighbour entries, whose number grows with the
@@ -170,13 +162,9 @@ impl Fastpath {
     /// Fails under the same conditions as [`plan::plan`], and if a netlink request fails or times
     /// out.
     pub async fn plan(&self, desired: &Desired) -> Result<Plan, Error> {
-        self.same_bridge(desired)?;
-        plan(
-            desired,
-            &observe::observe(&self.kernel, &self.bridge, Some(&desired.fdb()))
-                .await?
-                .actual,
-        )
+        self.check_bridge(desired)?;
+        let observed = observe::observe(&self.kernel, &self.bridge, Some(&desired.fdb())).await?;
+        plan(desired, &observed.actual)
     }
 
     /// Brings the interfaces and then their entries to the desired state.
@@ -205,7 +193,7 @@ impl Fastpath {
     /// effect, and the next call continues from there. Returns [`Error::NotConverged`] if the
     /// changes keep being reverted.
     pub async fn converge_links(&mut self, desired: &Desired) -> Result<Converged, Error> {
-        self.same_bridge(desired)?;
+        self.check_bridge(desired)?;
         let mut report = Converged::default();
         let mut refused: Vec<Change> = Vec::new();
         let mut changes = Vec::new();
@@ -213,21 +201,22 @@ impl Fastpath {
             let actual = self.observe_links().await?;
             report.no_vxlan.extend(plan::obstacles(desired, &actual));
             (changes, _) = plan::link_changes(desired, actual)?;
-            changes.retain(|change| !refused.contains(change) && !self.left_out(change, &report));
+            changes.retain(|change| {
+                !refused.contains(change) && !self.is_for_failed_vxlan(change, &report)
+            });
             if changes.is_empty() {
-                if report
-                    .changes
-                    .links
-                    .iter()
-                    .any(|change| matches!(change, Change::SetMac { .. }))
-                {
+                let mut applied = report.changes.links.iter();
+                if applied.any(|change| matches!(change, Change::SetMac { .. })) {
                     announce::announce_bridge(desired);
                 }
                 log_changes(&report.changes.links);
                 return Ok(report);
             }
-            self.round(&changes, &mut refused, &mut report).await?;
+            self.apply_round(&changes, &mut refused, &mut report)
+                .await?;
         }
+
+        // If only VXLAN devices fail to converge, the router can still work with sleeve.
         let first = changes.first().map(ToString::to_string).unwrap_or_default();
         let not_converged = Error::NotConverged {
             rounds: ROUNDS,
@@ -243,15 +232,16 @@ impl Fastpath {
         Ok(report)
     }
 
-    /// Applies one round of interface changes.
-    async fn round(
+    /// Applies one round of interface changes. Optional changes that fail are added to `refused`,
+    /// so that later rounds skip them.
+    async fn apply_round(
         &self,
         changes: &[Change],
         refused: &mut Vec<Change>,
         report: &mut Converged,
     ) -> Result<(), Error> {
         for change in changes {
-            if self.left_out(change, report) {
+            if self.is_for_failed_vxlan(change, report) {
                 continue;
             }
             match apply::apply(&self.kernel, change).await {
@@ -260,13 +250,18 @@ impl Fastpath {
                     report.changes.links.push(change.clone());
                 }
                 Err(error) if change.is_best_effort() => {
-                    tracing::debug!(%change, %error, "skipped an optional interface change that \
-                                                      failed");
+                    tracing::debug!(
+                        %change,
+                        %error,
+                        "skipped an optional interface change that failed"
+                    );
                     refused.push(change.clone());
                     report.unmet.push(error);
                 }
                 Err(error) => match self.bridge.underlay_of(change.link()) {
-                    Some(underlay) => drop(report.no_vxlan.insert(underlay, error)),
+                    Some(underlay) => {
+                        report.no_vxlan.insert(underlay, error);
+                    }
                     None => return Err(error),
                 },
             }
@@ -321,15 +316,17 @@ impl Fastpath {
     }
 
     /// Whether a change is for a VXLAN device that could not be set up.
-    fn left_out(&self, change: &Change, report: &Converged) -> bool {
-        report.lacks(self.bridge.underlay_of(change.link()))
+    fn is_for_failed_vxlan(&self, change: &Change, report: &Converged) -> bool {
+        let underlay = self.bridge.underlay_of(change.link());
+        underlay.is_some_and(|underlay| report.no_vxlan.contains_key(&underlay))
     }
 
     /// Deletes container links in one batch, which is almost as fast as deleting a single link.
     /// Returns the error for each link that could not be deleted. Missing links and foreign
     /// interfaces are skipped without an error.
     pub async fn detach_all(&mut self, ports: &BTreeSet<PortId>) -> BTreeMap<PortId, Error> {
-        let (mut attached, mut failed) = (BTreeMap::new(), BTreeMap::new());
+        let mut attached = BTreeMap::new();
+        let mut failed = BTreeMap::new();
         let mut port_of = BTreeMap::new();
         for port in ports {
             match self.removable(port).await {
@@ -338,15 +335,17 @@ impl Fastpath {
                     attached.insert(host_veth, index);
                 }
                 Ok(None) => {}
-                Err(error) => drop(failed.insert(port.clone(), error)),
+                Err(error) => {
+                    failed.insert(port.clone(), error);
+                }
             }
         }
-        let refused = removal::many(&self.kernel, &attached).await;
-        failed.extend(
-            refused
-                .into_iter()
-                .filter_map(|(name, why)| Some(((*port_of.get(&name)?).clone(), why))),
-        );
+
+        for (host_veth, error) in removal::many(&self.kernel, &attached).await {
+            if let Some(&port) = port_of.get(&host_veth) {
+                failed.insert(port.clone(), error);
+            }
+        }
         failed
     }
 
@@ -356,10 +355,10 @@ impl Fastpath {
     async fn removable(&self, port: &PortId) -> Result<Option<(String, u32)>, Error> {
         let host_veth = self.bridge.host_veth(port);
         let observed = observe::pair(&self.kernel, &self.bridge, &host_veth).await?;
-        let (Some(link), Some(seen)) = (
-            observed.actual.links.get(&host_veth),
-            observed.seen.get(&host_veth),
-        ) else {
+        let Some(link) = observed.actual.links.get(&host_veth) else {
+            return Ok(None);
+        };
+        let Some(seen) = observed.seen.get(&host_veth) else {
             return Ok(None);
         };
         let ours = match &link.owner {
@@ -421,36 +420,34 @@ impl Fastpath {
         if link.up == up {
             return Ok(());
         }
-        apply::apply(
-            &self.kernel,
-            &Change::Set {
-                link: link.host_veth,
-                flag: Flag::Up,
-                on: up,
-            },
-        )
-        .await
+        let change = Change::Set {
+            link: link.host_veth,
+            flag: Flag::Up,
+            on: up,
+        };
+        apply::apply(&self.kernel, &change).await
     }
 
     /// Removes all our interfaces and then our firewall rules, continuing after errors.
     pub async fn teardown(&mut self) -> Teardown {
         let mut done = Teardown::default();
-        done.errors
-            .extend(self.vips.converge(&DesiredVips::default()).await.err());
+        let released = self.vips.converge(&DesiredVips::default()).await;
+        done.errors.extend(released.err());
         done.errors.extend(self.subnets.teardown().await.err());
         match self.native.remove() {
             Ok(true) => done.removed.push(self.native.table_id().to_string()),
             Ok(false) => {}
             Err(error) => done.errors.push(error),
         }
-        let ours = self
-            .observe_links()
-            .await
-            .map(|actual| actual.ours(&self.bridge));
-        for link in ours.unwrap_or_else(|error| {
-            done.errors.push(error);
-            Vec::new()
-        }) {
+
+        let ours = match self.observe_links().await {
+            Ok(actual) => actual.ours(&self.bridge),
+            Err(error) => {
+                done.errors.push(error);
+                Vec::new()
+            }
+        };
+        for link in ours {
             match apply::apply(&self.kernel, &Change::Delete { link: link.clone() }).await {
                 Ok(()) => done.removed.push(format!("interface {link}")),
                 Err(error) => done.errors.push(error),
@@ -473,7 +470,7 @@ impl Fastpath {
             .find(|link| link.port == *port))
     }
 
-    fn same_bridge(&self, desired: &Desired) -> Result<(), Error> {
+    fn check_bridge(&self, desired: &Desired) -> Result<(), Error> {
         if desired.bridge == self.bridge {
             return Ok(());
         }
@@ -503,8 +500,8 @@ pub async fn attach(
         kernel: &host.kernel,
         batches: &host.batches,
     };
-    host.discovery
-        .note(attach::attach(side, link, namespace, netlink).await?);
+    let nsid = attach::attach(side, link, namespace, netlink).await?;
+    host.discovery.note(nsid);
     Ok(())
 }
 

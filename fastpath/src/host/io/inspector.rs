@@ -26,7 +26,7 @@ use crate::uplink::Underlay;
 const ETHERNET_MTU: u32 = 1500;
 
 /// An invalid interface name, used to test for a link type without creating a link.
-const IMPOSSIBLE: &str = ".";
+const INVALID_NAME: &str = ".";
 
 /// Runs read-only queries about the capabilities of this host.
 pub struct Inspector<'a> {
@@ -48,9 +48,9 @@ impl Inspector<'_> {
             .map(|(name, _)| name)
             .collect();
         Ok(Support {
-            bridge: self.knows(InfoKind::Bridge).await?,
-            veth: self.knows(InfoKind::Veth).await?,
-            vxlan: self.knows(InfoKind::Vxlan).await?,
+            bridge: self.supports(InfoKind::Bridge).await?,
+            veth: self.supports(InfoKind::Veth).await?,
+            vxlan: self.supports(InfoKind::Vxlan).await?,
             leftovers: observe::links(self.kernel, self.bridge)
                 .await?
                 .actual
@@ -65,57 +65,51 @@ impl Inspector<'_> {
     /// # Errors
     /// Fails if a netlink request fails or times out. Containers that have just exited are skipped.
     pub async fn inner_mtus(&self) -> Result<BTreeMap<PortId, u32>, Error> {
-        let (host, mut mtus) = (observe::interfaces(self.kernel).await?, BTreeMap::new());
+        let host = observe::interfaces(self.kernel).await?;
+        let mut mtus = BTreeMap::new();
         for (name, link) in host.actual.links {
-            if let Owner::Ours(Mark {
-                bridge,
-                role: Role::Container(port),
-            }) = link.owner
+            if let Owner::Ours(Mark { bridge, role }) = link.owner
+                && let Role::Container(port) = role
                 && bridge == *self.bridge
-                && let Some(&Seen {
-                    below: Some(index),
-                    namespace: Some(namespace),
-                    ..
-                }) = host.seen.get(&name)
+                && let Some(seen) = host.seen.get(&name)
+                && let Some(mtu) = self.inner_mtu(&port, seen).await?
             {
-                let request = || {
-                    let mut request = self.kernel.handle.link().get().match_index(index);
-                    request
-                        .message_mut()
-                        .attributes
-                        .push(LinkAttribute::IfNetnsId(namespace));
-                    request.execute()
-                };
-                match all(
-                    &format!("container link {port}"),
-                    "read the MTU of",
-                    request,
-                )
-                .await
-                {
-                    Err(error) if error.is(&[libc::ENODEV, libc::EINVAL]) => {}
-                    found => mtus.extend(found?.first().and_then(mtu_of).map(|mtu| (port, mtu))),
-                }
+                mtus.insert(port, mtu);
             }
         }
         Ok(mtus)
     }
 
-    async fn knows(&self, kind: InfoKind) -> Result<bool, Error> {
+    /// Returns the MTU of the other end of a host veth; `None` if that is in no container.
+    async fn inner_mtu(&self, port: &PortId, host_veth: &Seen) -> Result<Option<u32>, Error> {
+        let (Some(index), Some(namespace)) = (host_veth.below, host_veth.namespace) else {
+            return Ok(None);
+        };
+        let request = || {
+            let mut request = self.kernel.handle.link().get().match_index(index);
+            let attributes = &mut request.message_mut().attributes;
+            attributes.push(LinkAttribute::IfNetnsId(namespace));
+            request.execute()
+        };
+        let object = format!("container link {port}");
+        match all(&object, "read the MTU of", request).await {
+            // The link or its namespace has gone since the dump.
+            Err(error) if error.is(&[libc::ENODEV, libc::EINVAL]) => Ok(None),
+            found => Ok(found?.first().and_then(mtu_of)),
+        }
+    }
+
+    /// Whether the kernel supports a link type.
+    async fn supports(&self, kind: InfoKind) -> Result<bool, Error> {
         let name = kind.to_string();
         let mut request =
-            LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind.clone()).name(IMPOSSIBLE);
+            LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind.clone()).name(INVALID_NAME);
         if kind == InfoKind::Veth {
-            let peer = LinkUnspec::new_with_name(IMPOSSIBLE).build();
+            let peer = LinkUnspec::new_with_name(INVALID_NAME).build();
             request = request.set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
         }
-        match ask(
-            &name,
-            "test kernel support for",
-            self.kernel.handle.link().add(request.build()).execute(),
-        )
-        .await
-        {
+        let request = self.kernel.handle.link().add(request.build()).execute();
+        match ask(&name, "test kernel support for", request).await {
             Err(error) if error.is(&[libc::EOPNOTSUPP]) => Ok(false),
             Err(error) if error.is(&[libc::EINVAL]) => Ok(true),
             Err(error) => Err(error),
@@ -138,13 +132,12 @@ impl Inspector<'_> {
                 smallest = Some(smallest.map_or(mtu, |least: u32| least.min(mtu)));
             }
         }
-        if smallest.is_none() {
-            smallest = self
-                .default_mtu()
-                .await?
-                .map(|(mtu, underlay)| inside(mtu, underlay));
+        if let Some(mtu) = smallest {
+            return Ok(mtu);
         }
-        Ok(smallest.unwrap_or_else(|| inside(ETHERNET_MTU, Underlay::V4)))
+        let default = self.default_mtu().await?;
+        let (mtu, underlay) = default.unwrap_or((ETHERNET_MTU, Underlay::V4));
+        Ok(inside(mtu, underlay))
     }
 
     async fn path_mtu(&self, towards: IpAddr) -> Result<Option<u32>, Error> {
@@ -174,18 +167,14 @@ impl Inspector<'_> {
 
     /// Returns the smaller of the route's MTU metric and the MTU of its interface.
     async fn route_mtu(&self, route: &RouteMessage) -> Result<Option<u32>, Error> {
-        let own = route
-            .attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                RouteAttribute::Metrics(metrics) => {
-                    metrics.iter().find_map(|metric| match metric {
-                        RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
-                        _ => None,
-                    })
-                }
+        let mut attributes = route.attributes.iter();
+        let own = attributes.find_map(|attribute| match attribute {
+            RouteAttribute::Metrics(metrics) => metrics.iter().find_map(|metric| match metric {
+                RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),
                 _ => None,
-            });
+            }),
+            _ => None,
+        });
         let Some(index) = routes::interface(route) else {
             return Ok(own);
         };

@@ -22,13 +22,16 @@ pub(super) fn read_table(family: AddressFamily) -> Option<Reading> {
     let socket = Socket::new(NETLINK_ROUTE).ok()?;
     socket.send(&bytes, 0).ok()?;
     let mut reply = Vec::with_capacity(4096);
+    // The kernel queues the first part of a dump during `send`, so there is nothing to wait for.
     socket.recv(&mut reply, libc::MSG_DONTWAIT).ok()?;
     let reply = NetlinkMessage::deserialize(&reply).ok()?;
     let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbourTable(table)) = reply.payload
     else {
         return None;
     };
-    let (mut limit, mut overflows) = (None, None);
+
+    let mut limit = None;
+    let mut overflows = None;
     for attribute in table.attributes {
         if let NeighbourTableAttribute::Threshold3(most) = attribute {
             limit = Some(most);

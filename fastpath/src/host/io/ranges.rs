@@ -9,22 +9,18 @@
 //! They are in the main table, because a single routing rule slows every lookup of the host down.
 
 use std::collections::BTreeSet;
-use std::future::ready;
-use std::net::Ipv4Addr;
 
-use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::RouteMessageBuilder;
 
 use crate::error::Error;
 use crate::host::Needs;
-use crate::io::netlink::{Kernel, all, ask};
-use crate::io::routes::destination;
+use crate::io::netlink::{Kernel, ask};
+use crate::io::routes::{destination, dump_matching};
 use crate::io::sys;
 use crate::names::BridgeName;
 use crate::pipeline::{BRIDGE_BITS, route_marks_of};
@@ -33,7 +29,10 @@ use crate::vip::io::routes::family;
 /// Whether this is one of the routes with our metric.
 pub(super) fn is_ours(route: &RouteMessage, bridge: &BridgeName) -> bool {
     route.attributes.iter().any(|attribute| {
-        matches!(attribute, RouteAttribute::Priority(metric) if metric & BRIDGE_BITS == route_marks_of(bridge))
+        let RouteAttribute::Priority(metric) = attribute else {
+            return false;
+        };
+        metric & BRIDGE_BITS == route_marks_of(bridge)
     })
 }
 
@@ -41,13 +40,10 @@ pub(super) fn is_ours(route: &RouteMessage, bridge: &BridgeName) -> bool {
 pub(super) async fn add(kernel: &Kernel, needs: &Needs) -> Result<(), Error> {
     let metric = route_marks_of(&needs.bridge);
     for range in &needs.ranges {
-        create(
-            kernel,
-            *range,
-            route(*range, RouteType::Unreachable, metric + 1),
-        )
-        .await?;
+        let unreachable = route(*range, RouteType::Unreachable, metric + 1);
+        create(kernel, *range, unreachable).await?;
     }
+
     let Some(name_server) = needs.name_server else {
         return Ok(());
     };
@@ -71,23 +67,10 @@ pub(super) async fn retain(
     bridge: &BridgeName,
     ranges: &BTreeSet<IpNet>,
 ) -> Result<(), Error> {
-    let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
-    query.header.address_family = AddressFamily::Unspec;
     let is_obsolete = |route: &RouteMessage| {
-        ready(
-            is_ours(route, bridge)
-                && destination(route).is_some_and(|range| !ranges.contains(&range)),
-        )
+        is_ours(route, bridge) && destination(route).is_some_and(|range| !ranges.contains(&range))
     };
-    let dump = || {
-        kernel
-            .handle
-            .route()
-            .get(query.clone())
-            .execute()
-            .try_filter(is_obsolete)
-    };
-    for route in all("routes", "list", dump).await? {
+    for route in dump_matching(kernel, AddressFamily::Unspec, is_obsolete).await? {
         let request = kernel.send(RouteNetlinkMessage::DelRoute(route), NLM_F_ACK);
         ask("route of a container range", "remove", request).await?;
     }

@@ -45,11 +45,8 @@ impl Inspector<'_> {
     /// Fails if a netlink request fails or times out.
     pub async fn underlay(&self) -> Result<Vec<UnderlayAddress>, Error> {
         let mut by_link: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
-        for message in all("addresses", "list", || {
-            self.kernel.handle.address().get().execute()
-        })
-        .await?
-        {
+        let request = || self.kernel.handle.address().get().execute();
+        for message in all("addresses", "list", request).await? {
             if message.header.scope == AddressScope::Universe && vip_mark(&message).is_none() {
                 by_link
                     .entry(message.header.index)
@@ -57,6 +54,7 @@ impl Inspector<'_> {
                     .extend(address_of(&message));
             }
         }
+
         let mut found: Vec<UnderlayAddress> = Vec::new();
         for (index, mut addresses) in by_link {
             let Some(link) = self.kernel.link_at(index).await?.filter(leads_outside) else {
@@ -66,10 +64,8 @@ impl Inspector<'_> {
             addresses.sort_by_key(IpNet::prefix_len);
             let first = found.len();
             for address in addresses {
-                if found[first..]
-                    .iter()
-                    .all(|known| !known.address.contains(&address))
-                {
+                let mut of_this_link = found[first..].iter();
+                if of_this_link.all(|known| !known.address.contains(&address)) {
                     found.push(UnderlayAddress {
                         address,
                         is_tunnel: is_tunnel(&link),
@@ -82,6 +78,7 @@ impl Inspector<'_> {
     }
 }
 
+/// Whether a link has a carrier, and is neither loopback nor part of a container network.
 fn leads_outside(link: &LinkMessage) -> bool {
     let flags = link.header.flags;
     let is_ours = link.attributes.contains(&LinkAttribute::Group(GROUP));
@@ -91,6 +88,7 @@ fn leads_outside(link: &LinkMessage) -> bool {
         && !is_named(link, &INTERNAL)
 }
 
+/// Guesses from its type, name and MTU whether a link is a tunnel.
 fn is_tunnel(link: &LinkMessage) -> bool {
     let is_physical = matches!(
         link.header.link_layer_type,

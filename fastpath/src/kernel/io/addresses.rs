@@ -24,7 +24,7 @@ use super::Fastpath;
 use super::monitor::was_lost;
 use crate::MacAddr;
 use crate::error::Error;
-use crate::io::bpf::{ANY_OF, BYTE_AT, EQUAL, RETURN, SHORT_AT, WORD_AT, step};
+use crate::io::bpf::{ACCEPT, ANY_OF, BYTE_AT, DROP, EQUAL, SHORT_AT, WORD_AT, step};
 use crate::io::netlink::Kernel;
 use crate::io::sys;
 use crate::names::BridgeName;
@@ -68,7 +68,9 @@ impl AddressMonitor {
     pub fn open(fastpath: &Fastpath) -> Result<Self, Error> {
         let opening = |error: io::Error| Error::kernel("FDB monitor", "open", &error);
         let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(opening)?;
-        let (kernel, bridge) = (fastpath.kernel.clone(), fastpath.bridge.clone());
+        let kernel = fastpath.kernel.clone();
+        let bridge = fastpath.bridge.clone();
+        // Filter before subscribing, so that no unfiltered notification is queued.
         filter(&socket, &kernel, &bridge)?;
         socket
             .socket_mut()
@@ -109,10 +111,8 @@ impl AddressMonitor {
             let length = usize::try_from(buffer.length())
                 .unwrap_or(rest.len())
                 .next_multiple_of(4);
-            if let Ok(NetlinkMessage {
-                payload: NetlinkPayload::InnerMessage(message),
-                ..
-            }) = NetlinkMessage::<RouteNetlinkMessage>::parse(&buffer)
+            if let Ok(parsed) = NetlinkMessage::<RouteNetlinkMessage>::parse(&buffer)
+                && let NetlinkPayload::InnerMessage(message) = parsed.payload
             {
                 self.handle_message(&message)?;
             }
@@ -143,6 +143,7 @@ impl AddressMonitor {
             .iter()
             .any(|uplink| self.bridge.uplink(*uplink) == port)
         {
+            // The uplink has passed the filter, so it was recreated with another ifindex.
             return filter(&self.socket, &self.kernel, &self.bridge);
         }
         self.changes.push_back(AddressChange::Learned { mac, port });
@@ -151,13 +152,11 @@ impl AddressMonitor {
 
     /// Whether an FDB entry belongs to our bridge.
     fn is_ours(&self, entry: &NeighbourMessage) -> bool {
-        let bridge = entry
-            .attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                NeighbourAttribute::Controller(index) => Some(*index),
-                _ => None,
-            });
+        let mut attributes = entry.attributes.iter();
+        let bridge = attributes.find_map(|attribute| match attribute {
+            NeighbourAttribute::Controller(index) => Some(*index),
+            _ => None,
+        });
         let Ok(socket) = self.kernel.socket() else {
             return false;
         };
@@ -168,13 +167,11 @@ impl AddressMonitor {
 }
 
 pub(super) fn mac(entry: &NeighbourMessage) -> Option<MacAddr> {
-    entry
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            NeighbourAttribute::LinkLayerAddress(octets) => MacAddr::from_slice(octets),
-            _ => None,
-        })
+    let mut attributes = entry.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        NeighbourAttribute::LinkLayerAddress(octets) => MacAddr::from_slice(octets),
+        _ => None,
+    })
 }
 
 /// Installs the socket filter that passes only notifications about addresses learned on local
@@ -189,32 +186,30 @@ fn filter(socket: &TokioSocket, kernel: &Kernel, bridge: &BridgeName) -> Result<
 /// Returns a BPF program that accepts notifications about dynamic bridge FDB entries, unless the
 /// entry is on one of `interfaces`.
 ///
-/// `struct ndmsg` follows the 16-byte netlink header. It has the family at offset 0, the ifindex at
-/// 4 and the state at
-/// 8. BPF loads are big-endian, while netlink uses host byte order.
+/// BPF loads are big-endian, while netlink uses host byte order.
 fn learned_elsewhere(interfaces: &[u32]) -> Vec<libc::sock_filter> {
     /// `NUD_NOARP` and `NUD_PERMANENT`.
     const LASTING: u16 = 0x40 | 0x80;
+    // The offsets of the fields of `struct ndmsg`, which follows the 16-byte netlink header.
+    const FAMILY: u32 = 16;
+    const IFINDEX: u32 = 20;
+    const STATE: u32 = 24;
+
     let state = u32::from(u16::from_be_bytes(LASTING.to_ne_bytes()));
     let bridge = libc::AF_BRIDGE.cast_unsigned();
     let mut program = vec![
-        step(BYTE_AT, 0, 0, 16),
+        step(BYTE_AT, 0, 0, FAMILY),
         step(EQUAL, 1, 0, bridge),
-        step(RETURN, 0, 0, 0),
-        step(SHORT_AT, 0, 0, 24),
+        DROP,
+        step(SHORT_AT, 0, 0, STATE),
         step(ANY_OF, 0, 1, state),
-        step(RETURN, 0, 0, 0),
-        step(WORD_AT, 0, 0, 20),
+        DROP,
+        step(WORD_AT, 0, 0, IFINDEX),
     ];
     for interface in interfaces {
-        program.push(step(
-            EQUAL,
-            0,
-            1,
-            u32::from_be_bytes(interface.to_ne_bytes()),
-        ));
-        program.push(step(RETURN, 0, 0, 0));
+        let ifindex = u32::from_be_bytes(interface.to_ne_bytes());
+        program.extend([step(EQUAL, 0, 1, ifindex), DROP]);
     }
-    program.push(step(RETURN, 0, 0, u32::MAX));
+    program.push(ACCEPT);
     program
 }

@@ -59,14 +59,22 @@ impl Fastpath {
             .iter()
             .filter(|(_, check)| gateway::opens(granted, &check.addresses));
         let ports: Vec<String> = opened.map(|(port, _)| port.clone()).collect();
+        if ports.is_empty() {
+            return;
+        }
         for subnet in &rules.gateway_bridge.subnets {
-            if let IpAddr::V4(address) = subnet.addr()
-                && !ports.is_empty()
-                && let Some(mac) = host_mac(address)
-                && let Err(error) = announce(mac, address, &ports)
-            {
-                tracing::debug!(%address, %error, "cannot announce the gateway; the containers \
-                                                   will ask again");
+            let IpAddr::V4(address) = subnet.addr() else {
+                continue;
+            };
+            let Some(mac) = host_mac(address) else {
+                continue;
+            };
+            if let Err(error) = announce(mac, address, &ports) {
+                tracing::debug!(
+                    %address,
+                    %error,
+                    "cannot announce the gateway; the containers will ask again"
+                );
             }
         }
     }
@@ -83,12 +91,18 @@ impl Fastpath {
             let IpAddr::V4(address) = target else {
                 continue;
             };
-            if permits::opens(granted, &port)
-                && let Some(mac) = container(target).or_else(|| host_mac(address))
-                && let Err(error) = announce(mac, address, &[port])
-            {
-                tracing::debug!(%address, %error, "cannot answer an ARP request; the container \
-                                                   will repeat it");
+            if !permits::opens(granted, &port) {
+                continue;
+            }
+            let Some(mac) = container(target).or_else(|| host_mac(address)) else {
+                continue;
+            };
+            if let Err(error) = announce(mac, address, &[port]) {
+                tracing::debug!(
+                    %address,
+                    %error,
+                    "cannot answer an ARP request; the container will repeat it"
+                );
             }
         }
     }
@@ -110,6 +124,7 @@ fn host_mac(address: Ipv4Addr) -> Option<MacAddr> {
         .map(MacAddr::new)
 }
 
+/// Sends a gratuitous ARP or a neighbour advertisement on each of the `interfaces` that exists.
 fn announce(mac: MacAddr, address: impl Into<IpAddr>, interfaces: &[String]) -> io::Result<()> {
     let socket = socket::socket(
         socket::AddressFamily::Packet,
@@ -118,10 +133,11 @@ fn announce(mac: MacAddr, address: impl Into<IpAddr>, interfaces: &[String]) -> 
         None,
     )?;
     let frame = Message::Announcement.frame(address.into(), mac, None);
-    for index in interfaces
-        .iter()
-        .filter_map(|name| sys::index(socket.as_fd(), name).ok())
-    {
+    for name in interfaces {
+        let Ok(index) = sys::index(socket.as_fd(), name) else {
+            continue;
+        };
+        // With protocol 0, the socket sends but receives nothing.
         sys::bind_packet(socket.as_fd(), index, 0)?;
         // Ignore send errors: a container whose link is down needs no announcement.
         let _ = socket::send(socket.as_raw_fd(), &frame, MsgFlags::MSG_DONTWAIT);

@@ -23,7 +23,7 @@ use weft_nftables::NOTIFICATION_GROUPS;
 use super::addresses;
 use crate::MacAddr;
 use crate::error::{Error, TEMPORARY};
-use crate::io::bpf::{EQUAL, RETURN, SHORT_AT, step};
+use crate::io::bpf::{ACCEPT, DROP, EQUAL, SHORT_AT, step};
 use crate::io::{routes, sys};
 use crate::link::io::fdb::{NEIGHBOUR_MARK, ip};
 use crate::vip::io::vip_mark;
@@ -97,6 +97,7 @@ impl Monitor {
     /// # Errors
     /// Fails if a netlink socket cannot be opened.
     pub fn of_links() -> Result<Self, Error> {
+        // `bind` takes a bit mask, and the groups are numbered from 1.
         let groups = ROUTE_GROUPS
             .iter()
             .fold(0, |mask, group| mask | 1 << (group - 1));
@@ -168,15 +169,13 @@ impl Monitor {
         } else {
             sleep_until(due).await;
         }
+
         for _ in 0..BATCH {
             self.buffer.clear();
             // Read the socket directly. Through tokio, the cooperative budget would run out after a
             // few dozen reads, and the socket would appear to be empty.
-            match self
-                .socket
-                .socket_ref()
-                .recv(&mut self.buffer, libc::MSG_DONTWAIT)
-            {
+            let socket = self.socket.socket_ref();
+            match socket.recv(&mut self.buffer, libc::MSG_DONTWAIT) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 received => self.note(received.map(drop))?,
             }
@@ -209,13 +208,13 @@ fn deletes_table(mut datagram: &[u8]) -> bool {
         if message.message_type() == TABLE_DELETED {
             return true;
         }
-        datagram = datagram
-            .get((message.length() as usize).next_multiple_of(4)..)
-            .unwrap_or_default();
+        let aligned = (message.length() as usize).next_multiple_of(4);
+        datagram = datagram.get(aligned..).unwrap_or_default();
     }
     false
 }
 
+/// Classifies an rtnetlink notification. It is parsed only if its type alone does not decide.
 fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
     match NetlinkBuffer::new_checked(bytes).map(|buffer| buffer.message_type()) {
         Ok(libc::RTM_NEWRULE | libc::RTM_DELRULE) => return Some(KernelNotification::RoutingRule),
@@ -232,22 +231,20 @@ fn read_route_message(bytes: &[u8]) -> Option<KernelNotification> {
         }
         // Ignore address notifications for VIPs, because every refresh of a VIP's lifetime causes
         // one.
-        RouteNetlinkMessage::NewAddress(address) => vip_mark(&address)
-            .is_none()
-            .then_some(KernelNotification::Links),
+        RouteNetlinkMessage::NewAddress(address) if vip_mark(&address).is_some() => None,
+        RouteNetlinkMessage::NewAddress(_) => Some(KernelNotification::Links),
         RouteNetlinkMessage::DelNeighbour(entry) => removed(&entry),
         _ => None,
     }
 }
 
+/// Classifies the removal of an FDB or neighbour entry; `None` for a neighbour that is not ours.
 fn removed(entry: &NeighbourMessage) -> Option<KernelNotification> {
-    let destination = entry
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            NeighbourAttribute::Destination(address) => ip(address),
-            _ => None,
-        });
+    let mut attributes = entry.attributes.iter();
+    let destination = attributes.find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(address) => ip(address),
+        _ => None,
+    });
     if entry.header.family == AddressFamily::Bridge {
         let mac = addresses::mac(entry)?;
         return Some(match destination {
@@ -266,12 +263,13 @@ fn removed(entry: &NeighbourMessage) -> Option<KernelNotification> {
 /// Returns a BPF program that drops `RTM_NEWNEIGH` notifications, because the router's own writes
 /// cause thousands of them. `nlmsg_type` is at offset 4.
 fn without_new_entries() -> [libc::sock_filter; 4] {
+    // BPF loads are big-endian, while netlink uses host byte order.
     let new_entry = u32::from(u16::from_be_bytes(libc::RTM_NEWNEIGH.to_ne_bytes()));
     [
         step(SHORT_AT, 0, 0, 4),
         step(EQUAL, 0, 1, new_entry),
-        step(RETURN, 0, 0, 0),
-        step(RETURN, 0, 0, u32::MAX),
+        DROP,
+        ACCEPT,
     ]
 }
 
