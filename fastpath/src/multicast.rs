@@ -69,17 +69,35 @@ impl Report {
         let sender = MacAddr::from_slice(frame.get(6..12)?)?;
         let (ethertype, packet) = frame.get(12..)?.split_first_chunk()?;
         let mut groups = match u16::from_be_bytes(*ethertype) {
-            IPV4 if *packet.get(9)? == IGMP => {
-                read_igmp(packet.get(usize::from(packet.first()? & 15) * 4..)?)?
-            }
-            IPV6 if *packet.get(6)? == HOP_BY_HOP && *packet.get(40)? == ICMPV6 => {
-                read_mld(packet.get(48 + usize::from(*packet.get(41)?) * 8..)?)?
-            }
+            IPV4 => read_igmp(igmp_message(packet)?)?,
+            IPV6 => read_mld(mld_message(packet)?)?,
             _ => return None,
         };
         groups.retain(|(group, _)| group.is_multicast());
         Some(Self { sender, groups })
     }
+}
+
+/// Returns the payload of an IPv4 packet, if it is IGMP.
+fn igmp_message(packet: &[u8]) -> Option<&[u8]> {
+    let protocol = *packet.get(9)?;
+    if protocol != IGMP {
+        return None;
+    }
+    let header_words = usize::from(packet.first()? & 0x0f);
+    packet.get(header_words * 4..)
+}
+
+/// Returns the ICMPv6 message behind the hop-by-hop options, which every MLD packet has.
+fn mld_message(packet: &[u8]) -> Option<&[u8]> {
+    let (header, options) = packet.split_first_chunk::<40>()?;
+    let next_header = header[6];
+    let &[protocol, length] = options.first_chunk::<2>()?;
+    if next_header != HOP_BY_HOP || protocol != ICMPV6 {
+        return None;
+    }
+    // The length is in units of 8 bytes, and does not count the first.
+    options.get((usize::from(length) + 1) * 8..)
 }
 
 fn read_igmp(message: &[u8]) -> Option<Vec<(IpAddr, Interest)>> {
@@ -89,10 +107,8 @@ fn read_igmp(message: &[u8]) -> Option<Vec<(IpAddr, Interest)>> {
         IGMP_V3_REPORT => return read_records::<4>(message),
         _ => return None,
     };
-    Some(vec![(
-        IpAddr::from(*message.get(4..)?.first_chunk::<4>()?),
-        interest,
-    )])
+    let group = *message.get(4..)?.first_chunk::<4>()?;
+    Some(vec![(group.into(), interest)])
 }
 
 fn read_mld(message: &[u8]) -> Option<Vec<(IpAddr, Interest)>> {
@@ -102,10 +118,8 @@ fn read_mld(message: &[u8]) -> Option<Vec<(IpAddr, Interest)>> {
         MLD_V2_REPORT => return read_records::<16>(message),
         _ => return None,
     };
-    Some(vec![(
-        IpAddr::from(*message.get(8..)?.first_chunk::<16>()?),
-        interest,
-    )])
+    let group = *message.get(8..)?.first_chunk::<16>()?;
+    Some(vec![(group.into(), interest)])
 }
 
 /// Reads the group records of a report whose addresses have `N` bytes.
@@ -114,24 +128,31 @@ where
     IpAddr: From<[u8; N]>,
 {
     let (&[.., high, low], mut rest) = message.split_first_chunk::<8>()?;
-    let records = (0..u16::from_be_bytes([high, low])).map_while(|_| {
-        let (&[kind, extra_words, high, low], body) = rest.split_first_chunk::<4>()?;
-        let (group, tail) = body.split_first_chunk::<N>()?;
-        let sources = usize::from(u16::from_be_bytes([high, low]));
-        rest = tail.get(sources * N + usize::from(extra_words) * 4..)?;
-        let interest = match (kind, sources) {
-            (MODE_IS_INCLUDE | CHANGE_TO_INCLUDE, 0) | (BLOCK_OLD_SOURCES, _) => {
-                Some(Interest::Left)
-            }
-            (MODE_IS_INCLUDE | MODE_IS_EXCLUDE, _) => Some(Interest::Confirmed),
-            (CHANGE_TO_INCLUDE | CHANGE_TO_EXCLUDE | ALLOW_NEW_SOURCES, _) => {
-                Some(Interest::Joined)
-            }
-            _ => None,
+    let count = u16::from_be_bytes([high, low]);
+    let mut groups = Vec::new();
+    for _ in 0..count {
+        let Some((&[kind, extra_words, high, low], body)) = rest.split_first_chunk::<4>() else {
+            break;
         };
-        Some(interest.map(|interest| (IpAddr::from(*group), interest)))
-    });
-    Some(records.flatten().collect())
+        let Some((group, tail)) = body.split_first_chunk::<N>() else {
+            break;
+        };
+        let sources = usize::from(u16::from_be_bytes([high, low]));
+        let Some(next) = tail.get(sources * N + usize::from(extra_words) * 4..) else {
+            break;
+        };
+        rest = next;
+
+        let interest = match (kind, sources) {
+            // Including no source is how these versions leave a group.
+            (MODE_IS_INCLUDE | CHANGE_TO_INCLUDE, 0) | (BLOCK_OLD_SOURCES, _) => Interest::Left,
+            (MODE_IS_INCLUDE | MODE_IS_EXCLUDE, _) => Interest::Confirmed,
+            (CHANGE_TO_INCLUDE | CHANGE_TO_EXCLUDE | ALLOW_NEW_SOURCES, _) => Interest::Joined,
+            _ => continue,
+        };
+        groups.push((IpAddr::from(*group), interest));
+    }
+    Some(groups)
 }
 
 /// Builds an IGMPv3 general query, which older versions answer too. Its source is 0.0.0.0 (RFC
@@ -140,7 +161,10 @@ fn igmp_query(from: MacAddr) -> Vec<u8> {
     let mut query = [IGMP_QUERY, RESPONSE_TIME, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let sum = checksum(&query);
     query[2..4].copy_from_slice(&sum);
+
     let router_alert = [0x94, 4, 0, 0];
+    // A header of 24 bytes in a packet of 36, with the precedence "internetwork control", DF and a
+    // TTL of 1, to all systems (RFC 3376, section 4).
     let mut header = [
         &[0x46, 0xc0, 0, 36, 0, 0, 0x40, 0, 1, IGMP, 0, 0][..],
         &[0; 4],
@@ -174,9 +198,12 @@ fn mld_query(from: MacAddr) -> Vec<u8> {
         Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).octets(),
     ]
     .concat();
+    // The pseudo-header has the addresses, the query's length and the protocol.
     let sum = checksum(&[&ends[..], &[0, 28, 0, ICMPV6], &query].concat());
     query[2..4].copy_from_slice(&sum);
+
     let router_alert = [ICMPV6, 0, 5, 2, 0, 0, 1, 0];
+    // A payload of 36 bytes, with a hop limit of 1 (RFC 3810, section 5).
     let header = [
         &[0x60, 0, 0, 0, 0, 36, HOP_BY_HOP, 1][..],
         &ends,
@@ -197,19 +224,26 @@ fn mld_query(from: MacAddr) -> Vec<u8> {
 fn listed_groups(ifindex: u32, igmp: &str, igmp6: &str) -> Vec<IpAddr> {
     let ifindex = ifindex.to_string();
     let is_ours = |line: &&str| line.split_whitespace().next() == Some(ifindex.as_str());
+
+    // `igmp` has a line for each interface, followed by an indented line for each of its groups.
+    // It prints the big-endian addresses as if they were native integers.
     let is_group = |line: &&str| line.starts_with('\t');
     let block = igmp
         .lines()
         .skip_while(|line| is_group(line) || !is_ours(line))
         .skip(1)
         .take_while(is_group);
-    let four =
-        block.filter_map(|line| u32::from_str_radix(line.split_whitespace().next()?, 16).ok());
-    let six = igmp6.lines().filter(is_ours);
-    let six = six.filter_map(|line| u128::from_str_radix(line.split_whitespace().nth(2)?, 16).ok());
-    let four = four.map(|bits| IpAddr::V4(Ipv4Addr::from(bits.to_ne_bytes())));
-    four.chain(six.map(|bits| IpAddr::V6(Ipv6Addr::from_bits(bits))))
-        .collect()
+    let ipv4 = block.filter_map(|line| {
+        let bits = u32::from_str_radix(line.split_whitespace().next()?, 16).ok()?;
+        Some(IpAddr::V4(Ipv4Addr::from(bits.to_ne_bytes())))
+    });
+
+    // Each line of `igmp6` begins with the ifindex, the interface's name and the group.
+    let ipv6 = igmp6.lines().filter(is_ours).filter_map(|line| {
+        let bits = u128::from_str_radix(line.split_whitespace().nth(2)?, 16).ok()?;
+        Some(IpAddr::V6(Ipv6Addr::from_bits(bits)))
+    });
+    ipv4.chain(ipv6).collect()
 }
 
 #[cfg(test)]
@@ -308,7 +342,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_report_causes_a_panic(body in prop::collection::vec(0..8_u8, 0..200), length in 0..300_usize) {
+        fn no_report_causes_a_panic(
+            body in prop::collection::vec(0..8_u8, 0..200),
+            length in 0..300_usize,
+        ) {
             for mut frame in [igmp(&[IGMP_V3_REPORT]), mld(&[MLD_V2_REPORT])] {
                 frame.extend(&body);
                 frame.truncate(length);

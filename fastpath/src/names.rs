@@ -9,7 +9,8 @@
 //! weft-io       capture end: the other end, where the router reads and writes frames
 //! weft-vx       VXLAN device over IPv4
 //! weft-v6       VXLAN device over IPv6
-//! wvBBBXXXXXXXXXX  host veth of a container: 12 bits of a hash of the bridge, and 40 of the ID and interface name
+//! wvBBBXXXXXXXXXX  host veth of a container: 12 bits of a hash of the bridge, and 40 of the ID
+//!                  and interface name
 //! ```
 //!
 //! Another program could use the same name, so each interface has two marks. Its *alias*
@@ -154,7 +155,7 @@ impl PortId {
     /// name is invalid.
     pub fn new(id: &str, ifname: &str) -> Result<Self, Error> {
         if id.is_empty() || id.len() > ID_LIMIT || id.chars().any(char::is_control) {
-            let shown: String = id.chars().take(40).flat_map(char::escape_default).collect();
+            let shown = printable(id);
             let cause = format!("the ID must be 1 to {ID_LIMIT} printable bytes");
             return Err(Error::refused(format!("id `{shown}`"), cause));
         }
@@ -249,7 +250,9 @@ impl Mark {
 
     /// Reads the time from an alias that [`Self::dated`] returned.
     pub(crate) fn leased_at(alias: &str) -> Option<u64> {
-        split_link(alias.strip_prefix("weft/")?.split_once('/')?.1)?.0
+        let (_bridge, role) = alias.strip_prefix("weft/")?.split_once('/')?;
+        let (time, _port) = split_link(role)?;
+        time
     }
 }
 
@@ -263,6 +266,7 @@ fn split_link(role: &str) -> Option<(Option<u64>, &str)> {
 
 /// Validates an interface name as the kernel would, but with a more helpful error.
 fn valid_interface(what: &str, name: &str) -> Result<(), Error> {
+    // The kernel would take a name with `%` as a template, such as `eth%d`.
     let odd = |c: char| c == '/' || c == ':' || c == '%' || c.is_whitespace() || c.is_control();
     let cause = if name.is_empty() {
         "the name is empty".to_owned()
@@ -275,12 +279,14 @@ fn valid_interface(what: &str, name: &str) -> Result<(), Error> {
     } else {
         return Ok(());
     };
-    let shown: String = name
-        .chars()
-        .take(40)
-        .flat_map(char::escape_default)
-        .collect();
+    let shown = printable(name);
     Err(Error::refused(format!("{what} `{shown}`"), cause))
+}
+
+/// Shortens and escapes invalid input for an error message.
+fn printable(text: &str) -> String {
+    let start = text.chars().take(40);
+    start.flat_map(char::escape_default).collect()
 }
 
 /// Computes the 64-bit FNV-1a hash, which is stable across releases. If two host veth names
@@ -439,8 +445,15 @@ mod tests {
         #[test]
         fn a_mark_is_read_back(id in "[a-z0-9/:. -]{1,200}", ifname in "[a-z0-9.-]{1,15}") {
             prop_assume!(ifname != "." && ifname != "..");
-            let mark = Mark { bridge: BridgeName::default(), role: Role::Container(port(&id, &ifname)) };
-            let dated = Mark { bridge: "twelve-bytes".parse().unwrap(), ..mark.clone() }.dated(u64::MAX);
+            let mark = Mark {
+                bridge: BridgeName::default(),
+                role: Role::Container(port(&id, &ifname)),
+            };
+            let dated = Mark {
+                bridge: "twelve-bytes".parse().unwrap(),
+                ..mark.clone()
+            }
+            .dated(u64::MAX);
             prop_assert!(dated.len() <= 255);
             prop_assert_eq!(Mark::leased_at(&mark.dated(7)), Some(7));
             prop_assert_eq!(Mark::parse(&mark.dated(7)), Some(mark.clone()));

@@ -9,7 +9,7 @@
 //! 0a:58:AA:BB:CC:DD    container with the address AA.BB.CC.DD (hex)
 //! 02:58:AA:BB:CC:DD    host veth of that container
 //! 0e:NN:NN:NN:NN:NN    bridge of the router whose name begins with NN:NN:NN:NN:NN
-//! 06:77:NN:NN:NN:NN    VXLAN device of the same router; no container may send from or to such an address
+//! 06:77:NN:NN:NN:NN    VXLAN device of the same router; no container may send from or to it
 //! ```
 //!
 //! # Example
@@ -79,14 +79,8 @@ impl MacAddr {
     /// four IPv4 octets.
     pub const fn from_ip(address: Ipv4Addr) -> Self {
         let [a, b, c, d] = address.octets();
-        Self([
-            Self::CONTAINER_PREFIX[0],
-            Self::CONTAINER_PREFIX[1],
-            a,
-            b,
-            c,
-            d,
-        ])
+        let [first, second] = Self::CONTAINER_PREFIX;
+        Self([first, second, a, b, c, d])
     }
 
     /// Returns the MAC address for the host veth of the container with this IPv4 address.
@@ -97,14 +91,8 @@ impl MacAddr {
     /// are sent to this MAC address.
     pub const fn for_host_veth(address: Ipv4Addr, plain_spoof_check: bool) -> Self {
         let [a, b, c, d] = address.octets();
-        Self([
-            0x02,
-            if plain_spoof_check { 0x58 } else { 0x59 },
-            a,
-            b,
-            c,
-            d,
-        ])
+        let kind = if plain_spoof_check { 0x58 } else { 0x59 };
+        Self([0x02, kind, a, b, c, d])
     }
 
     /// Whether this is the MAC address of a host veth (see [`MacAddr::for_host_veth`]) whose
@@ -144,15 +132,9 @@ impl MacAddr {
     /// Converts the MAC address of a router's bridge to the MAC address of that router's VXLAN
     /// devices. Returns `None` if `self` is not a bridge address.
     pub const fn vxlan_beside_bridge(self) -> Option<Self> {
+        let [first, second] = Self::VXLAN_PREFIX;
         match self.0 {
-            [0x0e, a, b, c, d, _] => Some(Self([
-                Self::VXLAN_PREFIX[0],
-                Self::VXLAN_PREFIX[1],
-                a,
-                b,
-                c,
-                d,
-            ])),
+            [0x0e, a, b, c, d, _] => Some(Self([first, second, a, b, c, d])),
             _ => None,
         }
     }
@@ -160,24 +142,9 @@ impl MacAddr {
     /// Returns the EUI-64 link-local IPv6 address for this MAC address (RFC 4291, appendix A).
     pub fn link_local(self) -> Ipv6Addr {
         let [a, b, c, d, e, f] = self.0;
-        Ipv6Addr::from([
-            0xfe,
-            0x80,
-            0,
-            0,
-            0,
-            0,
-            0,
-            0,
-            a ^ 2,
-            b,
-            c,
-            0xff,
-            0xfe,
-            d,
-            e,
-            f,
-        ])
+        // The interface identifier has the universal/local bit inverted.
+        let a = a ^ 0x02;
+        Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a, b, c, 0xff, 0xfe, d, e, f])
     }
 
     /// Converts a slice of exactly six octets.
@@ -227,6 +194,7 @@ impl FromStr for MacAddr {
         let mut parts = text.split(':');
         for octet in &mut octets {
             let part = parts.next().ok_or_else(invalid)?;
+            // `from_str_radix` alone would accept a sign or a single digit.
             if part.len() != 2 || !part.bytes().all(|byte| byte.is_ascii_hexdigit()) {
                 return Err(invalid());
             }

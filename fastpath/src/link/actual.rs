@@ -11,7 +11,7 @@ use super::change::Change;
 use super::fdb::{Entry, EntryChanges, Fdb};
 use super::{Flag, Kind, Link, Owner};
 use crate::MacAddr;
-use crate::names::{BridgeName, Role};
+use crate::names::{BridgeName, HOST_VETH_PREFIX, Role};
 use crate::uplink::{Underlay, UplinkPort};
 
 /// The actual state of a network namespace.
@@ -40,11 +40,10 @@ impl Actual {
         let ours = |name: &String, link: &Link| match &link.owner {
             Owner::Ours(mark) => mark.bridge == *bridge,
             Owner::Unmarked => {
-                let near = link
-                    .bridge
-                    .as_deref()
-                    .is_none_or(|joined| joined == bridge.as_str());
-                fixed.contains(name) || near && name.starts_with("wv")
+                // A host veth without an alias may be another router's, if it is on another bridge.
+                let joined = link.bridge.as_deref();
+                let is_elsewhere = joined.is_some_and(|joined| joined != bridge.as_str());
+                fixed.contains(name) || (name.starts_with(HOST_VETH_PREFIX) && !is_elsewhere)
             }
             Owner::Foreign => false,
         };
@@ -54,12 +53,8 @@ impl Actual {
             .filter(|(name, link)| ours(name, link))
             .map(|(name, _)| name.clone())
             .collect();
-        names.sort_by_key(|name| {
-            fixed
-                .iter()
-                .position(|fixed| fixed == name)
-                .map_or(0, |at| at + 1)
-        });
+        // The host veths have no position, and `None` sorts first.
+        names.sort_by_key(|name| fixed.iter().position(|fixed| fixed == name));
         names
     }
 
@@ -68,7 +63,9 @@ impl Actual {
     pub fn leftovers(&self, bridge: &BridgeName, wanted: &BTreeSet<String>) -> Vec<String> {
         let stray = |link: &Link| match &link.owner {
             Owner::Ours(mark) => {
-                mark.bridge == *bridge || mark.role != Role::Bridge && self.orphan(&mark.bridge)
+                // The interfaces of another router count only if its bridge is gone.
+                let is_orphan = mark.role != Role::Bridge && !self.has_bridge(&mark.bridge);
+                mark.bridge == *bridge || is_orphan
             }
             Owner::Unmarked => true,
             Owner::Foreign => false,
@@ -80,10 +77,9 @@ impl Actual {
             .collect()
     }
 
-    /// Whether the Weft bridge with this name is missing.
-    fn orphan(&self, bridge: &BridgeName) -> bool {
-        !self
-            .links
+    /// Whether the Weft bridge with this name exists.
+    fn has_bridge(&self, bridge: &BridgeName) -> bool {
+        self.links
             .get(bridge.as_str())
             .is_some_and(|link| matches!(link.owner, Owner::Ours(_)))
     }
@@ -107,15 +103,9 @@ impl Actual {
             }
             Change::CreatePair { link, peer } => {
                 for (end, other) in [(link, peer), (peer, link)] {
-                    self.links.insert(
-                        end.clone(),
-                        created(
-                            Kind::Veth {
-                                peer: Some(other.clone()),
-                            },
-                            &[Flag::IgnoreIpv4],
-                        ),
-                    );
+                    let peer = Some(other.clone());
+                    let veth = created(Kind::Veth { peer }, &[Flag::IgnoreIpv4]);
+                    self.links.insert(end.clone(), veth);
                 }
             }
             Change::CreateVxlan {
@@ -165,12 +155,10 @@ impl Actual {
             self.links.remove(peer);
         }
         self.forget(name, &removed);
-        for link in self
-            .links
-            .values_mut()
-            .filter(|link| link.bridge.as_deref() == Some(name))
-        {
-            leave(link);
+        for link in self.links.values_mut() {
+            if link.bridge.as_deref() == Some(name) {
+                leave(link);
+            }
         }
     }
 
@@ -179,12 +167,15 @@ impl Actual {
         let Owner::Ours(mark) = &removed.owner else {
             return;
         };
-        let port = match &mark.role {
-            Role::Bridge => return self.fdb = Fdb::default(),
-            Role::SleevePort | Role::Capture => UplinkPort::Sleeve,
-            Role::Vxlan(underlay) => UplinkPort::Vxlan(*underlay),
-            Role::Container(_) => return self.learned.retain(|_, port| port != name),
-        };
+        match &mark.role {
+            Role::Bridge => self.fdb = Fdb::default(),
+            Role::SleevePort | Role::Capture => self.forget_uplink(UplinkPort::Sleeve),
+            Role::Vxlan(underlay) => self.forget_uplink(UplinkPort::Vxlan(*underlay)),
+            Role::Container(_) => self.learned.retain(|_, port| port != name),
+        }
+    }
+
+    fn forget_uplink(&mut self, port: UplinkPort) {
         self.fdb.retain(|entry| entry.port() != Some(port));
     }
 }
@@ -214,9 +205,10 @@ fn alter(link: &mut Link, change: &Change) {
         Change::Join { bridge, .. } => {
             leave(link);
             link.bridge = Some(bridge.clone());
-            link.flags
-                .extend([(Flag::Learning, true), (Flag::Flood, true)]);
+            // These are the kernel's defaults for a new port.
             link.flags.extend([
+                (Flag::Learning, true),
+                (Flag::Flood, true),
                 (Flag::Isolated, false),
                 (Flag::Hairpin, false),
                 (Flag::ArpProxy, false),

@@ -173,20 +173,14 @@ impl Change {
                 from: to,
                 to: from,
             },
-            Self::Join {
-                link,
-                bridge,
-                from: Some(old),
-            } => Self::Join {
-                link,
-                bridge: old,
-                from: Some(bridge),
+            Self::Join { link, bridge, from } => match from {
+                Some(old) => Self::Join {
+                    link,
+                    bridge: old,
+                    from: Some(bridge),
+                },
+                None => Self::Leave { link, bridge },
             },
-            Self::Join {
-                link,
-                bridge,
-                from: None,
-            } => Self::Leave { link, bridge },
             Self::Leave { link, bridge } => Self::Join {
                 link,
                 bridge,
@@ -228,86 +222,35 @@ impl Change {
             Self::SetMtu { .. } => "set the MTU of",
             Self::Join { .. } => "set the bridge of",
             Self::Leave { .. } => "clear the bridge of",
-            Self::Set {
-                flag: Flag::Up,
-                on: true,
-                ..
-            } => "set up",
-            Self::Set {
-                flag: Flag::Up,
-                on: false,
-                ..
-            } => "set down",
-            Self::Set {
-                flag: Flag::Grouped,
-                ..
-            } => "set the link group of",
-            Self::Set {
-                flag: Flag::SpanningTree,
-                ..
-            } => "set the spanning tree of",
-            Self::Set {
-                flag: Flag::MulticastSnooping,
-                ..
-            } => "set multicast snooping of",
-            Self::Set {
-                flag: Flag::LinkLocalLearning,
-                ..
-            } => "set learning from link-local frames of",
-            Self::Set {
-                flag: Flag::LldpToPort,
-                ..
-            } => "set the group forwarding mask of",
-            Self::Set {
-                flag: Flag::Netfilter,
-                ..
-            } => "set bridge netfilter of",
-            Self::Set {
-                flag: Flag::AddressGeneration,
-                ..
-            } => "set IPv6 address generation of",
-            Self::Set {
-                flag: Flag::RouterAdvertisements,
-                ..
-            } => "set IPv6 router advertisements of",
-            Self::Set {
-                flag: Flag::RoutesLoopback,
-                ..
-            } => "set routing of loopback addresses of",
-            Self::Set {
-                flag: Flag::IgnoreIpv4,
-                ..
-            } => "set ARP and reverse path filter of",
-            Self::Set {
-                flag: Flag::StrictSources,
-                ..
-            } => "set the reverse path filter of",
-            Self::Set {
-                flag: Flag::Offloads,
-                ..
-            } => "set transmit offloads of",
-            Self::Set {
-                flag: Flag::Learning,
-                ..
-            } => "set learning of",
-            Self::Set {
-                flag: Flag::Flood, ..
-            } => "set flooding of",
-            Self::Set {
-                flag: Flag::Isolated,
-                ..
-            } => "set isolation of",
-            Self::Set {
-                flag: Flag::Hairpin,
-                ..
-            } => "set hairpin of",
-            Self::Set {
-                flag: Flag::ArpProxy,
-                ..
-            } => "set proxy ARP of",
+            Self::Set { flag, on, .. } => flag_operation(*flag, *on),
             Self::AddAddress { .. } => "add an address to",
             Self::RemoveAddress { .. } => "remove an address from",
         }
+    }
+}
+
+/// Returns the verb phrase for setting or clearing a flag.
+fn flag_operation(flag: Flag, on: bool) -> &'static str {
+    match flag {
+        Flag::Up if on => "set up",
+        Flag::Up => "set down",
+        Flag::Grouped => "set the link group of",
+        Flag::SpanningTree => "set the spanning tree of",
+        Flag::MulticastSnooping => "set multicast snooping of",
+        Flag::LinkLocalLearning => "set learning from link-local frames of",
+        Flag::LldpToPort => "set the group forwarding mask of",
+        Flag::Netfilter => "set bridge netfilter of",
+        Flag::AddressGeneration => "set IPv6 address generation of",
+        Flag::RouterAdvertisements => "set IPv6 router advertisements of",
+        Flag::RoutesLoopback => "set routing of loopback addresses of",
+        Flag::IgnoreIpv4 => "set ARP and reverse path filter of",
+        Flag::StrictSources => "set the reverse path filter of",
+        Flag::Offloads => "set transmit offloads of",
+        Flag::Learning => "set learning of",
+        Flag::Flood => "set flooding of",
+        Flag::Isolated => "set isolation of",
+        Flag::Hairpin => "set hairpin of",
+        Flag::ArpProxy => "set proxy ARP of",
     }
 }
 
@@ -327,40 +270,22 @@ impl fmt::Display for Change {
             Self::UpdateVxlan { link, from, to, .. } => write!(f, "{link}: {from} -> {to}"),
             Self::Delete { link } => write!(f, "delete {link}"),
             Self::Mark { link, mark } => write!(f, "{link}: set alias {mark}"),
-            Self::SetMac {
-                link,
-                from: Some(from),
-                to,
-            } => write!(f, "{link}: MAC {from} -> {to}"),
-            Self::SetMac {
-                link,
-                from: None,
-                to,
-            } => write!(f, "{link}: MAC -> {to}"),
+            Self::SetMac { link, from, to } => match from {
+                Some(from) => write!(f, "{link}: MAC {from} -> {to}"),
+                None => write!(f, "{link}: MAC -> {to}"),
+            },
             Self::SetMtu { link, from, to } => write!(f, "{link}: MTU {from} -> {to}"),
-            Self::Join {
-                link,
-                bridge,
-                from: None,
-            } => write!(f, "{link}: join bridge {bridge}"),
-            Self::Join {
-                link,
-                bridge,
-                from: Some(old),
-            } => {
-                write!(f, "{link}: move from {old} to bridge {bridge}")
-            }
+            Self::Join { link, bridge, from } => match from {
+                Some(old) => write!(f, "{link}: move from {old} to bridge {bridge}"),
+                None => write!(f, "{link}: join bridge {bridge}"),
+            },
             Self::Leave { link, bridge } => write!(f, "{link}: leave bridge {bridge}"),
-            Self::Set {
-                link,
-                flag: Flag::Up,
-                on,
-            } => {
-                write!(f, "{link}: {}", if *on { "up" } else { "down" })
-            }
-            Self::Set { link, flag, on } => {
-                write!(f, "{link}: {flag} {}", if *on { "on" } else { "off" })
-            }
+            Self::Set { link, flag, on } => match (flag, on) {
+                (Flag::Up, true) => write!(f, "{link}: up"),
+                (Flag::Up, false) => write!(f, "{link}: down"),
+                (_, true) => write!(f, "{link}: {flag} on"),
+                (_, false) => write!(f, "{link}: {flag} off"),
+            },
             Self::AddAddress { link, address } => write!(f, "{link}: add address {address}"),
             Self::RemoveAddress { link, address } => write!(f, "{link}: remove address {address}"),
         }

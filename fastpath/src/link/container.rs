@@ -7,8 +7,9 @@
 //!            routes: the range, 224.0.0.0/4, optionally default
 //! ```
 
-use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
 
 use crate::MacAddr;
 use crate::error::Error;
@@ -87,34 +88,20 @@ impl ContainerLink {
     /// constraint.
     pub(crate) fn port(&self) -> Result<PortId, Error> {
         let port = PortId::new(&self.id, &self.ifname)?;
-        let object = || format!("attachment of {port}");
+        let refuse = |cause: String| Err(Error::refused(format!("attachment of {port}"), cause));
         if self.mac.is_multicast() {
-            return Err(Error::refused(
-                object(),
-                format!("{} is a multicast MAC address", self.mac),
-            ));
+            return refuse(format!("{} is a multicast MAC address", self.mac));
         }
         if self.addresses.len() > 16 {
-            return Err(Error::refused(
-                object(),
-                "too many IP addresses; the limit is 16",
-            ));
+            return refuse("too many IP addresses; the limit is 16".to_owned());
         }
         if !(576..=65_535).contains(&self.mtu) {
-            return Err(Error::refused(
-                object(),
-                format!("MTU {} is not between 576 and 65535", self.mtu),
-            ));
+            return refuse(format!("MTU {} is not between 576 and 65535", self.mtu));
         }
-        if let Some(bad) = self
-            .addresses
-            .iter()
-            .find(|net| net.addr().is_multicast() || net.addr().is_unspecified())
-        {
-            return Err(Error::refused(
-                object(),
-                format!("{bad} is not a unicast address"),
-            ));
+        for net in &self.addresses {
+            if net.addr().is_multicast() || net.addr().is_unspecified() {
+                return refuse(format!("{net} is not a unicast address"));
+            }
         }
         Ok(port)
     }

@@ -4,8 +4,8 @@
 //!   container links          bridge `weft`               sleeve pair
 //!   eth0 <-> wv... ----port--[ MAC, MTU,   ]--isolated-- weft-sl <-> weft-io   the router captures
 //!   eth0 <-> wv... ----port--[ addresses   ]  ports                            and injects here
-//!                   (learn)  [ ARP entries ]--isolated-- weft-vx, weft-v6      the kernel sends VXLAN (see `vxlan`)
-//!                                             (do not learn)
+//!                   (learn)  [ ARP entries ]--isolated-- weft-vx, weft-v6      the kernel sends
+//!                                             (do not learn)                   VXLAN
 //! ```
 //!
 //! [`Desired::links`] returns the interfaces in creation order, and [`Desired::fdb`] the FDB and
@@ -111,10 +111,8 @@ impl Desired {
         }
         if let Some(vxlan) = &self.vxlan {
             for underlay in self.underlays() {
-                links.push((
-                    self.bridge.vxlan(underlay),
-                    self.vxlan_link(vxlan, underlay),
-                ));
+                let device = self.vxlan_link(vxlan, underlay);
+                links.push((self.bridge.vxlan(underlay), device));
             }
         }
         for (id, port) in &self.ports {
@@ -151,14 +149,12 @@ impl Desired {
             return fdb;
         }
         let by_sleeve = |(id, remote): (RemoteId, &Remote)| {
-            (
-                id,
-                Remote {
-                    allows_fastpath: false,
-                    uplink: Some(Uplink::Sleeve),
-                    ..remote.clone()
-                },
-            )
+            let remote = Remote {
+                allows_fastpath: false,
+                uplink: Some(Uplink::Sleeve),
+                ..remote.clone()
+            };
+            (id, remote)
         };
         let remotes: Vec<(RemoteId, Remote)> = remotes.map(by_sleeve).collect();
         Fdb::of(
@@ -167,16 +163,15 @@ impl Desired {
         )
     }
 
+    /// Returns an interface with our mark and MTU, and no other properties.
     fn ours(&self, kind: Kind, role: Role) -> Link {
+        let mark = Mark {
+            bridge: self.bridge.clone(),
+            role,
+        };
         Link {
             mtu: self.mtu,
-            ..Link::new(
-                kind,
-                Owner::Ours(Mark {
-                    bridge: self.bridge.clone(),
-                    role,
-                }),
-            )
+            ..Link::new(kind, Owner::Ours(mark))
         }
     }
 
@@ -192,26 +187,21 @@ impl Desired {
     /// link-local address. The kernel needs it to send neighbour solicitations when it forwards
     /// packets or checks a neighbour's reachability.
     fn bridge_addresses(&self) -> BTreeSet<IpNet> {
-        let link_local = Ipv6Net::new_assert(self.mac.link_local(), 64);
-        let needed = self.addresses.iter().any(|net| net.addr().is_ipv6());
-        let more = [probe_address()]
-            .into_iter()
-            .chain(needed.then_some(link_local.into()));
-        self.addresses.iter().copied().chain(more).collect()
+        let mut addresses = self.addresses.clone();
+        addresses.insert(Ipv4Net::from(PROBE_ADDRESS).into());
+        if self.addresses.iter().any(|net| net.addr().is_ipv6()) {
+            addresses.insert(Ipv6Net::new_assert(self.mac.link_local(), 64).into());
+        }
+        addresses
     }
 
     /// Returns the desired VXLAN device for one underlay.
     fn vxlan_link(&self, vxlan: &Vxlan, underlay: Underlay) -> Link {
-        let mark = Mark {
-            bridge: self.bridge.clone(),
-            role: Role::Vxlan(underlay),
-        };
         Link {
             mac: Some(vxlan.mac),
-            mtu: self.mtu,
             bridge: Some(self.bridge.to_string()),
             flags: Flag::of_uplink(),
-            ..Link::new(Kind::Vxlan(vxlan.settings(underlay)), Owner::Ours(mark))
+            ..self.ours(Kind::Vxlan(vxlan.settings(underlay)), Role::Vxlan(underlay))
         }
     }
 
@@ -227,11 +217,13 @@ impl Desired {
             (Flag::RouterAdvertisements, false),
             (Flag::Up, true),
         ]);
-        flags.extend(self.routes_loopback.then_some((Flag::RoutesLoopback, true)));
-        flags.extend(
-            (self.answers_without_route() || self.has_egress)
-                .then_some((Flag::StrictSources, false)),
-        );
+        // Unless Weft needs them, these two sysctls keep whatever value they have.
+        if self.routes_loopback {
+            flags.insert(Flag::RoutesLoopback, true);
+        }
+        if self.answers_without_route() || self.has_egress {
+            flags.insert(Flag::StrictSources, false);
+        }
         Link {
             mac: Some(self.mac),
             flags,
@@ -291,9 +283,4 @@ impl ContainerPort {
             ..Link::new(Kind::Veth { peer: None }, Owner::Ours(mark))
         }
     }
-}
-
-/// Returns [`PROBE_ADDRESS`] as a /32.
-fn probe_address() -> IpNet {
-    Ipv4Net::from(PROBE_ADDRESS).into()
 }

@@ -4,12 +4,14 @@
 //! derived from that. The uplinks do not learn, so this host can change the datapath to a peer
 //! without coordination.
 //!
-//! | for each | bridge FDB | VXLAN FDB | neighbour table of the bridge |
-//! |---|---|---|---|
-//! | endpoint on fastpath | its MAC → VXLAN device | its MAC → the peer's VTEP | its IPv4 addresses → its MAC |
-//! | other endpoint | its MAC → sleeve port | | the same |
-//! | peer that allows fastpath | MAC of its VXLAN device → ours | that MAC → the peer's VTEP | |
-//! | peer on fastpath with endpoints | | flood entry → the peer's VTEP | |
+//! | for each | bridge FDB | VXLAN FDB |
+//! |---|---|---|
+//! | endpoint on fastpath | its MAC → VXLAN device | its MAC → the peer's VTEP |
+//! | other endpoint | its MAC → sleeve port | |
+//! | peer that allows fastpath | MAC of its VXLAN device → ours | that MAC → the peer's VTEP |
+//! | peer on fastpath with endpoints | | flood entry → the peer's VTEP |
+//!
+//! The bridge's neighbour table also maps the IPv4 addresses of every endpoint to its MAC.
 //!
 //! The FDB entries of endpoints are *dynamic*: they age like learned ones, so they must be
 //! refreshed ([`KernelEntries::refresh`](crate::KernelEntries::refresh)). After five minutes
@@ -255,12 +257,15 @@ impl Fdb {
         let socket = remote.socket();
         let device = MacAddr::vxlan_of(id.0);
         let our_device = own.and_then(MacAddr::vxlan_beside_bridge);
+        // Probes go to this MAC address. It has only 32 bits of the peer name, so it may collide.
         let is_taken = our_device == Some(device) || self.ports.contains_key(&device);
         if remote.allows_fastpath && socket.is_some() && !is_taken {
             self.forward_to(device, socket);
         }
-        self.floods
-            .extend(socket.filter(|_| remote.is_flooded_by(Uplink::Fastpath)));
+        if remote.is_flooded_by(Uplink::Fastpath) {
+            self.floods.extend(socket);
+        }
+
         let fastpath = socket.filter(|_| remote.uplink == Some(Uplink::Fastpath));
         for (mac, addresses) in &remote.endpoints {
             if !mac.may_be_endpoint() || own == Some(*mac) || self.ports.contains_key(mac) {
@@ -278,13 +283,13 @@ impl Fdb {
     /// Adds the FDB entries that forward frames for `mac` to the VTEP `host`. If `host` is `None`,
     /// the frames go to the sleeve port.
     fn forward_to(&mut self, mac: MacAddr, host: Option<SocketAddr>) {
-        let port = host.map_or(UplinkPort::Sleeve, |to| {
-            UplinkPort::Vxlan(Underlay::of(to.ip()))
-        });
-        self.ports.insert(mac, port);
-        if let Some(to) = host {
-            self.hosts.insert((Underlay::of(to.ip()), mac), to);
-        }
+        let Some(to) = host else {
+            self.ports.insert(mac, UplinkPort::Sleeve);
+            return;
+        };
+        let underlay = Underlay::of(to.ip());
+        self.ports.insert(mac, UplinkPort::Vxlan(underlay));
+        self.hosts.insert((underlay, mac), to);
     }
 
     /// Returns all entries in a safe order for writing: VXLAN FDB entries come before bridge FDB
@@ -314,6 +319,7 @@ impl Fdb {
                 .entries()
                 .filter(|entry| !self.contains(entry))
                 .collect(),
+            // In reverse, so that a bridge FDB entry goes before the VTEP that it relies on.
             removals: self
                 .entries()
                 .rev()
@@ -343,23 +349,31 @@ impl Fdb {
 
     /// Removes the entries with a key that `newer` has too.
     pub fn forget(&mut self, newer: &Self) {
-        newer.entries().for_each(|entry| self.remove_key_of(&entry));
+        for entry in newer.entries() {
+            self.remove_key_of(&entry);
+        }
     }
 
     /// Returns the entries with a key that `newer` lacks.
     #[must_use]
     pub fn without(&self, newer: &Self) -> Self {
         let mut rest = Self::default();
-        self.entries()
-            .filter(|entry| !newer.has_key_of(entry))
-            .for_each(|entry| rest.insert(entry));
+        for entry in self.entries() {
+            if !newer.has_key_of(&entry) {
+                rest.insert(entry);
+            }
+        }
         rest
     }
 
     /// Applies writes and removals as the kernel does.
     pub fn apply(&mut self, changes: &EntryChanges) {
-        changes.writes.iter().for_each(|entry| self.insert(*entry));
-        changes.removals.iter().for_each(|entry| self.remove(entry));
+        for entry in &changes.writes {
+            self.insert(*entry);
+        }
+        for entry in &changes.removals {
+            self.remove(entry);
+        }
     }
 
     /// Whether there is an entry with the same key, whatever its value.
@@ -375,10 +389,10 @@ impl Fdb {
     /// Inserts an entry, replacing one with the same key.
     pub(crate) fn insert(&mut self, entry: Entry) {
         match entry {
-            Entry::Host { underlay, mac, to } => self.hosts.extend([((underlay, mac), to)]),
-            Entry::Flood { to } => self.floods.extend([to]),
-            Entry::Port { mac, port } => self.ports.extend([(mac, port)]),
-            Entry::Neighbour { address, mac } => self.neighbours.extend([(address, mac)]),
+            Entry::Host { underlay, mac, to } => _ = self.hosts.insert((underlay, mac), to),
+            Entry::Flood { to } => _ = self.floods.insert(to),
+            Entry::Port { mac, port } => _ = self.ports.insert(mac, port),
+            Entry::Neighbour { address, mac } => _ = self.neighbours.insert(address, mac),
         }
     }
 
@@ -391,34 +405,21 @@ impl Fdb {
 
     fn remove_key_of(&mut self, entry: &Entry) {
         match entry {
-            Entry::Host { underlay, mac, .. } => self.hosts.remove(&(*underlay, *mac)).is_some(),
-            Entry::Flood { to } => self.floods.remove(to),
-            Entry::Port { mac, .. } => self.ports.remove(mac).is_some(),
-            Entry::Neighbour { address, .. } => self.neighbours.remove(address).is_some(),
-        };
+            Entry::Host { underlay, mac, .. } => _ = self.hosts.remove(&(*underlay, *mac)),
+            Entry::Flood { to } => _ = self.floods.remove(to),
+            Entry::Port { mac, .. } => _ = self.ports.remove(mac),
+            Entry::Neighbour { address, .. } => _ = self.neighbours.remove(address),
+        }
     }
 
     /// Keeps only the entries that satisfy `keep`.
     pub(crate) fn retain(&mut self, keep: impl Fn(&Entry) -> bool) {
-        self.hosts.retain(|&(underlay, mac), to| {
-            keep(&Entry::Host {
-                underlay,
-                mac,
-                to: *to,
-            })
-        });
-        self.floods.retain(|to| keep(&Entry::Flood { to: *to }));
-        self.ports.retain(|mac, port| {
-            keep(&Entry::Port {
-                mac: *mac,
-                port: *port,
-            })
-        });
-        self.neighbours.retain(|address, mac| {
-            keep(&Entry::Neighbour {
-                address: *address,
-                mac: *mac,
-            })
-        });
+        self.hosts
+            .retain(|&(underlay, mac), &mut to| keep(&Entry::Host { underlay, mac, to }));
+        self.floods.retain(|&to| keep(&Entry::Flood { to }));
+        self.ports
+            .retain(|&mac, &mut port| keep(&Entry::Port { mac, port }));
+        self.neighbours
+            .retain(|&address, &mut mac| keep(&Entry::Neighbour { address, mac }));
     }
 }

@@ -31,12 +31,9 @@ impl Plan {
     pub fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.links.iter().map(ToString::to_string).collect();
         lines.extend(self.entries.writes.iter().map(ToString::to_string));
-        lines.extend(
-            self.entries
-                .removals
-                .iter()
-                .map(|entry| format!("remove: {entry}")),
-        );
+        for entry in &self.entries.removals {
+            lines.push(format!("remove: {entry}"));
+        }
         lines
     }
 }
@@ -68,12 +65,10 @@ pub(crate) fn link_changes(
 ) -> Result<(Vec<Change>, Actual), Error> {
     let bridge = &desired.bridge;
     let fixed = [bridge.to_string(), bridge.sleeve_port(), bridge.capture()];
-    for (name, link) in desired
-        .links()
-        .iter()
-        .filter(|(name, _)| fixed.contains(name))
-    {
-        check(name, link, &actual)?;
+    for (name, link) in desired.links() {
+        if fixed.contains(&name) {
+            check(&name, &link, &actual)?;
+        }
     }
 
     let mut planner = Planner {
@@ -84,30 +79,10 @@ pub(crate) fn link_changes(
     planner.clear_vxlan(desired);
     planner.clear_unfinished(desired);
     for (name, wanted) in desired.links() {
-        let exists = planner.model.links.contains_key(&name);
-        match &wanted.kind {
-            Kind::Bridge if !exists => planner.push(Change::CreateBridge {
-                link: name.clone(),
-                mac: desired.mac,
-            }),
-            Kind::Veth { peer: Some(peer) } if !exists => {
-                planner.push(Change::CreatePair {
-                    link: name.clone(),
-                    peer: peer.clone(),
-                });
-            }
-            Kind::Vxlan(settings) if !exists => {
-                if let (Some(underlay), Some(mac)) = (bridge.underlay_of(&name), wanted.mac) {
-                    planner.push(Change::CreateVxlan {
-                        link: name.clone(),
-                        underlay,
-                        settings: *settings,
-                        mac,
-                    });
-                }
-            }
-            Kind::Bridge | Kind::Veth { .. } | Kind::Vxlan(_) | Kind::Other(_) => {}
+        if !planner.model.links.contains_key(&name) {
+            planner.create(desired, &name, &wanted);
         }
+        // A foreign interface with the name of a VXLAN device or a host veth is left alone.
         if check(&name, &wanted, &planner.model).is_ok() {
             planner.refine(&name, &wanted);
         }
@@ -142,10 +117,9 @@ pub(crate) fn entry_changes(desired: &Desired, actual: &Actual) -> EntryChanges 
 /// underlay.
 pub fn obstacles(desired: &Desired, actual: &Actual) -> BTreeMap<Underlay, Error> {
     let obstacle = |(name, wanted): (String, Link)| {
-        Some((
-            desired.bridge.underlay_of(&name)?,
-            check(&name, &wanted, actual).err()?,
-        ))
+        let underlay = desired.bridge.underlay_of(&name)?;
+        let conflict = check(&name, &wanted, actual).err()?;
+        Some((underlay, conflict))
     };
     desired.links().into_iter().filter_map(obstacle).collect()
 }
@@ -198,10 +172,39 @@ impl Planner {
         self.changes.push(change);
     }
 
+    /// Creates a missing interface, unless it is a host veth.
+    fn create(&mut self, desired: &Desired, name: &str, wanted: &Link) {
+        let link = name.to_owned();
+        match &wanted.kind {
+            Kind::Bridge => self.push(Change::CreateBridge {
+                link,
+                mac: desired.mac,
+            }),
+            Kind::Veth { peer: Some(peer) } => self.push(Change::CreatePair {
+                link,
+                peer: peer.clone(),
+            }),
+            Kind::Vxlan(settings) => {
+                if let Some(underlay) = desired.bridge.underlay_of(name)
+                    && let Some(mac) = wanted.mac
+                {
+                    self.push(Change::CreateVxlan {
+                        link,
+                        underlay,
+                        settings: *settings,
+                        mac,
+                    });
+                }
+            }
+            Kind::Veth { peer: None } | Kind::Other(_) => {}
+        }
+    }
+
     /// Deletes the sleeve veth pair if it is no longer desired, or if either end was renamed or
     /// moved to another namespace.
     fn clear_sleeve(&mut self, desired: &Desired) {
-        let (port, capture) = (desired.bridge.sleeve_port(), desired.bridge.capture());
+        let port = desired.bridge.sleeve_port();
+        let capture = desired.bridge.capture();
         for (end, other) in [(&port, &capture), (&capture, &port)] {
             let Some(link) = self.model.links.get(end) else {
                 continue;
@@ -225,9 +228,8 @@ impl Planner {
             let Kind::Vxlan(existing) = &found.kind else {
                 continue;
             };
-            let keep = wanted.get(&link).is_some_and(
-                |wanted| matches!(&wanted.kind, Kind::Vxlan(settings) if existing.can_become(settings)),
-            );
+            let kind = wanted.get(&link).map(|wanted| &wanted.kind);
+            let keep = matches!(kind, Some(Kind::Vxlan(settings)) if existing.can_become(settings));
             if found.owner.is_of(&desired.bridge) && !keep {
                 self.push(Change::Delete { link });
             }
@@ -240,8 +242,8 @@ impl Planner {
         let wanted: BTreeSet<String> = desired.links().into_iter().map(|(name, _)| name).collect();
         let unfinished = |name: &String, link: &Link| {
             let joined = link.bridge.as_deref() == Some(desired.bridge.as_str());
-            let is_half = matches!(link.kind, Kind::Veth { .. }) && link.owner == Owner::Unmarked;
-            joined && is_half && !wanted.contains(name)
+            let is_veth = matches!(link.kind, Kind::Veth { .. });
+            joined && is_veth && link.owner == Owner::Unmarked && !wanted.contains(name)
         };
         let links = self
             .model
@@ -259,13 +261,17 @@ impl Planner {
             return;
         };
         let link = name.to_owned();
-        if let (Owner::Ours(mark), true) = (&wanted.owner, found.owner != wanted.owner) {
+        if let Owner::Ours(mark) = &wanted.owner
+            && found.owner != wanted.owner
+        {
             self.push(Change::Mark {
                 link: link.clone(),
                 mark: mark.clone(),
             });
         }
-        if let (Some(to), true) = (wanted.mac, wanted.mac.is_some() && found.mac != wanted.mac) {
+        if let Some(to) = wanted.mac
+            && found.mac != wanted.mac
+        {
             self.push(Change::SetMac {
                 link: link.clone(),
                 from: found.mac,
@@ -280,8 +286,12 @@ impl Planner {
             });
         }
         self.update_vxlan(name, wanted, &found.kind);
+
+        // Joining a bridge resets the port flags, so they come after it. `Up` comes last of all.
         self.set_flags(name, wanted, |flag| !flag.is_of_port() && flag != Flag::Up);
-        if let (Some(bridge), true) = (&wanted.bridge, found.bridge != wanted.bridge) {
+        if let Some(bridge) = &wanted.bridge
+            && found.bridge != wanted.bridge
+        {
             self.push(Change::Join {
                 link: link.clone(),
                 bridge: bridge.clone(),

@@ -11,7 +11,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::{HOP_BY_HOP, IGMP, IPV4, IPV6, Interest, Report, igmp_query, listed_groups, mld_query};
 use crate::MacAddr;
-use crate::io::bpf::{BYTE_AT, EQUAL, RETURN, SHORT_AT, step};
+use crate::io::bpf::{ACCEPT, BYTE_AT, DROP, EQUAL, SHORT_AT, step};
 use crate::io::sys;
 use crate::names::BridgeName;
 
@@ -23,6 +23,25 @@ const STATISTICS: i32 = 6;
 const BUFFER: usize = 2 << 20;
 /// The maximum number of frames that one call reads.
 const BATCH: usize = 256;
+
+/// Returns a BPF program that accepts IGMP, and IPv6 with hop-by-hop options, which includes MLD.
+fn igmp_or_hop_by_hop() -> [libc::sock_filter; 9] {
+    // The offsets of these fields in an Ethernet frame.
+    const ETHER_TYPE: u32 = 12;
+    const IPV4_PROTOCOL: u32 = 23;
+    const IPV6_NEXT_HEADER: u32 = 20;
+    [
+        step(SHORT_AT, 0, 0, ETHER_TYPE),
+        step(EQUAL, 0, 2, IPV4.into()),
+        step(BYTE_AT, 0, 0, IPV4_PROTOCOL),
+        step(EQUAL, 3, 4, IGMP.into()),
+        step(EQUAL, 0, 3, IPV6.into()),
+        step(BYTE_AT, 0, 0, IPV6_NEXT_HEADER),
+        step(EQUAL, 0, 1, HOP_BY_HOP.into()),
+        ACCEPT,
+        DROP,
+    ]
+}
 
 /// Receives the reports that reach the host through its bridge. They have passed anti-spoofing, so
 /// their source is true.
@@ -45,18 +64,7 @@ impl ReportSocket {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let reports = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
         let queries = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
-        let igmp_or_hop_by_hop = [
-            step(SHORT_AT, 0, 0, 12),
-            step(EQUAL, 0, 2, IPV4.into()),
-            step(BYTE_AT, 0, 0, 23),
-            step(EQUAL, 3, 4, IGMP.into()),
-            step(EQUAL, 0, 3, IPV6.into()),
-            step(BYTE_AT, 0, 0, 20),
-            step(EQUAL, 0, 1, HOP_BY_HOP.into()),
-            step(RETURN, 0, 0, u32::MAX),
-            step(RETURN, 0, 0, 0),
-        ];
-        sys::filter(&reports, &igmp_or_hop_by_hop)?;
+        sys::filter(&reports, &igmp_or_hop_by_hop())?;
         // This fails in a user namespace, which then keeps the default size.
         let _ = setsockopt(&reports, sockopt::RcvBufForce, &BUFFER);
         let ifindex = sys::index(reports.as_fd(), &bridge.to_string())?;
@@ -118,11 +126,8 @@ impl ReportSocket {
     /// # Errors
     /// Fails if the host veth does not exist or is down.
     pub fn query(&self, host_veth: &str) -> io::Result<()> {
-        sys::bind_packet(
-            self.queries.as_fd(),
-            sys::index(self.queries.as_fd(), host_veth)?,
-            0,
-        )?;
+        let ifindex = sys::index(self.queries.as_fd(), host_veth)?;
+        sys::bind_packet(self.queries.as_fd(), ifindex, 0)?;
         // Binding to an interface that is down leaves an error, which the next frame for another
         // interface would get.
         nix::sys::socket::getsockopt(&self.queries, sockopt::SocketError)?;

@@ -1,8 +1,8 @@
 //! Tests the frames that the router captures and injects on the sleeve pair.
 //!
 //! ```text
-//! c1 eth0 -- weft -- weft-sl <-> weft-io ==[ wire, in this test ]== weft-io <-> weft-sl -- weft -- eth0 c2
-//!            host 1                                                             host 2
+//! c1 eth0 -- weft -- weft-sl <-> weft-io ==[ wire ]== weft-io <-> weft-sl -- weft -- eth0 c2
+//!            host 1                     in this test                         host 2
 //! ```
 
 use std::io::{Read, Write};

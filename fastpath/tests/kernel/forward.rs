@@ -1,8 +1,8 @@
 //! Tests FORWARD chains that drop, on both iptables backends, with and without our rules.
 //!
 //! ```text
-//!  c1 10.32.0.1 -- weft 10.32.0.254 (host, br_netfilter on) u0 192.0.2.1/24 -- p0 192.0.2.2/24 (world)
-//!  c2 10.32.0.2 --/
+//!  c1 10.32.0.1 -- weft 10.32.0.254 (host) u0 192.0.2.1/24 -- p0 192.0.2.2/24 (world)
+//!  c2 10.32.0.2 --/                 br_netfilter on
 //! ```
 
 use std::time::Duration;

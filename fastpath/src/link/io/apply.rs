@@ -30,7 +30,7 @@ use crate::vxlan::io::device;
 const LEARNED_LIMIT: u32 = 65_536;
 
 /// `IPV4_DEVCONF_RP_FILTER`.
-pub(super) const RP_FILTER: u16 = 8;
+const RP_FILTER: u16 = 8;
 /// `IPV4_DEVCONF_ROUTE_LOCALNET`.
 const ROUTE_LOCALNET: u16 = 26;
 /// `IPV4_DEVCONF_ARP_NOTIFY`.
@@ -38,52 +38,21 @@ pub(super) const ARP_NOTIFY: u16 = 22;
 
 /// Applies one change.
 pub(crate) async fn apply(kernel: &Kernel, change: &Change) -> Result<(), Error> {
-    let object = change.link();
-    let failed = |error: io::Error| Error::kernel(object, change.operation(), &error);
-    let done = if let Change::Set {
-        flag: Flag::Offloads,
-        link,
-        on,
-    } = change
-    {
-        offload::write(kernel.socket()?, link, *on).map_err(failed)
-    } else if let Change::Set {
-        flag: Flag::RouterAdvertisements,
-        link,
-        on,
-    } = change
-    {
-        accept_advertisements(link, *on).map_err(failed)
-    } else {
-        if let Change::Set {
-            flag: Flag::Netfilter,
-            on: true,
-            ..
-        } = change
-        {
-            check_bridge_netfilter()?;
-        }
-        if let Change::SetMac { link, .. } = change {
-            // Enable unsolicited neighbour advertisements. Without them, IPv6 neighbours keep using
-            // the old MAC address for up to half a minute.
-            let _ = settings::write(kernel, &format!("net/ipv6/conf/{link}/ndisc_notify"), 1).await;
-        }
-        request(kernel, change).await
-    };
-    match done {
-        Err(error) if error.is(already(change)) => Ok(()),
+    match execute(kernel, change).await {
+        Err(error) if error.is(harmless_errnos(change)) => Ok(()),
         done => done,
     }
 }
 
 /// Returns the errno values that mean that the change was already in effect.
-fn already(change: &Change) -> &'static [i32] {
+fn harmless_errnos(change: &Change) -> &'static [i32] {
     match change {
         Change::CreateBridge { .. } | Change::CreatePair { .. } | Change::AddAddress { .. } => {
             &[libc::EEXIST]
         }
         Change::Delete { .. } | Change::Leave { .. } => &[libc::ENODEV],
         Change::RemoveAddress { .. } => &[libc::EADDRNOTAVAIL, libc::ENODEV],
+        // An interface without IPv6 has neither of these two settings.
         Change::Set {
             flag: Flag::AddressGeneration,
             on: false,
@@ -106,17 +75,16 @@ fn already(change: &Change) -> &'static [i32] {
     }
 }
 
-/// Sends the netlink request for a change.
-async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
-    let (link, operation) = (change.link(), change.operation());
+async fn execute(kernel: &Kernel, change: &Change) -> Result<(), Error> {
+    let link = change.link();
+    let operation = change.operation();
+    let failed = |error: io::Error| Error::kernel(link, operation, &error);
     let create = |message| ask(link, operation, kernel.handle.link().add(message).execute());
     let set = |message| {
-        ask(
-            link,
-            operation,
-            kernel.handle.link().change(message).execute(),
-        )
+        let request = kernel.handle.link().change(message).execute();
+        ask(link, operation, request)
     };
+
     match change {
         Change::CreateBridge { mac, .. } => create(bridge(link, *mac)).await,
         Change::CreatePair { peer, .. } => {
@@ -128,7 +96,11 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
             mac,
             ..
         } => match create(device::create(link, *underlay, settings, *mac)).await {
-            Err(error) if error.is(&[libc::EEXIST]) && kernel.link(link).await?.is_none() => {
+            Err(error) if error.is(&[libc::EEXIST]) => {
+                // Either the name exists, or another device has the same VNI and port.
+                if kernel.link(link).await?.is_some() {
+                    return Ok(());
+                }
                 let found = format!(
                     "another VXLAN device with VNI {} on UDP port {}",
                     settings.vni, settings.port
@@ -138,7 +110,6 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
                     found,
                 })
             }
-            Err(error) if error.is(&[libc::EEXIST]) => Ok(()),
             done => done,
         },
         Change::Delete { .. } => removal::one(kernel, link).await,
@@ -154,9 +125,25 @@ async fn request(kernel: &Kernel, change: &Change) -> Result<(), Error> {
         }
         Change::Leave { .. } => set(named(link).nocontroller().build()).await,
         Change::Mark { mark, .. } => set(named(link).alias(mark.to_string()).build()).await,
-        Change::SetMac { to, .. } => set(named(link).address(to.octets().to_vec()).build()).await,
+        Change::SetMac { to, .. } => {
+            // Enable unsolicited neighbour advertisements. Without them, IPv6 neighbours keep using
+            // the old MAC address for up to half a minute.
+            let _ = settings::write(kernel, &format!("net/ipv6/conf/{link}/ndisc_notify"), 1).await;
+            set(named(link).address(to.octets().to_vec()).build()).await
+        }
         Change::SetMtu { to, .. } => set(named(link).mtu(*to).build()).await,
-        Change::Set { flag, on, .. } => set(flag_message(link, *flag, *on)).await,
+        Change::Set { flag, on, .. } => {
+            if *flag == Flag::Offloads {
+                return offload::write(kernel.socket()?, link, *on).map_err(failed);
+            }
+            if *flag == Flag::RouterAdvertisements {
+                return accept_advertisements(link, *on).map_err(failed);
+            }
+            if *flag == Flag::Netfilter && *on {
+                check_bridge_netfilter()?;
+            }
+            set(flag_message(link, *flag, *on)).await
+        }
         Change::UpdateVxlan { underlay, to, .. } => {
             set(device::change(link, *underlay, to).build()).await
         }
@@ -241,9 +228,8 @@ pub(super) fn address_generation(on: bool) -> LinkAttribute {
     } else {
         In6AddrGenMode::None
     };
-    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(
-        mode,
-    )])])
+    let ipv6 = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(mode)]);
+    LinkAttribute::AfSpecUnspec(vec![ipv6])
 }
 
 /// Returns the message that adds an IP address and marks it as Weft's. Send it with
@@ -298,13 +284,9 @@ async fn add_address(kernel: &Kernel, link: &str, index: u32, address: IpNet) ->
         .add(index, address.addr(), address.prefix_len())
         .replace();
     *request.message_mut() = marked_address(index, address);
-    ask(
-        &format!("address {address} on {link}"),
-        "add",
-        request.execute(),
-    )
-    .await
-    .map_err(explain_address)
+    let object = format!("address {address} on {link}");
+    let result = ask(&object, "add", request.execute()).await;
+    result.map_err(explain_address)
 }
 
 /// Removes an address.
@@ -325,18 +307,11 @@ pub(crate) async fn remove_address(
 /// Looks up the ifindex of the interface `name`. A missing interface is reported as a failure of
 /// `change`.
 async fn index(kernel: &Kernel, name: &str, change: &Change) -> Result<u32, Error> {
-    let gone = || {
-        Error::kernel(
-            change.link(),
-            change.operation(),
-            &io::Error::from_raw_os_error(libc::ENODEV),
-        )
+    let Some(link) = kernel.link(name).await? else {
+        let gone = io::Error::from_raw_os_error(libc::ENODEV);
+        return Err(Error::kernel(change.link(), change.operation(), &gone));
     };
-    kernel
-        .link(name)
-        .await?
-        .map(|link| link.header.index)
-        .ok_or_else(gone)
+    Ok(link.header.index)
 }
 
 /// Sets `accept_ra` through `/proc/sys`, because netlink cannot write it.

@@ -3,8 +3,9 @@
 //! ```text
 //! 1  check that both descriptors belong to one network namespace, and not to the host's
 //! 2  check that our bridge exists, and that the name of the host veth is free or ours
-//! 3  one batch on the host: create the veth pair and set the host veth up. The host veth starts as a bridge port,
-//!    and the other end starts in the container with its final name, MAC address and MTU
+//! 3  one batch on the host: create the veth pair and set the host veth up. The host veth starts
+//!    as a bridge port, and the other end starts in the container with its final name, MAC address
+//!    and MTU
 //! 4  one batch in the container: addresses, up, routes
 //! 5  wait until the bridge port is forwarding, then send gratuitous ARP
 //! ```
@@ -144,20 +145,15 @@ impl Pair<'_> {
         let bridge_index = bridge_index(&before, host.bridge)?;
         let created = !self.reuse_existing(&before, &inside).await?;
         if created {
-            self.make(bridge_index).await?;
+            self.create(bridge_index).await?;
         }
         self.configure_inside(&inside, netlink, created).await?;
+
         let host_veth = &self.host_veth;
-        let gone = || {
-            Error::kernel(
-                host_veth,
-                "look up",
-                &io::Error::from_raw_os_error(libc::ENODEV),
-            )
+        let Some(port) = wait_until_forwarding(host.kernel, host_veth).await? else {
+            let gone = io::Error::from_raw_os_error(libc::ENODEV);
+            return Err(Error::kernel(host_veth, "look up", &gone));
         };
-        let port = wait_until_forwarding(host.kernel, host_veth)
-            .await?
-            .ok_or_else(gone)?;
         announce(&inside, self.link).await?;
         tokio::spawn(announce_again(inside, self.link.clone()));
         tracing::debug!(
@@ -174,7 +170,9 @@ impl Pair<'_> {
     /// an earlier container with the same ID. Fails if a foreign interface has the name of the host
     /// veth.
     async fn reuse_existing(&mut self, before: &Observed, inside: &Kernel) -> Result<bool, Error> {
-        let (host, link, host_veth) = (self.host, self.link, &self.host_veth);
+        let host = self.host;
+        let link = self.link;
+        let host_veth = &self.host_veth;
         let Some(near) = before.seen.get(host_veth) else {
             return Ok(false);
         };
@@ -187,12 +185,15 @@ impl Pair<'_> {
             mac: link.host_mac(),
             ..port.link(host.bridge, &self.port)
         };
+        // Plan first: that fails for a foreign interface, which must not be deleted below.
         let changes = plan::refine(host_veth, &wanted, &before.actual)?;
+
         let far = inside
             .link(&link.ifname)
             .await?
             .filter(observe::is_veth)
             .map(|far| observe::seen(&far));
+        // An ifindex is unique only within its namespace, so each end must name the other.
         let is_paired = far.is_some_and(|far| {
             near.namespace.is_some()
                 && far.namespace.is_some()
@@ -200,13 +201,8 @@ impl Pair<'_> {
                 && far.below == Some(near.index)
         });
         if !is_paired {
-            apply(
-                host.kernel,
-                &Change::Delete {
-                    link: host_veth.clone(),
-                },
-            )
-            .await?;
+            let link = host_veth.clone();
+            apply(host.kernel, &Change::Delete { link }).await?;
             return Ok(false);
         }
         for change in changes {
@@ -217,8 +213,9 @@ impl Pair<'_> {
     }
 
     /// Creates the veth pair, and configures the host veth to match [`ContainerPort::link`].
-    async fn make(&mut self, bridge_index: u32) -> Result<(), Error> {
-        let (link, host_veth) = (self.link, self.host_veth.as_str());
+    async fn create(&mut self, bridge_index: u32) -> Result<(), Error> {
+        let link = self.link;
+        let host_veth = self.host_veth.as_str();
         let mark = Mark {
             bridge: self.host.bridge.clone(),
             role: Role::Container(self.port.clone()),
@@ -235,19 +232,16 @@ impl Pair<'_> {
             "veth pair {host_veth} (host) and {} (container)",
             link.ifname
         );
+        let pair = NewLink(self.new_pair(bridge_index));
         let steps = vec![
-            Step::new(
-                both,
-                "create",
-                (
-                    NewLink(self.new_pair(bridge_index)),
-                    NLM_F_CREATE | NLM_F_EXCL,
-                ),
-            ),
+            Step::new(both, "create", (pair, NLM_F_CREATE | NLM_F_EXCL)),
+            // This precedes `up`, which would generate a link-local address. IPv6 may be disabled.
             Step::new(host_veth, "set up", (NewLink(no_addresses), 0))
                 .tolerating(libc::EAFNOSUPPORT),
             Step::new(host_veth, "set up", (NewLink(port), 0)),
         ];
+
+        // Record the pair beforehand, so that it is rolled back if the future is dropped.
         self.done.push(Change::CreatePair {
             link: host_veth.to_owned(),
             peer: link.ifname.clone(),
@@ -282,10 +276,10 @@ impl Pair<'_> {
             LinkAttribute::Mtu(link.mtu),
             LinkAttribute::Controller(bridge_index),
         ]);
-        near.attributes.extend(
-            link.host_mac()
-                .map(|mac| LinkAttribute::Address(mac.octets().to_vec())),
-        );
+        if let Some(mac) = link.host_mac() {
+            let address = LinkAttribute::Address(mac.octets().to_vec());
+            near.attributes.push(address);
+        }
         near
     }
 
@@ -297,7 +291,8 @@ impl Pair<'_> {
         netlink: OwnedFd,
         new: bool,
     ) -> Result<(), Error> {
-        let (link, name) = (self.link, self.link.ifname.as_str());
+        let link = self.link;
+        let name = link.ifname.as_str();
         let failed = |error: io::Error| Error::kernel(inner(name), "look up", &error);
         let index = sys::index(netlink.as_fd(), name).map_err(failed)?;
         // The IPv6 sysctls must be set before the interface is up. A failure to set them is not
@@ -325,6 +320,7 @@ impl Pair<'_> {
         }
         steps.extend(address_steps(link, index, &found));
         steps.extend([set_up(name), set_up("lo")]);
+        // The kernel accepts routes only on an interface that is up.
         steps.extend(routes?);
         Batches::through(netlink)
             .map_err(failed)?
@@ -343,12 +339,11 @@ impl Pair<'_> {
 /// Rolls back in a background task if the attach was cancelled.
 impl Drop for Pair<'_> {
     fn drop(&mut self) {
-        if let (false, Ok(runtime)) = (self.done.is_empty(), tokio::runtime::Handle::try_current())
+        if !self.done.is_empty()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(undo(
-                self.host.kernel.clone(),
-                std::mem::take(&mut self.done),
-            ));
+            let done = std::mem::take(&mut self.done);
+            runtime.spawn(undo(self.host.kernel.clone(), done));
         }
     }
 }
@@ -367,6 +362,7 @@ fn verify(
         ));
     }
     let failed = |error: io::Error| Error::kernel("container's namespace", "look up", &error);
+    // Two descriptors refer to one namespace if device and inode are equal (namespaces(7)).
     let identity = |descriptor: BorrowedFd<'_>| {
         fstat(descriptor)
             .map(|stat| (stat.st_dev, stat.st_ino))
@@ -425,11 +421,8 @@ pub(crate) async fn wait_until_forwarding(
 fn old_address_steps(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> Vec<Step> {
     let remove = |address: &IpNet| {
         let object = format!("address {address} on {}", inner(&link.ifname));
-        Step::new(
-            object,
-            "remove",
-            (DelAddress(apply::plain_address(index, *address)), 0),
-        )
+        let message = DelAddress(apply::plain_address(index, *address));
+        Step::new(object, "remove", (message, 0))
     };
     found
         .iter()
@@ -453,11 +446,8 @@ fn address_steps(link: &ContainerLink, index: u32, found: &BTreeSet<IpNet>) -> V
 }
 
 fn set_up(name: &str) -> Step {
-    Step::new(
-        inner(name),
-        "set up",
-        (NewLink(named(name).up().build()), 0),
-    )
+    let message = NewLink(named(name).up().build());
+    Step::new(inner(name), "set up", (message, 0))
 }
 
 /// Returns the steps that add all routes, the default ones last.
@@ -467,28 +457,20 @@ async fn route_steps(
     index: u32,
 ) -> Result<Vec<Step>, Error> {
     let mut steps = Vec::new();
-    if link
-        .addresses
-        .iter()
-        .any(|address| address.addr().is_ipv4())
-    {
+    if link.addresses.iter().any(|net| net.addr().is_ipv4()) {
         for (what, net) in GROUP_ROUTES {
-            steps.push(
-                add_route(what, index, (net.into(), None), NLM_F_EXCL).tolerating(libc::EEXIST),
-            );
+            // Another interface of the container may have the route already, and keeps it.
+            let step = add_route(what, index, (net.into(), None), NLM_F_EXCL);
+            steps.push(step.tolerating(libc::EEXIST));
         }
     }
-    for &(net, by) in &link.routes {
-        steps.push(add_route(
-            &format!("route to {net}"),
-            index,
-            (net, by),
-            NLM_F_REPLACE,
-        ));
+    for &(net, via) in &link.routes {
+        let what = format!("route to {net}");
+        steps.push(add_route(&what, index, (net, via), NLM_F_REPLACE));
     }
-    for &(net, by) in &link.default_routes {
+    for &(net, via) in &link.default_routes {
         if !has_other_default(inside, net, index).await? {
-            steps.push(add_route("default route", index, (net, by), NLM_F_REPLACE));
+            steps.push(add_route("default route", index, (net, via), NLM_F_REPLACE));
         }
     }
     Ok(steps)
@@ -508,36 +490,29 @@ async fn has_other_default(inside: &Kernel, net: IpNet, index: u32) -> Result<bo
         .any(|route| routes::is_default(route) && routes::interface(route) != Some(index)))
 }
 
-fn add_route(what: &str, index: u32, (net, by): ContainerRoute, flags: u16) -> Step {
-    Step::new(
-        inner(what),
-        "add",
-        (NewRoute(route_to(index, net, by)), NLM_F_CREATE | flags),
-    )
+fn add_route(what: &str, index: u32, (net, via): ContainerRoute, flags: u16) -> Step {
+    let message = NewRoute(route_to(index, net, via));
+    Step::new(inner(what), "add", (message, NLM_F_CREATE | flags))
 }
 
 /// Builds a route. A gateway of the other address family is ignored, which makes the route on-link.
-fn route_to(index: u32, net: IpNet, by: Option<IpAddr>) -> RouteMessage {
+fn route_to(index: u32, net: IpNet, via: Option<IpAddr>) -> RouteMessage {
     match net {
         IpNet::V4(net) => {
             let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
             let route = route.destination_prefix(net.network(), net.prefix_len());
-            if let Some(IpAddr::V4(by)) = by {
-                route.gateway(by)
-            } else {
-                route.scope(RouteScope::Link)
+            match via {
+                Some(IpAddr::V4(via)) => route.gateway(via).build(),
+                _ => route.scope(RouteScope::Link).build(),
             }
-            .build()
         }
         IpNet::V6(net) => {
             let route = RouteMessageBuilder::<Ipv6Addr>::new().output_interface(index);
             let route = route.destination_prefix(net.network(), net.prefix_len());
-            if let Some(IpAddr::V6(by)) = by {
-                route.gateway(by)
-            } else {
-                route
+            match via {
+                Some(IpAddr::V6(via)) => route.gateway(via).build(),
+                _ => route.build(),
             }
-            .build()
         }
     }
 }
@@ -574,8 +549,10 @@ async fn exempt_next_hops(inside: &Kernel, link: &ContainerLink) -> Result<(), E
     let Some(interface) = inside.link(&link.ifname).await? else {
         return Ok(());
     };
-    let next_hop = |(net, by): &ContainerRoute| {
-        by.or((net.prefix_len() == net.max_prefix_len()).then(|| net.addr()))
+    let next_hop = |(net, via): &ContainerRoute| {
+        // The destination of an on-link host route, such as the DNS server, is its own next hop.
+        let is_host_route = net.prefix_len() == net.max_prefix_len();
+        via.or(is_host_route.then(|| net.addr()))
     };
     let hops: BTreeSet<IpAddr> = link
         .routes
@@ -622,10 +599,16 @@ async fn wait_for_resolution(inside: &Kernel) -> bool {
 /// Repeats the gratuitous ARP after a delay, unless the container has exited or changed its MAC
 /// address by then.
 async fn announce_again(inside: Kernel, link: ContainerLink) {
-    if wait_for_resolution(&inside).await
-        && matches!(inside.link(&link.ifname).await, Ok(Some(found)) if mac_of(&found) == Some(link.mac))
-        && let Err(error) = announce(&inside, &link).await
-    {
+    if !wait_for_resolution(&inside).await {
+        return;
+    }
+    let Ok(Some(found)) = inside.link(&link.ifname).await else {
+        return;
+    };
+    if mac_of(&found) != Some(link.mac) {
+        return;
+    }
+    if let Err(error) = announce(&inside, &link).await {
         tracing::debug!(id = link.id, %error, "cannot repeat the gratuitous ARP");
     }
 }
@@ -634,11 +617,8 @@ async fn announce_again(inside: Kernel, link: ContainerLink) {
 /// Also enables IPv6 if the container gets IPv6 addresses, because some runtimes disable it.
 async fn set_up_ipv6(link: &ContainerLink, namespace: BorrowedFd<'_>) -> io::Result<()> {
     let namespace = namespace.try_clone_to_owned()?;
-    let used = link
-        .addresses
-        .iter()
-        .any(|address| address.addr().is_ipv6());
-    let settings: &[&str] = if used {
+    let has_ipv6 = link.addresses.iter().any(|net| net.addr().is_ipv6());
+    let settings: &[&str] = if has_ipv6 {
         &["accept_ra", "disable_ipv6"]
     } else {
         &["accept_ra"]
@@ -659,9 +639,13 @@ fn clear_inside(namespace: &OwnedFd, files: &[String]) -> io::Result<()> {
     caps::raise(None, CapSet::Effective, Capability::CAP_SYS_ADMIN)
         .map_err(|error| io::Error::new(io::ErrorKind::PermissionDenied, error))?;
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
-    files.iter().try_for_each(|file| std::fs::write(file, "0"))
+    for file in files {
+        std::fs::write(file, "0")?;
+    }
+    Ok(())
 }
 
+/// Names an object of the container for an error message.
 fn inner(object: &str) -> String {
     format!("{object} in the container")
 }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
@@ -30,6 +30,9 @@ use crate::uplink::{Underlay, UplinkPort};
 
 /// The mark on our neighbour entries (`NDA_PROTOCOL`, since Linux 5.0).
 pub(crate) const NEIGHBOUR_MARK: RouteProtocol = RouteProtocol::Other(b'w');
+
+/// Stands in for the UDP port where only bridge FDB entries are read, which have none.
+const NO_VXLAN_PORT: u16 = 0;
 
 /// One FDB entry, as the kernel dumps it.
 struct Row {
@@ -88,24 +91,21 @@ impl KernelEntries {
         let writes = changes
             .writes
             .iter()
-            .filter_map(|entry| write_request(entry, &indices, false));
+            .filter_map(|entry| write_request(entry, &indices, NeighbourFlags::empty()));
         let removals = changes
             .removals
             .iter()
             .filter_map(|entry| remove_request(entry, &indices));
         self.send(writes.chain(removals).collect()).await?;
-        match changes
-            .writes
-            .iter()
-            .filter_map(Entry::port)
-            .find(|port| !indices.ports.contains_key(port))
-        {
-            Some(port) => Err(Error::refused(
-                self.bridge.uplink(port),
-                "it does not exist (yet)",
-            )),
-            None => Ok(()),
+
+        // The entries of a missing uplink were skipped above.
+        for port in changes.writes.iter().filter_map(Entry::port) {
+            if !indices.ports.contains_key(&port) {
+                let uplink = self.bridge.uplink(port);
+                return Err(Error::refused(uplink, "it does not exist (yet)"));
+            }
         }
+        Ok(())
     }
 
     /// Refreshes the dynamic FDB entries before they age out. Bridge entries that differ from
@@ -122,12 +122,10 @@ impl KernelEntries {
             Entry::Host { .. } | Entry::Flood { .. } | Entry::Neighbour { .. } => true,
         };
         let existing = wanted.entries().filter(Entry::ages).filter(is_in_place);
-        self.send(
-            existing
-                .filter_map(|entry| write_request(&entry, &indices, true))
-                .collect(),
-        )
-        .await
+        // Without `NTF_USE`, the kernel does not reset the age of a bridge FDB entry.
+        let requests =
+            existing.filter_map(|entry| write_request(&entry, &indices, NeighbourFlags::Use));
+        self.send(requests.collect()).await
     }
 
     /// Returns the ifindex of the port for each of these addresses that has a dynamic entry in the
@@ -152,11 +150,10 @@ impl KernelEntries {
         };
         let note = |reply| {
             if let RouteNetlinkMessage::NewNeighbour(message) = reply
-                && let Some(Row {
-                    mac, dynamic: true, ..
-                }) = row(&message, 0)
+                && let Some(row) = row(&message, NO_VXLAN_PORT)
+                && row.dynamic
             {
-                found.insert(mac, message.header.ifindex);
+                found.insert(row.mac, message.header.ifindex);
             }
         };
         let failed = |error: &io::Error| Error::kernel("FDB entries", "look up", error);
@@ -165,13 +162,13 @@ impl KernelEntries {
             .ask(macs.map(request).collect(), note)
             .await
             .map_err(|error| failed(&error))?;
-        match refused
-            .iter()
-            .find(|(_, error)| error.raw_os_error() != Some(libc::ENOENT))
-        {
-            Some((_, error)) => Err(failed(error)),
-            None => Ok(found),
+        for (_, error) in &refused {
+            // `ENOENT` is the reply for an address without an entry.
+            if error.raw_os_error() != Some(libc::ENOENT) {
+                return Err(failed(error));
+            }
         }
+        Ok(found)
     }
 
     /// Drops the writes that would take an address from the local port on which the bridge has
@@ -239,12 +236,8 @@ impl KernelEntries {
         let entries = resolved
             .into_iter()
             .map(|(address, mac)| Entry::Neighbour { address, mac });
-        self.send(
-            entries
-                .filter_map(|entry| remove_request(&entry, &indices))
-                .collect(),
-        )
-        .await
+        let requests = entries.filter_map(|entry| remove_request(&entry, &indices));
+        self.send(requests.collect()).await
     }
 
     async fn send(&self, requests: Vec<(Entry, Request)>) -> Result<(), Error> {
@@ -298,10 +291,12 @@ fn check_failures(entries: &[Entry], mut refused: Vec<(usize, io::Error)>) -> Re
     })
 }
 
-/// Returns the request that writes an entry, or `None` if its interface does not exist. Set `again`
-/// to refresh an existing entry: this adds `NTF_USE`, without which the kernel does not reset the
-/// age of a bridge FDB entry.
-fn write_request(entry: &Entry, indices: &Indices, again: bool) -> Option<(Entry, Request)> {
+/// Returns the request that writes an entry, or `None` if its interface does not exist.
+fn write_request(
+    entry: &Entry,
+    indices: &Indices,
+    extra_flags: NeighbourFlags,
+) -> Option<(Entry, Request)> {
     let mut message = message(entry, indices)?;
     message.header.state = match entry {
         // In a bridge FDB, "permanent" means a local address of the host, and `NUD_NOARP` means
@@ -310,32 +305,21 @@ fn write_request(entry: &Entry, indices: &Indices, again: bool) -> Option<(Entry
         _ if entry.ages() => NeighbourState::Reachable,
         _ => NeighbourState::Permanent,
     };
-    if again {
-        message.header.flags |= NeighbourFlags::Use;
-    }
+    message.header.flags |= extra_flags;
+    // All flood entries have the same MAC address, so each must be appended to the others.
     let how = if matches!(entry, Entry::Flood { .. }) {
         NLM_F_APPEND
     } else {
         NLM_F_REPLACE
     };
-    Some((
-        *entry,
-        (
-            RouteNetlinkMessage::NewNeighbour(message),
-            NLM_F_CREATE | how,
-        ),
-    ))
+    let message = RouteNetlinkMessage::NewNeighbour(message);
+    Some((*entry, (message, NLM_F_CREATE | how)))
 }
 
 /// The request that removes an entry; None if its interface does not exist.
 fn remove_request(entry: &Entry, indices: &Indices) -> Option<(Entry, Request)> {
-    Some((
-        *entry,
-        (
-            RouteNetlinkMessage::DelNeighbour(message(entry, indices)?),
-            0,
-        ),
-    ))
+    let message = RouteNetlinkMessage::DelNeighbour(message(entry, indices)?);
+    Some((*entry, (message, 0)))
 }
 
 /// Returns the netlink message that identifies an entry, for writing or removing it.
@@ -346,6 +330,7 @@ fn message(entry: &Entry, indices: &Indices) -> Option<NeighbourMessage> {
         Some(port) => *indices.ports.get(&port)?,
         None => indices.bridge?,
     };
+    // `NTF_SELF` addresses the VXLAN device's own FDB, and `NTF_MASTER` that of its bridge.
     (message.header.family, message.header.flags) = match entry {
         Entry::Host { .. } | Entry::Flood { .. } => (AddressFamily::Bridge, NeighbourFlags::Own),
         Entry::Port { .. } => (AddressFamily::Bridge, NeighbourFlags::Controller),
@@ -394,19 +379,22 @@ pub(super) fn read(bridge: &BridgeName, observed: &Observed) -> Result<Fdb, Erro
         };
         let vxlan_port = match &link.kind {
             Kind::Vxlan(settings) => settings.port,
-            Kind::Bridge | Kind::Veth { .. } | Kind::Other(_) => 0,
+            Kind::Bridge | Kind::Veth { .. } | Kind::Other(_) => NO_VXLAN_PORT,
         };
-        if link.owner.is_of(bridge) {
-            let rows = table(&name, index, vxlan_port)?;
+        if !link.owner.is_of(bridge) {
+            continue;
+        }
+        for row in table(&name, index, vxlan_port)? {
+            let entry = row.entry(port);
             // A port learns for a moment when it joins the bridge. Such an entry does not count as
             // a static one.
-            let is_learned =
-                |row: &&Row| row.dynamic && row.host.is_none() && !row.entry(port).ages();
-            rows.iter()
-                .filter(|row| !is_learned(row))
-                .for_each(|row| fdb.insert(row.entry(port)));
+            let is_learned = row.dynamic && row.host.is_none() && !entry.ages();
+            if !is_learned {
+                fdb.insert(entry);
+            }
         }
     }
+
     let is_marked = |entry: &NeighbourMessage| {
         entry
             .attributes
@@ -425,14 +413,12 @@ pub(super) fn learned(
 ) -> Result<BTreeMap<MacAddr, String>, Error> {
     let uplinks = UplinkPort::ALL.map(|port| bridge.uplink(port));
     let mut learned = BTreeMap::new();
-    for name in observed
-        .actual
-        .links
-        .keys()
-        .filter(|name| !uplinks.contains(name))
-    {
+    for name in observed.actual.links.keys() {
+        if uplinks.contains(name) {
+            continue;
+        }
         if let Some((_, index)) = port_of(observed, bridge, name) {
-            let rows = table(name, index, 0)?;
+            let rows = table(name, index, NO_VXLAN_PORT)?;
             let dynamic = rows
                 .into_iter()
                 .filter(|row| row.dynamic && row.host.is_none());
@@ -445,8 +431,10 @@ pub(super) fn learned(
 /// Returns the interface `name` and its ifindex, if it is a port of our bridge.
 fn port_of<'a>(observed: &'a Observed, bridge: &BridgeName, name: &str) -> Option<(&'a Link, u32)> {
     let link = observed.actual.links.get(name)?;
-    (link.bridge.as_deref() == Some(bridge.as_str()))
-        .then_some((link, observed.seen.get(name)?.index))
+    if link.bridge.as_deref() != Some(bridge.as_str()) {
+        return None;
+    }
+    Some((link, observed.seen.get(name)?.index))
 }
 
 impl Row {
@@ -495,7 +483,10 @@ fn table(name: &str, index: u32, vxlan_port: u16) -> Result<Vec<Row>, Error> {
 /// Parses one FDB entry. Returns `None` for local addresses of the host, and for kinds that Weft
 /// never writes: entries with their own VNI, output interface or VLAN.
 fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
-    let (mut mac, mut address, mut port) = (None, None, vxlan_port);
+    let mut mac = None;
+    let mut address = None;
+    // The kernel omits the UDP port if it is that of the device.
+    let mut port = vxlan_port;
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::LinkLayerAddress(octets) => mac = MacAddr::from_slice(octets),
@@ -509,6 +500,7 @@ fn row(message: &NeighbourMessage, vxlan_port: u16) -> Option<Row> {
             _ => {}
         }
     }
+
     let of_device = message.header.flags.contains(NeighbourFlags::Own);
     let state = u16::from(message.header.state);
     let is = |other: NeighbourState| state & u16::from(other) != 0;
@@ -533,13 +525,9 @@ pub(crate) fn ip(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(v4) => Some(IpAddr::V4(*v4)),
         NeighbourAddress::Inet6(v6) => Some(IpAddr::V6(*v6)),
-        NeighbourAddress::Other(octets) => match octets.len() {
-            4 => <[u8; 4]>::try_from(octets.as_slice())
-                .ok()
-                .map(|octets| Ipv4Addr::from(octets).into()),
-            _ => <[u8; 16]>::try_from(octets.as_slice())
-                .ok()
-                .map(|octets| Ipv6Addr::from(octets).into()),
+        NeighbourAddress::Other(octets) => match octets[..] {
+            [a, b, c, d] => Some(IpAddr::from([a, b, c, d])),
+            _ => <[u8; 16]>::try_from(&octets[..]).ok().map(IpAddr::from),
         },
         _ => None,
     }
@@ -557,7 +545,11 @@ fn neighbours(
         let RouteNetlinkMessage::NewNeighbour(message) = reply else {
             return None;
         };
-        let (mut address, mut mac) = (None, None);
+        if message.header.ifindex != index || !chosen(&message) {
+            return None;
+        }
+        let mut address = None;
+        let mut mac = None;
         for attribute in &message.attributes {
             match attribute {
                 NeighbourAttribute::Destination(found) => address = ip(found),
@@ -565,7 +557,7 @@ fn neighbours(
                 _ => {}
             }
         }
-        (chosen(&message) && message.header.ifindex == index).then_some((address?, mac?))
+        Some((address?, mac?))
     };
     let mut found = Vec::new();
     batch::dump(RouteNetlinkMessage::GetNeighbour(filter), |reply| {

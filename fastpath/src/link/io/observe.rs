@@ -74,12 +74,9 @@ pub(crate) async fn observe(
 
 /// Reads all interfaces, without their addresses and offloads.
 pub(crate) async fn interfaces(kernel: &Kernel) -> Result<Observed, Error> {
-    Ok(read(
-        &all("interfaces", "list", || {
-            kernel.handle.link().get().execute()
-        })
-        .await?,
-    ))
+    let request = || kernel.handle.link().get().execute();
+    let messages = all("interfaces", "list", request).await?;
+    Ok(read(&messages))
 }
 
 /// Reads everything except FDB and neighbour entries, of which there may be thousands.
@@ -91,11 +88,8 @@ pub(crate) async fn links(kernel: &Kernel, bridge: &BridgeName) -> Result<Observ
         link.addresses = marked(kernel, seen.index).await?;
     }
     let port = bridge.sleeve_port();
-    if let Some(link) = observed
-        .actual
-        .links
-        .get_mut(&port)
-        .filter(|link| link.owner != Owner::Foreign)
+    if let Some(link) = observed.actual.links.get_mut(&port)
+        && link.owner != Owner::Foreign
         && let Some(on) = offload::read(kernel.socket()?, &port)
     {
         link.flags.insert(Flag::Offloads, on);
@@ -111,12 +105,11 @@ pub(crate) async fn pair(
     name: &str,
 ) -> Result<Observed, Error> {
     let (bridge, link) = tokio::try_join!(kernel.link(bridge.as_str()), kernel.link(name))?;
-    let controller = link.as_ref().and_then(controller_of);
-    let other = match controller
-        .filter(|index| bridge.as_ref().map(|found| found.header.index) != Some(*index))
-    {
-        Some(index) => kernel.link_at(index).await?,
-        None => None,
+    // If the interface is a port of another bridge, that one is needed for its name.
+    let bridge_index = bridge.as_ref().map(|bridge| bridge.header.index);
+    let other = match link.as_ref().and_then(controller_of) {
+        Some(index) if Some(index) != bridge_index => kernel.link_at(index).await?,
+        Some(_) | None => None,
     };
     let messages: Vec<LinkMessage> = [bridge, other, link].into_iter().flatten().collect();
     Ok(read(&messages))
@@ -144,14 +137,12 @@ fn read(messages: &[LinkMessage]) -> Observed {
 }
 
 /// The index of the bridge that an interface is a port of.
-pub(super) fn controller_of(message: &LinkMessage) -> Option<u32> {
-    message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::Controller(index) => Some(*index),
-            _ => None,
-        })
+fn controller_of(message: &LinkMessage) -> Option<u32> {
+    let mut attributes = message.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        LinkAttribute::Controller(index) => Some(*index),
+        _ => None,
+    })
 }
 
 /// Reads the IP addresses that Weft has added to an interface.
@@ -179,7 +170,7 @@ pub(crate) fn is_our_address(message: &AddressMessage) -> bool {
     let unmarked = !release().is_some_and(|release| release.marks_addresses());
     match address_of(message) {
         Some(IpNet::V6(net)) if unmarked && net.addr().is_unicast_link_local() => {
-            is_unchecked(message)
+            skips_dad(message)
         }
         _ => unmarked || is_marked(message),
     }
@@ -192,7 +183,7 @@ fn is_marked(message: &AddressMessage) -> bool {
 }
 
 /// Whether duplicate address detection is disabled for an address.
-fn is_unchecked(message: &AddressMessage) -> bool {
+fn skips_dad(message: &AddressMessage) -> bool {
     let unchecked = |attribute: &AddressAttribute| match attribute {
         AddressAttribute::Flags(flags) => flags.contains(AddressFlags::Nodad),
         _ => false,
@@ -202,56 +193,47 @@ fn is_unchecked(message: &AddressMessage) -> bool {
 
 /// Extracts the IP address and prefix length from a netlink address message.
 pub(crate) fn address_of(message: &AddressMessage) -> Option<IpNet> {
-    let local = message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            AddressAttribute::Local(address) => Some(*address),
-            _ => None,
-        });
+    // On a point-to-point link, `IFA_ADDRESS` is the other end's, so `IFA_LOCAL` takes precedence.
+    let mut attributes = message.attributes.iter();
+    let local = attributes.find_map(|attribute| match attribute {
+        AddressAttribute::Local(address) => Some(*address),
+        _ => None,
+    });
     let address = local.or_else(|| {
-        message
-            .attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                AddressAttribute::Address(address) => Some(*address),
-                _ => None,
-            })
+        let mut attributes = message.attributes.iter();
+        attributes.find_map(|attribute| match attribute {
+            AddressAttribute::Address(address) => Some(*address),
+            _ => None,
+        })
     })?;
     IpNet::new(address, message.header.prefix_len).ok()
 }
 
 /// Extracts the interface name from a netlink link message.
 pub(crate) fn name_of(message: &LinkMessage) -> Option<String> {
-    message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => Some(name.clone()),
-            _ => None,
-        })
+    let mut attributes = message.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        LinkAttribute::IfName(name) => Some(name.clone()),
+        _ => None,
+    })
 }
 
 /// The Ethernet address in a link message.
 pub(crate) fn mac_of(message: &LinkMessage) -> Option<MacAddr> {
-    message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::Address(octets) => MacAddr::from_slice(octets),
-            _ => None,
-        })
+    let mut attributes = message.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        LinkAttribute::Address(octets) => MacAddr::from_slice(octets),
+        _ => None,
+    })
 }
 
 /// The MTU in a link message.
 pub(crate) fn mtu_of(message: &LinkMessage) -> Option<u32> {
-    message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::Mtu(mtu) => Some(*mtu),
-            _ => None,
-        })
+    let mut attributes = message.attributes.iter();
+    attributes.find_map(|attribute| match attribute {
+        LinkAttribute::Mtu(mtu) => Some(*mtu),
+        _ => None,
+    })
 }
 
 /// Whether a link message describes a veth.
@@ -297,16 +279,15 @@ fn kind_of(message: &LinkMessage) -> Option<&InfoKind> {
 }
 
 fn info_of(message: &LinkMessage) -> &[LinkInfo] {
-    let info = message
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::LinkInfo(info) => Some(info.as_slice()),
-            _ => None,
-        });
+    let mut attributes = message.attributes.iter();
+    let info = attributes.find_map(|attribute| match attribute {
+        LinkAttribute::LinkInfo(info) => Some(info.as_slice()),
+        _ => None,
+    });
     info.unwrap_or_default()
 }
 
+/// Parses one link message. `names` has the names of the other interfaces, by ifindex.
 fn link_of(message: &LinkMessage, names: &BTreeMap<u32, String>) -> Link {
     let other_end = seen(message);
     let kind = match kind_of(message) {
@@ -379,34 +360,40 @@ fn owner_of(message: &LinkMessage) -> Owner {
 fn read_families(link: &mut Link, message: &LinkMessage, families: &[AfSpecUnspec]) {
     for family in families {
         match family {
-            AfSpecUnspec::Inet(options) => {
-                let strict = options.iter().any(|option| match option {
-                    AfSpecInet::DevConf(conf) => conf.rp_filter == 1,
-                    _ => false,
-                });
-                let routes_loopback = |option: &AfSpecInet| matches!(option, AfSpecInet::DevConf(conf) if conf.route_localnet != 0);
-                link.flags
-                    .insert(Flag::RoutesLoopback, options.iter().any(routes_loopback));
-                let silent = message.header.flags.contains(LinkFlags::Noarp);
-                link.flags.extend([
-                    (Flag::IgnoreIpv4, strict && silent),
-                    (Flag::StrictSources, strict),
-                ]);
+            AfSpecUnspec::Inet(options) => read_ipv4(link, message, options),
+            AfSpecUnspec::Inet6(options) => read_ipv6(link, options),
+            _ => {}
+        }
+    }
+}
+
+fn read_ipv4(link: &mut Link, message: &LinkMessage, options: &[AfSpecInet]) {
+    let mut is_strict = false;
+    let mut routes_loopback = false;
+    for option in options {
+        if let AfSpecInet::DevConf(conf) = option {
+            is_strict |= conf.rp_filter == 1;
+            routes_loopback |= conf.route_localnet != 0;
+        }
+    }
+    let has_no_arp = message.header.flags.contains(LinkFlags::Noarp);
+    link.flags.extend([
+        (Flag::RoutesLoopback, routes_loopback),
+        (Flag::IgnoreIpv4, is_strict && has_no_arp),
+        (Flag::StrictSources, is_strict),
+    ]);
+}
+
+fn read_ipv6(link: &mut Link, options: &[AfSpecInet6]) {
+    for option in options {
+        match option {
+            AfSpecInet6::AddrGenMode(mode) => {
+                let generates = *mode != In6AddrGenMode::None;
+                link.flags.insert(Flag::AddressGeneration, generates);
             }
-            AfSpecUnspec::Inet6(options) => {
-                for option in options {
-                    match option {
-                        AfSpecInet6::AddrGenMode(mode) => {
-                            link.flags
-                                .insert(Flag::AddressGeneration, *mode != In6AddrGenMode::None);
-                        }
-                        AfSpecInet6::DevConf(conf) => {
-                            let believed = conf.accept_ra != 0 && conf.disable_ipv6 == 0;
-                            link.flags.insert(Flag::RouterAdvertisements, believed);
-                        }
-                        _ => {}
-                    }
-                }
+            AfSpecInet6::DevConf(conf) => {
+                let accepts = conf.accept_ra != 0 && conf.disable_ipv6 == 0;
+                link.flags.insert(Flag::RouterAdvertisements, accepts);
             }
             _ => {}
         }

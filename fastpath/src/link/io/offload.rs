@@ -16,7 +16,7 @@ use crate::io::sys;
 ///   fails.
 /// - It describes tunnelled TCP as plain TCP, and SCTP's CRC as an Internet checksum, which
 ///   corrupts the packets.
-const DESCRIBED: [&str; 5] = [
+const SUPPORTED: [&str; 5] = [
     "tx-checksum-ip-generic",
     "tx-tcp-segmentation",
     "tx-tcp6-segmentation",
@@ -28,7 +28,7 @@ const DESCRIBED: [&str; 5] = [
 fn is_offload(name: &str) -> bool {
     name.starts_with("tx-checksum-")
         || name.starts_with("tx-gso-")
-        || name.starts_with("tx-") && name.ends_with("-segmentation")
+        || (name.starts_with("tx-") && name.ends_with("-segmentation"))
 }
 
 /// Returns the index and the desired value of each offload that the device can change.
@@ -38,16 +38,17 @@ fn wanted(names: &[String], features: &sys::Features, on: bool) -> Vec<(usize, b
         .enumerate()
         .filter(|(at, name)| is_offload(name) && features.available.get(*at));
     offloads
-        .map(|(at, name)| (at, on && DESCRIBED.contains(&name.as_str())))
+        .map(|(at, name)| (at, on && SUPPORTED.contains(&name.as_str())))
         .collect()
 }
 
-/// Reads the offload state of a device. Returns `Some(true)` if exactly the [`DESCRIBED`] offloads
+/// Reads the offload state of a device. Returns `Some(true)` if exactly the [`SUPPORTED`] offloads
 /// are on, and `Some(false)` if all offloads are off. Returns `None` for any other combination, or
 /// on error.
 pub(super) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
     let names = sys::feature_names(socket, device).ok()?;
     let features = sys::features(socket, device, names.len()).ok()?;
+    // The kernel may leave a requested feature inactive, and requesting it again would not help.
     let is_right = |(at, on)| {
         if on {
             features.requested.get(at)
@@ -60,7 +61,7 @@ pub(super) fn read(socket: BorrowedFd<'_>, device: &str) -> Option<bool> {
         .find(|on| wanted(&names, &features, *on).into_iter().all(is_right))
 }
 
-/// Enables or disables the [`DESCRIBED`] offloads, and disables all others.
+/// Enables or disables the [`SUPPORTED`] offloads, and disables all others.
 pub(super) fn write(socket: BorrowedFd<'_>, device: &str, on: bool) -> io::Result<()> {
     let names = sys::feature_names(socket, device)?;
     let features = sys::features(socket, device, names.len())?;

@@ -413,9 +413,21 @@ enum Start {
 
 prop_compose! {
     fn any_link()(
-        start in proptest::sample::select(vec![Start::Absent, Start::Unmarked, Start::Ours, Start::Ours, Start::Foreign]),
-        flags in any_flags(), addresses in any_addresses(), mtu in 1280u32..1501, mac in any::<[u8; 6]>(),
-        bridge in proptest::option::of(proptest::sample::select(vec!["weft".to_owned(), "lan".to_owned()])),
+        start in proptest::sample::select(vec![
+            Start::Absent,
+            Start::Unmarked,
+            Start::Ours,
+            Start::Ours,
+            Start::Foreign,
+        ]),
+        flags in any_flags(),
+        addresses in any_addresses(),
+        mtu in 1280u32..1501,
+        mac in any::<[u8; 6]>(),
+        bridge in proptest::option::of(proptest::sample::select(vec![
+            "weft".to_owned(),
+            "lan".to_owned(),
+        ])),
         settings in any_settings(),
     ) -> (Start, Link) {
         let mut link = Link::new(Kind::Vxlan(settings), Owner::Foreign);
@@ -542,7 +554,9 @@ proptest! {
         before in any_remotes(),
         after in any_remotes(),
     ) {
-        let of = |remotes: &BTreeMap<RemoteId, Remote>| Fdb::of(remotes.iter().map(|(id, remote)| (*id, remote)), None);
+        let of = |remotes: &BTreeMap<RemoteId, Remote>| {
+            Fdb::of(remotes.iter().map(|(id, remote)| (*id, remote)), None)
+        };
         let (mut found, wanted) = (Actual { fdb: of(&before), ..Actual::default() }, of(&after));
         let changes = found.fdb.changes_to(&wanted);
         found.after_entries(&changes);
@@ -551,13 +565,21 @@ proptest! {
     }
 
     #[test]
-    fn a_plan_reaches_the_desired_state_and_leaves_the_rest_alone(desired in any_desired(), before in any_actual()) {
+    fn a_plan_reaches_the_desired_state_and_leaves_the_rest_alone(
+        desired in any_desired(),
+        before in any_actual(),
+    ) {
         let changes = match plan(&desired, &before) {
             Ok(changes) => changes,
             Err(error) => {
                 let wanted = desired.links();
                 let clash = wanted.iter().any(|(name, _)| {
-                    !name.starts_with("wv") && desired.bridge.underlay_of(name).is_none() && before.links.get(name).is_some_and(|link| link.owner == Owner::Foreign)
+                    !name.starts_with("wv")
+                        && desired.bridge.underlay_of(name).is_none()
+                        && before
+                            .links
+                            .get(name)
+                            .is_some_and(|link| link.owner == Owner::Foreign)
                 });
                 prop_assert!(clash, "no reason for {error}");
                 return Ok(());
@@ -570,7 +592,11 @@ proptest! {
         let missing = missing(&desired, &before);
         let obstacles = obstacles(&desired, &before);
         for (name, wanted) in desired.links() {
-            if desired.bridge.underlay_of(&name).is_some_and(|underlay| obstacles.contains_key(&underlay)) {
+            if desired
+                .bridge
+                .underlay_of(&name)
+                .is_some_and(|underlay| obstacles.contains_key(&underlay))
+            {
                 prop_assert_eq!(&before.links[&name].owner, &Owner::Foreign, "no obstacle");
                 continue;
             }
@@ -578,17 +604,33 @@ proptest! {
                 && missing.contains(id) {
                     continue;
             }
-            prop_assert!(satisfied(&after.links[&name], &wanted), "{name}: {:?}", after.links[&name]);
+            prop_assert!(
+                satisfied(&after.links[&name], &wanted),
+                "{name}: {:?}",
+                after.links[&name]
+            );
         }
         for (mac, port) in &before.learned {
-            let stays = after.links.get(port).is_some_and(|link| link.bridge.as_deref() == Some("weft"));
-            let same_bridge = !changes.links.iter().any(|change| matches!(change, Change::Delete { link } if link == "weft"));
-            prop_assert!(!stays || !same_bridge || after.learned.contains_key(mac), "{mac} was taken from {port}");
+            let stays = after
+                .links
+                .get(port)
+                .is_some_and(|link| link.bridge.as_deref() == Some("weft"));
+            let same_bridge = !changes
+                .links
+                .iter()
+                .any(|change| matches!(change, Change::Delete { link } if link == "weft"));
+            prop_assert!(
+                !stays || !same_bridge || after.learned.contains_key(mac),
+                "{mac} was taken from {port}"
+            );
         }
         for underlay in Underlay::ALL {
             let (name, wanted) = (desired.bridge.vxlan(underlay), desired.vxlan.as_ref());
             let stands = after.links.get(&name).is_some_and(|link| link.owner != Owner::Foreign);
-            prop_assert!(!stands || wanted.is_some() && desired.underlays().contains(&underlay), "{name} stays");
+            prop_assert!(
+                !stands || wanted.is_some() && desired.underlays().contains(&underlay),
+                "{name} stays"
+            );
         }
         for (name, link) in before.links.iter().filter(|(_, link)| link.owner == Owner::Foreign) {
             let mut found = after.links.get(name).cloned();
@@ -609,8 +651,14 @@ proptest! {
             model.after(&change);
             prop_assert_ne!(&model, &earlier, "{}", change);
         }
-        let writes = entries.writes.iter().map(|entry| EntryChanges { writes: vec![*entry], removals: vec![] });
-        let removals = entries.removals.iter().map(|entry| EntryChanges { writes: vec![], removals: vec![*entry] });
+        let writes = entries.writes.iter().map(|entry| EntryChanges {
+            writes: vec![*entry],
+            removals: vec![],
+        });
+        let removals = entries.removals.iter().map(|entry| EntryChanges {
+            writes: vec![],
+            removals: vec![*entry],
+        });
         for step in writes.chain(removals) {
             let earlier = model.clone();
             model.after_entries(&step);
@@ -628,7 +676,8 @@ proptest! {
             let known = if let Change::Set { link, flag, .. } = &change {
                 earlier.links[link].flags.contains_key(flag)
             } else {
-                !matches!(change, Change::Join { .. }) // the flags of the old port are the kernel's to forget
+                // The kernel forgets the flags of the old port.
+                !matches!(change, Change::Join { .. })
             };
             if known {
                 let mut back = model.clone();
