@@ -38,7 +38,15 @@ pub(crate) enum Failure {
     InUseHere(std::net::Ipv4Addr, String),
     /// IPAM has no free address left.
     Exhausted(String),
+    /// The call has failed, and the router does not retry it.
     Refused(ApiError),
+}
+
+impl Failure {
+    /// The call must wait until the router has caught up with its peers.
+    pub(crate) fn not_synced() -> Self {
+        Self::NotYet("the router has not synced with the cluster yet".to_owned())
+    }
 }
 
 impl From<ApiError> for Failure {
@@ -56,6 +64,18 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// Whether the call asks for an address, with or without a container link.
+    pub(crate) fn takes_an_address(&self) -> bool {
+        matches!(
+            self.request,
+            Request::Attach(_)
+                | Request::CniAdd(_)
+                | Request::CniLease(_)
+                | Request::IpamAllocate { .. }
+                | Request::IpamClaim { .. }
+        )
+    }
+
     /// Whether the later `request` undoes this call, as a detach undoes an attach.
     pub(crate) fn is_undone_by(&self, request: &Request) -> bool {
         match (request, &self.request) {

@@ -154,86 +154,40 @@ impl Config {
     /// `none`.
     pub fn describe(&self) -> BTreeMap<String, String> {
         let Ports { mesh, vxlan } = self.ports;
-        let list = |subnets: &[IpNet]| {
-            subnets
-                .iter()
-                .map(ToString::to_string)
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
-        let words = [
+        let secret = if self.has_secret() { "set" } else { "none" };
+        let ipv6_prefix = self.ipv6.map(|ipv6| ipv6.prefix);
+        let remove_after = self.remove_after.map(|time| format!("{}s", time.as_secs()));
+        let native_routing = self.native_routing.as_ref();
+
+        let settings = [
             ("nickname", self.nickname.to_string()),
-            (
-                "listen",
-                self.listen
-                    .map_or_else(|| "all addresses".to_owned(), |listen| listen.to_string()),
-            ),
+            ("listen", text_or(self.listen, "all addresses")),
             ("ports", format!("mesh {mesh}, VXLAN {vxlan}")),
             ("vni", self.vni.get().to_string()),
-            (
-                "cluster_id",
-                self.cluster_id
-                    .map_or_else(|| "none".to_owned(), |id| id.to_string()),
-            ),
-            (
-                "secret",
-                if self.has_secret() { "set" } else { "none" }.to_owned(),
-            ),
+            ("cluster_id", text_or(self.cluster_id, "none")),
+            ("secret", secret.to_owned()),
             ("trusted_subnets", list(&self.trusted_subnets)),
             ("routed_subnets", list(&self.routed_subnets)),
             ("route_masquerade", self.route_masquerade.to_string()),
-            (
-                "range",
-                self.range
-                    .map_or_else(|| "none".to_owned(), |range| range.to_string()),
-            ),
-            (
-                "ipv6_prefix",
-                self.ipv6
-                    .map_or_else(|| "none".to_owned(), |ipv6| ipv6.prefix.to_string()),
-            ),
+            ("range", text_or(self.range, "none")),
+            ("ipv6_prefix", text_or(ipv6_prefix, "none")),
             ("init", self.init.to_string()),
-            (
-                "remove_after",
-                self.remove_after
-                    .map_or_else(|| "never".to_owned(), |time| format!("{}s", time.as_secs())),
-            ),
+            ("remove_after", text_or(remove_after, "never")),
             ("fastpath", self.fastpath.to_string()),
-            (
-                "native_routing",
-                self.native_routing
-                    .as_ref()
-                    .map_or_else(|| "off".to_owned(), ToString::to_string),
-            ),
+            ("native_routing", text_or(native_routing, "off")),
             ("sleeve", self.sleeve.to_string()),
             ("capture", format!("{:?}", self.capture).to_lowercase()),
             ("cipher", self.cipher.to_string()),
-            (
-                "threads",
-                self.threads
-                    .map_or_else(|| "auto".to_owned(), |threads| threads.to_string()),
-            ),
-            (
-                "mtu",
-                self.mtu
-                    .map_or_else(|| "measured".to_owned(), |mtu| mtu.get().to_string()),
-            ),
+            ("threads", text_or(self.threads, "auto")),
+            ("mtu", text_or(self.mtu, "measured")),
             ("multicast_limit", self.limits.multicast.to_string()),
             ("broadcast_limit", self.limits.broadcast.to_string()),
             ("arp_limit", self.limits.arp.to_string()),
             ("dns_limit", self.limits.dns.to_string()),
             ("mac_limit", self.limits.macs.to_string()),
             ("dns_pending_limit", self.dns_pending_limit.to_string()),
-            (
-                "downlink_rate",
-                self.downlink_rate
-                    .map_or_else(|| "none".to_owned(), |rate| rate.to_string()),
-            ),
-            (
-                "uplink_rate",
-                self.uplink_rate
-                    .map_or_else(|| "none".to_owned(), |rate| rate.to_string()),
-            ),
+            ("downlink_rate", text_or(self.downlink_rate, "none")),
+            ("uplink_rate", text_or(self.uplink_rate, "none")),
             ("dns", self.dns.to_string()),
             ("discovery", self.discovery.to_string()),
             ("site", self.site.to_string()),
@@ -241,18 +195,20 @@ impl Config {
             ("bridge", self.bridge.as_str().to_owned()),
             ("state_dir", self.state_dir.display().to_string()),
             ("socket", self.socket.display().to_string()),
-            (
-                "peers",
-                self.peers
-                    .iter()
-                    .map(ToString::to_string)
-                    .collect::<Vec<_>>()
-                    .join(" "),
-            ),
+            ("peers", list(&self.peers)),
         ];
-        words
+        settings
             .into_iter()
-            .map(|(word, value)| (word.to_owned(), value))
+            .map(|(name, value)| (name.to_owned(), value))
             .collect()
     }
+}
+
+fn text_or(value: Option<impl ToString>, absent: &str) -> String {
+    value.map_or_else(|| absent.to_owned(), |value| value.to_string())
+}
+
+fn list(values: &[impl ToString]) -> String {
+    let texts: Vec<String> = values.iter().map(ToString::to_string).collect();
+    texts.join(" ")
 }

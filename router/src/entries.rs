@@ -19,6 +19,7 @@ pub(crate) use kinds::unreadable_cluster_entries;
 const CONFLICT_LIMIT: usize = 10;
 /// The share of the size limit from which the entries count as nearly full, in percent.
 const NEARLY_FULL: usize = 90;
+const RENEW: &str = "`weft entries renew` on an admin";
 
 /// Returns the name of an entry or a tombstone, as `KIND/ID`.
 #[must_use]
@@ -58,85 +59,93 @@ pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
         .discarded()
         .map(|one| one.nickname.escape_debug().to_string())
         .collect();
+    if losers.is_empty() {
+        return None;
+    }
+
     let winner = if entry.is_tombstone() {
         "removal"
     } else {
         "change"
     };
-    (!losers.is_empty()).then(|| {
-        format!(
-            "conflicting changes of {}: the {winner} made on {} is in force, and the change made \
-             on {} was discarded",
-            name(entry),
-            author(entry),
-            Vec::from_iter(losers).join(", ")
-        )
-    })
+    Some(format!(
+        "conflicting changes of {}: the {winner} made on {} is in force, and the change made on {} \
+         was discarded",
+        name(entry),
+        author(entry),
+        Vec::from_iter(losers).join(", ")
+    ))
 }
 
 /// Reports entries that are unreadable or lack the current secret's signature, a map that is nearly
 /// full, and conflicts.
 pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
     let entries = network.mesh.cluster_entries();
-    let host = network.host();
-    let renew = "`weft entries renew` on an admin";
-    let awaiting = entries
+    let conflicts = entries
+        .in_force()
+        .filter_map(|entry| conflict_problem(entry, network));
+    kinds::problems(network)
+        .chain(unsigned_problem(network))
+        .chain(size_problem(network))
+        .chain(conflicts.take(CONFLICT_LIMIT))
+}
+
+fn unsigned_problem(network: &Network) -> Option<Problem> {
+    let entries = network.mesh.cluster_entries();
+    let unsigned = entries
         .in_force()
         .filter(|entry| !entry.is_tombstone() && !entries.is_trusted(entry));
-    let unsigned = match awaiting.count() {
-        0 => None,
-        1 => {
-            Some("1 cluster entry is in force, but only an earlier secret has signed it".to_owned())
-        }
-        count => Some(format!(
+    let text = match unsigned.count() {
+        0 => return None,
+        1 => "1 cluster entry is in force, but only an earlier secret has signed it".to_owned(),
+        count => format!(
             "{count} cluster entries are in force, but only an earlier secret has signed them"
-        )),
+        ),
     };
-    let unsigned = unsigned.map(|text| {
-        let advice = format!(
-            "start an admin. If that does not help, apply again what `{}` lists, and run {renew}",
-            host.weft(["entries"])
-        );
-        Problem::warning(Code::EntriesUnsigned, "entries", text, advice)
-    });
-    let full = (entries.percent_full() >= NEARLY_FULL).then(|| {
-        let text = format!(
-            "the cluster entries use {} % of their size limit",
-            entries.percent_full().min(100)
-        );
-        let advice = format!(
-            "remove the policies and VIPs that are not needed; {renew} then frees their room"
-        );
-        Problem::warning(Code::EntriesFull, "entries", text, advice)
-    });
-    let conflicts = entries.in_force().filter_map(move |entry| {
-        let text = conflict(entry)?;
-        let remedy = match unreachable_peer(network) {
-            Some(peer) => Remedy::new(format!(
-                "{peer} may have a later change, so solve the problem about it first"
-            )),
-            None if !network.mesh.can_sign() => Remedy::new("see the status of an admin"),
-            // Another host may have chosen the name.
-            None if !name(entry)
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "-_./:[]".contains(c)) =>
-            {
-                Remedy::new("repeat the discarded change, or remove the entry")
-            }
-            None => Remedy::new("repeat the discarded change, or keep the one in force")
-                .with(host.weft(["entries", "keep", &name(entry)])),
-        };
-        Some(Problem::warning(
-            Code::EntryConflict,
-            name(entry),
-            text,
-            remedy,
+    let advice = format!(
+        "start an admin. If that does not help, apply again what `{}` lists, and run {RENEW}",
+        network.host().weft(["entries"])
+    );
+    Some(Problem::warning(
+        Code::EntriesUnsigned,
+        "entries",
+        text,
+        advice,
+    ))
+}
+
+fn size_problem(network: &Network) -> Option<Problem> {
+    let percent = network.mesh.cluster_entries().percent_full().min(100);
+    if percent < NEARLY_FULL {
+        return None;
+    }
+    let text = format!("the cluster entries use {percent} % of their size limit");
+    let advice =
+        format!("remove the policies and VIPs that are not needed; {RENEW} then frees their room");
+    Some(Problem::warning(Code::EntriesFull, "entries", text, advice))
+}
+
+fn conflict_problem(entry: &ClusterEntry, network: &Network) -> Option<Problem> {
+    let text = conflict(entry)?;
+    let name = name(entry);
+    // Another host may have chosen the name, so only a plain one goes into a command.
+    let is_plain = name
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_./:[]".contains(c));
+
+    let remedy = if let Some(peer) = unreachable_peer(network) {
+        Remedy::new(format!(
+            "{peer} may have a later change, so solve the problem about it first"
         ))
-    });
-    kinds::problems(network)
-        .chain(unsigned)
-        .chain(full)
-        .chain(conflicts.take(CONFLICT_LIMIT))
+    } else if !network.mesh.can_sign() {
+        Remedy::new("see the status of an admin")
+    } else if is_plain {
+        Remedy::new("repeat the discarded change, or keep the one in force")
+            .with(network.host().weft(["entries", "keep", &name]))
+    } else {
+        Remedy::new("repeat the discarded change, or remove the entry")
+    };
+    Some(Problem::warning(Code::EntryConflict, name, text, remedy))
 }
 
 /// Names a peer whose changes this router may lack.

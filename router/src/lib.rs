@@ -7,9 +7,11 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`daemon`] | the event loop, which connects [`node`] to sockets, files and threads |
-//! | [`node`] | the sans-IO control plane: dispatches events to the features and propagates their changes |
+//! | [`node`] | the sans-IO control plane, which passes events and changes between the features |
 //! | [`store`] | the state file |
 //! | [`status`] | `weft status`, `weft doctor` and metrics |
+//! | [`entries`] | the names, the log and the conflicts of cluster entries |
+//! | [`routes`] | routes to the subnets that hosts announce |
 //! | [`vip`] | virtual IPs for ingress and egress, and the election of their owners |
 //! | [`policy`] | network policies, resolved for the local containers |
 //! | [`containers`] | attachments, names and published ports |
@@ -17,7 +19,7 @@
 //! | [`reconcile`] | desired kernel state, and the task that applies it |
 //! | [`api`] | calls of the local API, and its socket |
 //! | [`config`] | the validated configuration |
-//! | `kind`, [`io`] | the wire numbers of gossiped entries; shared system calls |
+//! | [`io`] | shared system calls |
 //!
 //! # Example
 //!

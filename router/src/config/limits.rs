@@ -122,6 +122,8 @@ impl FromStr for Vni {
     }
 }
 
+const DEFAULT_METRICS_PORT: u16 = 6782;
+
 /// The listen address of `/metrics`; `None` disables it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetricsAddress(pub Option<SocketAddr>);
@@ -133,9 +135,10 @@ impl FromStr for MetricsAddress {
         if text == "none" {
             return Ok(Self(None));
         }
-        let address = text
-            .parse()
-            .or_else(|_| text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 6782)));
+        let address = text.parse().or_else(|_| {
+            text.parse::<IpAddr>()
+                .map(|ip| SocketAddr::new(ip, DEFAULT_METRICS_PORT))
+        });
         match address {
             Ok(address) => Ok(Self(Some(address))),
             Err(_) => Err(ConfigError(

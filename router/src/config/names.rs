@@ -27,9 +27,9 @@ impl FromStr for Nickname {
     type Err = ConfigError;
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let odd =
+        let is_forbidden =
             |c: char| c.is_whitespace() || c.is_control() || matches!(c, ',' | '=' | '"' | '\'');
-        if text.is_empty() || text.len() > 64 || text.contains(odd) {
+        if text.is_empty() || text.len() > 64 || text.contains(is_forbidden) {
             return Err(ConfigError(
                 "a name must be 1 to 64 bytes without spaces, commas, quotes or equal signs"
                     .to_owned(),

@@ -81,20 +81,16 @@ impl Settings {
 
     /// Returns the IPv4 addresses in `nets`, followed by the IPv6 addresses derived from them.
     pub(crate) fn with_ipv6(&self, nets: &[Ipv4Net]) -> Vec<IpNet> {
-        let six = nets
+        let ipv6 = nets
             .iter()
             .filter_map(|net| Some(IpNet::V6(self.ipv6?.of(*net)?)));
-        nets.iter().map(|net| IpNet::V4(*net)).chain(six).collect()
+        nets.iter().map(|net| IpNet::V4(*net)).chain(ipv6).collect()
     }
 
     /// Builds an API response that lists the IPv4 addresses in `nets` and the IPv6 addresses
     /// derived from them.
     pub(crate) fn addresses_reply(&self, nets: &[Ipv4Net]) -> Response {
-        Response::Addresses(
-            self.with_ipv6(nets)
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-        )
+        let all = self.with_ipv6(nets);
+        Response::Addresses(all.iter().map(ToString::to_string).collect())
     }
 }

@@ -32,12 +32,16 @@ pub(crate) fn restrict(paths: &[&Path]) -> anyhow::Result<()> {
     if paths.iter().any(|path| is_below_foreign_directory(path)) {
         effective.insert(Capability::CAP_DAC_OVERRIDE);
     }
+
+    // Only a thread with `CAP_SETPCAP` may shrink its bounding set.
     if caps::has_cap(None, CapSet::Effective, Capability::CAP_SETPCAP)? {
         for unused in caps::runtime::thread_all_supported().difference(&effective) {
             caps::drop(None, CapSet::Bounding, *unused)?;
         }
     }
+
     let permitted = &effective | &CapsHashSet::from(NAMESPACES);
+    // The effective set must stay within the permitted one, so it shrinks first.
     caps::set(None, CapSet::Effective, &(&effective & &held))?;
     caps::set(None, CapSet::Permitted, &(&permitted & &held))?;
     Ok(nix::sys::prctl::set_no_new_privs()?)
@@ -49,11 +53,8 @@ pub(crate) fn restrict(paths: &[&Path]) -> anyhow::Result<()> {
 /// Fails if the kernel refuses to read or change the capabilities.
 pub(crate) fn with_namespace_access<T>(enter: impl FnOnce() -> T) -> Result<T, CapsError> {
     let before = caps::read(None, CapSet::Effective)?;
-    caps::set(
-        None,
-        CapSet::Effective,
-        &caps::read(None, CapSet::Permitted)?,
-    )?;
+    let permitted = caps::read(None, CapSet::Permitted)?;
+    caps::set(None, CapSet::Effective, &permitted)?;
     let result = enter();
     caps::set(None, CapSet::Effective, &before)?;
     Ok(result)

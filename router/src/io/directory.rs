@@ -11,14 +11,11 @@ pub(crate) struct CreatedDirectories(Vec<PathBuf>);
 impl CreatedDirectories {
     /// Creates the directory and its missing parents.
     pub(crate) fn ensure(dir: &Path, mode: u32) -> io::Result<Self> {
-        let missing =
-            |dir: &&Path| !dir.as_os_str().is_empty() && fs::symlink_metadata(dir).is_err();
-        let made = Self(
-            dir.ancestors()
-                .take_while(missing)
-                .map(Path::to_owned)
-                .collect(),
-        );
+        let missing = dir
+            .ancestors()
+            .take_while(|dir| !dir.as_os_str().is_empty() && fs::symlink_metadata(dir).is_err());
+        // The guard comes first, so that it also cleans up after a partial failure.
+        let made = Self(missing.map(Path::to_owned).collect());
         fs::DirBuilder::new()
             .recursive(true)
             .mode(mode)

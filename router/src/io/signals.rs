@@ -25,7 +25,9 @@ pub fn wait() -> io::Result<()> {
         let mut signals = Signals::new()?;
         tokio::select! {
             _ = signals.next() => Ok(()),
-            thread = supervisor::died() => Err(io::Error::other(format!("{thread} has stopped unexpectedly"))),
+            thread = supervisor::died() => {
+                Err(io::Error::other(format!("{thread} has stopped unexpectedly")))
+            }
         }
     })
 }

@@ -79,17 +79,14 @@ impl<L: Listener> Listener for Bounded<L> {
             Limit::EndOldest(..) => None,
         };
         let (stream, address) = self.listener.accept().await;
-        let (ended, end) = (self.limit.make_room(), Box::pin(sleep(FIRST_BYTE_TIMEOUT)));
-        (
-            Limited {
-                stream,
-                end,
-                ended,
-                lifetime: Some(self.lifetime),
-                _permit: permit,
-            },
-            address,
-        )
+        let connection = Limited {
+            stream,
+            evicted: self.limit.make_room(),
+            deadline: Box::pin(sleep(FIRST_BYTE_TIMEOUT)),
+            lifetime: Some(self.lifetime),
+            _permit: permit,
+        };
+        (connection, address)
     }
 
     fn local_addr(&self) -> io::Result<Self::Addr> {
@@ -100,9 +97,10 @@ impl<L: Listener> Listener for Bounded<L> {
 /// A connection that fails with `TimedOut` when its lifetime expires or it is evicted.
 pub struct Limited<S> {
     stream: S,
-    end: Pin<Box<Sleep>>,
+    /// The timeout for the first byte, and after that the end of the lifetime.
+    deadline: Pin<Box<Sleep>>,
     /// Ready when the connection is evicted.
-    ended: Option<oneshot::Receiver<()>>,
+    evicted: Option<oneshot::Receiver<()>>,
     /// The maximum lifetime of the connection, counted from its first byte; `None` once that byte
     /// has arrived.
     lifetime: Option<Duration>,
@@ -110,11 +108,15 @@ pub struct Limited<S> {
 }
 
 impl<S> Limited<S> {
-    fn is_expired(&mut self, context: &mut Context<'_>) -> bool {
-        let ended = |ended: &mut oneshot::Receiver<()>| {
-            ended.is_terminated() || Pin::new(ended).poll(context).is_ready()
-        };
-        self.ended.as_mut().is_some_and(ended) || self.end.as_mut().poll(context).is_ready()
+    /// Whether the connection must end. If not, the task is woken when it must.
+    fn poll_expired(&mut self, context: &mut Context<'_>) -> bool {
+        if let Some(evicted) = &mut self.evicted {
+            // A receiver that has completed must not be polled again.
+            if evicted.is_terminated() || Pin::new(evicted).poll(context).is_ready() {
+                return true;
+            }
+        }
+        self.deadline.as_mut().poll(context).is_ready()
     }
 }
 
@@ -124,7 +126,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Limited<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_expired(context) {
+        if self.poll_expired(context) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let before = buffer.filled().len();
@@ -132,7 +134,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Limited<S> {
         if buffer.filled().len() > before
             && let Some(lifetime) = self.lifetime.take()
         {
-            self.end.as_mut().reset(Instant::now() + lifetime);
+            self.deadline.as_mut().reset(Instant::now() + lifetime);
         }
         result
     }
@@ -144,7 +146,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Limited<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.is_expired(context) {
+        if self.poll_expired(context) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)
@@ -179,7 +181,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_sends_nothing_is_closed() {
         let (_client, mut server) = pair(Duration::from_secs(60)).await;
-        server.end.as_mut().reset(Instant::now());
+        server.deadline.as_mut().reset(Instant::now());
         let error = server.read_u8().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }

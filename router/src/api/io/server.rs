@@ -142,14 +142,12 @@ pub(crate) async fn ask(
     let ending = || ApiError::no_router("the router is stopping");
     let asked = async {
         let (reply, answer) = oneshot::channel();
-        calls
-            .send(IncomingCall {
-                request,
-                descriptors,
-                reply,
-            })
-            .await
-            .map_err(|_| ending())?;
+        let call = IncomingCall {
+            request,
+            descriptors,
+            reply,
+        };
+        calls.send(call).await.map_err(|_| ending())?;
         answer.await.map_err(|_| ending())?
     };
     let late = |_| {
@@ -182,14 +180,12 @@ impl Callers {
         let id = CallId(self.next);
         self.next += 1;
         let cni = cni_times::verb(&call.request).map(|verb| (verb, now));
-        self.waiting.insert(
-            id,
-            Caller {
-                reply: call.reply,
-                descriptors: call.descriptors,
-                cni,
-            },
-        );
+        let caller = Caller {
+            reply: call.reply,
+            descriptors: call.descriptors,
+            cni,
+        };
+        self.waiting.insert(id, caller);
         (id, call.request)
     }
 

@@ -92,41 +92,36 @@ pub(crate) fn bind_private(
         }
         Ok(_) => fs::remove_file(path).map_err(refused)?,
     }
+
     let socket = listening(path, kind).map_err(|error| refused(error.into()))?;
     let inode = fs::symlink_metadata(path).map_err(refused)?.ino();
-    Ok((
-        UnixListener::from(socket),
-        SocketFile {
-            path: path.to_owned(),
-            inode,
-            made,
-        },
-    ))
+    let file = SocketFile {
+        path: path.to_owned(),
+        inode,
+        made,
+    };
+    Ok((UnixListener::from(socket), file))
 }
 
 /// Whether a process listens on the socket. A full backlog counts as listening.
 fn is_live(path: &Path, kind: SockType) -> io::Result<bool> {
-    let probe = socket(
-        AddressFamily::Unix,
-        kind,
-        SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
-        None,
-    )?;
+    let probe = unix_socket(kind)?;
     match connect(probe.as_raw_fd(), &UnixAddr::new(path)?) {
         Err(Errno::ECONNREFUSED | Errno::ENOENT) => Ok(false),
+        // `EPROTOTYPE` means that a socket of another type is bound there.
         Ok(()) | Err(Errno::EAGAIN | Errno::EPROTOTYPE) => Ok(true),
         Err(error) => Err(error.into()),
     }
 }
 
+fn unix_socket(kind: SockType) -> nix::Result<OwnedFd> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    socket(AddressFamily::Unix, kind, flags, None)
+}
+
 fn listening(path: &Path, kind: SockType) -> nix::Result<OwnedFd> {
     let address = UnixAddr::new(path)?;
-    let socket = socket(
-        AddressFamily::Unix,
-        kind,
-        SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
-        None,
-    )?;
+    let socket = unix_socket(kind)?;
     // bind() copies the socket's mode to the new file. Setting the mode first means that other
     // users never have access.
     fchmod(&socket, Mode::S_IRUSR | Mode::S_IWUSR)?;

@@ -17,30 +17,28 @@ impl Default for CniTimes {
     fn default() -> Self {
         // Create an empty histogram for every verb, so that Prometheus sees the first failure as an
         // increase from zero.
-        let none = |verb: &str| CallTimes {
+        let empty = |verb: &str| CallTimes {
             verb: verb.to_owned(),
             failures: 0,
             seconds: 0.0,
             buckets: BUCKETS.map(|longest| (longest, 0)).into(),
             overflow: 0,
         };
-        Self(
-            ["add", "check", "del", "gc"]
-                .map(|verb| (verb, none(verb)))
-                .into(),
-        )
+        let verbs = ["add", "check", "del", "gc"];
+        Self(verbs.map(|verb| (verb, empty(verb))).into())
     }
 }
 
 /// Returns the CNI verb of a request; `None` if it is not one of the CNI plugin's per-pod requests.
+#[expect(clippy::wildcard_enum_match_arm, reason = "no other request is timed")]
 pub(super) fn verb(request: &Request) -> Option<&'static str> {
-    let verbs = [
-        ("add", matches!(request, Request::CniAdd(_))),
-        ("del", matches!(request, Request::CniDel(_))),
-        ("check", matches!(request, Request::CniCheck(_))),
-        ("gc", matches!(request, Request::CniGc { .. })),
-    ];
-    verbs.into_iter().find(|(_, is)| *is).map(|(verb, _)| verb)
+    match request {
+        Request::CniAdd(_) => Some("add"),
+        Request::CniDel(_) => Some("del"),
+        Request::CniCheck(_) => Some("check"),
+        Request::CniGc { .. } => Some("gc"),
+        _ => None,
+    }
 }
 
 impl CniTimes {
@@ -52,11 +50,8 @@ impl CniTimes {
         let seconds = time.as_secs_f64();
         calls.seconds += seconds;
         calls.failures += u64::from(failed);
-        match calls
-            .buckets
-            .iter_mut()
-            .find(|(longest, _)| seconds <= *longest)
-        {
+        let mut buckets = calls.buckets.iter_mut();
+        match buckets.find(|(longest, _)| seconds <= *longest) {
             Some((_, count)) => *count += 1,
             None => calls.overflow += 1,
         }
