@@ -6,7 +6,7 @@
 //! state, so they continue even if the disk is full.
 //!
 //! ```text
-//!   Clean ──change──► Dirty ──poll──► Writing ──written──► Clean (held outputs are released in order)
+//!   Clean ──change──► Dirty ──poll──► Writing ──written──► Clean (releases the held outputs)
 //!                       ▲                │ └─change──► Writing and dirty
 //!                       └──── failed ────┘   (retried after RETRY; waiting calls fail)
 //! ```
@@ -93,7 +93,10 @@ impl<T> Durability<T> {
         let changed = self.dirty || self.noted.is_some_and(|at| at <= now);
         let due = changed && !self.writing && self.retry_at.is_none_or(|at| at <= now);
         if due {
-            (self.dirty, self.writing, self.retry_at, self.noted) = (false, true, None, None);
+            self.dirty = false;
+            self.writing = true;
+            self.retry_at = None;
+            self.noted = None;
             self.writes_directory = std::mem::take(&mut self.has_directory_changed);
         }
         due
@@ -126,7 +129,9 @@ impl<T> Durability<T> {
     /// Handles a failed write. Returns the held outputs for which `gives_up` is true; the others
     /// wait for the retry.
     pub(crate) fn failed(&mut self, gives_up: impl Fn(&T) -> bool, now: Instant) -> Vec<T> {
-        (self.dirty, self.writing, self.retry_at) = (true, false, Some(now + RETRY));
+        self.dirty = true;
+        self.writing = false;
+        self.retry_at = Some(now + RETRY);
         self.has_directory_changed |= self.writes_directory;
         self.waiting.append(&mut self.next);
         self.waiting

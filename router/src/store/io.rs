@@ -7,10 +7,11 @@
 //! state           the current state, with the same header
 //! state.previous  the state before it
 //! state.new       a write that was not finished; never read
-//! directory       the records of the other peers, with the same header; written for new members, or by `pacing.rs`
+//! directory       the records of the other peers, with the same header; written for new members,
+//!                 or by `pacing.rs`
 //! pods            the Kubernetes pods of other nodes, while there are policies (`io/journal.rs`)
 //! *.damaged       a generation that was found damaged, kept for inspection
-//! needs-*         the router has run with a secret or a CA (see `io/protection.rs`)
+//! needs-secret    the router has run with a secret (see `io/protection.rs`)
 //! ```
 //!
 //! The state is a file that is rewritten whole, not a database: it is far below a megabyte, a write
@@ -22,23 +23,19 @@
 mod journal;
 pub mod protection;
 mod seal;
+mod writer;
 
 use std::cell::RefCell;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::{self, JoinHandle};
-
-use tokio::sync::oneshot;
 
 use super::State;
 use crate::io::directory::CreatedDirectories;
-use crate::io::or_never;
-use crate::policy::JournalWrite;
 pub use seal::Corruption;
-use seal::{WRITER, header, unseal, writer};
+use seal::{WRITER, header, unseal};
+pub use writer::Writer;
 
 /// The largest file that is read, in bytes.
 const MAX_SIZE: u64 = 256 << 20;
@@ -52,7 +49,7 @@ const DAMAGED: &str = "state.damaged";
 const PREVIOUS_DAMAGED: &str = "state.previous.damaged";
 const DIRECTORY: &str = "directory";
 const PODS: &str = "pods";
-/// All files that may be in the directory, except the lock and the marks of `protection.rs`.
+/// All files that may be in the directory, except the lock and the mark of `protection.rs`.
 pub(super) const FILES: [&str; 11] = [
     IDENTITY,
     "identity.new",
@@ -170,6 +167,7 @@ pub struct Store {
     damaged: RefCell<Vec<(&'static str, &'static str)>>,
     /// The files that existed before this process opened the directory.
     found: Vec<&'static str>,
+    /// Removes the directories that `open` has created, if they are left empty.
     _made: CreatedDirectories,
 }
 
@@ -187,16 +185,14 @@ impl Store {
         let _lock = lock(dir)?;
         let mut damaged = Vec::new();
         let loaded = load_generations(dir, &mut damaged)?;
-        Ok((
-            Self {
-                dir: dir.to_owned(),
-                _lock,
-                damaged: RefCell::new(damaged),
-                found,
-                _made,
-            },
-            loaded,
-        ))
+        let store = Self {
+            dir: dir.to_owned(),
+            _lock,
+            damaged: RefCell::new(damaged),
+            found,
+            _made,
+        };
+        Ok((store, loaded))
     }
 
     /// Writes the state durably. After a successful return, the state survives a crash of the host.
@@ -208,10 +204,7 @@ impl Store {
         let [current, previous, new] = [CURRENT, PREVIOUS, NEW].map(|name| self.dir.join(name));
         write(&new, &[&header(bytes), bytes])?;
         self.keep_damaged()?;
-        match fs::rename(&current, &previous) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            other => other.map_err(system("rename", &current))?,
-        }
+        rename_if_exists(&current, &previous)?;
         fs::rename(&new, &current).map_err(system("rename", &new))?;
         sync_directory(&self.dir)
     }
@@ -221,11 +214,8 @@ impl Store {
     fn keep_damaged(&self) -> Result<(), StoreError> {
         let mut damaged = self.damaged.borrow_mut();
         while let Some((name, aside)) = damaged.last() {
-            let path = self.dir.join(name);
-            match fs::rename(&path, self.dir.join(aside)) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                other => other.map_err(system("rename", &path))?,
-            }
+            rename_if_exists(&self.dir.join(name), &self.dir.join(aside))?;
+            // It is taken off the list only now, so that the next save retries after an error.
             damaged.pop();
         }
         Ok(())
@@ -324,11 +314,9 @@ pub fn identity(dir: &Path) -> Result<Option<[u8; 32]>, StoreError> {
     let Some(key) = read_sealed(&path)? else {
         return Ok(None);
     };
-    key.map_err(broken)?
-        .bytes
-        .try_into()
-        .map(Some)
-        .map_err(|_| broken(Corruption::Length))
+    let bytes = key.map_err(broken)?.bytes;
+    let key = bytes.try_into().map_err(|_| broken(Corruption::Length))?;
+    Ok(Some(key))
 }
 
 /// Reads the latest intact state, without changing or locking the directory.
@@ -390,157 +378,6 @@ fn load_generations(
     })
 }
 
-/// The error message for a writer thread that takes no more requests.
-const GONE: &str = "the state writer thread is stuck or has exited";
-
-/// A request to the writer thread.
-#[derive(Debug)]
-enum WriteRequest {
-    /// Write the state, after the peer records if there are any, and send the result to this
-    /// channel.
-    State(
-        Vec<u8>,
-        Option<Vec<u8>>,
-        oneshot::Sender<Result<(), StoreError>>,
-    ),
-    /// Write the peer records. Errors are ignored.
-    Directory(Vec<u8>),
-    /// Only flush the journal of pods, as every request does.
-    Pods,
-}
-
-/// Writes to a [`Store`] on a thread of its own, because an fsync takes milliseconds and would
-/// block the control loop.
-///
-/// Only one write is in progress at a time. The next write contains all changes made meanwhile, so
-/// concurrent API calls share a write. `durability.rs` holds back the outputs that depend on a
-/// write.
-#[derive(Debug)]
-pub struct Writer {
-    /// Set to `None` to stop the thread.
-    requests: Option<SyncSender<WriteRequest>>,
-    /// The result of the write in progress.
-    result: Option<oneshot::Receiver<Result<(), StoreError>>>,
-    pods: journal::Queue,
-    thread: Option<JoinHandle<Store>>,
-    /// Closes when the thread ends.
-    running: oneshot::Receiver<()>,
-}
-
-impl Writer {
-    /// Starts the writer thread.
-    ///
-    /// # Errors
-    /// Fails if the operating system cannot create the thread.
-    pub fn spawn(store: Store) -> io::Result<Self> {
-        // A small queue suffices, because only one state write is pending at a time.
-        let (requests, inbox) = sync_channel::<WriteRequest>(8);
-        let pods = journal::Queue::default();
-        let queued = pods.clone();
-        let (alive, running) = oneshot::channel();
-        let thread = thread::Builder::new()
-            .name("weft-store".to_owned())
-            .spawn(move || {
-                let _alive = alive;
-                run_writer(inbox, &queued, store)
-            })?;
-        Ok(Self {
-            requests: Some(requests),
-            result: None,
-            pods,
-            thread: Some(thread),
-            running,
-        })
-    }
-
-    /// Starts to write the state, and the peer records if they are given. [`Self::written`] returns
-    /// the result.
-    pub fn write(&mut self, snapshot: Vec<u8>, records: Option<Vec<u8>>) {
-        let (reply, result) = oneshot::channel();
-        self.result = Some(result);
-        if let Some(requests) = &self.requests {
-            // A hung disk must not block the control loop. If the request is not queued, `written`
-            // returns an error.
-            let _ = requests.try_send(WriteRequest::State(snapshot, records, reply));
-        }
-    }
-
-    /// Queues a write of the peer records. It is skipped if the queue is full.
-    pub fn write_directory(&self, records: Vec<u8>) {
-        if let Some(requests) = &self.requests {
-            let _ = requests.try_send(WriteRequest::Directory(records));
-        }
-    }
-
-    /// Queues a write to the journal of pods.
-    pub fn write_pods(&self, write: JournalWrite) {
-        let was_empty = self.pods.push(write);
-        if was_empty && let Some(requests) = &self.requests {
-            let _ = requests.try_send(WriteRequest::Pods);
-        }
-    }
-
-    /// Waits for the result of the write in progress. This is cancel-safe.
-    ///
-    /// After an error, the previous state remains on disk. `None` means that the thread
-    /// has died, and this method must not be called again.
-    pub async fn written(&mut self) -> Option<io::Result<()>> {
-        let result = tokio::select! {
-            result = or_never(self.result.as_mut()) => result,
-            _ = &mut self.running => return None,
-        };
-        self.result = None;
-        Some(result.map_or_else(
-            |_| Err(io::Error::other(GONE)),
-            |saved| saved.map_err(io::Error::other),
-        ))
-    }
-
-    /// Waits for the write in progress, then removes all files; see [`Store::erase`].
-    ///
-    /// # Errors
-    /// If a file cannot be removed or the writer thread has panicked.
-    pub fn erase(mut self) -> io::Result<()> {
-        match self.end() {
-            Some(store) => store.erase().map_err(io::Error::other),
-            None => Err(io::Error::other(GONE)),
-        }
-    }
-
-    fn end(&mut self) -> Option<Store> {
-        self.requests = None;
-        self.thread.take()?.join().ok()
-    }
-}
-
-/// Waits for the write in progress, because a partially written file would cause a warning at the
-/// next start.
-impl Drop for Writer {
-    fn drop(&mut self) {
-        self.end();
-    }
-}
-
-/// Runs the thread of a [`Writer`]. Returns the store when the channel closes.
-fn run_writer(requests: Receiver<WriteRequest>, pods: &journal::Queue, store: Store) -> Store {
-    let mut appender = journal::Appender::default();
-    for request in requests {
-        if let Err(error) = appender.flush(pods, &store.dir.join(PODS)) {
-            tracing::debug!(%error, "cannot save the pods of other nodes; the next write tries \
-                                     again");
-        }
-        match request {
-            WriteRequest::Pods => {}
-            WriteRequest::State(state, records, reply) => {
-                let saved = records.map_or(Ok(()), |records| store.replace(DIRECTORY, &records));
-                drop(reply.send(saved.and_then(|()| store.save(&state))));
-            }
-            WriteRequest::Directory(records) => drop(store.replace(DIRECTORY, &records)),
-        }
-    }
-    store
-}
-
 /// Examines a state directory without changing or locking it.
 ///
 /// # Errors
@@ -600,6 +437,13 @@ fn found(dir: &Path) -> Vec<&'static str> {
         .collect()
 }
 
+fn rename_if_exists(from: &Path, to: &Path) -> Result<(), StoreError> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        other => other.map_err(system("rename", from)),
+    }
+}
+
 /// Removes a file if it exists.
 fn remove(path: &Path) -> Result<(), StoreError> {
     match fs::remove_file(path) {
@@ -637,6 +481,7 @@ fn lock(dir: &Path) -> Result<Option<Lock>, StoreError> {
         .open(&path);
     let mut file = match opened {
         Ok(file) => file,
+        // A file can be locked without write access.
         Err(error) => match (error.kind(), File::open(&path)) {
             (_, Ok(file)) => file,
             (ReadOnlyFilesystem | StorageFull | QuotaExceeded, Err(other))
@@ -671,11 +516,10 @@ fn lock_owner(lock: &Path) -> String {
     let read = File::open(lock).and_then(|file| file.take(20).read_to_string(&mut text));
     let pid = text.trim();
     if read.is_ok() && !pid.is_empty() && pid.bytes().all(|b| b.is_ascii_digit()) {
-        pid
+        pid.to_owned()
     } else {
-        "?"
+        "?".to_owned()
     }
-    .to_owned()
 }
 
 /// Reads a file; `None` if it does not exist.
@@ -701,7 +545,7 @@ fn read_sealed(path: &Path) -> Result<Option<Result<Unsealed, Corruption>>, Stor
     let Some(file) = read(path)? else {
         return Ok(None);
     };
-    let writer = writer(&file);
+    let writer = seal::writer(&file);
     match unseal(&file) {
         Err(Corruption::Format(_)) => Err(StoreError::Version {
             path: path.to_owned(),
@@ -723,7 +567,9 @@ fn write(path: &Path, parts: &[&[u8]]) -> Result<(), StoreError> {
             .truncate(true)
             .mode(0o600)
             .open(path)?;
-        parts.iter().try_for_each(|part| file.write_all(part))?;
+        for part in parts {
+            file.write_all(part)?;
+        }
         file.sync_all()
     };
     write().map_err(system("write", path))

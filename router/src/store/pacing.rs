@@ -21,17 +21,14 @@ impl DirectoryPacer {
         encode: impl FnOnce() -> Vec<u8>,
         now: Instant,
     ) -> Option<Vec<u8>> {
-        if self
-            .0
-            .is_some_and(|(written, next)| written == hash || now < next)
+        if let Some((written, next)) = self.0
+            && (written == hash || now < next)
         {
             return None;
         }
         let directory = encode();
-        self.0 = Some((
-            hash,
-            now + Duration::from_secs(directory.len() as u64 / RATE),
-        ));
+        let pause = Duration::from_secs(directory.len() as u64 / RATE);
+        self.0 = Some((hash, now + pause));
         Some(directory)
     }
 }

@@ -96,22 +96,13 @@ fn subnet_to_wire((subnet, announcer): (&IpNet, &Announcer)) -> wire::KnownSubne
 }
 
 fn subnet_from_wire(wire: wire::KnownSubnet) -> Result<(IpNet, Announcer), Unreadable> {
-    let wire::KnownSubnet {
-        subnet,
-        peer,
-        incarnation,
-        nickname,
-        site,
-    } = wire;
-    Ok((
-        IpNet::from_wire(subnet)?,
-        Announcer {
-            peer: PeerName::from_u64(peer),
-            incarnation,
-            nickname,
-            site,
-        },
-    ))
+    let announcer = Announcer {
+        peer: PeerName::from_u64(wire.peer),
+        incarnation: wire.incarnation,
+        nickname: wire.nickname,
+        site: wire.site,
+    };
+    Ok((IpNet::from_wire(wire.subnet)?, announcer))
 }
 
 impl Schema for Launch {
@@ -123,15 +114,13 @@ impl Schema for Launch {
         for (peer, target) in &self.known_addresses {
             let peer = peer.as_u64();
             // After a rollback, the earlier version needs the gateways in its own field.
-            match target
-                .address()
-                .filter(|_| target.transport() == TransportKind::Quic)
-            {
-                Some(address) => gateways.push(wire::GatewayAddress {
+            let is_gateway = target.transport() == TransportKind::Quic;
+            match target.address() {
+                Some(address) if is_gateway => gateways.push(wire::GatewayAddress {
                     peer,
                     address: address.to_wire(),
                 }),
-                None => known_addresses.push(wire::KnownAddress {
+                _ => known_addresses.push(wire::KnownAddress {
                     peer,
                     target: target.to_string(),
                 }),
@@ -151,10 +140,8 @@ impl Schema for Launch {
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         // An unreadable address is only one less to try.
         let gateway = |one: wire::GatewayAddress| {
-            Some((
-                PeerName::from_u64(one.peer),
-                Target::quic(SocketAddr::from_wire(one.address).ok()?),
-            ))
+            let address = SocketAddr::from_wire(one.address).ok()?;
+            Some((PeerName::from_u64(one.peer), Target::quic(address)))
         };
         let other = |one: wire::KnownAddress| {
             Some((PeerName::from_u64(one.peer), one.target.parse().ok()?))

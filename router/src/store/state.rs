@@ -23,7 +23,7 @@ pub struct State {
     pub launch: Launch,
     /// The IPAM ring and the local allocations.
     pub ipam: Option<weft_ipam::Snapshot>,
-    /// The journal of attachments.
+    /// The interfaces of the local containers.
     pub attachments: Vec<Attachment>,
     /// The addresses and leases of the host itself.
     pub host: HostState,

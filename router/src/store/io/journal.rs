@@ -17,14 +17,19 @@ use crate::policy::JournalWrite;
 pub(super) fn records(path: &Path) -> Vec<Vec<u8>> {
     let file = read(path).ok().flatten().unwrap_or_default();
     let mut rest = file.as_slice();
-    let next = || {
-        let (length, following) = rest.split_first_chunk()?;
-        let (sealed, following) =
-            following.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    let mut records = Vec::new();
+    while let Some((record, following)) = split_record(rest) {
+        records.push(record.to_vec());
         rest = following;
-        unseal(sealed).ok().map(<[u8]>::to_vec)
-    };
-    std::iter::from_fn(next).collect()
+    }
+    records
+}
+
+/// Returns the first record and the bytes after it; `None` if it is incomplete or damaged.
+fn split_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    let (sealed, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    Some((unseal(sealed).ok()?, rest))
 }
 
 /// The writes that wait for the writer thread. A snapshot replaces them, which bounds them while
@@ -62,29 +67,26 @@ impl Appender {
     /// never has a gap.
     pub(super) fn flush(&mut self, queue: &Queue, path: &Path) -> Result<(), StoreError> {
         let writes = std::mem::take(&mut *queue.lock());
-        for JournalWrite {
-            is_snapshot,
-            record,
-        } in writes
-        {
-            if is_snapshot {
+        for queued in writes {
+            if queued.is_snapshot {
                 *self = Self::default();
             }
-            let sealed = seal(&record);
-            self.unwritten.extend(
-                u32::try_from(sealed.len())
-                    .unwrap_or(u32::MAX)
-                    .to_le_bytes(),
-            );
+            let sealed = seal(&queued.record);
+            let length = u32::try_from(sealed.len()).unwrap_or(u32::MAX);
+            self.unwritten.extend(length.to_le_bytes());
             self.unwritten.extend(sealed);
         }
         if self.unwritten.is_empty() {
             return Ok(());
         }
+
         if self.offset == 0 {
             let new = path.with_extension("new");
-            // A partial snapshot would take the last space of a full disk from the state.
-            write(&new, &[&self.unwritten]).inspect_err(|_| drop(fs::remove_file(&new)))?;
+            if let Err(error) = write(&new, &[&self.unwritten]) {
+                // A partial snapshot would take the last space of a full disk from the state.
+                let _ = fs::remove_file(&new);
+                return Err(error);
+            }
             fs::rename(&new, path).map_err(system("rename", &new))?;
         } else {
             let file = OpenOptions::new()
@@ -94,7 +96,8 @@ impl Appender {
             file.write_all_at(&self.unwritten, self.offset)
                 .map_err(system("write", path))?;
         }
-        self.offset += std::mem::take(&mut self.unwritten).len() as u64;
+        let written = std::mem::take(&mut self.unwritten);
+        self.offset += written.len() as u64;
         Ok(())
     }
 }

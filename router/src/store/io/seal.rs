@@ -2,7 +2,7 @@
 //! version.
 //!
 //! ```text
-//! "weftstor" │ format u32 │ version of Weft, 32 bytes, padded with zeros │ length u64 │ BLAKE2s-256
+//! "weftstor" │ format u32 │ version of Weft, 32 bytes, zero-padded │ length u64 │ BLAKE2s-256
 //! ```
 //!
 //! Numbers are little endian. All later formats keep the first three fields, so that a refusal can
@@ -18,8 +18,10 @@ const FIRST_RELEASED_FORMAT: u32 = 2;
 /// The version of Weft that this build writes into the header.
 pub(super) const WRITER: &str = env!("CARGO_PKG_VERSION");
 const WRITER_LENGTH: usize = 32;
+const CHECKSUM_LENGTH: usize = 32;
 /// The length of the header.
-const HEADER: usize = 8 + 4 + WRITER_LENGTH + 8 + 32;
+const HEADER: usize =
+    MAGIC.len() + size_of::<u32>() + WRITER_LENGTH + size_of::<u64>() + CHECKSUM_LENGTH;
 
 /// How a file is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,12 +53,8 @@ pub(super) fn header(bytes: &[u8]) -> Vec<u8> {
     let mut file = Vec::with_capacity(HEADER);
     file.extend_from_slice(MAGIC);
     file.extend_from_slice(&FORMAT.to_le_bytes());
-    file.extend(
-        WRITER
-            .bytes()
-            .chain(std::iter::repeat(0))
-            .take(WRITER_LENGTH),
-    );
+    let padded_writer = WRITER.bytes().chain(std::iter::repeat(0));
+    file.extend(padded_writer.take(WRITER_LENGTH));
     file.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
     file.extend_from_slice(&checksum(&file, bytes));
     file
@@ -67,15 +65,17 @@ pub(super) fn unseal(file: &[u8]) -> Result<&[u8], Corruption> {
     if file.is_empty() {
         return Err(Corruption::Empty);
     }
+    // A file that ends within the magic bytes is truncated, not foreign.
     if !file.starts_with(&MAGIC[..file.len().min(MAGIC.len())]) {
         return Err(Corruption::Foreign);
     }
+    // Another format may have another header, so this precedes the other checks.
     match format(file).ok_or(Corruption::Length)? {
         FORMAT => {}
         other => return Err(Corruption::Format(other)),
     }
     let (header, bytes) = file.split_at_checked(HEADER).ok_or(Corruption::Length)?;
-    let (head, sum) = header.split_at(HEADER - 32);
+    let (head, sum) = header.split_at(HEADER - CHECKSUM_LENGTH);
     if !head.ends_with(&(bytes.len() as u64).to_le_bytes()) {
         return Err(Corruption::Length);
     }

@@ -1,11 +1,13 @@
 //! Tests of each kind of file corruption, and of the writer thread.
 
 use std::os::unix::fs::PermissionsExt;
+use std::thread;
 
 use weft_testbed::Directory;
 
 use super::seal::seal;
 use super::*;
+use crate::policy::JournalWrite;
 
 /// Opens a store. Retries, because a process that another test is spawning may briefly hold a copy
 /// of the last lock.
