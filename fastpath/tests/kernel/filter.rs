@@ -378,19 +378,21 @@ fn many(count: u32) -> Filter {
     }
 }
 
-/// Returns the fastest of several runs, to exclude contention for the CPU.
+/// Returns the median time of nine runs of `work`.
 #[expect(
     clippy::disallowed_methods,
     reason = "how long it takes is what is tested"
 )]
-fn best(mut before: impl FnMut(), mut work: impl FnMut()) -> Duration {
-    let once = |_| {
+fn median_time(mut before: impl FnMut(), mut work: impl FnMut()) -> Duration {
+    let mut times = [Duration::ZERO; 9];
+    for time in &mut times {
         before();
         let clock = Instant::now();
         work();
-        clock.elapsed()
-    };
-    (0..10).map(once).min().unwrap()
+        *time = clock.elapsed();
+    }
+    times.sort_unstable();
+    times[times.len() / 2]
 }
 
 #[test]
@@ -400,16 +402,16 @@ fn a_thousand_sources_take_milliseconds() {
         let fastpath = std::cell::RefCell::new(fastpath());
         let desired_state =
             |filter: Option<&Filter>| write_filter(&mut fastpath.borrow_mut(), filter);
-        let first = best(
+        let first = median_time(
             || drop(desired_state(None)),
             || assert_eq!(desired_state(Some(&all)).len(), 1),
         );
-        let element = best(
+        let element = median_time(
             || drop(desired_state(Some(&all))),
             || assert_eq!(desired_state(Some(&one_more)).len(), 1),
         );
-        let nothing = best(|| (), || assert_eq!(desired_state(Some(&one_more)), []));
-        let adopted = best(|| (), || assert_eq!(converge(Some(&one_more)), []));
+        let nothing = median_time(|| (), || assert_eq!(desired_state(Some(&one_more)), []));
+        let adopted = median_time(|| (), || assert_eq!(converge(Some(&one_more)), []));
         println!(
             "1,000: {first:?}, one more: {element:?}, none: {nothing:?}, adopted: {adopted:?}"
         );
