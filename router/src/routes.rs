@@ -1,8 +1,11 @@
 //! Subnet routes: which host forwards the packets for each subnet of machines without a router.
 //!
 //! ```text
-//!  records ──► announcements ──► admission ──► the nearest announcer of each subnet ──► `SubnetRoutes` ──► reconciler
-//!  approvals, withdrawals ───────────┘                     ▲ datapaths, RTTs, the known subnets
+//!  announcements in records ──► admission ◄── approvals, withdrawals
+//!                                   ▼
+//!                 the nearest announcer of each subnet ◄── datapaths, RTTs, the known subnets
+//!                                   ▼
+//!                            `SubnetRoutes` ──► reconciler
 //! ```
 
 mod admission;
@@ -26,7 +29,7 @@ use crate::peers::network::Network;
 use crate::policy::host_ports::HostPorts;
 use crate::vip::PlanContext;
 use admission::Objection;
-use entries::{RouteApproval, RouteWithdrawal, RoutedSubnet, id_of, subnet_of};
+use entries::{RouteApproval, RouteWithdrawal, RoutedSubnet, SubnetId, id_of, subnet_of};
 pub(crate) use known::Announcer;
 pub use known::SavedRoutes;
 
@@ -34,7 +37,10 @@ pub use known::SavedRoutes;
 /// connections.
 const START_GRACE: Duration = Duration::from_secs(5);
 
-/// How far away an announcer is. The nearest is the least.
+/// The bridge addresses of announcers, at most one of each IP version.
+type Hops = BTreeMap<PeerName, Vec<IpAddr>>;
+
+/// How far away an announcer is. The fields are compared in this order, and the least is nearest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Distance {
     is_down: bool,
@@ -52,7 +58,7 @@ impl Distance {
         let path = network.forwarding.datapaths.peer(peer);
         let has_datapath = path.is_some_and(|path| path.choice().datapath.is_some());
         let is_up =
-            has_datapath && network.mesh.reaches(peer) || network.is_reached_by_kernel(peer);
+            (has_datapath && network.mesh.reaches(peer)) || network.is_reached_by_kernel(peer);
         Self {
             is_down: is_remote && !is_up,
             reach: Reach::Route,
@@ -114,9 +120,11 @@ pub(crate) struct Routes {
     admitted: BTreeMap<IpNet, Vec<PeerName>>,
     saved: SavedRoutes,
     is_unsaved: bool,
+    /// The announcements that are not followed, each with the reason.
     refused: Vec<(PeerName, IpNet, Objection)>,
     plan: SubnetRoutes,
     needs_plan: bool,
+    /// The end of [`START_GRACE`]; `None` once it has passed.
     starting_until: Option<Instant>,
 }
 
@@ -139,6 +147,7 @@ impl Routes {
             (id_of(*subnet), announcement(reach, &settings))
         });
         network.mesh.set_all(own, now);
+
         let all = network
             .mesh
             .records()
@@ -173,11 +182,8 @@ impl Routes {
                 self.is_unsaved = true;
                 self.needs_plan = true;
             }
-            network.mesh.set(
-                &id_of(*subnet),
-                Some(&announcement(*reach, &self.settings)),
-                now,
-            );
+            let entry = announcement(*reach, &self.settings);
+            network.mesh.set(&id_of(*subnet), Some(&entry), now);
         }
         if !all.is_empty() {
             self.peers_changed(&[self.settings.me].into(), network, now);
@@ -222,13 +228,17 @@ impl Routes {
                 .filter_map(|(id, entry)| Some((subnet_of(id)?, entry)))
                 .take(admission::LIMIT + 1)
                 .collect();
-            self.needs_plan |= self.announced.remove(peer).unwrap_or_default() != subnets;
+            let before = self.announced.remove(peer).unwrap_or_default();
+            self.needs_plan |= before != subnets;
             if !subnets.is_empty() {
                 self.announced.insert(*peer, subnets);
             }
         }
         self.follow_peers(changed, network);
-        self.needs_plan |= self.starting_until.take_if(|end| *end <= now).is_some();
+        if self.starting_until.is_some_and(|end| end <= now) {
+            self.starting_until = None;
+            self.needs_plan = true;
+        }
     }
 
     /// Asks for a new plan, which visits every host, if the `changed` routers differ in a way that
@@ -236,8 +246,11 @@ impl Routes {
     pub(crate) fn follow_peers(&mut self, changed: &BTreeSet<PeerName>, network: &Network) {
         for peer in changed {
             let inputs = PeerInputs::of(*peer, network);
-            self.needs_plan |= self.inputs.remove(peer) != inputs;
-            self.inputs.extend(inputs.map(|inputs| (*peer, inputs)));
+            self.needs_plan |= self.inputs.get(peer) != inputs.as_ref();
+            match inputs {
+                Some(inputs) => self.inputs.insert(*peer, inputs),
+                None => self.inputs.remove(peer),
+            };
         }
     }
 
@@ -265,43 +278,54 @@ impl Routes {
             return false;
         }
         let network = context.network;
-        let ranges: Vec<_> = self
-            .settings
-            .range
-            .iter()
-            .chain(&context.containers.host().exposed)
-            .copied()
-            .collect();
-        let ranges = IpNet::aggregate(
-            &self
-                .settings
-                .with_ipv6(&ranges)
-                .iter()
-                .map(IpNet::trunc)
-                .collect(),
-        );
+        let ranges = self.container_ranges(context);
+
         let withdrawals = network.mesh.cluster_entries().readable::<RouteWithdrawal>();
         let withdrawn = withdrawals
             .filter_map(|((peer, id), _)| Some((peer, subnet_of(id)?)))
             .collect();
         self.admit(&ranges, &withdrawn, &network.mesh);
         self.forget(&ranges, &withdrawn, &network.mesh);
+
         let announcers: BTreeSet<PeerName> = self.admitted.values().flatten().copied().collect();
-        let mut hops: BTreeMap<_, _> = announcers
+        let mut hops: Hops = announcers
             .into_iter()
             .map(|peer| (peer, self.bridge_addresses(peer, &ranges, context)))
             .collect();
         self.choose(&hops, network);
-        let served = self
-            .saved
-            .known
-            .keys()
-            .copied()
-            .filter(|subnet| self.is_served(subnet, &network.mesh));
-        let served = served.collect();
+        self.update_served(&network.mesh);
+        self.limit_hops(&mut hops, network);
+
+        let is_idle = self.saved.known.is_empty() && self.settings.kernel.routed_subnets.is_empty();
+        let plan = if is_idle {
+            SubnetRoutes::default()
+        } else {
+            self.kernel(hops, ranges, context)
+        };
+        let has_changed = plan != self.plan;
+        self.plan = plan;
+        has_changed
+    }
+
+    /// Returns the IPAM range and the subnets of the bridge, in both IP versions.
+    fn container_ranges(&self, context: &PlanContext<'_>) -> Vec<IpNet> {
+        let mut ipv4 = Vec::from_iter(self.settings.range);
+        ipv4.extend(&context.containers.host().exposed);
+        let all = self.settings.with_ipv6(&ipv4);
+        IpNet::aggregate(&all.iter().map(IpNet::trunc).collect())
+    }
+
+    fn update_served(&mut self, mesh: &Mesh) {
+        let known = self.saved.known.keys().copied();
+        let served = known
+            .filter(|subnet| self.is_served(subnet, mesh))
+            .collect();
         self.is_unsaved |= served != self.saved.served;
         self.saved.served = served;
+    }
 
+    /// Keeps only the remote announcers that [`next_hops`] selects.
+    fn limit_hops(&self, hops: &mut Hops, network: &Network) {
         let used = self
             .saved
             .known
@@ -321,34 +345,21 @@ impl Routes {
                 .record(peer)
                 .is_some_and(|record| record.gateway.is_some())
         };
-        let kept = next_hops(
-            used,
-            hops.keys().copied().filter(is_up).collect(),
-            is_gateway,
-        );
+        let up = hops.keys().copied().filter(is_up).collect();
+        let kept = next_hops(used, up, is_gateway);
         hops.retain(|peer, _| kept.contains(peer));
-        let is_idle = self.saved.known.is_empty() && self.settings.kernel.routed_subnets.is_empty();
-        let plan = if is_idle {
-            SubnetRoutes::default()
-        } else {
-            self.kernel(hops, ranges, context)
-        };
-        std::mem::replace(&mut self.plan, plan) != self.plan
     }
 
     /// Finds the announcers that may be used for each subnet, and notes why the others may not.
     fn admit(&mut self, ranges: &[IpNet], withdrawn: &BTreeSet<(PeerName, IpNet)>, mesh: &Mesh) {
-        let approvals: BTreeSet<_> = mesh
-            .cluster_entries()
-            .readable::<RouteApproval>()
-            .map(|(id, _)| id)
-            .collect();
+        let approvals = approvals(mesh);
         let before: BTreeMap<_, _> = self
             .refused
             .drain(..)
             .map(|(peer, subnet, objection)| ((peer, subnet), objection))
             .collect();
         self.admitted.clear();
+
         for (peer, subnets) in &self.announced {
             let is_admin = mesh.is_admin(*peer);
             for (index, subnet) in subnets.keys().enumerate() {
@@ -376,12 +387,14 @@ impl Routes {
     /// withdrawn nothing.
     fn forget(&mut self, ranges: &[IpNet], withdrawn: &BTreeSet<(PeerName, IpNet)>, mesh: &Mesh) {
         for (subnet, last) in std::mem::take(&mut self.saved.known) {
+            // The subnets of a router change only at a restart, so only a later incarnation can
+            // withdraw one by omitting it.
             let has_restarted = last.peer == self.settings.me
                 || mesh
                     .record(last.peer)
                     .is_some_and(|record| record.incarnation.0 > last.incarnation);
             let is_withdrawn = withdrawn.contains(&(last.peer, subnet))
-                || has_restarted && self.reach(last.peer, &subnet).is_none()
+                || (has_restarted && self.reach(last.peer, &subnet).is_none())
                 || admission::check(subnet, ranges).is_err();
             // A successor in the same site goes before any other site.
             if is_withdrawn
@@ -430,13 +443,14 @@ impl Routes {
         };
         let endpoint = context.network.bridge(peer).unwrap_or_default();
         let mut addresses: Vec<IpAddr> = endpoint.addresses.into_iter().filter(is_usable).collect();
+        // They are sorted, so those of one IP version are adjacent.
         addresses.dedup_by_key(|address| address.is_ipv4());
         addresses
     }
 
     /// Selects the nearest announcer of each subnet. Equal prefixes in two sites are two networks,
     /// so a subnet stays with its site, unless this site announces it.
-    fn choose(&mut self, hops: &BTreeMap<PeerName, Vec<IpAddr>>, network: &Network) {
+    fn choose(&mut self, hops: &Hops, network: &Network) {
         let mesh = &network.mesh;
         for subnet in self.admitted.keys() {
             let last = self.saved.known.get(subnet);
@@ -450,20 +464,25 @@ impl Routes {
             let rank = |record: &&Record| {
                 let mut distance = Distance::to(record.name, network);
                 distance.is_unused = !is_used(record);
-                distance.is_down &= distance.is_unused || self.starting_until.is_none();
+                if is_used(record) && self.starting_until.is_some() {
+                    distance.is_down = false;
+                }
                 distance.is_down |= self.next_hop(record.name, subnet, hops) == NextHop::Nowhere;
                 distance.reach = self.reach(record.name, subnet).unwrap_or(Reach::CutOff);
                 (!is_in_this_site(record), distance)
             };
-            let Some(record) = self
-                .announcers(subnet, mesh)
-                .filter(is_eligible)
-                .min_by_key(rank)
-            else {
+
+            let eligible = self.announcers(subnet, mesh).filter(is_eligible);
+            let Some(record) = eligible.min_by_key(rank) else {
                 continue;
             };
             if !is_used(record) {
-                tracing::info!(%subnet, peer = %record.name, nickname = record.nickname, "subnet routed through a host");
+                tracing::info!(
+                    %subnet,
+                    peer = %record.name,
+                    nickname = record.nickname,
+                    "subnet routed through a host"
+                );
             }
             let announcer = Announcer::of(record);
             self.is_unsaved |= last != Some(&announcer);
@@ -513,22 +532,15 @@ impl Routes {
         let mut peers = mesh.targets();
         peers.retain(|peer| peer.transport() == TransportKind::Tcp && !is_mesh_port(peer.port()));
         let peers = peers.iter().map(|peer| tcp(peer.address(), peer.port()));
-        peers
-            .chain(
-                self.saved
-                    .api_servers
-                    .iter()
-                    .map(|server| tcp(Some(*server), server.port())),
-            )
-            .collect()
+        let api_servers = self
+            .saved
+            .api_servers
+            .iter()
+            .map(|server| tcp(Some(*server), server.port()));
+        peers.chain(api_servers).collect()
     }
 
-    fn next_hop(
-        &self,
-        peer: PeerName,
-        subnet: &IpNet,
-        hops: &BTreeMap<PeerName, Vec<IpAddr>>,
-    ) -> NextHop {
+    fn next_hop(&self, peer: PeerName, subnet: &IpNet, hops: &Hops) -> NextHop {
         let mut addresses = hops.get(&peer).into_iter().flatten();
         if !self.is_admitted(peer, subnet) {
             NextHop::Nowhere
@@ -541,38 +553,25 @@ impl Routes {
         }
     }
 
-    fn kernel(
-        &self,
-        hops: BTreeMap<PeerName, Vec<IpAddr>>,
-        ranges: Vec<IpNet>,
-        context: &PlanContext<'_>,
-    ) -> SubnetRoutes {
-        let PlanContext {
-            network,
-            containers,
-            others,
-            ..
-        } = context;
-        let mesh = &network.mesh;
+    /// Returns the desired kernel state for the chosen announcers.
+    fn kernel(&self, hops: Hops, ranges: Vec<IpNet>, context: &PlanContext<'_>) -> SubnetRoutes {
+        let mesh = &context.network.mesh;
         let me = self.settings.me;
         let known = &self.saved.known;
         let own = &self.settings.kernel.routed_subnets;
-        let approvals: BTreeSet<_> = mesh
-            .cluster_entries()
-            .readable::<RouteApproval>()
-            .map(|(id, _)| id)
-            .collect();
+        let approvals = approvals(mesh);
         let state = |subnet: &IpNet| OwnSubnet {
             is_approved: (mesh.is_admin(me) || approvals.contains(&(me, id_of(*subnet))))
                 && !self.refused.contains(&(me, *subnet, Objection::Withdrawn)),
             is_admitted: self.is_admitted(me, subnet),
             had_route: self.saved.linked.contains(subnet),
         };
-        let far: Vec<IpNet> = known
+        let in_other_sites: Vec<IpNet> = known
             .iter()
             .filter(|(_, last)| last.site != mesh.own_record().site)
             .map(|(subnet, _)| *subnet)
             .collect();
+
         let mut plan = SubnetRoutes {
             routes: known
                 .iter()
@@ -585,7 +584,9 @@ impl Routes {
                 .collect(),
             ranges,
             // A member could claim any address, and so take it out of the overlay.
-            neighbours: site_addresses(mesh, &far, |peer| peer == me || mesh.is_admin(peer)),
+            neighbours: site_addresses(mesh, &in_other_sites, |peer| {
+                peer == me || mesh.is_admin(peer)
+            }),
             peers: if self.settings.kernel.route_masquerade {
                 BTreeSet::new()
             } else {
@@ -593,11 +594,21 @@ impl Routes {
             },
             served: self.saved.served.clone(),
             bypass: self.bypass(mesh),
-            is_confined: containers.are_confined(),
+            is_confined: context.containers.are_confined(),
             masquerades: self.settings.kernel.route_masquerade,
             is_uniform: is_uniform(&self.settings),
             ..SubnetRoutes::default()
         };
+        self.add_clients(&mut plan, context);
+        plan
+    }
+
+    /// Adds the containers that also have a port on another program's bridge, and maps each of
+    /// their source addresses to the Weft address of the same IP version.
+    fn add_clients(&self, plan: &mut SubnetRoutes, context: &PlanContext<'_>) {
+        let PlanContext {
+            containers, others, ..
+        } = context;
         for container in containers.connected() {
             let own = containers.all_addresses(container);
             let interfaces = container
@@ -608,18 +619,15 @@ impl Routes {
                 let SecondaryInterface::Bridged(port) = interface else {
                     continue;
                 };
-                let like = |other: &IpAddr| {
-                    Some((
-                        *other,
-                        *own.iter().find(|own| own.is_ipv4() == other.is_ipv4())?,
-                    ))
-                };
                 plan.other_bridges.insert(port.bridge.clone());
-                plan.clients.extend(port.addresses.iter().filter_map(like));
+                for other in &port.addresses {
+                    if let Some(own) = own.iter().find(|own| own.is_ipv4() == other.is_ipv4()) {
+                        plan.clients.insert(*other, *own);
+                    }
+                }
                 plan.clients.extend(own.iter().map(|own| (*own, *own)));
             }
         }
-        plan
     }
 
     /// Returns the addresses that the hosts of this site have in this host's subnets.
@@ -658,6 +666,7 @@ impl Routes {
 
     /// Returns the announcers of the longest subnet that covers an address.
     pub(crate) fn announcers_for(&self, address: IpAddr) -> &[PeerName] {
+        // A subnet sorts after the subnets that contain it.
         self.admitted
             .iter()
             .rfind(|(subnet, _)| subnet.contains(&address))
@@ -697,6 +706,12 @@ fn announcement(reach: Reach, settings: &Settings) -> RoutedSubnet {
     }
 }
 
+/// Returns the announcements that an admin has approved.
+fn approvals(mesh: &Mesh) -> BTreeSet<(PeerName, SubnetId)> {
+    let entries = mesh.cluster_entries().readable::<RouteApproval>();
+    entries.map(|(id, _)| id).collect()
+}
+
 fn record_of(peer: PeerName, mesh: &Mesh) -> Option<&Record> {
     if peer == mesh.name() {
         Some(mesh.own_record())
@@ -718,11 +733,8 @@ fn site_addresses(
 ) -> BTreeSet<IpAddr> {
     let own = mesh.own_record();
     let mut found = BTreeSet::new();
-    for record in mesh
-        .records()
-        .filter(|record| record.site == own.site)
-        .chain([own])
-    {
+    let peers = mesh.records().filter(|record| record.site == own.site);
+    for record in peers.chain([own]) {
         let addresses = record.addresses().into_iter().map(|address| address.ip());
         found.extend(addresses.filter(|address| {
             subnets.iter().any(|subnet| subnet.contains(address)) && chosen(record.name)

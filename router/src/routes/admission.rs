@@ -58,22 +58,16 @@ pub(super) enum Objection {
 /// Checks a subnet against the container `ranges`.
 pub(super) fn check(subnet: IpNet, ranges: &[IpNet]) -> Result<(), Objection> {
     let overlaps = |other: &&IpNet| subnet.contains(*other) || other.contains(&subnet);
-    if subnet.prefix_len()
-        < if subnet.addr().is_ipv4() {
-            SHORTEST_V4
-        } else {
-            SHORTEST_V6
-        }
-    {
+    let is_ipv4 = subnet.addr().is_ipv4();
+    let shortest = if is_ipv4 { SHORTEST_V4 } else { SHORTEST_V6 };
+
+    if subnet.prefix_len() < shortest {
         Err(Objection::TooWide)
     } else if let Some(special) = SPECIAL.iter().find(overlaps) {
         Err(Objection::Special(*special))
     } else if let Some(range) = ranges.iter().find(overlaps) {
         Err(Objection::Range(*range))
-    } else if ranges
-        .iter()
-        .all(|range| range.addr().is_ipv4() != subnet.addr().is_ipv4())
-    {
+    } else if ranges.iter().all(|range| range.addr().is_ipv4() != is_ipv4) {
         Err(Objection::OtherVersion)
     } else {
         Ok(())

@@ -23,31 +23,32 @@ impl Routes {
         let unreachable =
             known().filter_map(|(subnet, last)| self.unreachable(*subnet, last, network));
         let conflicts = known().filter_map(|(subnet, used)| self.conflict(*subnet, used, network));
-        let mut refused = self.refused.clone();
-        for (subnet, used) in known() {
-            let others = self
-                .admitted
-                .get(subnet)
-                .into_iter()
-                .flatten()
-                .filter(|peer| **peer != used.peer);
-            let cut_off = others.filter(|peer| self.reach(**peer, subnet) == Some(Reach::CutOff));
-            refused.extend(cut_off.map(|peer| (*peer, *subnet, Objection::CutOff)));
+        let unrouted = containers
+            .connected()
+            .filter_map(|container| self.unrouted(container));
+
+        let mut problems = Vec::new();
+        problems.extend(unreachable.chain(unrouted).take(REPORT_LIMIT));
+        problems.extend(conflicts.take(REPORT_LIMIT));
+        for (peer, subnet, objection) in self.objections().into_iter().take(REPORT_LIMIT) {
+            problems.push(self.refusal(peer, subnet, objection, network));
         }
-        refused.sort_by_key(|(peer, ..)| *peer != self.settings.me);
-        let refused = refused
-            .into_iter()
-            .map(|(peer, subnet, why)| self.refusal(peer, subnet, why, network));
-        unreachable
-            .chain(
-                containers
-                    .connected()
-                    .filter_map(|container| self.unrouted(container)),
-            )
-            .take(REPORT_LIMIT)
-            .chain(conflicts.take(REPORT_LIMIT))
-            .chain(refused.take(REPORT_LIMIT))
-            .collect()
+        problems
+    }
+
+    /// Returns the announcements that are refused, and the standby ones that are cut off.
+    fn objections(&self) -> Vec<(PeerName, IpNet, Objection)> {
+        let mut objections = self.refused.clone();
+        for (subnet, used) in &self.saved.known {
+            for &peer in self.admitted.get(subnet).into_iter().flatten() {
+                if peer != used.peer && self.reach(peer, subnet) == Some(Reach::CutOff) {
+                    objections.push((peer, *subnet, Objection::CutOff));
+                }
+            }
+        }
+        // Those of this host come first, so that the report's limit cuts them off last.
+        objections.sort_by_key(|(peer, ..)| *peer != self.settings.me);
+        objections
     }
 
     fn unreachable(&self, subnet: IpNet, last: &Announcer, network: &Network) -> Option<Problem> {
@@ -104,6 +105,7 @@ impl Routes {
         Some(Problem::warning(Code::RouteUnreachable, name, text, remedy))
     }
 
+    /// Reports a subnet that is in use in two sites.
     fn conflict(&self, subnet: IpNet, used: &Announcer, network: &Network) -> Option<Problem> {
         let mesh = &network.mesh;
         let mut others: BTreeSet<&str> = self
@@ -139,9 +141,10 @@ impl Routes {
         network: &Network,
     ) -> Problem {
         let name = network.nickname(peer);
-        let setting = match peer == self.settings.me {
-            true => self.settings.host.setting("routed-subnets"),
-            false => "the setting `routed-subnets`".to_owned(),
+        let setting = if peer == self.settings.me {
+            self.settings.host.setting("routed-subnets")
+        } else {
+            "the setting `routed-subnets`".to_owned()
         };
         let remedy = match objection {
             Objection::Unapproved | Objection::Withdrawn => {
