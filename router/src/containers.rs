@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!  attach call ──► allocate addresses ──► create the link and save the state ──► both done: reply
-//!                                                  │ failed
-//!                                                  └──► remove the link, release the addresses, reply
+//!                                           │ failed
+//!                                           └──► remove the link, release the addresses, reply
 //! ```
 
 pub(crate) mod arguments;
@@ -128,7 +128,8 @@ impl Containers {
     /// because its saved state may belong to another range.
     pub(crate) fn new(
         settings: Arc<Settings>,
-        (attachments, mut host): (Vec<Attachment>, HostState),
+        attachments: Vec<Attachment>,
+        mut host: HostState,
         is_encrypted: bool,
         addresses: &mut Addresses,
         now: Instant,
@@ -136,17 +137,17 @@ impl Containers {
         host.end_leases_of_last_boot(settings.kernel.host_boot.as_ref(), addresses, now);
         host.adopt(addresses, now);
         if let Some(allocator) = &mut addresses.allocator {
-            host.stopped
-                .iter()
-                .for_each(|stopped| allocator.note_released(stopped.address));
+            for stopped in &host.stopped {
+                allocator.note_released(stopped.address);
+            }
         }
         for attachment in &attachments {
             let id = attachment.key.allocation_id();
-            attachment
-                .addresses
-                .iter()
-                .for_each(|net| addresses.adopt(&id, net.addr(), now));
+            for net in &attachment.addresses {
+                addresses.adopt(&id, net.addr(), now);
+            }
         }
+
         Self {
             mtu: mtu::ClusterMtu::new(&settings, host.mtu),
             settings,
@@ -232,18 +233,18 @@ impl Containers {
                 ..Endpoint::default()
             }
         };
-        let containers = self
+        let mut endpoints: BTreeMap<_, _> = self
             .connected()
-            .map(|one| (one.mac, endpoint(&one.addresses, one.spoof_check)));
-        let host = Endpoint {
-            is_exposed: !self.is_hidden(),
-            ..endpoint(&self.host.exposed, true)
-        };
-        let host = self
-            .host
-            .gateway()
-            .map(|_| (self.settings.bridge_mac(), host));
-        containers.chain(host).collect()
+            .map(|one| (one.mac, endpoint(&one.addresses, one.spoof_check)))
+            .collect();
+        if self.host.gateway().is_some() {
+            let host = Endpoint {
+                is_exposed: !self.is_hidden(),
+                ..endpoint(&self.host.exposed, true)
+            };
+            endpoints.insert(self.settings.bridge_mac(), host);
+        }
+        endpoints
     }
 
     /// Whether an attachment or the host itself uses the addresses allocated under `id`.
@@ -263,13 +264,15 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) -> Result<ContainerLink, Failure> {
-        let (key, settings) = (request.attachment.key.clone(), Arc::clone(&self.settings));
-        if self.connecting.values().any(|(other, _)| *other == key) {
+        let key = request.attachment.key.clone();
+        let settings = Arc::clone(&self.settings);
+        if self.is_connecting(&key) {
             return Err(Failure::NotYet(format!(
                 "{} is being attached by another call",
                 key.id
             )));
         }
+
         let needs_host_address = request.needs_host_address();
         if let Some(pod) = &mut request.attachment.pod {
             pod.ports = published::claim(&key, &pod.ports, self.iter())?;
@@ -277,55 +280,66 @@ impl Containers {
         if needs_host_address {
             self.edit_host(|host| host.get_address_in_range(addresses, &settings, now))?;
         }
+
+        // This is read before known or default names are filled in.
         let has_identity =
             !request.attachment.names.is_empty() || !request.attachment.labels.is_empty();
         if let Some(known) = self.attachments.get(&key) {
             request.complete_from(known)?;
         } else {
-            let (new, id) = (&mut request.attachment, key.allocation_id());
-            if new.addresses.is_empty() {
-                new.addresses = settings.with_length(
-                    self.former_address(new, request.within, addresses)
-                        .as_slice(),
-                );
-            }
-            new.addresses = assign(
-                addresses,
-                &id,
-                &new.addresses,
-                request.within,
-                &settings,
-                now,
-            )?;
-            new.mac = request
-                .mac
-                .unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));
-            new.since = self.leased_at(new.addresses[0].addr(), now);
-            if new.names.is_empty() {
-                new.names = request.default_names.clone();
-            }
+            self.complete_new(&mut request, addresses, now)?;
         }
         if has_identity || request.attachment.named_at.is_none() {
             request.attachment.mark_named(self.clock.at(now));
         }
-        let link = request.link(&self.host, self.leads_anywhere(), self.mtu(), &settings);
-        let has_gateway = link
-            .default_routes
-            .iter()
-            .any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
+
+        let link = request.link(&self.host, self.is_useful_gateway(), self.mtu(), &settings);
+        let mut gateways = link.default_routes.iter().filter_map(|(_, via)| *via);
+        let has_gateway = gateways.any(|gateway| self.host.has(gateway));
         self.connecting
             .insert(call, (key.clone(), request.answer(&link, &settings)));
         self.host.outward |= request.outward;
-        self.host.is_hidden &= !request.attachment.is_of_cni();
-        self.attachments.insert(
-            key,
-            Attachment {
-                has_gateway,
-                ..request.attachment
-            },
-        );
+        if request.attachment.is_of_cni() {
+            self.host.is_hidden = false;
+        }
+        request.attachment.has_gateway = has_gateway;
+        self.attachments.insert(key, request.attachment);
         self.changes.any = true;
         Ok(link)
+    }
+
+    /// Gives a new container its addresses, its MAC address and, if it has none, its default
+    /// names.
+    fn complete_new(
+        &self,
+        request: &mut AttachRequest,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) -> Result<(), Failure> {
+        let settings = &self.settings;
+        let within = request.within;
+        let new = &mut request.attachment;
+        if new.addresses.is_empty()
+            && let Some(former) = self.former_address(new, within, addresses)
+        {
+            new.addresses = settings.with_length(&[former]);
+        }
+        let id = new.key.allocation_id();
+        new.addresses = assign(addresses, &id, &new.addresses, within, settings, now)?;
+
+        // `assign` returns at least one address.
+        let first = new.addresses[0].addr();
+        new.mac = request.mac.unwrap_or_else(|| MacAddr::from_ip(first));
+        new.since = self.leased_at(first, now);
+        if new.names.is_empty() {
+            new.names = request.default_names.clone();
+        }
+        Ok(())
+    }
+
+    /// Whether the reconciler is still creating this link.
+    fn is_connecting(&self, key: &LinkKey) -> bool {
+        self.connecting.values().any(|(other, _)| other == key)
     }
 
     /// Handles the result of creating a container's link. On failure, the reconciler has already
@@ -341,6 +355,7 @@ impl Containers {
             || ApiError::not_now("the container was detached before it was completely attached");
         let (key, answer) = self.connecting.remove(&call).ok_or_else(detached)?;
         let attachment = self.attachments.get_mut(&key).ok_or_else(detached)?;
+        // A repeated attach that fails leaves the container connected.
         if attachment.is_connected {
             result?;
             return Ok(AttachReply::Existing(answer));
@@ -349,15 +364,15 @@ impl Containers {
             self.forget(&key, addresses, now);
             return Err(error);
         }
+
         attachment.is_connected = true;
         // A new link is up, even if its address has lost in the meantime.
         self.changes.any |= !attachment.conflicts.is_empty();
-        let (netns, given) = (&attachment.netns, join(&attachment.addresses));
         tracing::info!(
             id = key.id,
             ifname = key.ifname,
-            netns,
-            addresses = given,
+            netns = attachment.netns,
+            addresses = join(&attachment.addresses),
             "container attached"
         );
         Ok(AttachReply::New(key, answer))
@@ -366,17 +381,20 @@ impl Containers {
     /// Returns the desired bridge with its ports and addresses.
     pub(crate) fn desired_links(&self) -> Desired {
         let kernel = &self.settings.kernel;
-        let exposed = self.settings.with_ipv6(&self.host.exposed).into_iter();
-        let fixed = self
-            .iter()
-            .filter(|a| a.spoof_check && a.conflicts.is_empty());
+        let mut addresses = self.settings.with_ipv6(&self.host.exposed);
+        if kernel.dns {
+            addresses.push(NAME_SERVER.into());
+        }
+        // Only a spoof check ties a container's addresses to its MAC address.
+        let pinned = self.connected().filter(|attachment| attachment.spoof_check);
+        let neighbours = pinned.flat_map(|attachment| {
+            let addresses = self.all_addresses(attachment);
+            addresses.into_iter().map(|ip| (ip, attachment.mac))
+        });
+
         Desired {
-            neighbours: fixed
-                .flat_map(|a| self.all_addresses(a).into_iter().map(|ip| (ip, a.mac)))
-                .collect(),
-            addresses: exposed
-                .chain(kernel.dns.then_some(NAME_SERVER.into()))
-                .collect(),
+            neighbours: neighbours.collect(),
+            addresses: addresses.into_iter().collect(),
             ranges: self
                 .settings
                 .with_ipv6(self.settings.range.as_slice())
@@ -429,6 +447,7 @@ impl Containers {
             mtu: self.mtu(),
         };
         let (masquerade, masquerade6) = self.masquerades(!subnets.routes.is_empty());
+
         HostRules {
             other_ingress: others.ingress.clone(),
             other_addresses: others.addresses(),
@@ -488,7 +507,7 @@ impl Containers {
 
     /// Whether a default route through the bridge is of use. Otherwise it would turn "network is
     /// unreachable" into a timeout.
-    fn leads_anywhere(&self) -> bool {
+    fn is_useful_gateway(&self) -> bool {
         self.host.outward || self.is_next_hop || !self.is_hidden()
     }
 
@@ -517,38 +536,38 @@ impl Containers {
         let exposed = self.host.exposed.first();
         // In an encrypted cluster, always masquerade host-to-pod connections to the host's bridge
         // address, so that replies return through the encrypted overlay.
-        let guards_answers = exposed.is_some() && self.is_encrypted && self.leads_anywhere();
-        if !self.host.outward && !guards_answers && !self.iter().any(Attachment::is_docker) {
+        let protects_replies = exposed.is_some() && self.is_encrypted && self.is_useful_gateway();
+        if !self.host.outward && !protects_replies && !self.iter().any(Attachment::is_docker) {
             return (None, None);
         }
-        let masquerade = |range: IpNet| {
-            let here = self
-                .connected()
-                .flat_map(|attachment| self.all_addresses(attachment));
-            let pods = self
-                .connected()
-                .filter(|attachment| attachment.pod.is_some());
-            let networks = pods
-                .flat_map(|pod| &pod.addresses)
-                .filter(|net| self.host.address_in(**net).is_some());
-            let networks = networks.flat_map(|net| self.settings.with_ipv6(&[*net]));
-            let is_earlier = |net: &IpNet| {
-                net.addr().is_ipv4() == range.addr().is_ipv4() && !range.contains(&net.addr())
-            };
-            Masquerade {
-                range,
-                earlier: networks.filter(is_earlier).map(|net| net.trunc()).collect(),
-                outward: self.host.outward,
-                has_subnet_routes,
-                here: here.filter(|address| range.contains(address)).collect(),
-            }
-        };
         let range = self.settings.range.or(exposed.map(Ipv4Net::trunc));
         let range6 = range.and_then(|range| self.settings.ipv6?.of(range));
         (
-            range.map(IpNet::V4).map(masquerade),
-            range6.map(IpNet::V6).map(masquerade),
+            range.map(|range| self.masquerade(range.into(), has_subnet_routes)),
+            range6.map(|range| self.masquerade(range.into(), has_subnet_routes)),
         )
+    }
+
+    fn masquerade(&self, range: IpNet, has_subnet_routes: bool) -> Masquerade {
+        // After a change of the range, running pods still have addresses from the earlier one.
+        let earlier = self
+            .connected()
+            .filter(|attachment| attachment.pod.is_some())
+            .flat_map(|pod| &pod.addresses)
+            .filter(|net| self.host.address_in(**net).is_some())
+            .flat_map(|net| self.settings.with_ipv6(&[*net]))
+            .filter(|net| net.addr().is_ipv4() == range.addr().is_ipv4())
+            .filter(|net| !range.contains(&net.addr()));
+        let here = self
+            .connected()
+            .flat_map(|attachment| self.all_addresses(attachment));
+        Masquerade {
+            range,
+            earlier: earlier.map(|net| net.trunc()).collect(),
+            outward: self.host.outward,
+            has_subnet_routes,
+            here: here.filter(|address| range.contains(address)).collect(),
+        }
     }
 
     fn nat(&self) -> Nat {
@@ -595,23 +614,28 @@ impl Containers {
         keys
     }
 
+    /// Removes an attachment and releases its addresses, but leaves its link alone.
     fn forget(&mut self, key: &LinkKey, addresses: &mut Addresses, now: Instant) {
         let Some(attachment) = self.attachments.remove(key) else {
             return;
         };
-        attachment
-            .addresses
-            .iter()
-            .for_each(|net| addresses.release(&key.allocation_id(), Some(net.addr()), now));
-        attachment
-            .addresses
-            .iter()
-            .for_each(|net| _ = self.host.listed.remove(&net.addr()));
+        for net in &attachment.addresses {
+            addresses.release(&key.allocation_id(), Some(net.addr()), now);
+            self.host.listed.remove(&net.addr());
+        }
         self.note_stopped(&attachment);
-        self.changes
-            .ended
-            .extend(attachment.is_connected.then_some(attachment));
+        if attachment.is_connected {
+            self.changes.ended.push(attachment);
+        }
         self.changes.any = true;
+    }
+
+    fn check_is_attached(&self, id: &str) -> Result<(), ApiError> {
+        if self.iter().any(|attachment| attachment.key.id == id) {
+            Ok(())
+        } else {
+            Err(ApiError::failed(format!("no attachment has the id {id}")))
+        }
     }
 
     /// Sets the names and labels of all attachments with this id.
@@ -622,17 +646,11 @@ impl Containers {
         labels: &ContainerLabels,
         now: Instant,
     ) -> Result<(), ApiError> {
-        let mut attached = self
-            .attachments
-            .values_mut()
-            .filter(|attachment| attachment.key.id == id)
-            .peekable();
-        attached
-            .peek()
-            .ok_or_else(|| ApiError::failed(format!("no attachment has the id {id}")))?;
-        for attachment in
-            attached.filter(|attachment| attachment.names != *names || attachment.labels != *labels)
-        {
+        self.check_is_attached(id)?;
+        for attachment in self.attachments.values_mut().filter(|one| one.key.id == id) {
+            if attachment.names == *names && attachment.labels == *labels {
+                continue;
+            }
             // Names alone do not identify an adopted container, which may have addresses that the
             // kernel does not show.
             if !attachment.is_adopted() {
@@ -670,12 +688,11 @@ impl Containers {
         let user = self
             .iter()
             .find(|user| user.key.allocation_id() == id && !user.netns.is_empty());
-        let id = if id == host::EXPOSE_ID {
-            "the bridge".to_owned()
-        } else {
-            id
+        let name = match user {
+            Some(user) => user.shown(&self.settings).display_name(),
+            None if id == host::EXPOSE_ID => "the bridge".to_owned(),
+            None => id,
         };
-        let name = user.map_or(id, |user| user.shown(&self.settings).display_name());
         ApiError::failed(weft_ipam::IpamError::InUseHere(address, name).to_string())
     }
 }
@@ -691,18 +708,16 @@ fn assign(
     now: Instant,
 ) -> Result<Vec<Ipv4Net>, Failure> {
     if wanted.is_empty() {
-        addresses
-            .allocator
-            .as_ref()
-            .ok_or_else(|| ApiError::failed(NO_RANGE))?;
-        return Ok(settings.with_length(&[addresses.allocator()?.allocate(id, within, now)?]));
+        if addresses.allocator.is_none() {
+            return Err(ApiError::failed(NO_RANGE).into());
+        }
+        let address = addresses.allocator()?.allocate(id, within, now)?;
+        return Ok(settings.with_length(&[address]));
     }
+
     if addresses.allocator.is_some() {
-        addresses.allocator()?.claim(
-            id,
-            &wanted.iter().map(Ipv4Net::addr).collect::<Vec<_>>(),
-            now,
-        )?;
+        let claimed: Vec<_> = wanted.iter().map(Ipv4Net::addr).collect();
+        addresses.allocator()?.claim(id, &claimed, now)?;
     }
     Ok(wanted.to_vec())
 }

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `Peers` | the other routers: gossip, datapaths, IPAM and membership |
 //! | `LocalHost` | this host: containers, names, policies and VIPs |
-//! | `UpdateTracker` | updates for the reconciler, and the calls that wait until an update is applied |
+//! | `UpdateTracker` | updates for the reconciler, and the calls that wait for them |
 //! | `Durability` | the outputs that wait until the state is on disk |
 //!
 //! A `handle_*` method only records its input. After a batch of inputs, a *reconcile pass* updates
@@ -65,9 +65,12 @@ pub use output::Output;
 /// event loop.
 const MAX_PASSES: usize = 16;
 
-/// An output held back until the state is on disk, and the new container (if any) to detach if the
-/// write fails.
-type Deferred = (Output, Option<LinkKey>);
+/// An output that is held back until the state is on disk.
+struct Deferred {
+    output: Output,
+    /// The container to detach again if the write fails.
+    new_container: Option<LinkKey>,
+}
 
 /// The control plane of a router.
 pub struct Node {
@@ -78,7 +81,9 @@ pub struct Node {
     waiting: Vec<(Call, Instant)>,
     durability: Durability<Deferred>,
     directory_pacer: DirectoryPacer,
+    /// Counters and reports from other components, for status and metrics.
     observed: Observations,
+    /// Decides when this host's problems are checked and gossiped.
     reporter: Reporter,
     outputs: VecDeque<Output>,
     /// The time of the latest input that no reconcile pass has seen.
@@ -94,6 +99,7 @@ impl Node {
         let settings = Arc::new(config.settings());
         let mut observed = Observations::new(state.launch.incarnation);
         observed.kube_updated = config.policies.awaits_kubernetes.then_some(now);
+
         let peers = PeersConfig {
             mesh: MeshConfig {
                 cluster_entries: std::mem::take(&mut state.cluster_entries),
@@ -111,6 +117,7 @@ impl Node {
             seed: config.seed,
         };
         let mut peers = Peers::new(Arc::clone(&settings), peers, now);
+
         let local = LocalHost::new(
             settings,
             state,
@@ -139,6 +146,8 @@ impl Node {
     pub fn start(&mut self, now: Instant) -> (DesiredHost, BTreeMap<PeerName, Remote>) {
         self.last_input = Some(now);
         self.reconcile();
+
+        // The result is the whole desired state, so it includes these incremental updates.
         self.outputs
             .retain(|output| !matches!(output, Output::KernelUpdate(_)));
         // The caller applies the result before it handles a timer.
@@ -191,10 +200,8 @@ impl Node {
             Event::Congested(congestion) => forwarding.congestion = Some((congestion, now)),
             Event::CpuWait(percent) => self.observed.starvation.handle_wait(percent, now),
             Event::Pong { peer, round_trip } => {
-                let answers =
-                    self.peers
-                        .pings
-                        .heartbeat_answered(peer, round_trip, &self.peers.network);
+                let Peers { network, pings, .. } = &mut self.peers;
+                let answers = pings.heartbeat_answered(peer, round_trip, network);
                 self.reply_all(answers);
             }
             Event::Counters(counters) => self.answer_with_counters(*counters, now),
@@ -207,34 +214,29 @@ impl Node {
         self.observed.data = counters;
         for (call, document) in std::mem::take(&mut self.observed.counting) {
             let overview = self.overview(now);
-            self.outputs.push_back(match document {
+            let output = match document {
                 Document::Metrics => {
-                    Output::Reply(call, Ok(Response::Metrics(Box::new(overview.metrics()))))
+                    let metrics = Box::new(overview.metrics());
+                    Output::Reply(call, Ok(Response::Metrics(metrics)))
                 }
-                Document::Health => Output::Reply(
-                    call,
-                    Ok(Response::Done(
-                        overview.unready_reason().into_iter().collect(),
-                    )),
-                ),
+                Document::Health => {
+                    let reasons = Vec::from_iter(overview.unready_reason());
+                    Output::Reply(call, Ok(Response::Done(reasons)))
+                }
                 Document::Report => {
-                    Output::Inspect(call, Inspection::Report(Box::new(overview.report())))
+                    let report = Box::new(overview.report());
+                    Output::Inspect(call, Inspection::Report(report))
                 }
-            });
+            };
+            self.outputs.push_back(output);
         }
     }
 
     /// Handles a probe reply, or a probe from a peer.
     pub fn handle_probe(&mut self, probe: ProbeEvent, now: Instant) {
-        self.peers
-            .network
-            .forwarding
-            .datapaths
-            .handle_probe(probe, now);
-        let answers = self
-            .peers
-            .pings
-            .handle_probe(probe, &self.peers.network, now);
+        let Peers { network, pings, .. } = &mut self.peers;
+        network.forwarding.datapaths.handle_probe(probe, now);
+        let answers = pings.handle_probe(probe, network, now);
         self.reply_all(answers);
         self.last_input = Some(now);
     }
@@ -259,91 +261,72 @@ impl Node {
         ) {
             self.reporter.inputs_changed(now);
         }
-        self.attempt(
-            Call {
-                id,
-                request,
-                since: now,
-            },
-            now,
-        );
+
+        let call = Call {
+            id,
+            request,
+            since: now,
+        };
+        self.attempt(call, now);
         self.last_input = Some(now);
     }
 
     /// Makes one attempt to execute a call, then schedules its reply, queues it for a retry, or
     /// rejects it.
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "`Calls` looks at every other kind of request"
-    )]
     fn attempt(&mut self, call: Call, now: Instant) {
-        let Self {
-            peers,
-            local,
-            updates,
-            observed,
-            durability,
-            ..
-        } = self;
-        let result = match &call.request {
-            // Its heir gives out the same addresses.
-            Request::Attach(_)
-            | Request::CniAdd(_)
-            | Request::CniLease(_)
-            | Request::IpamAllocate { .. }
-            | Request::IpamClaim { .. }
-                if peers.network.mesh.is_locked_out() =>
-            {
-                Err(
-                    ApiError::failed("this host was removed from the cluster; see `weft status`")
-                        .into(),
-                )
-            }
-            Request::Attach(asked) => self.begin_attach(
-                &call,
-                AttachRequest::container(asked, &self.local.settings),
-                now,
-            ),
-            Request::CniAdd(add) => self.begin_attach(
-                &call,
-                AttachRequest::pod(add, self.mtu().into(), &self.local.settings),
-                now,
-            ),
-            _ => Calls {
-                peers,
-                local,
-                updates,
-                observed,
-                durability,
-                call: &call,
-                now,
-            }
-            .execute(&call.request),
-        };
-        match result {
-            Ok(Success::Now(response)) => {
-                self.outputs.push_back(Output::Reply(call.id, Ok(response)))
-            }
+        match self.execute(&call, now) {
+            Ok(Success::Now(response)) => self.reply_now(call.id, Ok(response)),
             Ok(Success::Saved(response)) => self.reply(call.id, Ok(response), now),
             Ok(Success::Applied(pending)) => self.updates.answer_when_applied(call.id, pending),
             Ok(Success::PassedOn(output)) => self.outputs.push_back(output),
-            Ok(Success::Stop) => self
-                .outputs
-                .extend([Output::Reply(call.id, Ok(done())), Output::Stop]),
+            Ok(Success::Stop) => {
+                self.reply_now(call.id, Ok(done()));
+                self.outputs.push_back(Output::Stop);
+            }
             Ok(Success::Leave) => self.defer(Output::Leave(call.id), None, now),
             Err(failure) => self.retry_or_reject(call, failure, now),
         }
     }
 
+    /// Passes a call to its handler.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "`Calls` looks at every other kind of request"
+    )]
+    fn execute(&mut self, call: &Call, now: Instant) -> Attempt {
+        // A removed host must not allocate, because its heir gives out the same addresses.
+        if call.takes_an_address() && self.peers.network.mesh.is_locked_out() {
+            let text = "this host was removed from the cluster; see `weft status`";
+            return Err(ApiError::failed(text).into());
+        }
+
+        match &call.request {
+            Request::Attach(attach) => {
+                let request = AttachRequest::container(attach, &self.local.settings)?;
+                self.begin_attach(call, request, now)
+            }
+            Request::CniAdd(add) => {
+                let request = AttachRequest::pod(add, self.mtu().into(), &self.local.settings)?;
+                self.begin_attach(call, request, now)
+            }
+            request => {
+                let mut calls = Calls {
+                    peers: &mut self.peers,
+                    local: &mut self.local,
+                    updates: &self.updates,
+                    observed: &mut self.observed,
+                    durability: &mut self.durability,
+                    call,
+                    now,
+                };
+                calls.execute(request)
+            }
+        }
+    }
+
     /// Asks the reconciler to connect a container. [`Self::reconcile`] saves the new attachment in
     /// parallel, and [`Self::finish_attach`] answers the call.
-    fn begin_attach(
-        &mut self,
-        call: &Call,
-        request: Result<AttachRequest, ApiError>,
-        now: Instant,
-    ) -> Attempt {
-        let request = request?;
+    fn begin_attach(&mut self, call: &Call, request: AttachRequest, now: Instant) -> Attempt {
         self.wait_for_blockers(&request, now)?;
         let link =
             self.local
@@ -355,7 +338,7 @@ impl Node {
         Ok(Success::PassedOn(Output::Connect(call.id, Box::new(link))))
     }
 
-    /// Has an attach call retried while the container would get no network.
+    /// Fails with a transient error while the container would get no network.
     fn wait_for_blockers(&mut self, request: &AttachRequest, now: Instant) -> Result<(), Failure> {
         let applicant = Applicant {
             is_pod: request.attachment.pod_name().is_some(),
@@ -363,25 +346,24 @@ impl Node {
             checks_addresses: false, // The allocation is that check.
         };
         let blockers = self.overview(now).blockers(applicant);
-        blockers.into_iter().try_for_each(|blocker| match blocker {
-            // The attach tries the bridge and the disk again, and fails with their own error.
-            Blocker::Problem(_) | Blocker::Bridge => Ok(()),
-            Blocker::Policies(wait) => {
-                // A router without a ring names the peers that it waits for, and may have to start
-                // an election.
-                if let Some(allocator) = &mut self.peers.addresses.allocator {
-                    allocator.prime(now)?;
+        for blocker in blockers {
+            match blocker {
+                // The attach tries the bridge and the disk again, and fails with their own error.
+                Blocker::Problem(_) | Blocker::Bridge => {}
+                Blocker::Policies(wait) => {
+                    // A router without a ring names the peers that it waits for, and may have to
+                    // start an election.
+                    if let Some(allocator) = &mut self.peers.addresses.allocator {
+                        allocator.prime(now)?;
+                    }
+                    let reason = wait.reason();
+                    let advice = wait.advice(&self.peers.network);
+                    return Err(Failure::NotYet(format!("{reason}; {advice}")));
                 }
-                Err(Failure::NotYet(format!(
-                    "{}; {}",
-                    wait.reason(),
-                    wait.advice(&self.peers.network)
-                )))
+                Blocker::Sync => return Err(Failure::not_synced()),
             }
-            Blocker::Sync => Err(Failure::NotYet(
-                "the router has not synced with the cluster yet".to_owned(),
-            )),
-        })
+        }
+        Ok(())
     }
 
     /// Queues a call for a retry if its failure is transient and its deadline has not passed.
@@ -390,11 +372,11 @@ impl Node {
         let is_transient = matches!(failure, Failure::NotYet(_) | Failure::IpamNotReady(_));
         let deadline = call.since + call.request.timeout();
         if is_transient && now < deadline && self.waiting.len() < CALL_LIMIT {
-            return self
-                .waiting
-                .push((call, deadline.min(now + RETRY_INTERVAL)));
+            let retry_at = deadline.min(now + RETRY_INTERVAL);
+            self.waiting.push((call, retry_at));
+        } else {
+            self.reject(&call, failure, now);
         }
-        self.reject(&call, failure, now);
     }
 
     /// Replies with an error, whose code says whether the caller should retry.
@@ -413,16 +395,16 @@ impl Node {
                 self.overview(now).waiting_advice(&obstacle)
             )),
         };
-        self.outputs.push_back(Output::Reply(call.id, Err(error)));
+        self.reply_now(call.id, Err(error));
     }
 
     /// Rejects waiting calls that `request` supersedes (e.g. an attach followed by a detach), so no
     /// address leaks.
     fn cancel_calls_undone_by(&mut self, request: &Request) {
-        for (call, _) in self
+        let undone = self
             .waiting
-            .extract_if(.., |(call, _)| call.is_undone_by(request))
-        {
+            .extract_if(.., |(call, _)| call.is_undone_by(request));
+        for (call, _) in undone {
             let rejection = ApiError::not_now("request cancelled by a later detach or release");
             self.outputs
                 .push_back(Output::Reply(call.id, Err(rejection)));
@@ -454,11 +436,8 @@ impl Node {
         if result.is_err() {
             self.observed.kernel_failure("attach");
         }
-        match self
-            .local
-            .containers
-            .handle_attached(call, result, &mut self.peers.addresses, now)
-        {
+        let containers = &mut self.local.containers;
+        match containers.handle_attached(call, result, &mut self.peers.addresses, now) {
             Ok(AttachReply::New(key, answer)) => {
                 // Reply as soon as the new attachment is on disk. `is_connected` can be saved
                 // later, because a restarted router recovers it from the kernel.
@@ -479,41 +458,29 @@ impl Node {
                 self.observed.kernel_failure(part.name());
             }
         }
-        self.peers
-            .network
-            .forwarding
-            .datapaths
-            .handle_applied(status.applied, now);
+
+        let datapaths = &mut self.peers.network.forwarding.datapaths;
+        datapaths.handle_applied(status.applied, now);
         if let Some(ready) = status.fastpath() {
-            self.peers
-                .network
-                .forwarding
-                .datapaths
-                .handle_kernel(ready, now);
+            datapaths.handle_kernel(ready, now);
         }
         if let Some(nic) = status.native() {
-            self.peers
-                .network
-                .forwarding
-                .datapaths
-                .handle_native(nic, now);
+            datapaths.handle_native(nic, now);
         }
         if let Some(underlay) = &status.underlay {
             self.handle_underlay(underlay, now);
         }
+
+        // This may postpone waiting policy calls, so it precedes the replies below.
         self.handle_other_interfaces(&status.others);
-        self.local
-            .routes
-            .follow_reach(&status.reach, &mut self.peers.network, now);
-        self.local
-            .vips
-            .set_nics(status.nics.take(), status.check(Component::VipRules).err());
-        self.local.vips.set_written(&status.vips);
+        let LocalHost { routes, vips, .. } = &mut self.local;
+        routes.follow_reach(&status.reach, &mut self.peers.network, now);
+        vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
+        vips.set_written(&status.vips);
+
         let links = status.links.take();
-        for (call, answer) in self
-            .updates
-            .applied(status, || self.local.policies.resolved().caveats())
-        {
+        let caveats = || self.local.policies.resolved().caveats();
+        for (call, answer) in self.updates.applied(status, caveats) {
             self.reply(call, answer, now);
         }
         if let Some(links) = links {
@@ -529,7 +496,7 @@ impl Node {
 
     /// Updates the containers' non-Weft interfaces. Pending policy calls wait until these
     /// interfaces have rules.
-    pub fn handle_other_interfaces(&mut self, others: &SecondaryInterfaces) {
+    pub(crate) fn handle_other_interfaces(&mut self, others: &SecondaryInterfaces) {
         if self.local.policies.set_others(others) {
             self.updates.postpone_policies();
             self.local.dns_clients.containers_changed();
@@ -545,12 +512,9 @@ impl Node {
                 self.peers
                     .addresses
                     .end_saving(&mut self.peers.network.mesh, now);
-                self.outputs.extend(
-                    self.durability
-                        .written()
-                        .into_iter()
-                        .map(|(output, _)| output),
-                );
+                for deferred in self.durability.written() {
+                    self.outputs.push_back(deferred.output);
+                }
             }
             Err(error) => self.reject_unsaved(&error, now),
         }
@@ -560,22 +524,23 @@ impl Node {
     /// Rejects the calls whose state change could not be written.
     fn reject_unsaved(&mut self, error: &io::Error, now: Instant) {
         tracing::error!(%error, "the state cannot be written: new containers are rejected");
-        let is_reply = |(output, _): &Deferred| matches!(output, Output::Reply(..));
-        for (output, new_container) in self.durability.failed(is_reply, now) {
-            let Output::Reply(call, _) = output else {
+        let is_reply = |deferred: &Deferred| matches!(deferred.output, Output::Reply(..));
+        for deferred in self.durability.failed(is_reply, now) {
+            let Output::Reply(call, _) = deferred.output else {
                 continue;
             };
             let rejection = Err(ApiError::not_now(format!(
                 "the state cannot be written: {error}"
             )));
-            if let Some(key) = new_container {
+            if let Some(key) = deferred.new_container {
                 self.local
                     .containers
                     .detach(|one| one.key == key, &mut self.peers.addresses, now);
+                // The caller gets the error once the link is gone again.
                 self.updates
                     .answer_when_applied(call, Pending::Answer(rejection));
             } else {
-                self.outputs.push_back(Output::Reply(call, rejection));
+                self.reply_now(call, rejection);
             }
         }
     }
@@ -602,24 +567,36 @@ impl Node {
         let Some(now) = self.last_input.take() else {
             return;
         };
-        self.has_converged = (0..MAX_PASSES).any(|_| !self.pass(now));
+
+        self.has_converged = false;
+        for _ in 0..MAX_PASSES {
+            let needs_another = self.pass(now);
+            if !needs_another {
+                self.has_converged = true;
+                break;
+            }
+        }
         if !self.has_converged {
             tracing::error!(
                 "the control plane did not settle and will resume at the next event; please report \
                  this bug"
             );
+            // The last pass may have returned before this step.
             self.update_names_and_rules();
         }
+
         self.send_update();
-        self.outputs
-            .extend(self.local.changed_dns_clients().map(Output::DnsClients));
-        self.outputs.extend(
-            self.local
-                .policies
-                .take_journal()
-                .into_iter()
-                .map(Output::SavePods),
-        );
+        if let Some(clients) = self.local.changed_dns_clients() {
+            self.outputs.push_back(Output::DnsClients(clients));
+        }
+        self.request_writes(now);
+    }
+
+    /// Queues the writes of the journal of pods, and that of the state if it is due.
+    fn request_writes(&mut self, now: Instant) {
+        for write in self.local.policies.take_journal() {
+            self.outputs.push_back(Output::SavePods(write));
+        }
         if self.local.routes.take_unsaved() {
             self.durability.change();
         }
@@ -639,6 +616,7 @@ impl Node {
             .update_names(changed, &self.peers.network, &mut self.outputs);
         self.local
             .update_rules(&self.peers.network, &mut self.updates);
+
         self.local.containers.has_serving_changed()
             || had_routes != self.local.has_routes()
             || self.local.vips.needs_pass()
@@ -653,12 +631,14 @@ impl Node {
         let changes = self.peers.network.advance(now);
         self.take_peer_outputs();
         self.propagate_cluster_changes(&changes, now);
+
         // This precedes the waiting calls, so that their containers get a gateway.
         self.local
             .take_bridge_address(&mut self.peers, &mut self.outputs, now);
         for (call, _) in std::mem::take(&mut self.waiting) {
             self.attempt(call, now);
         }
+
         let allocator_advanced = self.peers.addresses.advance(&self.peers.network, now);
         self.propagate_local_changes(now);
         let vips_changed = self
@@ -668,6 +648,9 @@ impl Node {
             self.log_ready(now);
             return true;
         }
+
+        // Addresses and VIPs have settled. The steps below wait for that, and for each other, so
+        // that they do not work on a state that the next pass would replace.
         if self.send_record(now) {
             return true;
         }
@@ -701,8 +684,9 @@ impl Node {
     }
 
     fn take_peer_outputs(&mut self) {
-        self.outputs
-            .extend(std::iter::from_fn(|| self.peers.network.poll_output()).map(Output::from));
+        while let Some(output) = self.peers.network.poll_output() {
+            self.outputs.push_back(output.into());
+        }
     }
 
     /// Passes changes of membership and of cluster entries to IPAM, VIPs, policies and peer
@@ -721,10 +705,10 @@ impl Node {
             self.save_addresses(now);
         }
         if changes.keys {
-            self.local
-                .containers
-                .set_encrypted(!self.peers.network.mesh.psk().is_open());
+            let is_encrypted = !self.peers.network.mesh.psk().is_open();
+            self.local.containers.set_encrypted(is_encrypted);
         }
+
         self.local
             .containers
             .follow_mtu(&changes.peers, &mut self.peers.network, now);
@@ -742,11 +726,13 @@ impl Node {
             self.local
                 .reload_cluster_entries(changes, &mut self.peers, now);
         }
+
         // Persist our incarnation when it changes. Peers may force it up after we lost our state or
         // were removed.
         let incarnation = self.peers.network.mesh.own_record().incarnation.0;
-        let knows_more = self.local.policies.follow_startup(&self.peers.network.mesh);
-        if self.observed.incarnation != incarnation || changes.must_be_saved() || knows_more {
+        let must_save_policies = self.local.policies.follow_startup(&self.peers.network.mesh);
+        if self.observed.incarnation != incarnation || changes.must_be_saved() || must_save_policies
+        {
             self.observed.incarnation = incarnation;
             self.durability.change();
         }
@@ -763,23 +749,17 @@ impl Node {
             routes,
             ..
         } = &mut self.local;
-        let ipam = self
-            .peers
-            .addresses
-            .allocator
-            .as_mut()
-            .map(Allocator::take_changes)
-            .unwrap_or_default();
+        let allocator = self.peers.addresses.allocator.as_mut();
+        let ipam = allocator.map(Allocator::take_changes).unwrap_or_default();
         containers.update_leases(ipam.must_save, &mut self.peers, now);
+
         let changes = containers.take_changes();
-        changes
-            .ended
-            .iter()
-            .for_each(|ended| self.observed.drops.forget(&ended.key));
-        changes
-            .gone_links
-            .into_iter()
-            .for_each(|port| self.updates.remove_link(port));
+        for ended in &changes.ended {
+            self.observed.drops.forget(&ended.key);
+        }
+        for port in changes.gone_links {
+            self.updates.remove_link(port);
+        }
         if changes.any {
             self.updates.change_host();
             policies.containers_changed();
@@ -791,39 +771,38 @@ impl Node {
             self.peers.network.announce(containers.announced(), now);
             names::publish(containers, &mut self.peers.network.mesh, now);
         }
+
         if changes.any || ipam.must_save {
             self.durability.change();
         } else if ipam.may_save {
             self.durability.note(now);
         }
         self.save_members(now);
-        self.outputs
-            .extend(changes.ended.iter().map(|ended| self.local.detached(ended)));
-        self.outputs.extend(
-            changes
-                .need_route
-                .iter()
-                .map(|one| self.local.attach_again(one)),
-        );
+
+        for attachment in &changes.ended {
+            self.outputs.push_back(self.local.detached(attachment));
+        }
+        for attachment in &changes.need_route {
+            self.outputs.push_back(self.local.attach_again(attachment));
+        }
     }
 
     /// Gossips our record, holding back IPAM changes until they are on disk. Returns whether the
     /// mesh has new outputs.
     fn send_record(&mut self, now: Instant) -> bool {
-        let (mesh, in_kernel) = (&mut self.peers.network.mesh, self.updates.policy_hash());
+        let mesh = &mut self.peers.network.mesh;
+        let hash_in_kernel = self.updates.policy_hash();
+        let is_saved = self.durability.is_saved();
+        let has_routes = self.local.has_routes();
+
         self.local.denials.publish(mesh, now);
-        self.local
-            .policies
-            .publish_host_ports(self.local.has_routes(), mesh, now);
-        self.local
-            .policies
-            .publish(in_kernel, self.durability.is_saved(), mesh, now);
-        if self.durability.is_saved() {
-            self.peers
-                .addresses
-                .publish_saved(&mut self.peers.network.mesh, now);
+        let policies = &mut self.local.policies;
+        policies.publish_host_ports(has_routes, mesh, now);
+        policies.publish(hash_in_kernel, is_saved, mesh, now);
+        if is_saved {
+            self.peers.addresses.publish_saved(mesh, now);
         }
-        self.peers.network.mesh.send_record_entries(now)
+        mesh.send_record_entries(now)
     }
 
     /// Sends the reconciler what has changed since the last update: peers, and this host's links
@@ -832,13 +811,13 @@ impl Node {
         self.local
             .update_rules(&self.peers.network, &mut self.updates);
         let host = self.updates.needs_host().then(|| self.desired_host());
-        self.outputs
-            .extend(self.updates.finish_next(host).map(Output::KernelUpdate));
+        if let Some(update) = self.updates.finish_next(host) {
+            self.outputs.push_back(Output::KernelUpdate(update));
+        }
     }
 
     /// Returns the desired links and firewall of this host.
-    #[must_use]
-    pub fn desired_host(&self) -> DesiredHost {
+    fn desired_host(&self) -> DesiredHost {
         self.local.desired()
     }
 
@@ -846,38 +825,41 @@ impl Node {
     fn reply(&mut self, call: CallId, result: Result<Response, ApiError>, now: Instant) {
         match result {
             Ok(response) => self.defer(Output::Reply(call, Ok(response)), None, now),
-            Err(error) => self.outputs.push_back(Output::Reply(call, Err(error))),
+            Err(error) => self.reply_now(call, Err(error)),
         }
     }
 
-    /// Sends replies immediately, for calls that do not depend on the state being written to disk.
+    /// Answers a call that does not depend on the state being written to disk.
+    fn reply_now(&mut self, call: CallId, result: Result<Response, ApiError>) {
+        self.outputs.push_back(Output::Reply(call, result));
+    }
+
     fn reply_all(&mut self, answers: Vec<Reply>) {
-        self.outputs.extend(
-            answers
-                .into_iter()
-                .map(|(call, answer)| Output::Reply(call, answer)),
-        );
+        for (call, answer) in answers {
+            self.reply_now(call, answer);
+        }
     }
 
     /// Emits an output once all changes so far are on disk. If the write fails, `new_container` is
     /// detached.
     fn defer(&mut self, output: Output, new_container: Option<LinkKey>, now: Instant) {
+        // `durability` must first learn of the changes that this output depends on.
         self.propagate_local_changes(now);
-        self.outputs.extend(
-            self.durability
-                .pass((output, new_container))
-                .map(|(output, _)| output),
-        );
+        let deferred = Deferred {
+            output,
+            new_container,
+        };
+        if let Some(ready) = self.durability.pass(deferred) {
+            self.outputs.push_back(ready.output);
+        }
     }
 
     /// Logs once that containers can be attached.
     fn log_ready(&mut self, now: Instant) {
         if !self.observed.logged_ready && self.overview(now).is_ready() {
             self.observed.logged_ready = true;
-            let (nickname, bridge) = (
-                &self.local.settings.nickname,
-                &self.local.settings.kernel.bridge,
-            );
+            let nickname = &self.local.settings.nickname;
+            let bridge = &self.local.settings.kernel.bridge;
             tracing::info!(nickname, %bridge, "ready");
         }
     }
@@ -886,7 +868,7 @@ impl Node {
     /// returned `None`.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let parts = [
+        let deadlines = [
             self.peers.network.poll_timeout(),
             self.peers.addresses.poll_timeout(),
             self.waiting.iter().map(|(_, retry_at)| *retry_at).min(),
@@ -899,7 +881,7 @@ impl Node {
             self.local.routes.poll_timeout(),
             self.reporter.poll_timeout(&self.peers.network.mesh),
         ];
-        parts.into_iter().flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
     /// Returns the next effect for the daemon to execute.

@@ -8,23 +8,23 @@ use weft_fastpath::MacAddr;
 
 /// Parses an IPv4 network. A bare address is taken as a /32.
 pub(crate) fn network(text: &str) -> Result<Ipv4Net, ApiError> {
-    let parsed = text.parse::<Ipv4Net>().or_else(|error| {
-        text.parse::<Ipv4Addr>()
-            .map(Ipv4Net::from)
-            .map_err(|_| error)
-    });
-    parsed.map_err(|_| {
-        if text.parse::<IpNet>().is_ok() || text.parse::<Ipv6Addr>().is_ok() {
-            ApiError::usage(format!(
-                "{text}: expected an IPv4 address; with --ipv6-prefix, the IPv6 address is derived \
-                 from it"
-            ))
-        } else {
-            ApiError::usage(format!(
-                "{text} is not an IPv4 address with a prefix length, such as 10.32.0.5/12"
-            ))
-        }
-    })
+    if let Ok(net) = text.parse::<Ipv4Net>() {
+        return Ok(net);
+    }
+    if let Ok(address) = text.parse::<Ipv4Addr>() {
+        return Ok(address.into());
+    }
+
+    let is_ipv6 = text.parse::<IpNet>().is_ok() || text.parse::<Ipv6Addr>().is_ok();
+    let message = if is_ipv6 {
+        format!(
+            "{text}: expected an IPv4 address; with --ipv6-prefix, the IPv6 address is derived \
+             from it"
+        )
+    } else {
+        format!("{text} is not an IPv4 address with a prefix length, such as 10.32.0.5/12")
+    };
+    Err(ApiError::usage(message))
 }
 
 /// Parses an optional network.
@@ -52,10 +52,12 @@ pub(crate) fn assignable(text: &str) -> Result<Ipv4Net, ApiError> {
 /// that of `range`.
 pub(crate) fn with_length_of(range: Option<Ipv4Net>, text: &str) -> Result<Ipv4Net, ApiError> {
     let net = assignable(text)?;
-    let length = range.filter(|range| !text.contains('/') && range.contains(&net.addr()));
-    Ok(length
-        .and_then(|range| Ipv4Net::new(net.addr(), range.prefix_len()).ok())
-        .unwrap_or(net))
+    match range {
+        Some(range) if !text.contains('/') && range.contains(&net.addr()) => {
+            Ok(Ipv4Net::new(net.addr(), range.prefix_len()).unwrap_or(net))
+        }
+        _ => Ok(net),
+    }
 }
 
 /// Parses the address of a gateway.

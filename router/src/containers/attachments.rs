@@ -1,7 +1,8 @@
 //! The persistent record of one container interface.
 //!
 //! ```text
-//!  attach ──► pending ──(link created)──► connected ──(detached, or namespace gone)──► removed, addresses released
+//!  attach ──► pending ──(link created)──► connected ──(detached, or namespace gone)──┐
+//!                │                                                                   ▼
 //!                └────(link failed, or found incomplete at startup)──► removed, addresses released
 //! ```
 //!
@@ -215,23 +216,26 @@ impl Attachment {
         if !netns.starts_with('/') || self.pod.is_some() || self.is_docker() {
             return None;
         }
+
         let mut words = vec!["attach".to_owned(), format!("--id={}", key.id)];
-        words.extend((key.ifname != "eth0").then(|| format!("--ifname={}", key.ifname)));
-        words.extend(
-            self.names
-                .iter()
-                .map(|name| format!("--name={}", split_name(name).0)),
-        );
-        words.extend(
-            names::namespace(&self.names).map(|namespace| format!("--namespace={namespace}")),
-        );
-        words.extend(
-            self.labels
-                .iter()
-                .map(|(key, value)| format!("--label={key}={value}")),
-        );
-        words.extend((!self.default_route).then(|| "--no-default-route".to_owned()));
-        words.extend((!self.spoof_check).then(|| "--no-spoof-check".to_owned()));
+        if key.ifname != "eth0" {
+            words.push(format!("--ifname={}", key.ifname));
+        }
+        for name in &self.names {
+            words.push(format!("--name={}", split_name(name).0));
+        }
+        if let Some(namespace) = names::namespace(&self.names) {
+            words.push(format!("--namespace={namespace}"));
+        }
+        for (key, value) in &self.labels {
+            words.push(format!("--label={key}={value}"));
+        }
+        if !self.default_route {
+            words.push("--no-default-route".to_owned());
+        }
+        if !self.spoof_check {
+            words.push("--no-spoof-check".to_owned());
+        }
         words.push(netns.clone());
         Some(settings.host.weft(words))
     }

@@ -151,54 +151,20 @@ impl DockerPlugin {
         let Some(last) = &self.last else {
             return Vec::new();
         };
-        let attached = containers
-            .iter()
-            .filter_map(|one| Some((one.name(), last.ignored_options.get(&one.key.id)?)));
-        let unattached = last.ignored_options.iter();
-        let unattached =
-            unattached.filter_map(|(key, all)| Some((key.strip_prefix('/')?.to_owned(), all)));
-        let ignored = attached.chain(unattached).flat_map(|(name, all)| {
-            all.iter().map(move |ignored| {
-                let message = format!(
-                    "{} of {name} does not work: {}",
-                    ignored.option, ignored.reason
-                );
-                Problem::warning(
-                    Code::DockerOptionIgnored,
-                    &name,
-                    message,
-                    ignored.remedy.clone(),
-                )
-            })
-        });
-        let unusable = containers.iter().filter_map(|one| {
-            let names = last.unusable_names.get(&one.key.id)?;
-            let names: Vec<String> = names
+        let mut problems = ignored_options(last, containers);
+        problems.extend(
+            containers
                 .iter()
-                .take(NAMED)
-                .map(|name| format!("{name:?}"))
-                .collect();
-            Some(Problem::warning(
-                Code::NameUnusable,
-                one.name(),
-                format!(
-                    "other hosts cannot resolve these names of {}: {}",
-                    one.name(),
-                    names.join(", ")
-                ),
-                format!(
-                    "use at most {} names of up to 253 characters, with 1 to 63 letters, digits, \
-                     hyphens and underscores between dots",
-                    Registration::ALIAS_LIMIT
-                ),
-            ))
-        });
-        let fixed = containers
-            .iter()
-            .filter(|one| last.with_static_address.contains(&one.key.id));
+                .filter_map(|one| unusable_names(last, one)),
+        );
+
         let block = containers.settings.range.and_then(weft_ipam::static_block);
-        let unprotected = fixed.filter_map(|one| unprotected_address(one, block, &last.pools));
-        ignored.chain(unusable).chain(unprotected).collect()
+        for container in containers.iter() {
+            if last.with_static_address.contains(&container.key.id) {
+                problems.extend(unprotected_address(container, block, &last.pools));
+            }
+        }
+        problems
     }
 
     /// Names the containers that do not use the router's DNS server.
@@ -209,6 +175,10 @@ impl DockerPlugin {
             .filter(|one| ids.contains(&one.key.id))
             .map(Attachment::name)
             .collect();
+        if names.is_empty() {
+            return None;
+        }
+
         let names = Vec::from_iter(names);
         let (named, more) = names.split_at(names.len().min(NAMED));
         let more = if more.is_empty() {
@@ -216,24 +186,75 @@ impl DockerPlugin {
         } else {
             format!(" and {} more", more.len())
         };
-        (!named.is_empty()).then(|| {
-            Problem::warning(
-                Code::DockerWithoutDns,
-                names.join(", "),
-                format!(
-                    "{}{more} cannot resolve the names of containers on other hosts",
-                    named.join(", ")
-                ),
-                format!(
-                    "unless Docker's daemon.json sets that server, recreate them with `--dns \
-                     {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose"
-                ),
-            )
-        })
+        Some(Problem::warning(
+            Code::DockerWithoutDns,
+            names.join(", "),
+            format!(
+                "{}{more} cannot resolve the names of containers on other hosts",
+                named.join(", ")
+            ),
+            format!(
+                "unless Docker's daemon.json sets that server, recreate them with `--dns \
+                 {DNS_ADDRESS}`, or `dns: {DNS_ADDRESS}` in Compose"
+            ),
+        ))
     }
 }
 
+/// Reports the options of containers that do not work on a Weft network.
+fn ignored_options(heartbeat: &DockerHeartbeat, containers: &Containers) -> Vec<Problem> {
+    let options = &heartbeat.ignored_options;
+    let attached = containers
+        .iter()
+        .filter_map(|one| Some((one.name(), options.get(&one.key.id)?)));
+    // A container without an attachment has the key `/NAME`.
+    let unattached = options
+        .iter()
+        .filter_map(|(key, all)| Some((key.strip_prefix('/')?.to_owned(), all)));
+
+    let mut problems = Vec::new();
+    for (name, all) in attached.chain(unattached) {
+        for ignored in all {
+            let message = format!(
+                "{} of {name} does not work: {}",
+                ignored.option, ignored.reason
+            );
+            problems.push(Problem::warning(
+                Code::DockerOptionIgnored,
+                &name,
+                message,
+                ignored.remedy.clone(),
+            ));
+        }
+    }
+    problems
+}
+
+/// Reports the names of a container that DNS cannot serve.
+fn unusable_names(heartbeat: &DockerHeartbeat, container: &Attachment) -> Option<Problem> {
+    let names = heartbeat.unusable_names.get(&container.key.id)?;
+    let quoted: Vec<String> = names
+        .iter()
+        .take(NAMED)
+        .map(|name| format!("{name:?}"))
+        .collect();
+    let name = container.name();
+    let message = format!(
+        "other hosts cannot resolve these names of {name}: {}",
+        quoted.join(", ")
+    );
+    let remedy = format!(
+        "use at most {} names of up to 253 characters, with 1 to 63 letters, digits, hyphens and \
+         underscores between dots",
+        Registration::ALIAS_LIMIT
+    );
+    Some(Problem::warning(Code::NameUnusable, name, message, remedy))
+}
+
 /// Reports a static address that another container could be allocated while its own is stopped.
+///
+/// `block` is the part of the range that is left for static addresses, and `pools` are the subnets
+/// from which Docker's networks allocate.
 fn unprotected_address(
     container: &Attachment,
     block: Option<Ipv4Net>,

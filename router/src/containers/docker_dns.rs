@@ -77,22 +77,23 @@ pub(crate) fn second_resolvers(
 
 /// Reports the aliases of a container that are the qualified names of others.
 fn foreign_aliases(container: &Named, index: &NameIndex) -> impl Iterator<Item = Problem> {
-    container.registration.aliases.iter().filter_map(move |alias| {
+    let aliases = container.registration.aliases.iter();
+    aliases.filter_map(move |alias| {
         let owner = container.scope().owner(alias, index)?;
-        if container.scope().resolve(alias, index).is_some_and(|found| found.contains(&container)) {
+        let found = container.scope().resolve(alias, index);
+        if found.is_some_and(|found| found.contains(&container)) {
             return None;
         }
-        Some(Problem::warning(
-            Code::NameShadowed,
-            alias,
-            format!(
-                "{} has the alias {alias}, which belongs to the namespace {owner}: Weft ignores \
-                 it, but on this host Docker does not",
-                shown(container)
-            ),
-            format!("change the alias; {alias}.{DNS_DOMAIN} always leads into the namespace \
-                     {owner}"),
-        ))
+
+        let message = format!(
+            "{} has the alias {alias}, which belongs to the namespace {owner}: Weft ignores it, \
+             but on this host Docker does not",
+            shown(container)
+        );
+        let remedy = format!(
+            "change the alias; {alias}.{DNS_DOMAIN} always leads into the namespace {owner}"
+        );
+        Some(Problem::warning(Code::NameShadowed, alias, message, remedy))
     })
 }
 
@@ -141,6 +142,7 @@ fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> 
                 .push(&container.named);
         }
     }
+
     let clients: BTreeMap<_, Rc<[_]>> = clients
         .into_iter()
         .map(|(network, all)| (network, all.into()))
@@ -195,20 +197,13 @@ impl Query<'_> {
         let Self { name, network, .. } = self;
         let (meant, other) = self.expected().find_map(|expected| {
             let meant = *expected.first()?;
-            Some((
-                meant,
-                *self
-                    .answer
-                    .iter()
-                    .find(|other| other.namespace() != meant.namespace())?,
-            ))
+            let mut answer = self.answer.iter();
+            let other = *answer.find(|other| other.namespace() != meant.namespace())?;
+            Some((meant, other))
         })?;
-        let project = |container: &Named| {
-            container
-                .namespace()
-                .map_or("no project".to_owned(), |namespace| {
-                    format!("the project {namespace}")
-                })
+        let project = |container: &Named| match container.namespace() {
+            Some(namespace) => format!("the project {namespace}"),
+            None => "no project".to_owned(),
         };
         Some(Problem::warning(
             Code::NameShadowed,
@@ -238,17 +233,18 @@ impl Query<'_> {
                 Health::Unhealthy | Health::Paused
             )
         };
-        let failed = self
-            .answer
+        let failed = self.answer.iter().copied().find(has_failed)?;
+        let has_other_clients = self.clients.len() > self.answer.len();
+        if !has_other_clients {
+            return None;
+        }
+        let replicas = failed.scope().resolve(name, self.index)?;
+        if !replicas
             .iter()
-            .copied()
-            .find(has_failed)
-            .filter(|_| self.clients.len() > self.answer.len())?;
-        failed
-            .scope()
-            .resolve(name, self.index)?
-            .iter()
-            .find(|replica| replica.registration.health.is_ready())?;
+            .any(|replica| replica.registration.health.is_ready())
+        {
+            return None;
+        }
         Some(Problem::warning(
             Code::NameShadowed,
             full_name(name, failed.namespace()),
@@ -268,7 +264,10 @@ impl Query<'_> {
     /// on its host.
     fn ambiguous(&self) -> Option<Problem> {
         let Self { name, network, .. } = self;
-        self.expected().find(Vec::is_empty)?;
+        // The router answers an ambiguous name with no container.
+        if !self.expected().any(|answer| answer.is_empty()) {
+            return None;
+        }
         let local = self.answer.first()?;
         Some(Problem::warning(
             Code::NamePartial,

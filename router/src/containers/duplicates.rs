@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
-use weft_api::{Code, Command, Duplicate, Problem, Remedy, Settlement, split_name};
+use weft_api::{Code, Command, Duplicate, Problem, Remedy, Settlement, is_short_id, split_name};
 use weft_gossip::PeerName;
 use weft_ipam::arbiter::{Claim, Lessee, Presence};
 
@@ -23,6 +23,7 @@ pub(crate) struct Duplicates {
     current: BTreeMap<Dispute, Duplicate>,
     /// The newest comes first.
     ended: VecDeque<Duplicate>,
+    /// The number of duplicates, by the name of their settlement.
     counts: BTreeMap<&'static str, u64>,
 }
 
@@ -34,10 +35,8 @@ impl Duplicates {
             let (address, winner, loser) = dispute;
             let [winner_peer, loser_peer] = [winner, loser].map(|peer| peer.to_string());
             let [winner, loser] = [winner, loser].map(|peer| network.nickname(peer));
-            if before
-                .remove(&dispute)
-                .is_none_or(|known| known.settlement != settlement)
-            {
+            let known = before.remove(&dispute);
+            if known.is_none_or(|known| known.settlement != settlement) {
                 tracing::warn!(%address, winner, loser, %settlement, "duplicate address");
                 *self.counts.entry(settlement.as_str()).or_default() += 1;
             }
@@ -52,6 +51,7 @@ impl Duplicates {
             };
             self.current.insert(dispute, duplicate);
         }
+
         for duplicate in before.into_values() {
             tracing::info!(address = %duplicate.address, "the address is no longer a duplicate");
             self.ended.push_front(Duplicate {
@@ -230,50 +230,50 @@ impl Containers {
         let is_allocated = |net: &ipnet::Ipv4Net| self.settings.range == Some(net.trunc());
         let is_simple = matches!(&addresses[..], [only] if is_allocated(only))
             && self.iter().filter(|other| other.key.id == key.id).count() == 1;
-        let attach = container
-            .attach_command(&self.settings)
-            .filter(|_| is_simple)?;
-        Some(vec![
-            self.settings
-                .host
-                .weft(["detach", &format!("--id={}", key.id), netns]),
-            attach,
-        ])
+        if !is_simple {
+            return None;
+        }
+        let attach = container.attach_command(&self.settings)?;
+        let id = format!("--id={}", key.id);
+        let detach = self.settings.host.weft(["detach", &id, netns]);
+        Some(vec![detach, attach])
     }
 }
 
-fn is_short_id(name: &str) -> bool {
-    name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+/// Returns the duplicates that `me` has won or lost.
+fn disputes(network: &Network, me: PeerName) -> Vec<(Dispute, Settlement)> {
+    let arbiter = network.arbiter();
+    let mut disputes = Vec::new();
+    for address in arbiter.contested() {
+        let winner = arbiter
+            .winner(address)
+            .and_then(|peer| arbiter.claims(address).find(|claim| claim.peer == peer));
+        let Some(winner) = winner else {
+            continue;
+        };
+        for claim in arbiter.claims(address) {
+            let concerns_us = winner.peer == me || claim.peer == me;
+            if concerns_us && is_rival(&claim, &winner, network) {
+                disputes.push(((address, winner.peer, claim.peer), settlement(claim)));
+            }
+        }
+    }
+    disputes
 }
 
-/// Returns the duplicates that `me` has won or lost.
-fn disputes(network: &Network, me: PeerName) -> impl Iterator<Item = (Dispute, Settlement)> {
-    let arbiter = network.arbiter();
-    let won = arbiter.contested().filter_map(|address| {
-        let winner = arbiter.winner(address)?;
-        Some((
-            address,
-            arbiter.claims(address).find(|claim| claim.peer == winner)?,
-        ))
-    });
-    won.flat_map(move |(address, winner)| {
-        // The former identity of a host lists the same leases, which are not second users.
-        let is_former = move |claim: &Claim<'_>| {
-            let has_same_nickname =
-                || network.nickname(claim.peer) == network.nickname(winner.peer);
-            !claim.is_reachable()
-                && (claim.lease.since == winner.lease.since || has_same_nickname())
-        };
-        // A lease in a cached record may have ended long ago.
-        let is_rival = move |claim: &Claim<'_>| {
-            claim.peer != winner.peer && claim.presence != Presence::Cached && !is_former(claim)
-        };
-        let ours = arbiter
-            .claims(address)
-            .filter(is_rival)
-            .filter(move |loser| [winner.peer, loser.peer].contains(&me));
-        ours.map(move |loser| ((address, winner.peer, loser.peer), settlement(loser)))
-    })
+/// Whether a claim stands for a second user of the winner's address.
+fn is_rival(claim: &Claim<'_>, winner: &Claim<'_>, network: &Network) -> bool {
+    // A lease in a cached record may have ended long ago.
+    if claim.peer == winner.peer || claim.presence == Presence::Cached {
+        return false;
+    }
+    if claim.is_reachable() {
+        return true;
+    }
+    // The former identity of a host lists the same leases, which are not second users.
+    let is_former_identity = claim.lease.since == winner.lease.since
+        || network.nickname(claim.peer) == network.nickname(winner.peer);
+    !is_former_identity
 }
 
 fn settlement(loser: Claim<'_>) -> Settlement {

@@ -49,11 +49,11 @@ impl RecordEntry for Registered {
 impl Registered {
     /// Returns the entry, unless it would say nothing.
     pub(crate) fn of(registration: &Registration, cannot_serve: bool) -> Option<Self> {
-        Some(Self {
+        let entry = Self {
             registration: registration.clone(),
             cannot_serve,
-        })
-        .filter(|entry| *entry != Self::default())
+        };
+        (entry != Self::default()).then_some(entry)
     }
 }
 

@@ -54,8 +54,9 @@ pub struct HostState {
 impl HostState {
     /// Remembers the bridge's MAC address if another identity than `me` has set it.
     pub(crate) fn note_bridge(&mut self, found: Option<MacAddr>, me: PeerName) {
-        let former = found.filter(|mac| *mac != MacAddr::from_peer(me.as_u64()));
-        self.former_bridge_mac = former.or(self.former_bridge_mac);
+        if found.is_some_and(|mac| mac != MacAddr::from_peer(me.as_u64())) {
+            self.former_bridge_mac = found;
+        }
     }
 
     /// Returns the host's address on the bridge, which is the gateway of containers.
@@ -99,9 +100,9 @@ impl HostState {
 
     /// Registers the host's saved addresses with the allocator.
     pub(super) fn adopt(&self, addresses: &mut Addresses, now: Instant) {
-        self.exposed
-            .iter()
-            .for_each(|net| addresses.adopt(EXPOSE_ID, net.addr(), now));
+        for net in &self.exposed {
+            addresses.adopt(EXPOSE_ID, net.addr(), now);
+        }
     }
 
     /// Allocates a bridge address for the host in the current range, unless it has one or IPAM is
@@ -129,17 +130,13 @@ impl HostState {
         settings: &Settings,
         now: Instant,
     ) -> Result<(), Failure> {
-        if wanted.map_or(self.exposed.is_empty(), |wanted| {
-            !self.exposed.contains(&wanted)
-        }) {
-            self.exposed.extend(assign(
-                addresses,
-                EXPOSE_ID,
-                wanted.as_slice(),
-                None,
-                settings,
-                now,
-            )?);
+        let is_missing = match wanted {
+            Some(wanted) => !self.exposed.contains(&wanted),
+            None => self.exposed.is_empty(),
+        };
+        if is_missing {
+            let assigned = assign(addresses, EXPOSE_ID, wanted.as_slice(), None, settings, now)?;
+            self.exposed.extend(assigned);
         }
         self.outward = true;
         self.is_hidden = false;
@@ -174,20 +171,14 @@ impl HostState {
         settings: &Settings,
         now: Instant,
     ) -> Result<Vec<Ipv4Net>, Failure> {
+        // A lease needs IPAM. Without it, `assign` would accept any requested address.
         addresses.allocator()?;
         let within = optional(lease.subnet.as_deref())?.map(|subnet| subnet.trunc());
         let wanted = lease.address.as_deref().map(assignable).transpose()?;
         let wanted = settings.with_length(wanted.map(|net| net.addr()).as_slice());
-        let given = assign(
-            addresses,
-            &lease.name.lease_id(),
-            &wanted,
-            within,
-            settings,
-            now,
-        )?;
-        self.leases
-            .insert(lease.name.lease_id(), lease.network.clone());
+        let id = lease.name.lease_id();
+        let given = assign(addresses, &id, &wanted, within, settings, now)?;
+        self.leases.insert(id, lease.network.clone());
         Ok(given)
     }
 
@@ -203,7 +194,9 @@ impl HostState {
             .extract_if(.., |id, network| chosen(id, network))
             .map(|(id, _)| id)
             .collect();
-        ended.iter().for_each(|id| addresses.release(id, None, now));
+        for id in &ended {
+            addresses.release(id, None, now);
+        }
         ended
     }
 
@@ -216,11 +209,8 @@ impl HostState {
         now: Instant,
     ) {
         let Some(boot) = boot else { return };
-        if self
-            .boot
-            .replace(boot.clone())
-            .is_some_and(|last| last != *boot)
-        {
+        let last = self.boot.replace(boot.clone());
+        if last.is_some_and(|last| last != *boot) {
             for id in self.end_leases(|_, _| true, addresses, now) {
                 tracing::info!(
                     id,

@@ -80,7 +80,10 @@ impl Listed {
         if network.is_lost(peer) {
             return Some(OutOfRotation::Unreachable);
         }
-        (!self.is_backend()).then_some(match self.named.registration.health {
+        if self.is_backend() {
+            return None;
+        }
+        Some(match self.named.registration.health {
             Health::Ready => OutOfRotation::Closed,
             Health::Starting => OutOfRotation::Starting,
             Health::Unhealthy => OutOfRotation::Unhealthy,
@@ -90,6 +93,7 @@ impl Listed {
         })
     }
 
+    /// Returns the hashes under which [`NameIndex`] lists the container.
     fn keys(&self) -> impl Iterator<Item = u64> {
         let names = self.named.short_names().into_iter().map(key);
         names
@@ -150,19 +154,27 @@ impl NameIndex {
         if !after.is_empty() {
             self.known.insert(peer, after);
         }
+
+        // A changed container is in both lists, so its old keys must go first.
         for old in &difference.removed {
-            old.keys()
-                .for_each(|key| _ = self.by_key.remove(&(key, peer, old.mac)));
+            for key in old.keys() {
+                self.by_key.remove(&(key, peer, old.mac));
+            }
         }
         for new in &difference.added {
             self.by_key
                 .extend(new.keys().map(|key| (key, peer, new.mac)));
         }
+
         let host = exposed_host(peer, network).map(Arc::new);
-        let has_host_changed = self.hosts.remove(&peer) != host;
-        self.hosts.extend(host.map(|host| (peer, host)));
-        (has_host_changed || difference.added.len() + difference.removed.len() > 0)
-            .then_some(difference)
+        let has_changed = self.hosts.get(&peer) != host.as_ref()
+            || !difference.added.is_empty()
+            || !difference.removed.is_empty();
+        match host {
+            Some(host) => self.hosts.insert(peer, host),
+            None => self.hosts.remove(&peer),
+        };
+        has_changed.then_some(difference)
     }
 
     /// Returns the containers of one host.
@@ -282,6 +294,7 @@ fn exposed_host(peer: PeerName, network: &Network) -> Option<Named> {
 }
 
 fn namespace_key(namespace: &str) -> u64 {
+    // The dot keeps a namespace apart from a container of the same name.
     key(('.', namespace))
 }
 
@@ -291,13 +304,9 @@ fn key(value: impl Hash) -> u64 {
 
 /// Returns the site of a router, which may be this one.
 fn site(peer: PeerName, network: &Network) -> SiteId {
-    SiteId::of(
-        &network
-            .mesh
-            .record(peer)
-            .unwrap_or(network.mesh.own_record())
-            .site,
-    )
+    let mesh = &network.mesh;
+    let record = mesh.record(peer).unwrap_or(mesh.own_record());
+    SiteId::of(&record.site)
 }
 
 /// Returns the containers on the host of `peer` (possibly this host), each with a hash of what
@@ -313,11 +322,11 @@ fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
                 .and_modify(|hash| *hash = key((*hash, F::KIND, value)));
         }
     }
-    let Some(entries) = network
-        .mesh
-        .record_entries(peer)
-        .filter(|_| !network.is_other_cluster(peer))
-    else {
+
+    if network.is_other_cluster(peer) {
+        return BTreeMap::new();
+    }
+    let Some(entries) = network.mesh.record_entries(peer) else {
         return BTreeMap::new();
     };
     let seed = key(site(peer, network));

@@ -2,7 +2,7 @@
 //! age.
 //!
 //! ```text
-//!  attachments, bridge addresses, allocations ──► leases ──► our record ──► the arbiter of every router
+//!  attachments, bridge addresses, allocations ──► leases ──► our record ──► every arbiter
 //!                        ▲                                                        │
 //!                        └──── disconnect, reconnect, replace ◄──── verdicts ◄────┘
 //! ```
@@ -52,19 +52,20 @@ impl Containers {
     /// Lists the addresses in use in our record, and acts on the arbiter's verdicts.
     /// `has_allocated` tells whether the allocator's leases may have changed.
     pub(crate) fn update_leases(&mut self, has_allocated: bool, peers: &mut Peers, now: Instant) {
-        let has_expired = self
-            .retired
-            .extract_if(.., |_, (_, until)| *until <= now)
-            .count()
-            > 0;
+        let retired_count = self.retired.len();
+        self.retired.retain(|_, (_, until)| now < *until);
+        let has_expired = self.retired.len() != retired_count;
         if has_allocated || has_expired || self.changes.any {
             self.list_leases(peers, now);
         }
+
         let has_verdicts = self.follow_verdicts(peers, now);
-        if self.replace_bridge_address(&mut peers.addresses, now) || has_verdicts {
+        let has_new_address = self.replace_bridge_address(&mut peers.addresses, now);
+        if has_verdicts || has_new_address {
             self.changes.any = true;
             self.list_leases(peers, now);
         }
+
         self.duplicates.update(&peers.network, self.settings.me);
         peers.addresses.follow_leases(&mut peers.network, now);
     }
@@ -92,45 +93,50 @@ impl Containers {
             .map_or(self.clock.at(now), |lease| lease.since)
     }
 
-    fn list_leases(&mut self, peers: &mut Peers, now: Instant) {
-        let allocated = peers.addresses.leases().map(|(id, address)| match id {
-            EXPOSE_ID => (address, (Lessee::Bridge, None)),
-            _ => (address, (Lessee::External(Some(id.to_owned())), None)),
-        });
-        let bridge = self
-            .host
-            .exposed
-            .iter()
-            .map(|net| (net.addr(), (Lessee::Bridge, None)));
-        let attached = self.iter().flat_map(|attachment| {
-            attachment
-                .addresses
-                .iter()
-                .map(|net| (net.addr(), (Lessee::Container, Some(attachment.since))))
-        });
-        let in_use: BTreeMap<_, _> = allocated.chain(bridge).chain(attached).collect();
+    /// Returns a lease for every address that is in use on this host.
+    fn current_leases(&self, addresses: &Addresses, now: Instant) -> LeaseList {
+        // The allocator knows only IDs. The bridge and the attachments overwrite its entries, so
+        // the rest are external.
+        let mut in_use = BTreeMap::new();
+        for (id, address) in addresses.leases() {
+            let lessee = match id {
+                EXPOSE_ID => Lessee::Bridge,
+                _ => Lessee::External(Some(id.to_owned())),
+            };
+            in_use.insert(address, (lessee, None));
+        }
+        for net in &self.host.exposed {
+            in_use.insert(net.addr(), (Lessee::Bridge, None));
+        }
+        for attachment in self.iter() {
+            for net in &attachment.addresses {
+                in_use.insert(net.addr(), (Lessee::Container, Some(attachment.since)));
+            }
+        }
+
+        let mut leases = LeaseList::new();
         let mut id_bytes = 0;
-        let lease = |(address, (mut lessee, since)): (Ipv4Addr, (Lessee, Option<Timestamp>))| {
+        for (address, (mut lessee, since)) in in_use {
             if let Lessee::External(id) = &mut lessee {
                 id_bytes += id.as_ref().map_or(0, String::len);
-                id.take_if(|_| id_bytes > ID_BUDGET);
+                if id_bytes > ID_BUDGET {
+                    *id = None;
+                }
             }
-            let since = since.unwrap_or_else(|| self.leased_at(address, now));
-            let has_yielded = self
-                .host
-                .listed
-                .get(&address)
-                .is_some_and(|lease| lease.has_yielded);
-            (
-                address,
-                Lease {
-                    since,
-                    lessee,
-                    has_yielded,
-                },
-            )
-        };
-        self.host.listed = in_use.into_iter().map(lease).collect();
+            let listed = self.host.listed.get(&address);
+            let lease = Lease {
+                since: since.unwrap_or_else(|| self.leased_at(address, now)),
+                lessee,
+                has_yielded: listed.is_some_and(|lease| lease.has_yielded),
+            };
+            leases.insert(address, lease);
+        }
+        leases
+    }
+
+    /// Updates the leases in our record, and the conflicts of each attachment.
+    fn list_leases(&mut self, peers: &mut Peers, now: Instant) {
+        self.host.listed = self.current_leases(&peers.addresses, now);
         let listed = &self.host.listed;
         self.unconfirmed
             .retain(|address| listed.contains_key(address));
@@ -140,6 +146,7 @@ impl Containers {
                 |address: &Ipv4Addr| listed.get(address).is_some_and(|lease| lease.has_yielded);
             attachment.conflicts = addresses.filter(has_yielded).collect();
         }
+
         let retired = self
             .retired
             .iter()
@@ -152,7 +159,8 @@ impl Containers {
     /// Marks the leases that have lost, and those that have no rival any more. Returns whether any
     /// has changed.
     fn follow_verdicts(&mut self, peers: &mut Peers, now: Instant) -> bool {
-        let (network, mut has_changed) = (&peers.network, false);
+        let network = &peers.network;
+        let mut has_changed = false;
         let was_losing = std::mem::take(&mut self.losing);
         for address in network.arbiter().contested() {
             let Some(lease) = self.host.listed.get_mut(&address) else {
@@ -160,25 +168,32 @@ impl Containers {
             };
             let winner = network.arbiter().winner(address);
             let has_lost = winner != Some(self.settings.me);
-            // Right after a start, the winner's record may simply be missing.
-            if lease.has_yielded == has_lost || !has_lost && network.is_catching_up() {
+            if lease.has_yielded == has_lost {
                 continue;
             }
+            // Right after a start, the winner's record may simply be missing.
+            if !has_lost && network.is_catching_up() {
+                continue;
+            }
+
+            // A container can be connected again, but a bridge address is given up for good.
             let is_final = lease.lessee == Lessee::Bridge && has_lost;
             let is_outdated =
                 winner.is_some_and(|winner| peers.addresses.has_outdated_claim(winner, address));
             let since = was_losing.get(&address).map_or(now, |wait| wait.start);
-            let confirmed_at = since
-                + if is_outdated {
-                    CONFIRMED_AFTER_IF_OUTDATED
-                } else {
-                    CONFIRMED_AFTER
-                };
+            let delay = if is_outdated {
+                CONFIRMED_AFTER_IF_OUTDATED
+            } else {
+                CONFIRMED_AFTER
+            };
+            let confirmed_at = since + delay;
             if is_final && now < confirmed_at {
                 self.losing.insert(address, since..confirmed_at);
                 continue;
             }
-            (lease.has_yielded, has_changed) = (has_lost, true);
+
+            lease.has_yielded = has_lost;
+            has_changed = true;
             if is_final {
                 self.retired
                     .insert(address, (lease.clone(), now + RETIRED_FOR));
@@ -202,24 +217,27 @@ impl Containers {
             .iter()
             .find(|net| net.addr() == address)
             .copied();
-        for attachment in self
-            .attachments
-            .values_mut()
-            .filter(|attachment| attachment.has_gateway)
-        {
+        for attachment in self.attachments.values_mut() {
+            if !attachment.has_gateway {
+                continue;
+            }
             let Some(first) = attachment.addresses.first() else {
                 continue;
             };
             if self.host.address_in(*first).or(self.host.gateway()) == Some(address) {
-                (attachment.has_gateway, attachment.has_lost_gateway) = (false, true);
+                attachment.has_gateway = false;
+                attachment.has_lost_gateway = true;
             }
         }
+
         self.host.exposed.retain(|net| net.addr() != address);
         let is_in_range = self
             .settings
             .range
             .is_some_and(|range| range.contains(&address));
-        self.host.to_replace.extend(subnet.filter(|_| is_in_range));
+        if is_in_range {
+            self.host.to_replace.extend(subnet);
+        }
         addresses.release(EXPOSE_ID, Some(address), now);
     }
 
@@ -236,11 +254,13 @@ impl Containers {
         let Ok(allocator) = addresses.allocator() else {
             return false;
         };
-        let within = self
+
+        let subnet = lost.trunc();
+        let is_in_range = self
             .settings
             .range
-            .filter(|range| range.contains(&lost.trunc()))
-            .map(|_| lost.trunc());
+            .is_some_and(|range| range.contains(&subnet));
+        let within = is_in_range.then_some(subnet);
         let address = match allocator.allocate(EXPOSE_ID, within, now) {
             Ok(address) => address,
             Err(error) => {
@@ -250,6 +270,7 @@ impl Containers {
                 return false;
             }
         };
+
         tracing::warn!(lost = %lost.addr(), %address, "the bridge has a new address");
         self.host.to_replace.pop();
         if !self.host.has(address.into()) {
@@ -273,6 +294,7 @@ impl Containers {
         addresses: &mut Addresses,
         now: Instant,
     ) {
+        // End the saved leases that the later run no longer had.
         for address in std::mem::take(&mut self.unconfirmed) {
             let Some(lease) = self.host.listed.get(&address) else {
                 continue;
@@ -287,19 +309,25 @@ impl Containers {
                         .leases()
                         .find(|(_, held)| *held == address)
                         .map(|(id, _)| id.to_owned());
-                    id.iter()
-                        .for_each(|id| addresses.release(id, Some(address), now));
+                    if let Some(id) = id {
+                        addresses.release(&id, Some(address), now);
+                    }
                 }
                 Lessee::Bridge | Lessee::External(_) | Lessee::Container => continue,
             }
             self.host.listed.remove(&address);
         }
+
+        // Take the external leases that the state lacks, and the ages of the bridge addresses.
         for (address, lease) in former {
             match (&lease.lessee, self.host.listed.contains_key(address)) {
                 (Lessee::External(id), false) => {
                     let id = id.clone().unwrap_or_else(|| format!("recovered-{address}"));
-                    tracing::warn!(id, %address, "recovered a lease that is missing from the saved \
-                                                  state");
+                    tracing::warn!(
+                        id,
+                        %address,
+                        "recovered a lease that is missing from the saved state"
+                    );
                     addresses.adopt(&id, *address, now);
                 }
                 (Lessee::Bridge, _) if self.host.has((*address).into()) => {}

@@ -50,16 +50,17 @@ impl Containers {
             !has_veth && !linked.contains(&attachment.key)
         };
         self.detach(is_gone, addresses, now);
+
         // A bridge without addresses proves nothing, because a reboot leaves none.
         if !found.exposed.is_empty() {
             // Only the kernel remembers `weft expose` after a loss of state.
             self.host.outward |= found.is_open && self.host.exposed.is_empty();
-            for stale in self
+            let stale = self
                 .host
                 .exposed
-                .extract_if(.., |net| !found.exposed.contains(net))
-            {
-                addresses.release(EXPOSE_ID, Some(stale.addr()), now);
+                .extract_if(.., |net| !found.exposed.contains(net));
+            for net in stale {
+                addresses.release(EXPOSE_ID, Some(net.addr()), now);
             }
             let missing = found
                 .exposed
@@ -87,35 +88,30 @@ impl Containers {
     ) {
         // Adopt unknown links only at startup. An unknown link seen later was just detached and is
         // awaiting removal.
-        if !std::mem::replace(&mut self.has_seen_links, true) {
+        if !self.has_seen_links {
+            self.has_seen_links = true;
             self.adopt_links(links, addresses, now);
-            let is_unknown =
-                |link: &&AttachedLink| !self.attachments.contains_key(&(&link.port).into());
-            let incomplete = links
-                .iter()
-                .filter(is_unknown)
-                .filter(|link| stage.has_entries() && !link.carrier);
-            self.changes
-                .gone_links
-                .extend(incomplete.map(|link| link.port.clone()).collect::<Vec<_>>());
+            for link in links {
+                let is_known = self.attachments.contains_key(&LinkKey::from(&link.port));
+                if !is_known && !link.carrier && stage.has_entries() {
+                    self.changes.gone_links.push(link.port.clone());
+                }
+            }
         }
-        let standing: BTreeMap<LinkKey, &AttachedLink> = links
+
+        let in_kernel: BTreeMap<LinkKey, &AttachedLink> = links
             .iter()
             .map(|link| ((&link.port).into(), link))
             .collect();
         let mut gone = BTreeSet::new();
         for attachment in self.attachments.values_mut() {
-            if self
-                .connecting
-                .values()
-                .any(|(key, _)| *key == attachment.key)
-            {
+            // The list may be older than the link of an attach in progress.
+            let mut connecting = self.connecting.values();
+            if connecting.any(|(key, _)| *key == attachment.key) {
                 continue;
             }
-            if standing
-                .get(&attachment.key)
-                .is_some_and(|link| attachment.is_connected || link.carrier)
-            {
+            let link = in_kernel.get(&attachment.key);
+            if link.is_some_and(|link| attachment.is_connected || link.carrier) {
                 self.changes.any |= !attachment.is_connected;
                 attachment.is_connected = true;
             } else {
@@ -129,18 +125,11 @@ impl Containers {
     fn adopt_links(&mut self, links: &[AttachedLink], addresses: &mut Addresses, now: Instant) {
         for link in links {
             let key = LinkKey::from(&link.port);
-            if self
-                .connecting
-                .values()
-                .any(|(connecting, _)| *connecting == key)
-            {
+            if self.is_connecting(&key) {
                 continue;
             }
-            if self
-                .attachments
-                .get(&key)
-                .is_some_and(|saved| saved.is_replaced_by(link))
-            {
+            let saved = self.attachments.get(&key);
+            if saved.is_some_and(|saved| saved.is_replaced_by(link)) {
                 tracing::warn!(
                     id = key.id,
                     "the saved state describes an earlier container with this id"
@@ -162,8 +151,11 @@ impl Containers {
         now: Instant,
     ) {
         let Some(address) = link.address else { return };
-        tracing::warn!(id = key.id, %address, "running container is missing from the saved state; \
-                                               claiming its address");
+        tracing::warn!(
+            id = key.id,
+            %address,
+            "running container is missing from the saved state; claiming its address"
+        );
         if !link.plain_spoof_check {
             tracing::warn!(
                 id = key.id,
@@ -171,6 +163,7 @@ impl Containers {
                  attached again"
             );
         }
+
         addresses.adopt(&key.allocation_id(), address, now);
         let attachment = Attachment {
             key: key.clone(),
@@ -182,7 +175,10 @@ impl Containers {
             is_connected: true,
             ..Attachment::default()
         };
-        self.host.listed.insert(address, attachment.lease(!link.up));
+        let has_yielded = !link.up;
+        self.host
+            .listed
+            .insert(address, attachment.lease(has_yielded));
         self.attachments.insert(key, attachment);
         self.changes.any = true;
     }

@@ -3,11 +3,10 @@
 //!
 //! Every record names the MTU of its router's containers, and how firm that value is:
 //!
-//! | value | of a router that | which follows |
-//! |---|---|---|
-//! | proposed | is no member of a cluster yet, and has measured its underlay | any firmer value, or the smallest proposal |
-//! | agreed | is a member | a pinned value, or the smallest agreed one |
-//! | pinned | has containers, or `--mtu` | no other |
+//! - *Proposed*: the router is no member of a cluster yet, and has measured its underlay. It
+//!   follows any firmer value, or the smallest proposal.
+//! - *Agreed*: the router is a member. It follows a pinned value, or the smallest agreed one.
+//! - *Pinned*: the router has containers, or `--mtu`. It follows no other value.
 //!
 //! So the founders agree on the smallest of their values, and later hosts inherit it. Where it
 //! exceeds a path's MTU, sleeve fragments. Only an administrator can reconcile two pinned values,
@@ -62,10 +61,10 @@ impl Schema for ContainerMtu {
             is_agreed: wire.is_agreed,
             is_pinned: wire.is_pinned,
         };
-        Mtu::VALID
-            .contains(&mtu.bytes)
-            .then_some(mtu)
-            .ok_or(Unreadable)
+        if !Mtu::VALID.contains(&mtu.bytes) {
+            return Err(Unreadable);
+        }
+        Ok(mtu)
     }
 }
 
@@ -117,15 +116,21 @@ impl ClusterMtu {
         for one in peers().filter(|one| one.is_pinned) {
             *pinned.entry(one.bytes).or_default() += 1;
         }
+        // Among pinned values, a member keeps its own. Otherwise the commonest wins, then the
+        // smallest.
         let is_ours = |bytes: u32| own.is_agreed && bytes == own.bytes;
         let commonest = pinned
             .into_iter()
             .max_by_key(|(bytes, hosts)| (is_ours(*bytes), *hosts, Reverse(*bytes)));
+        if let Some((bytes, _)) = commonest {
+            return bytes;
+        }
+
         let firmest = peers()
             .chain([&own])
             .min_by_key(|one| (!one.is_agreed, one.bytes))
             .unwrap_or(&own);
-        commonest.map_or(firmest.bytes, |(bytes, _)| bytes)
+        firmest.bytes
     }
 }
 
@@ -146,7 +151,8 @@ impl Containers {
         let is_pinned = self.settings.kernel.is_mtu_configured || !self.attachments.is_empty();
         let mtu = &mut self.mtu;
         let mut is_due = mtu.own.is_pinned != is_pinned || mtu.own.is_agreed != is_member;
-        if !std::mem::replace(&mut mtu.is_published, true) {
+        if !mtu.is_published {
+            mtu.is_published = true;
             for record in network.mesh.records() {
                 mtu.read(record.name, network);
             }
@@ -159,6 +165,9 @@ impl Containers {
         if !is_due {
             return;
         }
+
+        // `is_agreed` is updated after the choice, so that a router which has just joined still
+        // follows the members.
         mtu.own.is_pinned = is_pinned;
         let bytes = mtu.choose(self.settings.smallest_mtu());
         if bytes != mtu.own.bytes {
@@ -179,9 +188,11 @@ impl Containers {
             .forwarding
             .datapaths
             .set_mtu(u16::try_from(bytes).unwrap_or(u16::MAX));
+
         // A router can get containers before it is a member.
-        let saved = (is_member || !self.attachments.is_empty()).then_some(bytes);
-        self.edit_host(|host| host.mtu = saved.or(host.mtu));
+        if is_member || !self.attachments.is_empty() {
+            self.edit_host(|host| host.mtu = Some(bytes));
+        }
     }
 
     /// Reports the hosts that keep another MTU than this one, in one error per value.

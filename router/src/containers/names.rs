@@ -44,6 +44,7 @@ pub(super) fn usable(mut registration: Registration) -> Registration {
     registration
 }
 
+/// Reads the usable part of a container's registration from a record.
 pub(super) fn registered(entries: &RecordEntries, mac: MacAddr) -> Registered {
     let entry: Registered = entries.get(&mac).readable().unwrap_or_default();
     Registered {
@@ -75,10 +76,8 @@ pub(crate) fn checked(names: &[String]) -> Result<Names, ApiError> {
         .iter()
         .map(|name| parse_full_name(name).ok_or_else(|| malformed(name)));
     let names: Names = parsed.collect::<Result<_, _>>()?;
-    match names
-        .iter()
-        .find(|name| split_name(name).1 != namespace(&names))
-    {
+    let expected = namespace(&names);
+    match names.iter().find(|name| split_name(name).1 != expected) {
         Some(name) => Err(ApiError::usage(format!(
             "'{name}' is in another namespace: all names of a container must share one namespace"
         ))),
@@ -115,17 +114,15 @@ pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String
 pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
     let (fitting, _) = split_at_limits(containers);
     let lists_ports = fitting.iter().map(|one| one.ports().len()).sum::<usize>() <= LISTED_PORTS;
-    mesh.set_all(
-        fitting
-            .iter()
-            .map(|container| (container.mac, describe(container, lists_ports))),
-        now,
-    );
+    let described = fitting
+        .iter()
+        .map(|container| (container.mac, describe(container, lists_ports)));
+    mesh.set_all(described, now);
+
     let registrations = fitting.iter().filter_map(|container| {
-        Some((
-            container.mac,
-            Registered::of(&container.registration, !containers.can_serve(container))?,
-        ))
+        let cannot_serve = !containers.can_serve(container);
+        let entry = Registered::of(&container.registration, cannot_serve)?;
+        Some((container.mac, entry))
     });
     mesh.set_all(registrations, now);
     mesh.set_recovering(containers.lacks_names(), now);
@@ -147,12 +144,15 @@ fn describe(container: &Attachment, lists_ports: bool) -> Container {
 }
 
 fn naming(container: &Attachment, lists_ports: bool) -> Option<Naming> {
+    if container.awaits_docker() {
+        return None;
+    }
     let mut pod = container.pod.clone();
-    if let Some(pod) = pod.as_mut().filter(|_| !lists_ports) {
+    if !lists_ports && let Some(pod) = &mut pod {
         pod.ports.clear();
     }
     Some(Naming {
-        at: container.named_at.filter(|_| !container.awaits_docker())?,
+        at: container.named_at?,
         addresses: container.addresses.clone(),
         spoof_check: container.spoof_check,
         pod,
@@ -161,7 +161,8 @@ fn naming(container: &Attachment, lists_ports: bool) -> Option<Naming> {
 
 /// Returns a problem for each container that [`publish`] leaves out.
 pub(crate) fn unpublished(containers: &Containers) -> impl Iterator<Item = Problem> {
-    split_at_limits(containers).1.into_iter().map(|one| {
+    let (_, too_large) = split_at_limits(containers);
+    too_large.into_iter().map(|one| {
         let name = one.name();
         let message = format!(
             "the names and labels of {name} are too large to gossip: it is not in DNS, and \
@@ -185,11 +186,20 @@ pub(crate) fn unpublished(containers: &Containers) -> impl Iterator<Item = Probl
 fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachment>) {
     let mut all: Vec<&Attachment> = containers.iter().collect();
     all.sort_by_cached_key(|one| size(one));
+
+    let mut fitting = Vec::new();
+    let mut too_large = Vec::new();
     let mut total = 0;
-    all.into_iter().partition(|one| {
-        total += size(one);
-        size(one) <= CONTAINER_LIMIT && total <= HOST_LIMIT
-    })
+    for container in all {
+        let size = size(container);
+        total += size;
+        if size <= CONTAINER_LIMIT && total <= HOST_LIMIT {
+            fitting.push(container);
+        } else {
+            too_large.push(container);
+        }
+    }
+    (fitting, too_large)
 }
 
 /// Returns the size of a container's names and labels in the record, in bytes.

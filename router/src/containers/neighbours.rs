@@ -17,7 +17,7 @@ use crate::peers::network::Network;
 /// within seconds.
 const LIMIT: usize = 1024;
 
-/// The MAC addresses that the local containers may have cached in vain.
+/// The MAC addresses that the local containers may still have cached, although they are stale.
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours {
     /// The bridge addresses of each host.
@@ -30,18 +30,13 @@ pub(crate) struct Neighbours {
 impl Neighbours {
     /// Follows a change on any host.
     pub(crate) fn handle_difference(&mut self, difference: &Difference) {
-        self.gone.extend(
-            difference
-                .removed
-                .iter()
-                .flat_map(|container| entries(container)),
-        );
-        for (address, mac) in difference
-            .added
-            .iter()
-            .flat_map(|container| entries(container))
-        {
-            self.handle_return(address, mac);
+        for container in &difference.removed {
+            self.gone.extend(entries(container));
+        }
+        for container in &difference.added {
+            for (address, mac) in entries(container) {
+                self.handle_return(address, mac);
+            }
         }
     }
 
@@ -71,12 +66,13 @@ impl Neighbours {
         }
     }
 
+    /// Notes that an address is in use, and queues a correction if it had another MAC address.
     fn handle_return(&mut self, address: IpAddr, mac: MacAddr) {
-        if self
+        let has_moved = self
             .gone
             .iter()
-            .any(|(gone, old)| *gone == address && *old != mac)
-        {
+            .any(|(gone, old)| *gone == address && *old != mac);
+        if has_moved {
             self.corrections.push((address, mac));
         }
         self.gone.retain(|(gone, _)| *gone != address);

@@ -21,6 +21,7 @@ pub(super) fn parse(texts: &[String], reserved: &Reserved) -> Result<Vec<Publish
         );
         return Err(ApiError::usage(text));
     }
+
     let mut ports: Vec<PublishedPort> = Vec::new();
     for text in texts {
         let reject =
@@ -28,12 +29,8 @@ pub(super) fn parse(texts: &[String], reserved: &Reserved) -> Result<Vec<Publish
         let new: PublishedPort = text.parse().map_err(reject)?;
         // Port 53 may be published on the wildcard address: the router's DNS server binds only one
         // address.
-        if reserved
-            .mesh
-            .iter()
-            .chain(&reserved.local)
-            .any(|own| own.covers(&new.host))
-        {
+        let mut own_ports = reserved.mesh.iter().chain(&reserved.local);
+        if own_ports.any(|own| own.covers(&new.host)) {
             return Err(reject("the router uses it; choose another port"));
         }
         if ports
@@ -71,14 +68,11 @@ pub(super) fn claim<'a>(
             "too many published ports: the limit is {HOST_LIMIT} per host"
         )));
     }
+
     let mut granted = Vec::new();
     for port in wanted {
-        match taken
-            .get(&port.host.port)
-            .into_iter()
-            .flatten()
-            .find(|(other, _)| other.overlaps(&port.host))
-        {
+        let mut same_number = taken.get(&port.host.port).into_iter().flatten();
+        match same_number.find(|(other, _)| other.overlaps(&port.host)) {
             None => granted.push(*port),
             Some((_, owner)) if *owner == key.id => {}
             Some((other, owner)) => {

@@ -104,7 +104,8 @@ impl Querier {
                 Interest::Joined | Interest::Confirmed => port.join(*group, *interest, now),
                 Interest::Left => port.leave(*group, now),
             }
-            self.due = self.due.into_iter().chain([now + COLLECT]).min();
+            let latest = now + COLLECT;
+            self.due = Some(self.due.map_or(latest, |due| due.min(latest)));
         }
     }
 
@@ -133,6 +134,7 @@ impl Querier {
                 queried.push(*mac);
             }
         }
+
         let expiries = self
             .ports
             .values()
@@ -169,18 +171,14 @@ impl Port {
                 || (before.leaves_at.is_none() && now > before.heard_at + REPEAT_TIMEOUT)
         });
         let is_confirmed = has_answered || interest == Interest::Confirmed;
-        if self
-            .groups
-            .insert(
-                group,
-                Membership {
-                    heard_at: now,
-                    is_confirmed,
-                    leaves_at: None,
-                },
-            )
-            .is_none()
-        {
+        let membership = Membership {
+            heard_at: now,
+            is_confirmed,
+            leaves_at: None,
+        };
+        let previous = self.groups.insert(group, membership);
+        if previous.is_none() {
+            // Find out soon whether the new member answers queries.
             self.query_by(now + FIRST_INTERVAL);
         }
     }
@@ -193,10 +191,8 @@ impl Port {
         } else {
             ALL_ROUTERS
         };
-        if let Some(member) = self
-            .groups
-            .get_mut(&group)
-            .filter(|member| member.leaves_at.is_none())
+        if let Some(member) = self.groups.get_mut(&group)
+            && member.leaves_at.is_none()
         {
             member.leaves_at = Some(now + ANSWER_TIMEOUT);
             self.query_by(now);
@@ -211,9 +207,10 @@ impl Port {
 
 impl Membership {
     fn expiry(&self) -> Option<Instant> {
-        self.leaves_at.or(self
+        let silent_at = self
             .is_confirmed
-            .then(|| self.heard_at + MEMBERSHIP_TIMEOUT))
+            .then(|| self.heard_at + MEMBERSHIP_TIMEOUT);
+        self.leaves_at.or(silent_at)
     }
 }
 

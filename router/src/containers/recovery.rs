@@ -48,11 +48,10 @@ impl Containers {
     ) {
         let former = changed
             .iter()
-            .filter(|peer| Some(MacAddr::from_peer(peer.as_u64())) == self.host.former_bridge_mac);
-        if let Some(record) = former
+            .filter(|peer| Some(MacAddr::from_peer(peer.as_u64())) == self.host.former_bridge_mac)
             .filter(|peer| !mesh.reaches(**peer))
-            .find_map(|peer| mesh.record(*peer))
-        {
+            .find_map(|peer| mesh.record(*peer));
+        if let Some(record) = former {
             self.recover(&record.entries, Attachment::is_adopted, addresses, now);
         }
     }
@@ -75,11 +74,10 @@ impl Containers {
                 former.restore_link(attachment);
                 restored.push(attachment.key.clone());
                 let id = attachment.key.allocation_id();
-                attachment
-                    .addresses
-                    .iter()
-                    .skip(1)
-                    .for_each(|net| addresses.adopt(&id, net.addr(), now));
+                // The first address was adopted with the link.
+                for net in attachment.addresses.iter().skip(1) {
+                    addresses.adopt(&id, net.addr(), now);
+                }
             }
             former.restore_names(attachment);
             tracing::info!(
@@ -89,7 +87,9 @@ impl Containers {
             );
             self.changes.any = true;
         }
-        restored.iter().for_each(|key| self.claim_ports(key));
+        for key in &restored {
+            self.claim_ports(key);
+        }
     }
 
     /// Withdraws a recovered pod's host ports if a later pod has published one of them.
@@ -98,10 +98,8 @@ impl Containers {
             return;
         };
         tracing::warn!(id = key.id, %error, "cannot publish a recovered pod's host ports");
-        if let Some(pod) = self
-            .attachments
-            .get_mut(key)
-            .and_then(|one| one.pod.as_mut())
+        if let Some(attachment) = self.attachments.get_mut(key)
+            && let Some(pod) = &mut attachment.pod
         {
             pod.ports.clear();
         }
@@ -121,10 +119,11 @@ impl<'a> Former<'a> {
     /// Finds the container that had the same first address, leased at the same time.
     fn find(record: &'a RecordEntries, attachment: &Attachment) -> Option<Self> {
         let address = attachment.addresses.first()?.addr();
-        record
-            .get::<Lease>(&address)
-            .readable()
-            .filter(|lease| lease.since == attachment.since)?;
+        let lease = record.get::<Lease>(&address).readable()?;
+        if lease.since != attachment.since {
+            return None;
+        }
+
         let is_same = |(_, container): &(MacAddr, Container)| {
             let first = container
                 .naming
@@ -132,6 +131,8 @@ impl<'a> Former<'a> {
                 .and_then(|naming| naming.addresses.first());
             first.is_some_and(|first| first.addr() == address)
         };
+        // The MAC address of an adopted container is only derived from its IP address. If it has
+        // another, the whole record must be searched.
         let by_mac = record
             .get(&attachment.mac)
             .readable()

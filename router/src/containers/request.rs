@@ -97,6 +97,7 @@ impl AttachRequest {
             mac: add.mac.as_deref().map(unicast_mac).transpose()?,
             outward: add.ip_masq,
             is_cni: true,
+            // Unless the runtime lists routes, the pod gets a default route.
             routes: routes.unwrap_or_else(|| vec![(Ipv4Net::default(), None)]),
             gateway: add.gateway.as_deref().map(gateway).transpose()?,
         })
@@ -111,7 +112,7 @@ impl AttachRequest {
     /// route with no gateway.
     pub(super) fn needs_host_address(&self) -> bool {
         !self.attachment.ports().is_empty()
-            || self.gateway.is_none() && self.routes.iter().any(|(_, by)| by.is_none())
+            || (self.gateway.is_none() && self.routes.iter().any(|(_, via)| via.is_none()))
     }
 
     /// Completes a repeated attach request with values from the existing attachment. Fails if they
@@ -132,8 +133,11 @@ impl AttachRequest {
                 join(&known.addresses)
             )));
         }
+
         again.addresses.clone_from(&known.addresses);
-        (again.mac, again.since, again.is_connected) = (known.mac, known.since, known.is_connected);
+        again.mac = known.mac;
+        again.since = known.since;
+        again.is_connected = known.is_connected;
         again.named_at = known.named_at;
         again.registration.clone_from(&known.registration);
         if again.names.is_empty() {
@@ -146,7 +150,10 @@ impl AttachRequest {
         if again.labels.is_empty() {
             again.labels.clone_from(&known.labels);
         }
-        again.pod = again.pod.take().or_else(|| known.pod.clone());
+        if again.pod.is_none() {
+            again.pod.clone_from(&known.pod);
+        }
+        // A later `weft attach` cannot turn off the spoof check of a pod.
         again.spoof_check |= again.pod.is_some();
         Ok(())
     }
@@ -167,25 +174,32 @@ impl AttachRequest {
             .first()
             .and_then(|net| host.address_in(*net))
             .or(host.gateway());
-        let (mut default_routes, mut routes) = (Vec::new(), Vec::new());
+
+        let mut default_routes = Vec::new();
+        let mut routes = Vec::new();
         if self.is_cni {
             // Add only the requested routes, because every route is reported to the runtime. A pod
             // needs no route to the DNS server, which it reaches through its gateway.
             let is_on_link =
-                |by: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(by));
-            let usual = self.gateway.or(host_address).filter(is_on_link);
-            for &(net, by) in &self.routes {
-                match net.prefix_len() {
-                    0 => default_routes = default_routes_by(by.or(usual), settings),
-                    _ => routes.push((net.into(), by.or(usual).map(IpAddr::V4))),
+                |via: &Ipv4Addr| attachment.addresses.iter().any(|net| net.contains(via));
+            let default_gateway = self.gateway.or(host_address).filter(is_on_link);
+            for &(net, gateway) in &self.routes {
+                let gateway = gateway.or(default_gateway);
+                if net.prefix_len() == 0 {
+                    default_routes = default_routes_via(gateway, settings);
+                } else {
+                    routes.push((net.into(), gateway.map(IpAddr::V4)));
                 }
             }
         } else {
             if attachment.default_route && is_gateway && host_address.is_some() {
-                default_routes = default_routes_by(host_address, settings);
+                default_routes = default_routes_via(host_address, settings);
             }
-            routes.extend(settings.kernel.dns.then_some((NAME_SERVER.into(), None)));
+            if settings.kernel.dns {
+                routes.push((NAME_SERVER.into(), None));
+            }
         }
+
         ContainerLink {
             id: attachment.key.id.clone(),
             ifname: attachment.key.ifname.clone(),
@@ -205,7 +219,7 @@ impl AttachRequest {
         if !self.is_cni {
             return settings.addresses_reply(&self.attachment.addresses);
         }
-        let gateways = || link.default_routes.iter().filter_map(|(_, by)| *by);
+        let gateways = || link.default_routes.iter().filter_map(|(_, via)| *via);
         let gateway = self
             .gateway
             .map(IpAddr::V4)
@@ -235,17 +249,17 @@ impl AttachRequest {
 
 /// Returns the IPv4 default route via `gateway`, plus an IPv6 default route if the gateway has an
 /// IPv6 address.
-fn default_routes_by(gateway: Option<Ipv4Addr>, settings: &Settings) -> Vec<ContainerRoute> {
+fn default_routes_via(gateway: Option<Ipv4Addr>, settings: &Settings) -> Vec<ContainerRoute> {
     let mut routes = vec![(Ipv4Net::default().into(), gateway.map(IpAddr::V4))];
     let gateway6 = gateway.and_then(|gateway| settings.ipv6?.of(gateway.into()));
     routes.extend(gateway6.map(|net| (Ipv6Net::default().into(), Some(net.addr().into()))));
     routes
 }
 
-fn cni_route((net, by): &ContainerRoute) -> CniRoute {
+fn cni_route((net, via): &ContainerRoute) -> CniRoute {
     CniRoute {
         dst: net.to_string(),
-        gw: by.map(|by| by.to_string()),
+        gw: via.map(|via| via.to_string()),
     }
 }
 
@@ -262,8 +276,7 @@ fn checked_options(add: &CniAdd, largest: u32, settings: &Settings) -> Result<Po
     let smallest = settings.smallest_mtu();
     if let Some(mtu) = add.mtu.filter(|mtu| !(smallest..=largest).contains(mtu)) {
         return Err(ApiError::usage(format!(
-            "mtu {mtu} is not between {smallest} and {}",
-            largest
+            "mtu {mtu} is not between {smallest} and {largest}"
         )));
     }
     let is_valid = |pod: &PodName| {

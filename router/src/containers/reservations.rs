@@ -43,9 +43,9 @@ pub(crate) struct Reservations {
     /// The cluster id and the pods that want a static IP, as last reported by `weft-kube`.
     cluster: String,
     pods: BTreeMap<String, FixedAddress>,
-    /// `waits` holds the local pods that are waiting for their reserved address. `unused` records
-    /// when each reservation was left without a pod. Both are keyed by reservation name.
+    /// The local pods that are waiting for their address, by the name of the reservation.
     waits: BTreeMap<String, Wait>,
+    /// Since when each reservation has had no pod, by its name.
     unused: BTreeMap<String, Instant>,
 }
 
@@ -89,10 +89,13 @@ impl Reservations {
     /// Stores the pod list that `weft-kube` sends at least once a minute, and deletes expired
     /// reservations.
     pub(crate) fn set_pods(&mut self, pods: &PodAddresses, mesh: &mut Mesh, now: Instant) {
-        (self.cluster, self.pods) = (pods.cluster.clone(), pods.fixed.clone());
+        self.cluster.clone_from(&pods.cluster);
+        self.pods.clone_from(&pods.fixed);
         let used: BTreeSet<&String> = pods.fixed.values().map(|fixed| &fixed.name).collect();
         self.waits.retain(|name, _| used.contains(name));
+
         let before = std::mem::take(&mut self.unused);
+        // A list of only this node's pods cannot show that a reservation is unused.
         if pods.only_local {
             return;
         }
@@ -136,17 +139,14 @@ impl Reservations {
         let Some(address) = self.named(&fixed.name).next() else {
             return Ok(None);
         };
+
         let wait = self.waits.entry(fixed.name.clone()).or_insert(Wait {
             since: now,
             refused: None,
         });
-        let error = match wait
-            .refused
-            .clone()
-            .filter(|(at, _)| now < *at + CLAIM_RETRY_DELAY)
-        {
-            Some((_, error)) => error,
-            None => {
+        let error = match &wait.refused {
+            Some((at, error)) if now < *at + CLAIM_RETRY_DELAY => error.clone(),
+            _ => {
                 let Err(error) = addresses.allocator()?.claim(id, &[address], now) else {
                     return Ok(Some(address));
                 };
@@ -154,13 +154,18 @@ impl Reservations {
                 error
             }
         };
+
         if fixed.strict || now < wait.since + CLAIM_TIMEOUT {
             return Err(Failure::NotYet(format!(
                 "the static IP {address} of pod {pod} is not free: {error}"
             )));
         }
-        tracing::warn!(pod, %address, %error, "the pod's static IP is still unavailable; \
-                                               allocating a new address");
+        tracing::warn!(
+            pod,
+            %address,
+            %error,
+            "the pod's static IP is still unavailable; allocating a new address"
+        );
         Ok(None)
     }
 
@@ -177,20 +182,18 @@ impl Reservations {
             return;
         }
         if self.all.len() >= LIMIT.min(range.hosts().count() / 4) {
-            return tracing::warn!(
+            tracing::warn!(
                 pod,
                 "static IP reservation limit reached; this pod will not keep its address"
             );
+            return;
         }
-        set_reservation(
-            address,
-            Some(&Reservation {
-                cluster: self.cluster.clone(),
-                name: name.clone(),
-            }),
-            mesh,
-            now,
-        );
+
+        let reservation = Reservation {
+            cluster: self.cluster.clone(),
+            name: name.clone(),
+        };
+        set_reservation(address, Some(&reservation), mesh, now);
     }
 }
 

@@ -15,6 +15,7 @@ impl Containers {
     /// Whether clients may be sent to a container: its address is not a duplicate, and it has a
     /// permit.
     pub(crate) fn can_serve(&self, container: &Attachment) -> bool {
+        // Usually no port is closed, and the name of the veth need not be computed.
         let is_closed = !self.closed.is_empty()
             && container
                 .key
@@ -44,16 +45,18 @@ impl Containers {
                 Registration::ALIAS_LIMIT
             )));
         }
-        let mut attached = self
-            .attachments
-            .values_mut()
-            .filter(|one| one.key.id == id)
-            .peekable();
-        attached
-            .peek()
-            .ok_or_else(|| ApiError::failed(format!("no attachment has the id {id}")))?;
-        for attachment in attached.filter(|one| one.registration != *registration) {
-            tracing::info!(id, name = attachment.name(), health = %registration.health, "container registered");
+        self.check_is_attached(id)?;
+
+        for attachment in self.attachments.values_mut().filter(|one| one.key.id == id) {
+            if attachment.registration == *registration {
+                continue;
+            }
+            tracing::info!(
+                id,
+                name = attachment.name(),
+                health = %registration.health,
+                "container registered"
+            );
             attachment.registration.clone_from(registration);
             self.changes.any = true;
         }

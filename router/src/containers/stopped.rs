@@ -43,33 +43,32 @@ impl Containers {
         addresses: &Addresses,
     ) -> Option<Ipv4Addr> {
         let id = short_id(starting)?;
-        Some(
-            self.stopped(within, addresses)
-                .find(|stopped| stopped.id == id)?
-                .address,
-        )
+        self.stopped(within, addresses)
+            .find(|stopped| stopped.id == id)
+            .map(|stopped| stopped.address)
     }
 
     pub(super) fn note_stopped(&mut self, ended: &Attachment) {
         // A start that failed before Docker named the container leaves the address with its last
         // user.
-        let Some(address) = ended
-            .addresses
-            .first()
-            .map(Ipv4Net::addr)
-            .filter(|_| !ended.awaits_docker())
-        else {
+        if ended.awaits_docker() {
+            return;
+        }
+        let Some(address) = ended.addresses.first().map(Ipv4Net::addr) else {
             return;
         };
+
         let id = short_id(ended);
         let all = &mut self.host.stopped;
         all.retain(|stopped| stopped.address != address && Some(stopped.id.as_str()) != id);
-        all.extend(id.map(|id| StoppedContainer {
-            id: id.to_owned(),
-            address,
-            namespace: names::namespace(&ended.names).map(str::to_owned),
-            network: ended.registration.network.clone(),
-        }));
+        if let Some(id) = id {
+            all.push(StoppedContainer {
+                id: id.to_owned(),
+                address,
+                namespace: names::namespace(&ended.names).map(str::to_owned),
+                network: ended.registration.network.clone(),
+            });
+        }
         all.drain(..all.len().saturating_sub(LIMIT));
     }
 }
@@ -78,6 +77,7 @@ impl Containers {
 /// the names.
 fn short_id(container: &Attachment) -> Option<&str> {
     if container.is_podman() {
+        // A short ID is the first 12 digits of the full one.
         return container.key.id.get(..12);
     }
     let is_alias = |name: &str| {

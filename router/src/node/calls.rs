@@ -1,6 +1,6 @@
 //! Handlers for the calls of the local API.
 //!
-//! [`Calls::execute`] dispatches on the [`Request`], and the handlers follow in the same order. The
+//! [`Calls::execute`] dispatches on the [`Request`], and the handlers follow, grouped by topic. The
 //! two calls that attach a container complete in the reconciler, so they are handled by
 //! `Node::begin_attach` instead. The handlers for cluster entries are in `entries.rs`.
 
@@ -23,8 +23,7 @@ use crate::config::parse_keyring;
 use crate::containers::arguments::{assignable, optional, with_length_of};
 use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::names;
-use crate::peers::Peers;
-use crate::peers::Removal;
+use crate::peers::{Peers, Removal};
 use crate::policy::Lagging;
 use crate::reconcile::{Inspection, Pending, UpdateTracker};
 use crate::status::counters::{Document, Observations};
@@ -74,7 +73,7 @@ pub(super) struct Calls<'a> {
 impl Calls<'_> {
     /// Tries to execute the call's request.
     pub(super) fn execute(&mut self, request: &Request) -> Attempt {
-        use Success::{Now, PassedOn};
+        use Success::Now;
         match request {
             Request::Status => Ok(Now(Response::Status(Box::new(self.overview().status())))),
             Request::Endpoints => Ok(Now(Response::Endpoints(self.overview().endpoints()))),
@@ -84,9 +83,7 @@ impl Calls<'_> {
             Request::Settings => reject("only the daemon knows how it was launched"),
             Request::Doctor => Ok(self.inspect(Inspection::Doctor(self.overview().doctor()))),
             Request::Plan => Ok(self.inspect(Inspection::Plan)),
-            Request::Ping { peer, .. } => {
-                Ok(PassedOn(self.peers.ping(self.call, peer, self.now)?.into()))
-            }
+            Request::Ping { peer, .. } => self.ping(peer),
             Request::PeerAdd { peers, replace } => self.add_targets(peers, *replace),
             Request::PeerForget { peers } => self.forget_targets(peers),
             Request::PeerRemove {
@@ -95,17 +92,7 @@ impl Calls<'_> {
                 may_return,
             } => self.remove_peer(name, *force, *may_return),
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
-            Request::PeerResolve { name } => {
-                let former = |error| {
-                    self.local
-                        .routes
-                        .former_announcer(name, &self.peers.network)
-                        .ok_or(error)
-                };
-                Ok(Now(Response::PeerName(
-                    self.peers.resolve(name).or_else(former)?.to_string(),
-                )))
-            }
+            Request::PeerResolve { name } => self.resolve_peer(name),
             Request::PeerAuthorize => self.decide(Peers::authorize_pending),
             Request::TokenIssue {
                 ttl_ms,
@@ -167,9 +154,8 @@ impl Calls<'_> {
             }),
             Request::SetProblems { problems } => Ok(self.set_problems(problems)),
             Request::SetApiServers { addresses } => {
-                self.local
-                    .routes
-                    .set_api_servers(addresses.iter().copied().collect());
+                let addresses = addresses.iter().copied().collect();
+                self.local.routes.set_api_servers(addresses);
                 Ok(Success::applied(done()))
             }
             Request::SetServiceRanges { ranges } => Ok(self.set_service_ranges(ranges)),
@@ -183,11 +169,7 @@ impl Calls<'_> {
             Request::AppliedPolicies => self.applied_policies(),
             Request::PolicyTest { from, to, port } => self.test_policies(from, to, port),
             Request::Stop => Ok(Success::Stop),
-            Request::Reset { force: true } => Ok(Success::Leave),
-            Request::Reset { .. } => self
-                .peers
-                .check_can_leave(self.call, self.now)
-                .map(|()| Success::Leave),
+            Request::Reset { force } => self.reset(*force),
         }
     }
 
@@ -266,10 +248,50 @@ impl Calls<'_> {
         Ok(self.save(Response::Done(notes)))
     }
 
+    fn join(&mut self, keys: &[weft_api::Sensitive], hints: &[String]) -> Attempt {
+        if !hints.is_empty() {
+            self.durability.change();
+        }
+        self.decide(|peers, now| peers.join(keys, hints, now))
+    }
+
+    fn ping(&mut self, peer: &str) -> Attempt {
+        let output = self.peers.ping(self.call, peer, self.now)?;
+        Ok(Success::PassedOn(output.into()))
+    }
+
+    fn resolve_peer(&self, name: &str) -> Attempt {
+        let peer = self.peers.resolve(name).or_else(|error| {
+            // A route outlives its announcer, which an admin must name to withdraw it.
+            let routes = &self.local.routes;
+            routes
+                .former_announcer(name, &self.peers.network)
+                .ok_or(error)
+        })?;
+        Ok(Success::Now(Response::PeerName(peer.to_string())))
+    }
+
+    fn remove_peer(&mut self, name: &str, force: bool, may_return: bool) -> Attempt {
+        let removal = Removal {
+            force,
+            may_return,
+            since: self.call.since,
+        };
+        self.decide(|peers, now| peers.remove(name, removal, now))
+    }
+
     fn remove_lost_peers(&mut self, names: &[String]) -> Attempt {
+        let is_first_attempt = self.call.since == self.now;
         self.peers
-            .remove_if_lost(names, self.call.since == self.now, self.now)
+            .remove_if_lost(names, is_first_attempt, self.now)
             .map(Success::Saved)
+    }
+
+    fn reset(&mut self, force: bool) -> Attempt {
+        if !force {
+            self.peers.check_can_leave(self.call, self.now)?;
+        }
+        Ok(Success::Leave)
     }
 
     // Calls that manage containers and pods.
@@ -279,19 +301,17 @@ impl Calls<'_> {
     fn detach(&mut self, id: Option<String>, netns: &str, inode: Option<u64>) -> Attempt {
         let name = id.as_deref().unwrap_or(netns).to_owned();
         let id = id.or(inode.map(weft_api::attachment_id));
-        let is_meant = |one: &Attachment| {
-            id.as_ref()
-                .map_or(one.netns == netns, |id| one.key.id == *id)
+        let is_meant = |attachment: &Attachment| match &id {
+            Some(id) => attachment.key.id == *id,
+            None => attachment.netns == netns,
         };
-        if !self
-            .local
-            .containers
-            .detach(is_meant, &mut self.peers.addresses, self.now)
-            .is_empty()
-        {
+        let containers = &mut self.local.containers;
+        let detached = containers.detach(is_meant, &mut self.peers.addresses, self.now);
+        if !detached.is_empty() {
             return Ok(Success::applied(done()));
         }
-        if let Some(other) = self.local.containers.iter().find(|one| one.netns == netns) {
+
+        if let Some(other) = containers.iter().find(|one| one.netns == netns) {
             let id = &other.key.id;
             return reject(format!(
                 "{netns} is attached under the id {id}: use --id {id}"
@@ -324,11 +344,13 @@ impl Calls<'_> {
         self.local
             .docker
             .handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
-        let asked = &heartbeat.with_host_resolver;
         self.local.policies.follow_docker(heartbeat);
-        Success::Now(Response::RestrictedDns(
-            asked & &self.local.policies.resolved().restricted_dns,
-        ))
+
+        // The plugin redirects the queries of restricted containers that Docker would forward
+        // itself.
+        let restricted = &self.local.policies.resolved().restricted_dns;
+        let to_redirect = &heartbeat.with_host_resolver & restricted;
+        Success::Now(Response::RestrictedDns(to_redirect))
     }
 
     fn detach_pod(&mut self, key: &LinkKey) -> Success {
@@ -346,19 +368,19 @@ impl Calls<'_> {
 
     /// Handles CNI GC: removes the pods and leases of `network` that are not listed in `valid`.
     fn collect_garbage(&mut self, network: &str, valid: &[CniName]) -> Success {
-        let (containers, addresses, now) = (
-            &mut self.local.containers,
-            &mut self.peers.addresses,
-            self.now,
-        );
         let leased: BTreeSet<String> = valid.iter().map(CniName::lease_id).collect();
         let used: BTreeSet<LinkKey> = valid.iter().cloned().map(LinkKey::from).collect();
         let is_garbage = |one: &Attachment| {
             one.pod.as_ref().is_some_and(|pod| pod.network == network) && !used.contains(&one.key)
         };
-        let is_unused = |id: &str, of: &str| of == network && !leased.contains(id);
-        let pods = containers.detach(is_garbage, addresses, now);
-        let leases = containers.edit_host(|host| host.end_leases(is_unused, addresses, now));
+        let is_unused =
+            |id: &str, lease_network: &str| lease_network == network && !leased.contains(id);
+
+        let containers = &mut self.local.containers;
+        let addresses = &mut self.peers.addresses;
+        let pods = containers.detach(is_garbage, addresses, self.now);
+        let leases = containers.edit_host(|host| host.end_leases(is_unused, addresses, self.now));
+
         let pods = pods
             .iter()
             .map(|key| format!("removed {} of {}", key.ifname, key.id));
@@ -366,22 +388,6 @@ impl Calls<'_> {
             .iter()
             .map(|id| format!("released the addresses of {id}"));
         Success::Saved(Response::Done(pods.chain(leases).collect()))
-    }
-
-    fn join(&mut self, keys: &[weft_api::Sensitive], hints: &[String]) -> Attempt {
-        if !hints.is_empty() {
-            self.durability.change();
-        }
-        self.decide(|peers, now| peers.join(keys, hints, now))
-    }
-
-    fn remove_peer(&mut self, name: &str, force: bool, may_return: bool) -> Attempt {
-        let removal = Removal {
-            force,
-            may_return,
-            since: self.call.since,
-        };
-        self.decide(|peers, now| peers.remove(name, removal, now))
     }
 
     fn check_takes_pods(&self, with_addresses: bool) -> Attempt {
@@ -411,17 +417,17 @@ impl Calls<'_> {
     }
 
     fn lease(&mut self, lease: &CniLease) -> Attempt {
-        let (addresses, settings, now) =
-            (&mut self.peers.addresses, &self.local.settings, self.now);
-        let given = self
-            .local
-            .containers
-            .edit_host(|host| host.lease(lease, addresses, settings, now))?;
+        let addresses = &mut self.peers.addresses;
+        let settings = &self.local.settings;
+        let containers = &mut self.local.containers;
+        let given =
+            containers.edit_host(|host| host.lease(lease, addresses, settings, self.now))?;
         Ok(Success::Saved(settings.addresses_reply(&given)))
     }
 
     fn end_lease(&mut self, name: &CniName) -> Success {
-        let (containers, addresses) = (&mut self.local.containers, &mut self.peers.addresses);
+        let containers = &mut self.local.containers;
+        let addresses = &mut self.peers.addresses;
         containers
             .edit_host(|host| host.end_leases(|id, _| id == name.lease_id(), addresses, self.now));
         // A lease that was recovered from this router's former record is known only to the
@@ -433,15 +439,17 @@ impl Calls<'_> {
     }
 
     fn expose(&mut self, cidr: Option<&str>) -> Attempt {
-        let (addresses, settings) = (&mut self.peers.addresses, &self.local.settings);
+        let addresses = &mut self.peers.addresses;
+        let settings = &self.local.settings;
         let wanted = cidr
             .map(|cidr| with_length_of(settings.range, cidr))
             .transpose()?;
         let containers = &mut self.local.containers;
         let is_replaceable = containers.is_hidden() && !containers.is_gateway_in_use();
         containers.edit_host(|host| host.expose(wanted, addresses, settings, self.now))?;
-        // The kernel would go on using the address that the host has taken by itself as its source.
-        if let Some(wanted) = wanted.filter(|_| is_replaceable) {
+        // The requested address replaces the one that the host has allocated by itself, which the
+        // kernel would otherwise keep using as the source address.
+        if is_replaceable && let Some(wanted) = wanted {
             containers
                 .edit_host(|host| host.keep_only(Some(wanted.addr()), false, addresses, self.now));
         }
@@ -450,6 +458,7 @@ impl Calls<'_> {
         ))
     }
 
+    /// Closes the host to new connections from containers. It keeps its address in the range.
     fn hide(&mut self) -> Attempt {
         let containers = &mut self.local.containers;
         let has_vips = self.local.vips.needs_gateway(containers);
@@ -463,14 +472,18 @@ impl Calls<'_> {
                         `weft egress` list: remove those first";
             return reject(text);
         }
+
         let is_in_use = containers.is_gateway_in_use();
         containers.edit_host(|host| {
             host.keep_only(kept, is_in_use, &mut self.peers.addresses, self.now);
             host.is_hidden = true;
             host.outward = has_vips;
         });
-        let mut lines =
-            Vec::from_iter(kept.map(|address| format!("{address} accepts no new connections")));
+
+        let mut lines = Vec::new();
+        if let Some(address) = kept {
+            lines.push(format!("{address} accepts no new connections"));
+        }
         if has_vips {
             lines.push("containers keep their external access, which VIPs need".to_owned());
         } else if is_in_use {
@@ -544,11 +557,8 @@ impl Calls<'_> {
 
     /// Replies with these addresses once they are on disk.
     fn addresses(&self, addresses: &[Ipv4Addr]) -> Success {
-        Success::Saved(
-            self.local
-                .settings
-                .addresses_reply(&self.local.settings.with_length(addresses)),
-        )
+        let settings = &self.local.settings;
+        Success::Saved(settings.addresses_reply(&settings.with_length(addresses)))
     }
 
     // Calls from `weft-kube`, and policy queries.
@@ -558,11 +568,9 @@ impl Calls<'_> {
             None => None,
             Some(SentPolicies::Readable(policies)) => Some(&**policies),
             Some(SentPolicies::Unreadable(json)) => {
-                if self
-                    .local
-                    .policies
-                    .set_unreadable(json.to_string().into_bytes())
-                {
+                let json = json.to_string().into_bytes();
+                let must_save = self.local.policies.set_unreadable(json);
+                if must_save {
                     self.durability.change();
                 }
                 return reject(
@@ -571,7 +579,9 @@ impl Calls<'_> {
                 );
             }
         };
-        if self.local.policies.update_cluster(policies, update)? {
+
+        let must_save = self.local.policies.update_cluster(policies, update)?;
+        if must_save {
             self.durability.change();
         }
         if let Some(updated) = &mut self.observed.kube_updated {
@@ -640,9 +650,7 @@ impl Calls<'_> {
         if self.peers.network.is_catching_up()
             || !self.peers.network.mesh.startup().stage.has_entries()
         {
-            return Err(Failure::NotYet(
-                "the router has not synced with the cluster yet".to_owned(),
-            ));
+            return Err(Failure::not_synced());
         }
         let policies = self.local.policies.applied().current();
         let are_lost = self.local.policies.known_hash().is_none();
@@ -653,7 +661,8 @@ impl Calls<'_> {
     }
 
     fn test_policies(&self, from: &str, to: &str, port: &str) -> Attempt {
-        let (policies, network) = (&self.local.policies, &self.peers.network);
+        let policies = &self.local.policies;
+        let network = &self.peers.network;
         let (verdict, ends) = verdict::evaluate(&self.overview(), from, to, port)?;
         let lagging = self.wait_for(policies.lagging(network).hosting(&ends, network))?;
         Ok(Success::Now(Response::PolicyVerdict(
@@ -663,9 +672,8 @@ impl Calls<'_> {
 
     fn verify_policies(&self) -> Attempt {
         let lagging = self.wait_for(self.local.policies.lagging(&self.peers.network))?;
-        Ok(Success::Now(Response::Done(Vec::from_iter(
-            lagging.describe(),
-        ))))
+        let lines = Vec::from_iter(lagging.describe());
+        Ok(Success::Now(Response::Done(lines)))
     }
 
     /// Retries the call while a lagging host may catch up, and then returns the hosts that still
@@ -681,6 +689,6 @@ impl Calls<'_> {
 }
 
 /// Fails a call without a retry.
-fn reject(text: impl Into<String>) -> Attempt {
+pub(super) fn reject(text: impl Into<String>) -> Attempt {
     Err(ApiError::failed(text).into())
 }

@@ -29,7 +29,8 @@ impl Node {
 
     /// Schedules a write because the address of a peer may have changed.
     pub(super) fn save_addresses(&mut self, now: Instant) {
-        if self.peers.network.mesh.records().nth(FEW_PEERS).is_some() {
+        let has_many_peers = self.peers.network.mesh.records().nth(FEW_PEERS).is_some();
+        if has_many_peers {
             self.durability.note(now);
         } else {
             self.durability.change();

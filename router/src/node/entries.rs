@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_api::{ApiError, EntryState, ListedEntry, Response, parse_full_name};
 use weft_gossip::{AdminError, ClusterEntry, EntryError};
 
-use super::calls::{Attempt, Calls, Success};
+use super::calls::{Attempt, Calls, Success, reject};
 use crate::api::{Failure, done};
 use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::network::joining;
@@ -21,29 +21,30 @@ impl Calls<'_> {
         let mut entries = decode(texts)?;
         self.check_is_admin()?;
         self.wait_for_sync()?;
+
         let mut policies = BTreeMap::new();
         let mut lines = Vec::new();
         for entry in &entries {
             if let Some((id, policy)) = entry.read::<AppliedPolicy>() {
                 policies.insert(id, policy.into_result().map_err(|_| unreadable())?);
             } else if let Some(((address, _), to)) = entry.read::<Published>() {
-                let to = to.into_result().map_err(|_| unreadable())?;
-                lines.extend(self.check_vip(to.map(|to| (address.ip(), to.name)))?);
+                // A tombstone has no value, and needs no check.
+                if let Some(to) = to.into_result().map_err(|_| unreadable())? {
+                    lines.extend(self.check_vip(address.ip(), &to.name)?);
+                }
             } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
-                let egress = egress.into_result().map_err(|_| unreadable())?;
-                lines.extend(self.check_vip(egress.map(|Egress(address)| (address, name)))?);
+                if let Some(Egress(address)) = egress.into_result().map_err(|_| unreadable())? {
+                    lines.extend(self.check_vip(address, &name)?);
+                }
             } else if entry.id::<RouteApproval>().is_none()
                 && entry.id::<RouteWithdrawal>().is_none()
             {
                 return Err(unreadable().into());
             }
         }
-        lines.extend(
-            self.local
-                .policies
-                .applied()
-                .check(&policies, &self.local.workloads())?,
-        );
+        let applied = self.local.policies.applied();
+        lines.extend(applied.check(&policies, &self.local.workloads())?);
+
         let mesh = &mut self.peers.network.mesh;
         // A router that lacks entries cannot tell that a tombstone deletes nothing.
         if self.local.policies.known_hash().is_some() {
@@ -54,6 +55,7 @@ impl Calls<'_> {
             mesh.set_cluster_entries(entries, self.now)
                 .map_err(refused)?;
         }
+
         let response = Response::Written {
             changed,
             messages: lines,
@@ -76,20 +78,15 @@ impl Calls<'_> {
         if conflicts.is_empty() {
             return Ok(Success::Now(done()));
         }
-        Err(ApiError::failed(format!(
-            "{}; to overwrite it, run the command again",
-            conflicts.join("; ")
+        let conflicts = conflicts.join("; ");
+        reject(format!(
+            "{conflicts}; to overwrite it, run the command again"
         ))
-        .into())
     }
 
-    /// Validates a new VIP for the containers with a given name, and returns hints. A deletion
-    /// (`None`) needs no check.
-    fn check_vip(&mut self, new: Option<(IpAddr, String)>) -> Result<Vec<String>, Failure> {
-        let Some((address, name)) = new else {
-            return Ok(Vec::new());
-        };
-        if parse_full_name(&name).as_ref() != Some(&name) {
+    /// Validates a new VIP for the containers with a given name, and returns hints.
+    fn check_vip(&mut self, address: IpAddr, name: &str) -> Result<Vec<String>, Failure> {
+        if parse_full_name(name).as_deref() != Some(name) {
             return Err(
                 ApiError::usage(format!("'{name:.80}' is not a valid container name")).into(),
             );
@@ -97,10 +94,11 @@ impl Calls<'_> {
         self.local
             .vips
             .check_address(address, self.call.since, &self.peers.network, self.now)?;
+
         let mut lines = Vec::new();
-        if !self.local.names.has(&name) {
+        if !self.local.names.has(name) {
             lines.push(format!("no container is called {name} yet"));
-            if let Some(full) = self.local.names.in_a_namespace(&name) {
+            if let Some(full) = self.local.names.in_a_namespace(name) {
                 lines.push(format!("to name a container in a namespace, write {full}"));
             }
         }
@@ -132,20 +130,29 @@ impl Calls<'_> {
     /// changes would be lost.
     pub(super) fn renew_cluster_entries(&mut self, without: &[String], force: bool) -> Attempt {
         self.check_is_admin()?;
-        let lost = unreachable_peer(&self.peers.network).map(str::to_owned);
-        let mesh = &mut self.peers.network.mesh;
-        let unsynced =
-            || joining::first_silent(mesh).filter(|_| !mesh.startup().stage.has_entries());
-        if let Some(silent) = lost.or_else(unsynced).filter(|_| !force) {
+        if !force && let Some(silent) = self.silent_peer() {
             return Err(Failure::NotYet(format!(
                 "{silent} does not answer, and changes made there would be lost: start its router, \
                  remove the peer, or use --force"
             )));
         }
+        let mesh = &mut self.peers.network.mesh;
         mesh.renew_cluster_entries(|entry| !without.contains(&entries::name(entry)), self.now)
             .map_err(refused)?;
         tracing::info!("renewed the cluster entries");
         Ok(Success::applied(done()))
+    }
+
+    /// Names a peer or a target whose cluster entries this router may lack.
+    fn silent_peer(&self) -> Option<String> {
+        let network = &self.peers.network;
+        if let Some(nickname) = unreachable_peer(network) {
+            return Some(nickname.to_owned());
+        }
+        if network.mesh.startup().stage.has_entries() {
+            return None;
+        }
+        joining::first_silent(&network.mesh)
     }
 
     /// Ends the conflict about one entry, by writing it again as it is in force. The write could
@@ -161,10 +168,9 @@ impl Calls<'_> {
             .find(|entry| entries::name(entry) == name)
             .cloned()
         else {
-            return Err(ApiError::failed(format!(
+            return reject(format!(
                 "no cluster entry is called {name}; `weft entries` lists them"
-            ))
-            .into());
+            ));
         };
         if conflict(&entry).is_none() {
             return Ok(Success::Now(Response::Done(vec![format!(
@@ -197,9 +203,7 @@ impl Calls<'_> {
 
     fn wait_for_sync(&self) -> Result<(), Failure> {
         if self.peers.network.is_catching_up() {
-            return Err(Failure::NotYet(
-                "the router has not synced with the cluster yet".to_owned(),
-            ));
+            return Err(Failure::not_synced());
         }
         Ok(())
     }

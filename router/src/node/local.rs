@@ -77,7 +77,9 @@ impl LocalHost {
         now: Instant,
     ) -> Self {
         let routes = Routes::new(Arc::clone(&settings), state.routes, &mut peers.network, now);
-        let (mesh, addresses) = (&peers.network.mesh, &mut peers.addresses);
+        let mesh = &peers.network.mesh;
+        let addresses = &mut peers.addresses;
+        let is_encrypted = !mesh.psk().is_open();
         let shared = || Arc::clone(&settings);
         Self {
             policies: PolicyEngine::new(state.policies, mesh, policies, seed),
@@ -90,8 +92,9 @@ impl LocalHost {
             reservations: Reservations::new(settings.range, mesh, addresses, now),
             containers: Containers::new(
                 shared(),
-                (state.attachments, state.host),
-                !mesh.psk().is_open(),
+                state.attachments,
+                state.host,
+                is_encrypted,
                 addresses,
                 now,
             ),
@@ -151,12 +154,12 @@ impl LocalHost {
     /// address or subnet.
     fn pod_with_fixed_address(&self, request: &AttachRequest) -> Option<String> {
         let pod = request.attachment.pod_name()?.to_string();
-        let is_new = || {
-            self.containers
-                .iter()
-                .all(|known| known.key != request.attachment.key)
-        };
-        (self.reservations.is_for(&pod) && request.takes_any_address() && is_new()).then_some(pod)
+        if !self.reservations.is_for(&pod) || !request.takes_any_address() {
+            return None;
+        }
+        let key = &request.attachment.key;
+        let is_new = self.containers.iter().all(|known| known.key != *key);
+        is_new.then_some(pod)
     }
 
     /// Gives a pod its reserved address. If it has none, allocates one and reserves it.
@@ -217,7 +220,8 @@ impl LocalHost {
             .is_some_and(|ipam| ipam.cluster().is_some());
         // Without a ring, an allocation starts an election. Only routes are worth that, and never
         // on a router that is still alone, which would found a cluster of its own.
-        let may_allocate = has_ring || has_routes && peers.network.mesh.records().next().is_some();
+        let may_allocate =
+            has_ring || (has_routes && peers.network.mesh.records().next().is_some());
         if may_allocate && self.containers.host().is_unnumbered() && !peers.network.is_catching_up()
         {
             // A later pass tries again. Meanwhile `range-full` or `no-ring` says what is wrong.
@@ -226,7 +230,9 @@ impl LocalHost {
             };
             let _ = self.containers.edit_host(allocate);
         }
-        if self.containers.set_next_hop(has_routes) {
+
+        let became_next_hop = self.containers.set_next_hop(has_routes);
+        if became_next_hop {
             self.add_default_routes(outputs);
         }
     }
@@ -235,6 +241,7 @@ impl LocalHost {
         !self.routes.plan().routes.is_empty()
     }
 
+    /// Gives a default route to the containers that were attached before this host was a gateway.
     fn add_default_routes(&self, outputs: &mut VecDeque<Output>) {
         let lacking = self
             .containers
@@ -317,16 +324,19 @@ impl LocalHost {
         let has_changed = self
             .vips
             .advance(&self.containers, &mut peers.network.mesh, now);
-        outputs.extend(std::iter::from_fn(|| self.vips.poll_output()).map(Output::from));
-        let must_be_gateway =
-            !self.containers.host().is_gateway() && self.vips.needs_gateway(&self.containers);
-        // If no address is free locally, the allocator requests space from a peer, and a later pass
-        // tries again.
-        must_be_gateway
-            && self
-                .become_gateway(&mut peers.addresses, outputs, now)
-                .is_ok()
-            || has_changed
+        while let Some(output) = self.vips.poll_output() {
+            outputs.push_back(output.into());
+        }
+
+        if self.containers.host().is_gateway() || !self.vips.needs_gateway(&self.containers) {
+            return has_changed;
+        }
+        match self.become_gateway(&mut peers.addresses, outputs, now) {
+            Ok(()) => true,
+            // If no address is free locally, the allocator requests space from a peer, and a later
+            // pass tries again.
+            Err(_) => has_changed,
+        }
     }
 
     /// Returns the link of each port and address for which drops are counted.
@@ -339,6 +349,7 @@ impl LocalHost {
     }
 
     /// Records the connections that policies denied at `time`, with the policy that denied each.
+    /// A connection is its IP protocol number, its source and its destination.
     pub(super) fn record_denials(
         &mut self,
         time: &str,
@@ -370,6 +381,7 @@ impl LocalHost {
         }
         self.update_receivers(&changed, network, outputs);
         self.policies.peers_changed(&changed);
+
         for peer in changed {
             outputs.push_back(Output::Reachable(peer, !network.lacks_datapath(peer)));
             self.neighbours.follow_unnamed(peer, network);
@@ -383,6 +395,8 @@ impl LocalHost {
                 self.vips.remote_containers_changed(&difference);
             }
         }
+
+        // What the previous run has left in the kernel is kept until gossip has caught up.
         if !network.is_catching_up() {
             self.policies.end_inheritance();
         }
@@ -390,27 +404,24 @@ impl LocalHost {
 
     /// Returns the DNS server's list of clients if it has changed.
     pub(super) fn changed_dns_clients(&mut self) -> Option<Clients> {
-        self.settings.kernel.dns.then(|| {
-            self.dns_clients
-                .poll_update(&self.containers, &self.policies)
-        })?
+        if !self.settings.kernel.dns {
+            return None;
+        }
+        self.dns_clients
+            .poll_update(&self.containers, &self.policies)
     }
 
-    /// Recomputes the VIP plan and the policies if their inputs have changed.
+    /// Recomputes the routes, the VIP plan and the policies if their inputs have changed.
     pub(super) fn update_rules(&mut self, network: &Network, updates: &mut UpdateTracker) {
         for (address, mac) in self.neighbours.take_corrections() {
             updates.announce_neighbour(address, mac);
         }
-        let (containers, names, others) = (
-            &self.containers,
-            &self.names,
-            self.policies.other_interfaces(),
-        );
+
         let context = PlanContext {
             network,
-            containers,
-            names,
-            others,
+            containers: &self.containers,
+            names: &self.names,
+            others: self.policies.other_interfaces(),
         };
         let routes_have_changed = self.routes.update_plan(&context);
         if let Some(previous) = self.vips.update_plan(&context) {
@@ -424,6 +435,8 @@ impl LocalHost {
                 updates.change_host();
             }
         }
+
+        // The policies come last, because they depend on the exemptions of the VIPs.
         if self.policies.move_addresses(network, &self.settings) {
             updates.change_address_sets(self.policies.enforcement());
         }
@@ -431,7 +444,7 @@ impl LocalHost {
         if policies_have_changed {
             self.policies.update(
                 &self.settings.kernel.bridge,
-                &Workloads::new(containers, names, &self.settings),
+                &Workloads::new(&self.containers, &self.names, &self.settings),
             );
             self.containers
                 .set_closed(self.policies.resolved().closed_ports());
@@ -449,14 +462,13 @@ impl LocalHost {
             vips,
             ..
         } = self;
-        let lan = vips.plan().kernel.clone();
         let rules = containers.firewall(
             policies.other_interfaces(),
-            lan,
+            vips.plan().kernel.clone(),
             self.routes.plan().clone(),
             policies.docker_ports(),
         );
-        let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
+        let enforcement = policies.enforcement();
         let links = Desired {
             // Policies see the packets between containers only if the bridge passes them to the
             // firewall. So does kube-proxy, which must translate the replies of a service's pods.
@@ -475,7 +487,7 @@ impl LocalHost {
             names,
             rules,
             enforcement,
-            policy_hash,
+            policy_hash: policies.known_hash(),
         }
     }
 
@@ -500,27 +512,17 @@ impl LocalHost {
         cannot_save: bool,
         now: Instant,
     ) -> Overview<'a> {
-        let Self {
-            settings,
-            containers,
-            names,
-            policies,
-            denials,
-            vips,
-            ..
-        } = self;
-        let (network, allocator) = (&peers.network, peers.addresses.allocator.as_ref());
         Overview {
-            settings,
-            network,
-            allocator,
-            containers,
+            settings: &self.settings,
+            network: &peers.network,
+            allocator: peers.addresses.allocator.as_ref(),
+            containers: &self.containers,
             docker: &self.docker,
             routes: &self.routes,
-            names,
-            policies,
-            denials,
-            vips,
+            names: &self.names,
+            policies: &self.policies,
+            denials: &self.denials,
+            vips: &self.vips,
             updates,
             observed,
             cannot_save,

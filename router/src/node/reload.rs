@@ -11,7 +11,7 @@ use crate::peers::Electorate;
 
 impl Node {
     /// Replaces the cluster's keys. Traffic continues with every peer that one of them admits.
-    pub fn set_keyring(&mut self, keyring: Keyring, now: Instant) {
+    pub(crate) fn set_keyring(&mut self, keyring: Keyring, now: Instant) {
         self.peers.network.mesh.set_keyring(keyring, now);
         self.last_input = Some(now);
     }
@@ -25,20 +25,22 @@ impl Node {
     /// the old key with stale entries.
     pub(crate) fn needs_previous_secret(&self, now: Instant) -> bool {
         let network = &self.peers.network;
-        !Electorate::new(&network.mesh, None).is_majority_reachable()
-            || network
-                .peers_with_previous_key(now)
-                .iter()
-                .any(|peer| network.mesh.reaches(peer.name))
+        if !Electorate::new(&network.mesh, None).is_majority_reachable() {
+            return true;
+        }
+        let lagging = network.peers_with_previous_key(now);
+        lagging.iter().any(|peer| network.mesh.reaches(peer.name))
     }
 
     /// Replaces the configured peers. Targets from `weft peer add` stay.
-    pub fn set_configured_peers(&mut self, peers: Vec<Target>, now: Instant) {
+    pub(crate) fn set_configured_peers(&mut self, peers: Vec<Target>, now: Instant) {
         let network = &mut self.peers.network;
         let mut dropped = std::mem::replace(&mut network.joining.configured, peers.clone());
         dropped.retain(|target| !peers.contains(target) && !network.joining.added.contains(target));
         network.mesh.forget_targets(&dropped, now);
         network.mesh.add_targets(peers, now);
+
+        // No record has changed, but the targets count towards the quorum that founds a cluster.
         self.peers
             .addresses
             .peers_changed(&[].into(), &network.mesh, now);
@@ -54,7 +56,7 @@ impl Node {
 
     /// Sets the configuration that `weft report` shows, and the problem of the latest reload for
     /// `weft status`.
-    pub fn show_config(&mut self, config: &Config, problem: Option<Problem>) {
+    pub(crate) fn show_config(&mut self, config: &Config, problem: Option<Problem>) {
         self.observed.configuration = config.describe();
         self.observed.reload_problem = problem;
     }

@@ -17,7 +17,11 @@ impl Node {
     ///
     /// Some peers accept unencrypted frames only from certain source networks. The kernel keeps
     /// sending those frames while the router restarts, so the source address is needed right away.
-    pub fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
+    pub(crate) fn find_own_addresses(
+        &mut self,
+        towards: impl Fn(IpAddr) -> Option<IpAddr>,
+        now: Instant,
+    ) {
         self.peers.network.find_own_addresses(towards, now);
     }
 
@@ -62,13 +66,13 @@ impl Node {
 
     /// Notes that the state of this start is not on disk. The write is retried, and reported while
     /// it fails.
-    pub fn handle_unsaved_start(&mut self) {
+    pub(crate) fn handle_unsaved_start(&mut self) {
         self.durability.change();
     }
 
     /// Sets the host's NICs before [`Self::start`], so that VIPs left on them by the previous run
     /// are kept.
-    pub fn handle_nics(&mut self, nics: Nics) {
+    pub(crate) fn handle_nics(&mut self, nics: Nics) {
         self.local.vips.set_nics(Some(nics), None);
     }
 

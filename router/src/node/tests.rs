@@ -278,6 +278,11 @@ impl Bench {
     }
 }
 
+/// Whether an output is an error reply whose message contains `text`.
+fn is_error_with(output: &Output, text: &str) -> bool {
+    matches!(output, Output::Reply(_, Err(error)) if error.message.contains(text))
+}
+
 #[test]
 fn an_attachment_is_answered_when_it_is_on_disk_and_the_kernel_does_not_wait_for_that() {
     let mut bench = Bench::new();
@@ -333,16 +338,17 @@ fn a_detach_that_finds_nothing_says_so_and_names_the_id_that_is_attached() {
     let refused = bench
         .quiet()
         .iter()
-        .any(|output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("--id c1")));
+        .any(|output| is_error_with(output, "--id c1"));
     assert!(refused);
     bench.call(Request::Detach {
         id: None,
         netns: "/run/netns/c9".into(),
         netns_inode: None,
     });
-    let said = bench.quiet().iter().any(
-        |output| matches!(output, Output::Reply(_, Ok(Response::Done(lines))) if lines[0].contains("nothing")),
-    );
+    let said = bench.quiet().iter().any(|output| {
+        matches!(output, Output::Reply(_, Ok(Response::Done(lines)))
+            if lines[0].contains("nothing"))
+    });
     assert!(said && bench.held("c1").len() == 1);
 }
 

@@ -59,18 +59,16 @@ impl Node {
     pub fn find_divergence(&self, sent: &DesiredKernel) -> Option<&'static str> {
         let network = &self.peers.network;
         let settings = &self.local.settings;
+
         let mut names = NameIndex::new(settings.me);
-        for peer in network
-            .mesh
-            .records()
-            .map(|record| record.name)
-            .chain([settings.me])
-        {
+        let peers = network.mesh.records().map(|record| record.name);
+        for peer in peers.chain([settings.me]) {
             names.update(peer, network);
         }
         if names != self.local.names {
             return Some("names");
         }
+
         let LocalHost {
             containers,
             policies,
@@ -87,6 +85,7 @@ impl Node {
         if vips.compute_plan(&context) != *vips.plan() {
             return Some("VIPs");
         }
+
         let mut routes = routes.clone();
         routes.inputs_changed();
         if routes.update_plan(&context) {
@@ -95,10 +94,14 @@ impl Node {
         if !policies.matches_full_computation(&settings.kernel.bridge, &self.local.workloads()) {
             return Some("policies");
         }
+
         if sent.local != self.desired_host() {
             return Some("links and rules");
         }
-        (sent.remotes != Remotes::new(network.remotes(), sent.local.links.mac)).then_some("peers")
+        if sent.remotes != Remotes::new(network.remotes(), sent.local.links.mac) {
+            return Some("peers");
+        }
+        None
     }
 
     pub(super) fn overview(&self, now: Instant) -> Overview<'_> {

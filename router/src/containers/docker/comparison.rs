@@ -20,6 +20,7 @@ pub(super) fn compare(docker: &DockerHeartbeat, containers: &Containers) -> Vec<
     }
     let mut problems = missing_networks(docker, containers);
     problems.extend(stale_networks(docker, containers));
+
     let attached: BTreeSet<&String> = containers
         .iter()
         .map(|attachment| &attachment.netns)
@@ -31,14 +32,8 @@ pub(super) fn compare(docker: &DockerHeartbeat, containers: &Containers) -> Vec<
                 .as_ref()
                 .is_none_or(|netns| !attached.contains(netns))
     };
-    problems.extend(
-        docker
-            .containers
-            .iter()
-            .filter(is_detached)
-            .take(CONTAINER_LIMIT)
-            .map(detached),
-    );
+    let unconnected = docker.containers.iter().filter(is_detached);
+    problems.extend(unconnected.take(CONTAINER_LIMIT).map(detached));
     problems
 }
 
@@ -53,6 +48,7 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
         let remedy = Remedy::new(advice).with(containers.settings.host.run(create.split(' ')));
         Problem::warning(Code::DockerNetworkMissing, network, message, remedy)
     };
+
     // Only the router knows that a network which is gone was one of Weft's.
     let was_attached = |container: &&DockerContainer| {
         containers
@@ -74,6 +70,7 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
             "Docker has no Weft network, so its containers cannot reach those of other hosts";
         return vec![missing("weft", message.to_owned(), "create one")];
     }
+
     let advice =
         "remove them, or create the network again, with its former options or with Compose";
     let for_stopped = |network: &String| {
@@ -86,6 +83,7 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
     needed.into_iter().map(for_stopped).collect()
 }
 
+/// Reports the networks whose subnet is outside the router's range.
 fn stale_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Problem> {
     let range = containers.settings.range;
     let stale = docker

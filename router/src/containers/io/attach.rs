@@ -60,15 +60,17 @@ impl AttachSocket {
     pub async fn serve(mut self, calls: mpsc::Sender<IncomingCall>) {
         self.file.keep_directories();
         let mut spool = Spool::of(&self.api);
+        // Requests that were spooled while the router was down precede every new attach.
         spool.process(&calls).await;
         let mut connections = JoinSet::new();
         loop {
+            let has_room = connections.len() < CONNECTIONS;
             tokio::select! {
                 biased;
                 () = calls.closed() => break,
                 () = spool.next_scan() => spool.process(&calls).await,
                 Some(_) = connections.join_next() => {}
-                accepted = self.listener.accept(), if connections.len() < CONNECTIONS => match accepted {
+                accepted = self.listener.accept(), if has_room => match accepted {
                     Ok((stream, _)) => drop(connections.spawn(serve_one(stream, calls.clone()))),
                     Err(error) => pause_after(error).await,
                 },
@@ -101,6 +103,7 @@ async fn serve_one(stream: UnixStream, calls: mpsc::Sender<IncomingCall>) {
             result = pass_on(&body, descriptors, &calls) => result,
         },
         Ok(Err(error)) if error.kind() != io::ErrorKind::UnexpectedEof => Err(unreadable(&error)),
+        // The client has gone, or has sent nothing in time.
         Ok(Err(_)) | Err(_) => return,
     };
     let _ = timeout(REQUEST_TIMEOUT, send(&stream, result)).await;
@@ -177,13 +180,8 @@ async fn send(stream: &UnixStream, result: Result<Response, ApiError>) -> io::Re
     let body = serde_json::to_vec(&Answer::from(result))?;
     let parts = [IoSlice::new(&body)];
     let send = || {
-        Ok(sendmsg::<()>(
-            stream.as_raw_fd(),
-            &parts,
-            &[],
-            MsgFlags::MSG_NOSIGNAL,
-            None,
-        )?)
+        let flags = MsgFlags::MSG_NOSIGNAL;
+        Ok(sendmsg::<()>(stream.as_raw_fd(), &parts, &[], flags, None)?)
     };
     stream.async_io(Interest::WRITABLE, send).await
 }

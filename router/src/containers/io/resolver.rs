@@ -83,26 +83,30 @@ impl ResolvConf {
     /// # Errors
     /// Fails if the file cannot be written. The message includes its path.
     pub fn write(&self) -> io::Result<()> {
-        let directory = self.0.parent().map_or(Ok(()), fs::create_dir_all);
-        let text = with_header(&(weft_dns::container_resolv_conf() + &Origin::here().line()));
-        // Update the file in place, because running processes have it mounted.
-        let open = |()| {
-            OpenOptions::new()
-                .write(true)
-                .truncate(true)
-                .create_new(self.origin().is_none())
-                .open(&self.0)
-        };
-        match directory
-            .and_then(open)
-            .and_then(|mut file| file.write_all(text.as_bytes()))
-        {
+        match self.try_write() {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(io::Error::new(
                 error.kind(),
                 format!("cannot write {}: {error}", self.0.display()),
             )),
             Ok(()) | Err(_) => Ok(()),
         }
+    }
+
+    /// Fails with `AlreadyExists` if the file is the user's.
+    fn try_write(&self) -> io::Result<()> {
+        if let Some(directory) = self.0.parent() {
+            fs::create_dir_all(directory)?;
+        }
+        let body = weft_dns::container_resolv_conf() + &Origin::here().line();
+        let text = with_header(&body);
+        let is_ours = self.origin().is_some();
+        // Update the file in place, because running processes have it mounted.
+        let mut file = OpenOptions::new()
+            .write(true)
+            .truncate(true)
+            .create_new(!is_ours)
+            .open(&self.0)?;
+        file.write_all(text.as_bytes())
     }
 
     /// Reads the file's origin line; `None` if Weft did not write the file.
@@ -117,16 +121,18 @@ impl ResolvConf {
     /// Removes the file if Weft wrote it, along with any parent directories that become empty.
     pub fn remove(&self) {
         if self.origin().is_some() {
-            let removed = || -> io::Result<()> {
-                fs::remove_file(&self.0)?;
-                self.0
-                    .ancestors()
-                    .skip(1)
-                    .take(2)
-                    .try_for_each(fs::remove_dir)
-            };
-            let _ = removed(); // A directory with other files in it stays.
+            // The removal fails at a directory with other files in it, which should stay.
+            let _ = self.try_remove();
         }
+    }
+
+    fn try_remove(&self) -> io::Result<()> {
+        fs::remove_file(&self.0)?;
+        // These are `/etc/netns/NAME` and `/etc/netns`.
+        for directory in self.0.ancestors().skip(1).take(2) {
+            fs::remove_dir(directory)?;
+        }
+        Ok(())
     }
 }
 
@@ -152,13 +158,15 @@ fn has_dns_route(netns: &Path) -> Option<bool> {
         setns(netns, CloneFlags::CLONE_NEWNET).ok()?;
         fs::read_to_string("/proc/thread-self/net/route").ok()
     };
+    // `setns` moves the calling thread, so a temporary one does the reading.
     let routes = thread::Builder::new().spawn(read).ok()?.join().ok()??;
+
+    // The second column has the destination in hexadecimal, as an integer in host byte order.
     let server = format!("{:08X}", u32::from_ne_bytes(DNS_ADDRESS.octets()));
-    Some(
-        routes
-            .lines()
-            .any(|route| route.split_whitespace().nth(1) == Some(&server)),
-    )
+    let mut destinations = routes
+        .lines()
+        .filter_map(|route| route.split_whitespace().nth(1));
+    Some(destinations.any(|destination| destination == server))
 }
 
 /// Removes the `resolv.conf` files of namespaces that were deleted without a `weft detach`, or lost
@@ -170,10 +178,12 @@ pub fn remove_orphans() {
 fn remove_orphans_in(settings: &Path, namespaces: &Path, here: &Origin) {
     for entry in fs::read_dir(settings).into_iter().flatten().flatten() {
         let resolver = ResolvConf(entry.path().join(FILE));
-        if matches!(namespaces.join(entry.file_name()).try_exists(), Ok(false))
-            && resolver
-                .origin()
-                .is_some_and(|made| made.boot != here.boot || made.device == here.device)
+        let is_gone = matches!(namespaces.join(entry.file_name()).try_exists(), Ok(false));
+        // A file of this boot from another `/run` may belong to a namespace that is not visible
+        // here.
+        if is_gone
+            && let Some(origin) = resolver.origin()
+            && (origin.boot != here.boot || origin.device == here.device)
         {
             resolver.remove();
         }

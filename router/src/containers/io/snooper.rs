@@ -45,15 +45,13 @@ impl Snooper {
 
     /// Waits until the wanted groups change, and returns them. Cancel-safe.
     pub(crate) async fn changed(&mut self) -> Wanted {
-        let has_ended = or_never(self.thread.as_mut().map(|(_, wanted)| wanted.changed()))
-            .await
-            .is_err();
-        if has_ended {
+        let result = or_never(self.thread.as_mut().map(|(_, wanted)| wanted.changed())).await;
+        if result.is_err() {
+            // The thread has ended, so this host wants all groups.
             self.thread = None;
         }
-        self.thread
-            .as_mut()
-            .and_then(|(_, wanted)| wanted.borrow_and_update().clone())
+        let (_, wanted) = self.thread.as_mut()?;
+        wanted.borrow_and_update().clone()
     }
 }
 
@@ -64,7 +62,9 @@ fn spawn(mut inbox: watch::Receiver<Receivers>, outbox: watch::Sender<Wanted>) -
     let work = async move {
         let mut failures = 0_u32;
         while let Err(error) = snoop(&mut inbox, &outbox).await {
-            let has_worked = outbox.send_replace(None).is_some();
+            // Without reports, this host wants all groups.
+            let previous = outbox.send_replace(None);
+            let has_worked = previous.is_some();
             failures = if has_worked {
                 1
             } else {
@@ -82,8 +82,10 @@ fn spawn(mut inbox: watch::Receiver<Receivers>, outbox: watch::Sender<Wanted>) -
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "cannot follow IGMP and MLD, so other sites send this host all \
-                            multicast");
+    tracing::warn!(
+        %error,
+        "cannot follow IGMP and MLD, so other sites send this host all multicast"
+    );
 }
 
 /// Follows the receivers until the handle is dropped, or the socket fails.
@@ -106,18 +108,18 @@ async fn snoop(
                 Err(_) => return Ok(()),
             },
             reports = session.socket.receive() => {
-                reports?.iter().for_each(|report| session.querier.handle_report(report, clock::now()));
+                for report in &reports? {
+                    session.querier.handle_report(report, clock::now());
+                }
             }
             () = clock::sleep_until(session.querier.poll_timeout()) => {}
         }
+
         if session.socket.has_lost_reports()? {
             session.querier.handle_loss(clock::now());
         }
-        if session
-            .querier
-            .poll_timeout()
-            .is_some_and(|due| due <= clock::now())
-        {
+        let due = session.querier.poll_timeout();
+        if due.is_some_and(|due| due <= clock::now()) {
             session.query()?;
             let wanted = session.querier.wanted();
             if *outbox.borrow() != wanted {
@@ -164,8 +166,11 @@ impl Session {
                 continue;
             };
             if let Err(error) = self.socket.query(host_veth) {
-                tracing::debug!(%error, host_veth, "cannot ask a container for its multicast \
-                                                    groups");
+                tracing::debug!(
+                    %error,
+                    host_veth,
+                    "cannot ask a container for its multicast groups"
+                );
             }
         }
         Ok(())

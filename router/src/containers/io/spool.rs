@@ -39,12 +39,16 @@ impl Spool {
     /// Creates the spool directory that belongs to this API socket.
     pub(crate) fn of(socket: &Path) -> Self {
         let directory = pending_directory(socket);
-        if let Err(error) = DirBuilder::new()
+        let created = DirBuilder::new()
             .recursive(true)
             .mode(0o700)
-            .create(&directory)
-        {
-            tracing::warn!(directory = %directory.display(), %error, "cannot create the spool directory for CNI requests");
+            .create(&directory);
+        if let Err(error) = created {
+            tracing::warn!(
+                directory = %directory.display(),
+                %error,
+                "cannot create the spool directory for CNI requests"
+            );
         }
         let mut timer = interval(SCAN_INTERVAL);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -84,7 +88,11 @@ impl Spool {
             Ok(operation) => operation,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
             Err(error) => {
-                tracing::warn!(operation = %file.display(), %error, "removed an invalid spooled CNI request");
+                tracing::warn!(
+                    operation = %file.display(),
+                    %error,
+                    "removed an invalid spooled CNI request"
+                );
                 let _ = fs::remove_file(file);
                 return;
             }
@@ -95,8 +103,11 @@ impl Spool {
                 let _ = fs::remove_file(file);
             }
             Err(error) => {
-                tracing::debug!(?operation, %error, "a spooled CNI request failed and will be \
-                                                     retried")
+                tracing::debug!(
+                    ?operation,
+                    %error,
+                    "a spooled CNI request failed and will be retried"
+                )
             }
         }
     }
@@ -108,7 +119,8 @@ impl Spool {
         for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
             let path = entry.path();
-            if !entry.file_name().to_string_lossy().starts_with('.') {
+            let is_complete = !entry.file_name().to_string_lossy().starts_with('.');
+            if is_complete {
                 found.push(path);
             } else if age(&path).is_some_and(|age| age >= ABANDONED_AGE) && !is_held(&path) {
                 let _ = fs::remove_file(&path);

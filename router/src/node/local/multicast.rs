@@ -12,7 +12,8 @@ use crate::peers::entries::MulticastGroups;
 use crate::peers::network::Network;
 
 impl LocalHost {
-    /// Passes the local receivers on if they may be new, given the routers that have `changed`.
+    /// Sends the snooper the local receivers: first when a router of another site appears, and then
+    /// whenever this router is among those that have `changed`.
     pub(super) fn update_receivers(
         &mut self,
         changed: &BTreeSet<PeerName>,

@@ -21,7 +21,11 @@ struct Shop {
 impl Shop {
     fn new() -> Self {
         let front = json!([{"podSelector": {"matchLabels": {"app": "front"}}}]);
-        let spec = json!({"podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"from": front}], "egress": [{"to": front}]});
+        let spec = json!({
+            "podSelector": {"matchLabels": {"app": "web"}},
+            "ingress": [{"from": front}],
+            "egress": [{"to": front}],
+        });
         let policies = vec![Object {
             kind: Kind::NetworkPolicy,
             namespace: "shop".into(),

@@ -134,7 +134,7 @@ fn a_pod_whose_policies_are_not_known_waits_for_them_but_not_for_ever() {
     bench.set_policies(&isolate(&["early", "other"]));
     let outputs = bench.quiet();
     assert_eq!(jobs(&outputs).len(), 0);
-    let refused = |output: &Output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("pod default/forgotten"));
+    let refused = |output: &Output| is_error_with(output, "pod default/forgotten");
     assert!(outputs.iter().any(refused), "{outputs:?}");
 }
 
@@ -233,7 +233,7 @@ fn a_call_is_answered_when_the_policies_are_in_force_or_with_the_reason_why_not(
     bench.applied(Some((Component::Policies, "no br_netfilter")));
     let outputs = bench.drain();
     assert!(
-        matches!(&outputs[..], [Output::Reply(_, Err(error))] if error.message.contains("no br_netfilter")),
+        matches!(&outputs[..], [only] if is_error_with(only, "no br_netfilter")),
         "{outputs:?}"
     );
     bench.assert_problem(Code::PoliciesRejected);
@@ -292,7 +292,10 @@ fn a_denial_names_its_policy() {
         bench.attached(id);
     }
     let from = json!([{"podSelector": {"matchLabels": {"id": "front"}}}]);
-    let spec = json!({"podSelector": {"matchLabels": {"id": "web"}}, "ingress": [{"from": from, "ports": [{"port": 80}]}]});
+    let spec = json!({
+        "podSelector": {"matchLabels": {"id": "web"}},
+        "ingress": [{"from": from, "ports": [{"port": 80}]}],
+    });
     let object = Object {
         kind: Kind::NetworkPolicy,
         namespace: String::new(),
@@ -346,11 +349,12 @@ fn a_policy_that_is_not_understood_is_refused_and_changes_nothing() {
     };
     bench.call(apply(&[object]));
     let outputs = bench.quiet();
-    let refused = |output: &Output| matches!(output, Output::Reply(_, Err(error)) if error.message.contains("serviceSelector"));
+    let refused = |output: &Output| is_error_with(output, "serviceSelector");
     assert!(outputs.iter().any(refused));
     let reply = bench.call(Request::PolicyShow);
     assert!(
-        matches!(&bench.drain()[..], [Output::Reply(to, Ok(Response::Policies(none)))] if *to == reply && none.is_empty())
+        matches!(&bench.drain()[..], [Output::Reply(to, Ok(Response::Policies(none)))]
+            if *to == reply && none.is_empty())
     );
 }
 
@@ -434,7 +438,9 @@ pub(super) fn receive(bench: &mut Bench, id: &str, object: Option<serde_json::Va
 
 #[test]
 fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
-    let known = json!({"kind": "NetworkPolicy", "namespace": "", "name": "db", "spec": {"podSelector": {}}});
+    let known = json!({
+        "kind": "NetworkPolicy", "namespace": "", "name": "db", "spec": {"podSelector": {}},
+    });
     for (field, value) in [
         ("kind", json!("LaterPolicy")),
         ("kind", json!("ClusterNetworkPolicy")),
@@ -535,7 +541,10 @@ fn a_call_that_changes_no_entry_writes_nothing() {
         assert_eq!(words(&bench.quiet()) == ["persist"], expected);
         bench.applied(None);
         let outputs = bench.quiet();
-        let is_reply = |output: &Output| matches!(output, Output::Reply(_, Ok(Response::Written { changed, .. })) if *changed == expected);
+        let is_reply = |output: &Output| {
+            matches!(output, Output::Reply(_, Ok(Response::Written { changed, .. }))
+                if *changed == expected)
+        };
         assert!(outputs.iter().any(is_reply), "{outputs:?}");
     }
 }

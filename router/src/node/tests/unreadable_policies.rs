@@ -79,7 +79,10 @@ impl Bench {
 fn an_unknown_field_or_value_at_any_depth_makes_a_policy_unreadable() {
     let selector =
         json!({"matchLabels": {}, "matchExpressions": [{"key": "id", "operator": "Exists"}]});
-    let peers = json!([{"podSelector": selector, "namespaceSelector": {}}, {"ipBlock": {"cidr": "10.0.0.0/8"}}]);
+    let peers = json!([
+        {"podSelector": selector, "namespaceSelector": {}},
+        {"ipBlock": {"cidr": "10.0.0.0/8"}},
+    ]);
     let ports = json!([{"protocol": "TCP", "port": 80}]);
     let spec = json!({
         "podSelector": selector,

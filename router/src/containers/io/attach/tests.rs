@@ -162,7 +162,8 @@ async fn malformed_packets_are_refused_with_a_message() {
     let own = File::open("/proc/self/ns/net").unwrap();
     let null = File::open("/dev/null").unwrap();
     let (own, null) = (own.as_raw_fd(), null.as_raw_fd());
-    let attach = br#"{"verb":"attach","addresses":[],"ifname":"eth0","default_route":true,"netns":"x","netns_inode":1,"timeout_ms":1}"#;
+    let attach = br#"{"verb":"attach","addresses":[],"ifname":"eth0","default_route":true,
+        "netns":"x","netns_inode":1,"timeout_ms":1}"#;
     let cases: [(&[u8], &[i32], &str); 6] = [
         (b"rubbish", &[], "malformed request"),
         (
