@@ -5,9 +5,11 @@
 //! own threads, and the reconciler its own task.
 //!
 //! ```text
-//!  start:  refuse or go on → lock and read the state → acquire sockets and bridge → set up the kernel → start the data plane
+//!  start:  check the configuration → lock and read the state → acquire sockets and bridge
+//!          → set up the kernel → start the data plane
 //!          (after a restart, the data plane comes before the kernel)
-//!  loop:   expired timers, then a batch of events from one source → Node → execute its outputs in order
+//!  loop:   expired timers, then a batch of events from one source → Node
+//!          → execute its outputs in order
 //!  stop:   close the sockets; bridge, containers and state stay for the next start
 //! ```
 
@@ -90,16 +92,19 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 /// If the router cannot start, which leaves the host unchanged, or if one of its threads dies. A
 /// refusal is a [`ConfigError`](crate::config::ConfigError); see [`check`].
 pub fn run(config: Config, source: ConfigSource) -> anyhow::Result<()> {
+    let mut paths = vec![config.state_dir.as_path(), config.socket.as_path()];
+    paths.extend(source.files.iter().map(|file| file.as_path()));
     // Capabilities are per thread, so this precedes the first thread.
-    let paths = [&config.state_dir, &config.socket]
-        .into_iter()
-        .chain(&source.files);
-    capabilities::restrict(&paths.map(|path| path.as_path()).collect::<Vec<_>>())
-        .context("cannot drop unused capabilities")?;
+    capabilities::restrict(&paths).context("cannot drop unused capabilities")?;
     check(&config)?;
+
     let mut reloader = Reloader::new(config, source);
-    while matches!(run_once(&mut reloader)?, StopReason::PortFreed) {}
-    Ok(())
+    loop {
+        let reason = run_once(&mut reloader)?;
+        if !matches!(reason, StopReason::PortFreed) {
+            return Ok(());
+        }
+    }
 }
 
 /// Why the control loop has exited.
@@ -160,17 +165,23 @@ fn died(component: &str) -> anyhow::Error {
     )
 }
 
+/// The control plane, with the sources of its events and the components that execute its outputs.
 struct Daemon {
     node: Node,
     store: Writer,
+    /// Keeps other routers off the bridge.
     claim: BridgeClaim,
     transport: Transport,
+    /// The ports that other processes were using at startup.
     taken: TakenPorts,
+    /// The data plane and its events; `None` without sleeve, and while the router is leaving.
     data: Option<DataplaneHandle>,
     events: mpsc::Receiver<Event>,
+    /// The queues to and from the reconciler.
     jobs: mpsc::UnboundedSender<Job>,
     answers: mpsc::Receiver<Answer>,
     prober: Prober,
+    /// The sockets for ARP and NDP about VIPs.
     lan: VipSockets,
     snooper: Snooper,
     /// The DNS server for container names; `None` with `--no-dns`.
@@ -185,7 +196,9 @@ struct Daemon {
     detached: Detached,
     /// The router is leaving the cluster, so new calls are rejected.
     leaving: bool,
+    /// An API call has asked the router to stop.
     must_stop: bool,
+    /// The tasks that serve the API, the attach socket and the metrics.
     servers: JoinSet<()>,
 }
 
@@ -201,8 +214,10 @@ impl Daemon {
             Ok(started) => started,
             Err(error) => {
                 if let Err(undone) = store.abandon(&loaded) {
-                    tracing::warn!(error = %undone, "cannot restore the state directory after the \
-                                                     failed launch");
+                    tracing::warn!(
+                        error = %undone,
+                        "cannot restore the state directory after the failed launch"
+                    );
                 }
                 return Err(error);
             }
@@ -228,6 +243,7 @@ impl Daemon {
             sleeve: config.sleeve,
             taken,
         };
+
         let store = Writer::spawn(store).context("cannot start the state writer thread")?;
         let name_server = name_server(&config).context("cannot start the DNS server")?;
         let firewalls = FirewallWatch::spawn(&config, &desired)
@@ -267,6 +283,7 @@ impl Daemon {
         })
     }
 
+    /// Runs the control loop. Fails if a component has died.
     async fn serve(
         &mut self,
         hangups: &mut Signal,
@@ -283,6 +300,7 @@ impl Daemon {
             if self.must_stop {
                 return Ok(StopReason::Stop);
             }
+
             let name_server = or_never(self.name_server.as_mut().map(NameServer::next_event));
             // `select!` polls its branches in random order, so no event source can starve the
             // others.
@@ -297,27 +315,38 @@ impl Daemon {
                 }
                 event = self.events.recv(), if self.data.is_some() => {
                     let first = event.ok_or_else(|| died("the data plane"))?;
-                    self.handle_batch(first, |this| this.events.try_recv().ok(), Self::handle_data_event);
+                    self.handle_batch(first, Self::ready_data_event, Self::handle_data_event);
                 }
                 saved = self.store.written() => {
-                    self.node.handle_persisted(saved.ok_or_else(|| died("the state writer"))?, clock::now());
+                    let result = saved.ok_or_else(|| died("the state writer"))?;
+                    self.node.handle_persisted(result, clock::now());
                 }
-                answer = self.answers.recv() => match answer.ok_or_else(|| died("the reconciler"))? {
-                    Answer::Report(report) => self.handle_kernel(report),
-                    Answer::Inspected(call, result) => self.answer(call, result),
-                    Answer::TornDown(call, errors) => return Ok(StopReason::TornDown(call, errors)),
+                answer = self.answers.recv() => match answer {
+                    Some(Answer::Report(report)) => self.handle_kernel(report),
+                    Some(Answer::Inspected(call, result)) => self.answer(call, result),
+                    Some(Answer::TornDown(call, errors)) => {
+                        return Ok(StopReason::TornDown(call, errors));
+                    }
+                    None => return Err(died("the reconciler")),
                 },
-                event = self.transport.next() => {
-                    self.handle_batch(event, |this| this.transport.next().now_or_never(), Self::handle_transport_event);
+                first = self.transport.next() => {
+                    self.handle_batch(first, Self::ready_transport, Self::handle_transport);
                 }
                 Some(call) = self.calls.recv() => self.handle_calls(call, &reloader.source),
-                probe = self.prober.recv() => self.handle_batch(probe, |this| this.prober.try_recv(), Self::handle_probe),
-                () = self.lan.readable() => self.node.handle_address_claims(self.lan.read(), clock::now()),
+                first = self.prober.recv() => {
+                    self.handle_batch(first, Self::ready_probe, Self::handle_probe);
+                }
+                () = self.lan.readable() => {
+                    self.node.handle_address_claims(self.lan.read(), clock::now());
+                }
                 groups = self.snooper.changed() => self.node.handle_groups(groups, clock::now()),
                 event = name_server => {
-                    self.node.handle_name_server(event.ok_or_else(|| died("the DNS server"))?, clock::now());
+                    let event = event.ok_or_else(|| died("the DNS server"))?;
+                    self.node.handle_name_server(event, clock::now());
                 }
-                Some(_) = self.servers.join_next() => return Err(died("a server of the API or the metrics")),
+                Some(_) = self.servers.join_next() => {
+                    return Err(died("a server of the API or the metrics"));
+                }
                 thread = watchdog.supervise() => return Err(died(thread)),
                 () = &mut port_freed, if !self.leaving => return Ok(StopReason::PortFreed),
                 _ = self.housekeeping.tick() => {
@@ -326,6 +355,7 @@ impl Daemon {
                     }
                     trim_heap();
                 }
+                // The next iteration handles the timer.
                 () = clock::sleep_until(self.node.poll_timeout()) => {}
             }
         }
@@ -347,8 +377,16 @@ impl Daemon {
         }
     }
 
+    fn ready_data_event(&mut self) -> Option<Event> {
+        self.events.try_recv().ok()
+    }
+
     fn handle_data_event(&mut self, event: Event) {
         self.node.handle_data(event, clock::now());
+    }
+
+    fn ready_probe(&mut self) -> Option<ProbeEvent> {
+        self.prober.try_recv()
     }
 
     fn handle_probe(&mut self, probe: ProbeEvent) {
@@ -378,19 +416,13 @@ impl Daemon {
             // The heir reuses this host's addresses, so there is no tombstone while a container may
             // be connected.
             if errors.is_empty() {
-                self.node.leave(clock::now());
-                while let Some(output) = self.node.poll_output() {
-                    if let Output::Transport(output) = output {
-                        drop(self.transport.execute(output));
-                    }
-                }
+                self.send_tombstone();
             }
             drop(self.claim);
-            let errors: Vec<String> = errors
-                .iter()
-                .cloned()
-                .chain(self.store.erase().err().map(|error| error.to_string()))
-                .collect();
+            let mut errors = errors.clone();
+            if let Err(error) = self.store.erase() {
+                errors.push(error.to_string());
+            }
             let result = if errors.is_empty() {
                 Ok(Response::Done(vec![
                     "left the cluster; the router has ended".to_owned(),
@@ -402,12 +434,15 @@ impl Daemon {
         } else {
             self.store.write_directory(self.node.directory());
         }
+
+        // After a freed port, the same process starts the router again.
         if !matches!(reason, StopReason::PortFreed) {
             notify_service_manager(NotifyState::Stopping);
         }
         if self.leaving {
             firewalld::withdraw(bridge.as_str());
         }
+
         let Self {
             calls,
             mut servers,
@@ -417,9 +452,22 @@ impl Daemon {
         } = self;
         // After `weft reset`, the last messages notify the peers that this router has left.
         let _ = tokio::time::timeout(END_TIMEOUT, transport.flush()).await;
-        drop((calls, callers));
+        // The servers end once their queue is closed, and the waiting clients get an error.
+        drop(calls);
+        drop(callers);
         let all = async { while servers.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(END_TIMEOUT, all).await;
+    }
+
+    /// Gossips that this router has left. The kernel objects are gone, so all other outputs of the
+    /// node are discarded.
+    fn send_tombstone(&mut self) {
+        self.node.leave(clock::now());
+        while let Some(output) = self.node.poll_output() {
+            if let Output::Transport(output) = output {
+                drop(self.transport.execute(output));
+            }
+        }
     }
 
     /// Executes the node's outputs in order.
@@ -427,7 +475,9 @@ impl Daemon {
         self.node.reconcile();
         if self.mtu != self.node.mtu() {
             self.mtu = self.node.mtu();
-            self.data.iter().for_each(|data| data.set_mtu(self.mtu));
+            if let Some(data) = &self.data {
+                data.set_mtu(self.mtu);
+            }
         }
         while let Some(output) = self.node.poll_output() {
             match output {
@@ -451,9 +501,10 @@ impl Daemon {
                 Output::Snoop(receivers) => self.snooper.follow(receivers),
                 Output::Frame(listener, frame) => self.send_frame(listener, &frame),
                 Output::AttachAgain(attachment) => self.attach_again(&attachment),
-                Output::Persist => self
-                    .store
-                    .write(self.node.state().encode(), self.node.directory_to_save()),
+                Output::Persist => {
+                    let state = self.node.state().encode();
+                    self.store.write(state, self.node.directory_to_save());
+                }
                 Output::SavePods(write) => self.store.write_pods(write),
                 Output::KernelUpdate(update) => self.send_job(Job::Update(update)),
                 Output::Connect(call, link) => self.send_with_descriptors(call, link),
@@ -461,14 +512,15 @@ impl Daemon {
                 Output::Reply(call, result) => self.answer(call, result),
                 Output::Probe {
                     mac,
-                    size: Size::Full,
+                    size,
                     datapath,
-                } => self.prober.send(mac, self.mtu, datapath),
-                Output::Probe {
-                    mac,
-                    size: Size::Small,
-                    datapath,
-                } => self.prober.send(mac, 0, datapath),
+                } => {
+                    let padded_size = match size {
+                        Size::Full => self.mtu,
+                        Size::Small => 0,
+                    };
+                    self.prober.send(mac, padded_size, datapath);
+                }
                 Output::FindRoute { peer, address } => {
                     if let Some(source) =
                         host::address_towards(address, self.transport.local_addr().ip())
@@ -483,15 +535,14 @@ impl Daemon {
     }
 
     fn send_command(&mut self, command: Command) {
-        if self.data.is_none() && matches!(command, Command::Counters) {
+        if let Some(data) = &self.data {
+            if let Err(error) = data.send(command) {
+                tracing::error!(%error, "cannot send a command to the data plane");
+            }
+        } else if matches!(command, Command::Counters) {
             // With sleeve disabled there is no data plane. Reply with zero counters, so the waiting
             // call completes.
-            return self
-                .node
-                .handle_data(Event::Counters(Box::default()), clock::now());
-        }
-        if let Some(Err(error)) = self.data.as_ref().map(|data| data.send(command)) {
-            tracing::error!(%error, "cannot send a command to the data plane");
+            self.handle_data_event(Event::Counters(Box::default()));
         }
     }
 
@@ -542,18 +593,22 @@ impl Daemon {
     /// the router lacks the capability to enter network namespaces, as it does when it runs as a
     /// service.
     fn attach_again(&mut self, attachment: &Attachment) {
-        let opened = capabilities::with_namespace_access(|| attachment.again());
-        match opened
+        let opened = capabilities::with_namespace_access(|| attachment.again())
             .map_err(anyhow::Error::from)
-            .and_then(|opened| Ok(opened?))
-        {
+            .and_then(|opened| Ok(opened?));
+        match opened {
             Ok((request, descriptors)) => self.handle_call(IncomingCall {
                 request,
                 descriptors: Some(descriptors),
+                // No client waits for the reply.
                 reply: oneshot::channel().0,
             }),
             Err(error) => {
-                tracing::info!(netns = attachment.netns, %error, "cannot update a container's default route; run `weft expose`")
+                tracing::info!(
+                    netns = attachment.netns,
+                    %error,
+                    "cannot update a container's default route; run `weft expose`"
+                )
             }
         }
     }
@@ -564,6 +619,7 @@ impl Daemon {
         }
     }
 
+    /// Sends a reply. Metrics are completed with the figures that only the daemon has.
     fn answer(&mut self, call: CallId, mut result: Result<Response, ApiError>) {
         if let Ok(Response::Metrics(metrics)) = &mut result {
             metrics.cni = self.callers.cni_times();
@@ -576,6 +632,7 @@ impl Daemon {
     }
 
     fn handle_kernel(&mut self, report: KernelReport) {
+        // If the prober's socket is not open, each full resync (a status with `links`) tries again.
         if let KernelReport::Applied(KernelStatus {
             has_vxlan: true,
             links: Some(_),
@@ -594,7 +651,11 @@ impl Daemon {
         self.send_job(Job::Teardown(call));
     }
 
-    fn handle_transport_event(&mut self, event: TransportEvent) {
+    fn ready_transport(&mut self) -> Option<TransportEvent> {
+        self.transport.next().now_or_never()
+    }
+
+    fn handle_transport(&mut self, event: TransportEvent) {
         match event {
             TransportEvent::Input(input) => self.node.handle_transport(input, clock::now()),
             TransportEvent::Accepted { connected, token } => {
@@ -610,6 +671,7 @@ impl Daemon {
     fn handle_calls(&mut self, first: IncomingCall, source: &ConfigSource) {
         self.node.set_clock(clock::unix_time(), clock::now());
         self.handle_request(first, source);
+        // Calls that arrive meanwhile wait for the next batch.
         for _ in 0..self.calls.len() {
             let Ok(call) = self.calls.try_recv() else {
                 return;
@@ -689,6 +751,7 @@ impl Parts {
         };
         let (mut node, identity) = saved::restore(config, kernel, resources, store, loaded).await?;
         let me = identity.name();
+
         let (events_in, mut events) = mpsc::channel(EVENTS);
         let mtu = node.mtu();
         let mut data = None;
@@ -699,6 +762,7 @@ impl Parts {
         if let Some(data) = &data {
             sleeve::resume(&mut node, data, &mut events).await?;
         }
+
         // In a large cluster, the dump and the indexes take most of a start, so they overlap.
         let mut dump = resources.fastpath.entries.dump().await?;
         let (local, remotes) = node.start(clock::now());
@@ -719,19 +783,24 @@ impl Parts {
         {
             node.handle_no_fastpath(reason, clock::now());
         }
+
         let status = reconciler::apply_first(&mut resources.fastpath, &desired, found).await?;
+        // Containers depend on the router, so with them it starts even if the bridge has a problem.
         if !resources.has_containers {
             status
                 .check(Component::Bridge)
                 .map_err(anyhow::Error::msg)?;
         }
         ensure!(status.links.is_some(), "cannot list the network interfaces");
+
+        // Only the probes of native routing need the range.
         let range = config.range.filter(|_| config.native_routing.is_some());
         let mut prober = Prober::new(resources.fastpath.bridge().clone(), range);
         if status.has_vxlan {
             prober.open();
         }
         match &data {
+            // The first reconcile pass may have adopted the cluster's MTU.
             Some(data) if mtu != node.mtu() => data.set_mtu(node.mtu()),
             Some(_) => {}
             None => data = sleeve::spawn(config, resources, &node, &identity, events_in)?,
@@ -768,12 +837,9 @@ pub fn offline_reset(state_dir: &Path, bridge: &InterfaceName) -> anyhow::Result
     firewalld::withdraw(bridge.as_str());
     let torn_down =
         runtime.block_on(async { anyhow::Ok(Fastpath::new(bridge)?.teardown().await) })?;
-    lines.extend(
-        torn_down
-            .removed
-            .iter()
-            .map(|object| format!("removed {object}")),
-    );
+    for object in &torn_down.removed {
+        lines.push(format!("removed {object}"));
+    }
     let errors: Vec<String> = torn_down.errors.iter().map(ToString::to_string).collect();
     if errors.is_empty() {
         Ok(lines)

@@ -29,12 +29,11 @@ pub fn idle_metrics(config: &Config) -> anyhow::Result<String> {
         route_masquerade: true,
         host_boot: None,
     };
-    let (state, now) = (State::default(), clock::now());
-    let node = Node::new(
-        node_config(config, Identity::from_secret([0; 32]), &state, kernel),
-        state,
-        now,
-    );
+    let state = State::default();
+    let now = clock::now();
+    let config = node_config(config, Identity::from_secret([0; 32]), &state, kernel);
+    let node = Node::new(config, state, now);
+
     let mut metrics = node.metrics(now);
     metrics
         .counters

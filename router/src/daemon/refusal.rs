@@ -26,10 +26,8 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
     if let Some(mtu) = config.mtu {
         check_mtu(config, mtu.get().into()).map_err(ConfigError)?;
     }
-    if config
-        .socket
-        .symlink_metadata()
-        .is_ok_and(|file| !file.file_type().is_socket())
+    if let Ok(file) = config.socket.symlink_metadata()
+        && !file.file_type().is_socket()
     {
         let socket = config.socket.display();
         return Err(ConfigError(format!(
@@ -37,15 +35,16 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
         ))
         .into());
     }
+
     store::identity(&config.state_dir).map_err(classify)?;
-    let state = next_state(config, &store::load(&config.state_dir).map_err(classify)?)?;
+    let loaded = store::load(&config.state_dir).map_err(classify)?;
+    let state = next_state(config, &loaded)?;
+
+    let saved_range = state.ipam.as_ref().map(|saved| saved.range);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(check_range(
-        config,
-        state.ipam.as_ref().map(|saved| saved.range),
-    ))?;
+    runtime.block_on(check_range(config, saved_range))?;
     match state.ipam.filter(|saved| !saved.ring.is_empty()) {
         Some(saved) => Ok(check_ring_is_kept(config, saved.range)?),
         None => Ok(()),
@@ -69,6 +68,7 @@ fn check_ring_is_kept(config: &Config, saved: Ipv4Net) -> Result<(), ConfigError
     )))
 }
 
+/// Turns the errors that only an administrator can fix into refusals.
 fn classify(error: StoreError) -> anyhow::Error {
     match error {
         StoreError::Identity { .. } | StoreError::Version { .. } => {
@@ -97,6 +97,7 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
         return Ok(());
     }
     let fastpath = Fastpath::new(config.bridge.as_str().parse()?)?;
+    // Running containers show that the range is in use, even if the state was lost.
     if saved.is_none() && !fastpath.attached_links().await?.is_empty() {
         return Ok(());
     }
@@ -105,12 +106,8 @@ async fn check_range(config: &Config, saved: Option<Ipv4Net>) -> anyhow::Result<
         installation: installation(config),
     };
     let needs = Needs::before_launch(host, fastpath.bridge().clone(), config.ranges().collect());
-    match fastpath
-        .prerequisites
-        .overlapping_routes(&needs)
-        .await?
-        .first()
-    {
+    let overlaps = fastpath.prerequisites.overlapping_routes(&needs).await?;
+    match overlaps.first() {
         Some(problem) => {
             Err(ConfigError(format!("{}: {}", problem.message, problem.remedy)).into())
         }

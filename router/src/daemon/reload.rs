@@ -61,14 +61,13 @@ impl Reloader {
     /// Applies a changed secret file, and retires a replaced secret once no running peer needs it.
     pub(super) fn follow_secret(&mut self, node: &mut Node) {
         const SUBJECT: &str = "secret";
-        let Some(path) = self
-            .source
-            .secret_file
-            .as_ref()
-            .filter(|path| path.is_file())
-        else {
+        let Some(path) = &self.source.secret_file else {
             return;
         };
+        if !path.is_file() {
+            return;
+        }
+
         let text = std::fs::read_to_string(path).map_err(|error| ConfigError(error.to_string()));
         match text.and_then(|text| parse_keyring(&text)) {
             Ok(keyring) => {
@@ -88,32 +87,36 @@ impl Reloader {
                 ));
             }
         }
+
         let now = clock::now();
-        if self
-            .overlap_end
-            .take_if(|end| *end <= now || !node.needs_previous_secret(now))
-            .is_some()
+        if let Some(end) = self.overlap_end
+            && (end <= now || !node.needs_previous_secret(now))
         {
+            self.overlap_end = None;
             node.set_keyring(self.config.keyring(), now);
         }
         node.show_config(&self.config, self.problem.clone());
     }
 
     fn set_secret(&mut self, secret: Option<Keyring>, node: &mut Node) {
-        let before = self.config.keyring();
-        if std::mem::replace(&mut self.config.secret, secret) == secret {
+        if self.config.secret == secret {
             return;
         }
+        let before = self.config.keyring();
+        self.config.secret = secret;
         if let Err(error) = protection::record(&self.config) {
             tracing::error!(%error, "cannot record whether the next launch needs a secret");
         }
+
         let mut keyring = self.config.keyring();
         // The nodes get a new Secret at different times, so one step becomes the two of a rotation.
         let is_replaced =
             keyring.previous.is_none() && before.keys().all(|key| key != keyring.current);
-        self.overlap_end = (self.config.managed && is_replaced).then(|| clock::now() + OVERLAP);
-        if self.overlap_end.is_some() {
+        if self.config.managed && is_replaced {
+            self.overlap_end = Some(clock::now() + OVERLAP);
             keyring.previous = Some(before.current);
+        } else {
+            self.overlap_end = None;
         }
         node.set_keyring(keyring, clock::now());
     }
@@ -127,17 +130,20 @@ impl Reloader {
             }) => {
                 self.apply(config, node);
                 tracing::info!("configuration reloaded on SIGHUP");
-                (!needs_restart.is_empty()).then(|| {
+                if needs_restart.is_empty() {
+                    None
+                } else {
                     let settings = needs_restart.join(", ");
                     let text = format!("changed settings need a restart: {settings}");
                     tracing::warn!("{text}");
-                    Problem::warning(
+                    let remedy = node.host().restart("restart the router");
+                    Some(Problem::warning(
                         Code::ConfigNotApplied,
                         settings,
                         text,
-                        node.host().restart("restart the router"),
-                    )
-                })
+                        remedy,
+                    ))
+                }
             }
             Err(error) => {
                 let text = format!("the reload failed and changed nothing: {error}");
@@ -154,14 +160,11 @@ impl Reloader {
         node.show_config(&self.config, self.problem.clone());
     }
 
-    fn apply(
-        &mut self,
-        Config {
-            secret, mut peers, ..
-        }: Config,
-        node: &mut Node,
-    ) {
-        self.set_secret(secret, node);
+    /// Takes the secret and the peers from a new configuration.
+    fn apply(&mut self, new: Config, node: &mut Node) {
+        self.set_secret(new.secret, node);
+
+        let mut peers = new.peers;
         let config = &mut self.config;
         // QUIC targets wait for the restart that makes this router a gateway.
         peers.retain(|peer| config.gateway || peer.transport() == TransportKind::Tcp);

@@ -63,25 +63,22 @@ impl HostResources {
         let claim = BridgeClaim::take(config.bridge.as_str())?;
         let bridge: BridgeName = config.bridge.as_str().parse()?;
         let fastpath = Fastpath::new(bridge.clone())?;
+
         let actual = fastpath.observe_links().await?;
         let kernel_was_clean = actual.ours(&bridge).is_empty();
         let has_containers = !fastpath.attached_links().await?.is_empty();
-        let has_leftovers = has_containers
-            || actual
-                .links
-                .get(bridge.as_str())
-                .is_some_and(|link| matches!(link.owner, Owner::Ours(_)));
-        let in_use = actual
-            .links
-            .get(bridge.as_str())
-            .filter(|_| has_containers)
-            .map(|link| link.mtu);
+        let bridge_link = actual.links.get(bridge.as_str());
+        let has_own_bridge = bridge_link.is_some_and(|link| matches!(link.owner, Owner::Ours(_)));
+        let has_leftovers = has_containers || has_own_bridge;
+        let in_use = bridge_link.filter(|_| has_containers).map(|link| link.mtu);
         let mtu = container_mtu(&fastpath, config, in_use).await?;
+
         let mut listen = SocketAddr::new(
             config.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
             config.ports.mesh,
         );
         if taken.is_address_missing() {
+            // The host does not have the configured address, so it cannot be bound.
             listen.set_ip(Ipv4Addr::LOCALHOST.into());
         }
         let spare = SocketAddr::new(listen.ip(), 0);
@@ -91,16 +88,18 @@ impl HostResources {
             // there, because the firewall does not block containers from that port.
             transport.stop_listening();
         }
+
         if taken.sleeve.is_some() {
             listen = spare;
         }
-        let udp = config.sleeve.then(|| Sockets::bind(listen));
-        let udp = udp
-            .transpose()
-            .with_context(|| format!("UDP {listen} cannot be bound"))?;
-        if let Some(udp) = &udp {
-            listen.set_port(udp.port()?);
+        let mut udp = None;
+        if config.sleeve {
+            let sockets =
+                Sockets::bind(listen).with_context(|| format!("UDP {listen} cannot be bound"))?;
+            listen.set_port(sockets.port()?);
+            udp = Some(sockets);
         }
+
         Ok(Self {
             claim,
             fastpath,
@@ -140,11 +139,11 @@ impl LocalServers {
     async fn bind(config: &Config, taken: TakenPorts) -> anyhow::Result<Self> {
         let api = Api::bind(&config.socket)?;
         let attach = AttachSocket::bind(&config.socket)?;
-        let metrics = match config.metrics.filter(|_| taken.metrics.is_none()) {
-            Some(address) => {
+        let metrics = match config.metrics {
+            Some(address) if taken.metrics.is_none() => {
                 Some(MetricsServer::bind(address, config.bridge.as_str().parse()?).await?)
             }
-            None => None,
+            _ => None,
         };
         Ok(Self {
             metrics,
@@ -186,15 +185,13 @@ async fn container_mtu(
     let mtu = match config.mtu.map(|mtu| u32::from(mtu.get())).or(in_use) {
         Some(mtu) => mtu,
         None => {
-            let peers = config
+            let peers: Vec<_> = config
                 .peers
                 .iter()
-                .filter_map(|peer| Some(peer.address()?.ip()));
-            fastpath
-                .inspector()
-                .container_mtu(&peers.collect::<Vec<_>>())
-                .await?
-                .clamp(*Mtu::VALID.start(), *Mtu::VALID.end())
+                .filter_map(|peer| Some(peer.address()?.ip()))
+                .collect();
+            let measured = fastpath.inspector().container_mtu(&peers).await?;
+            measured.clamp(*Mtu::VALID.start(), *Mtu::VALID.end())
         }
     };
     // The underlay may change, so a derived MTU that is too small is no refusal.

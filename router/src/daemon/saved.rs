@@ -29,10 +29,13 @@ pub(super) async fn restore(
     }
     let mut state = next_state(config, loaded)?;
     let identity = identity(config, store)?;
+    // A missing state does not mean a new cluster if the host has traces of an earlier run, or if
+    // `weft-kube` manages the router. The cluster's entries then count as lost, not as empty.
     let only_joins = config.managed && config.range.is_some();
     if loaded.bytes.is_none() && (only_joins || store.was_used() || resources.has_leftovers) {
         state.cluster_entries = EntryBatch::lost();
     }
+
     let mut node_config = node_config(config, identity.clone(), &state, kernel);
     let found = kernel_findings(&resources.fastpath).await?;
     // This must be on disk before the reconciler gives the bridge a new MAC address.
@@ -54,15 +57,14 @@ pub(super) async fn restore(
         awaits_kubernetes: config.managed,
         stamp,
     };
+
     let mut node = Node::new(node_config, state, clock::now());
     log_start(config, identity.name(), incarnation, node.psk());
     node.set_clock(clock::unix_time(), clock::now());
     node.restore_pods(&store.pods());
     node.adopt_kernel(&found, clock::now());
-    node.handle_underlay(
-        &resources.fastpath.inspector().underlay().await?,
-        clock::now(),
-    );
+    let underlay = resources.fastpath.inspector().underlay().await?;
+    node.handle_underlay(&underlay, clock::now());
     node.find_own_addresses(
         |peer| host::address_towards(peer, resources.listen.ip()),
         clock::now(),
@@ -79,10 +81,8 @@ pub(super) async fn restore(
 /// Reads the container links and the bridge addresses that an earlier run has left in the kernel.
 async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> {
     let interfaces = fastpath.observe_links().await?.links;
-    let on_bridge = interfaces
-        .get(fastpath.bridge().as_str())
-        .into_iter()
-        .flat_map(|link| &link.addresses);
+    let bridge = interfaces.get(fastpath.bridge().as_str());
+    let on_bridge = bridge.into_iter().flat_map(|link| &link.addresses);
     let exposed = on_bridge.filter_map(|net| match net {
         IpNet::V4(net) if ![DNS_ADDRESS, PROBE_ADDRESS].contains(&net.addr()) => Some(*net),
         IpNet::V4(_) | IpNet::V6(_) => None,
@@ -90,9 +90,7 @@ async fn kernel_findings(fastpath: &Fastpath) -> anyhow::Result<KernelFindings> 
     Ok(KernelFindings {
         exposed: exposed.collect(),
         is_open: fastpath.firewall.is_host_open(),
-        bridge_mac: interfaces
-            .get(fastpath.bridge().as_str())
-            .and_then(|link| link.mac),
+        bridge_mac: bridge.and_then(|link| link.mac),
         links: fastpath.attached_links().await?.into_iter().collect(),
         interfaces: interfaces.into_keys().collect(),
     })

@@ -61,17 +61,12 @@ pub(super) fn log_start(config: &Config, me: PeerName, incarnation: u64, psk: &P
 
 /// Starts the DNS server, unless it is disabled.
 pub(super) fn name_server(config: &Config) -> std::io::Result<Option<NameServer>> {
-    let zone = || Zone::new(config.ranges().collect());
-    config
-        .dns
-        .then(|| {
-            NameServer::spawn(
-                config.bridge.as_str().to_owned(),
-                zone(),
-                config.dns_pending_limit.into(),
-            )
-        })
-        .transpose()
+    if !config.dns {
+        return Ok(None);
+    }
+    let bridge = config.bridge.as_str().to_owned();
+    let zone = Zone::new(config.ranges().collect());
+    NameServer::spawn(bridge, zone, config.dns_pending_limit.into()).map(Some)
 }
 
 /// Returns the ports that this router listens on.
@@ -83,16 +78,13 @@ pub(super) fn reserved_ports(config: &Config) -> Reserved {
         port,
     };
     let mut mesh = vec![mesh_port(Protocol::Tcp, config.ports.mesh)];
-    mesh.extend(
-        config
-            .sleeve
-            .then_some(mesh_port(Protocol::Udp, config.ports.mesh)),
-    );
-    mesh.extend(
-        config
-            .fastpath
-            .then_some(mesh_port(Protocol::Udp, config.ports.vxlan)),
-    );
+    if config.sleeve {
+        mesh.push(mesh_port(Protocol::Udp, config.ports.mesh));
+    }
+    if config.fastpath {
+        mesh.push(mesh_port(Protocol::Udp, config.ports.vxlan));
+    }
+
     let mut local = Vec::new();
     if let Some(metrics) = config.metrics {
         local.push(HostPort {
@@ -124,12 +116,16 @@ pub(super) fn native(
     Some(NativeRouting { neighbours, ..new })
 }
 
-/// Returns 256 random bits from the operating system.
-fn random() -> [u8; 32] {
-    let mut bytes = [0; 32];
+/// Fills `bytes` from the operating system's random number generator.
+fn fill_random(bytes: &mut [u8]) {
     rand::rngs::SysRng
-        .try_fill_bytes(&mut bytes)
+        .try_fill_bytes(bytes)
         .expect("the operating system's random number generator is available");
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    fill_random(&mut bytes);
     bytes
 }
 
@@ -147,10 +143,9 @@ pub(super) fn identity(config: &Config, store: &Store) -> anyhow::Result<Identit
 /// its main process.
 pub(super) fn installation(config: &Config) -> Installation {
     let pid = std::process::id();
-    if let (Ok(namespace), Ok(pod)) = (
-        std::env::var("WEFT_POD_NAMESPACE"),
-        std::env::var("WEFT_POD_NAME"),
-    ) {
+    if let Ok(namespace) = std::env::var("WEFT_POD_NAMESPACE")
+        && let Ok(pod) = std::env::var("WEFT_POD_NAME")
+    {
         return Installation::DaemonSet { namespace, pod };
     }
     if std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|main| main == pid.to_string()) {
@@ -196,7 +191,7 @@ pub(super) fn node_config(
         identity,
         cluster_id: state.launch.cluster_id,
         incarnation: Incarnation(state.launch.incarnation),
-        boot: BootId(u64::from_le_bytes(first(random()))),
+        boot: BootId(u64::from_le_bytes(random())),
         nickname: config.nickname.to_string(),
         site: config.site.to_string(),
         keyring: config.keyring(),
@@ -239,24 +234,10 @@ pub(super) fn node_config(
         datapaths,
         kernel,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        seed: u64::from_le_bytes(first(random())),
+        seed: u64::from_le_bytes(random()),
         installation: installation(config),
         policies: crate::policy::PolicyStart::default(),
-        mesh_entropy: entropy(),
-        sleeve_entropy: entropy(),
+        mesh_entropy: Entropy::new(fill_random),
+        sleeve_entropy: Entropy::new(fill_random),
     }
-}
-
-/// Returns the source of random bytes for keys: the operating system.
-fn entropy() -> Entropy {
-    Entropy::new(|bytes| {
-        rand::rngs::SysRng
-            .try_fill_bytes(bytes)
-            .expect("the operating system's random number generator is available");
-    })
-}
-
-fn first(bytes: [u8; 32]) -> [u8; 8] {
-    let [a, b, c, d, e, f, g, h, ..] = bytes;
-    [a, b, c, d, e, f, g, h]
 }

@@ -77,7 +77,9 @@ pub(super) async fn resume(
         if node.peers_to_resume() == 0 || clock::now() >= end {
             return Ok(());
         }
+
         let mut batch = Vec::new();
+        // A timeout leaves the batch empty.
         let _ = tokio::time::timeout(LULL, events.recv_many(&mut batch, usize::MAX)).await;
         if batch.is_empty() {
             node.start_handshakes(clock::now());
