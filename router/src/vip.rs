@@ -2,10 +2,12 @@
 //! failover.
 //!
 //! ```text
-//!  cluster entries, Kubernetes ──► VipConfig ──► one Elector per VIP in a local subnet ◄──► ARP and NDP on the LAN
-//!                                                 ▲ │
-//!               Advertisements of other routers ──┘ ├──► entries in our record
-//!                                                   └──► Plan (`desired.rs`) ──► reconciler, policies
+//!  cluster entries, Kubernetes ──► VipConfig
+//!                                      │
+//!                                      ▼
+//!  Advertisements ──► one Elector per VIP in a local subnet ◄──► ARP and NDP on the LAN
+//!  of other routers                    ├──► entries in our record
+//!                                      └──► Plan (`desired.rs`) ──► reconciler, policies
 //! ```
 
 mod advertisements;
@@ -64,6 +66,15 @@ struct Binding {
     own: IpAddr,
 }
 
+impl Binding {
+    fn listener(&self, address: IpAddr) -> Listener {
+        Listener {
+            nic: self.nic,
+            address,
+        }
+    }
+}
+
 /// The derived state whose inputs have changed.
 #[derive(Debug, Default)]
 struct Outdated {
@@ -73,6 +84,7 @@ struct Outdated {
     elections: BTreeSet<IpAddr>,
     /// The VIPs that may have another owner than in the plan.
     owners: BTreeSet<IpAddr>,
+    /// Another input of the plan has changed.
     plan: bool,
 }
 
@@ -109,10 +121,13 @@ pub(crate) struct VipController {
     /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to
     /// enforce them.
     has_policies: bool,
+    /// Whether this host was removed from the cluster.
     is_locked_out: bool,
+    /// Whether records of peers may still be missing after a start.
     is_catching_up: bool,
     /// The VIPs of which this host reaches no backend and no user.
     unserved: BTreeSet<IpAddr>,
+    /// One elector for each VIP or inquired address that this host could own.
     electors: BTreeMap<IpAddr, (Binding, Elector)>,
     /// The owner of each VIP, as it was last logged.
     logged_owners: BTreeMap<IpAddr, PeerName>,
@@ -152,12 +167,8 @@ impl VipController {
     }
 
     fn read_everything(&mut self, mesh: &Mesh) {
-        self.peers_changed(
-            mesh.records()
-                .map(|record| record.name)
-                .chain([mesh.name()]),
-            mesh,
-        );
+        let peers = mesh.records().map(|record| record.name);
+        self.peers_changed(peers.chain([mesh.name()]), mesh);
         self.outdated.everything = true;
     }
 
@@ -198,14 +209,17 @@ impl VipController {
 
     /// Notes that the endpoints of these hosts, or the datapaths to them, have changed.
     pub(crate) fn endpoints_changed(&mut self, peers: &BTreeSet<PeerName>) {
-        peers.iter().for_each(|peer| self.hosts.peer_changed(*peer));
+        for peer in peers {
+            self.hosts.peer_changed(*peer);
+        }
     }
 
     /// Stores the NICs that the reconciler has read, and the error, if any, from writing the VIP
     /// rules to the kernel.
     pub(crate) fn set_nics(&mut self, nics: Option<Nics>, failure: Option<String>) {
         self.outdated.everything |= nics != self.nics || failure != self.failure;
-        (self.nics, self.failure) = (nics, failure);
+        self.nics = nics;
+        self.failure = failure;
     }
 
     /// Stores for which VIPs the reconciler has written the rules.
@@ -224,10 +238,8 @@ impl VipController {
 
     /// Asks the hosts in an address's subnet to probe whether it is in use.
     fn inquire(&mut self, address: IpAddr, now: Instant) {
-        self.outdated.everything |= self
-            .inquiries
-            .insert(address, now + INQUIRY_LIFETIME)
-            .is_none();
+        let previous = self.inquiries.insert(address, now + INQUIRY_LIFETIME);
+        self.outdated.everything |= previous.is_none();
     }
 
     /// Whether this host must act as the containers' gateway, because it is a candidate to own a
@@ -251,23 +263,23 @@ impl VipController {
     /// Handles an ARP or NDP packet that claims an address, received on the NIC with this ifindex.
     pub(crate) fn handle_address_claim(&mut self, nic: u32, claim: AddressClaim, now: Instant) {
         // A host with two NICs in one LAN answers on both, so ignore our own MAC addresses.
-        let is_own = self
-            .nics
-            .iter()
-            .flat_map(|nics| nics.all.values())
-            .any(|own| own.mac == claim.mac);
-        if let Some((_, elector)) = self
-            .electors
-            .get_mut(&claim.address)
-            .filter(|(binding, _)| binding.nic == nic && !is_own)
-        {
-            let before = elector.state();
-            elector.handle_address_claim(claim.mac, claim.term, now);
-            self.timers
-                .set(claim.address, Some(elector.due().unwrap_or(now)));
-            self.outdated
-                .elections
-                .extend((elector.state() != before).then_some(claim.address));
+        let mut own_nics = self.nics.iter().flat_map(|nics| nics.all.values());
+        if own_nics.any(|own| own.mac == claim.mac) {
+            return;
+        }
+        let Some((binding, elector)) = self.electors.get_mut(&claim.address) else {
+            return;
+        };
+        if binding.nic != nic {
+            return;
+        }
+
+        let before = elector.state();
+        elector.handle_address_claim(claim.mac, claim.term, now);
+        let due = elector.due().unwrap_or(now);
+        self.timers.set(claim.address, Some(due));
+        if elector.state() != before {
+            self.outdated.elections.insert(claim.address);
         }
     }
 
@@ -277,11 +289,8 @@ impl VipController {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.timers
-            .next()
-            .into_iter()
-            .chain(self.inquiries.values().copied())
-            .min()
+        let expiries = self.inquiries.values().copied();
+        expiries.chain(self.timers.next()).min()
     }
 
     /// Returns the next effect that [`Self::advance`] has queued.
@@ -296,40 +305,33 @@ impl VipController {
         mesh: &mut Mesh,
         now: Instant,
     ) -> bool {
-        self.outdated.everything |= self
-            .inquiries
-            .extract_if(.., |_, until| *until <= now)
-            .count()
-            > 0;
+        let inquiry_count = self.inquiries.len();
+        self.inquiries.retain(|_, expiry| now < *expiry);
+        self.outdated.everything |= self.inquiries.len() != inquiry_count;
         self.outdated.everything |= self.is_locked_out != mesh.is_locked_out();
         self.is_locked_out = mesh.is_locked_out();
+
         let is_everything = std::mem::take(&mut self.outdated.everything);
         let mut elections = std::mem::take(&mut self.outdated.elections);
         if is_everything {
             self.publish_requests(containers, mesh, now);
             elections.extend(self.config.addresses().chain(self.inquired()));
-            // These include the addresses that are no VIPs any more.
-            elections.extend(
-                mesh.own_record()
-                    .entries
-                    .readable::<Candidate>()
-                    .map(|(address, _)| address),
-            );
+            // Our record may still advertise former VIPs, which must be withdrawn.
+            let advertised = mesh.own_record().entries.readable::<Candidate>();
+            elections.extend(advertised.map(|(address, _)| address));
         }
         for &address in &elections {
             let candidate = self.sync_elector(address, containers, now);
             mesh.set(&address, candidate.as_ref(), now);
-            self.timers.set(
-                address,
-                self.electors
-                    .get(&address)
-                    .map(|(_, elector)| elector.due().unwrap_or(now)),
-            );
+            let elector = self.electors.get(&address);
+            let due = elector.map(|(_, elector)| elector.due().unwrap_or(now));
+            self.timers.set(address, due);
         }
         if is_everything {
             self.update_listeners();
             self.outdated.plan = true;
         }
+
         let has_changed = is_everything || !elections.is_empty();
         if has_changed {
             self.advertisements
@@ -343,32 +345,25 @@ impl VipController {
     /// Publishes what this host asks of the candidates: its inquiries, and its users of egress
     /// VIPs.
     fn publish_requests(&self, containers: &Containers, mesh: &mut Mesh, now: Instant) {
-        mesh.set_all(
-            self.inquiries.keys().map(|address| (*address, Inquiry)),
-            now,
-        );
-        let users = self
-            .config
-            .egress_users(containers)
-            .into_iter()
-            .map(|(address, users)| {
-                (
-                    address,
-                    EgressUsers(desired::addresses_of(address, &users, containers)),
-                )
-            });
+        let inquiries = self.inquiries.keys().map(|address| (*address, Inquiry));
+        mesh.set_all(inquiries, now);
+
+        let users = self.config.egress_users(containers);
+        let users = users.into_iter().map(|(vip, users)| {
+            let addresses = desired::addresses_of(vip, &users, containers);
+            (vip, EgressUsers(addresses))
+        });
         mesh.set_all(users, now);
     }
 
     fn update_listeners(&mut self) {
-        let listeners = self
+        let listeners: BTreeSet<Listener> = self
             .electors
             .iter()
-            .map(|(address, (binding, _))| Listener {
-                nic: binding.nic,
-                address: *address,
-            });
-        if std::mem::replace(&mut self.listeners, listeners.collect()) != self.listeners {
+            .map(|(address, (binding, _))| binding.listener(*address))
+            .collect();
+        if listeners != self.listeners {
+            self.listeners = listeners;
             self.outputs
                 .push_back(Output::Listen(self.listeners.clone()));
         }
@@ -383,19 +378,17 @@ impl VipController {
             for action in elector.advance(now) {
                 match action {
                     Action::Verify(peer) => mesh.verify(peer, now),
-                    Action::Send(message) => self.outputs.push_back(Output::Frame(
-                        Listener {
-                            nic: binding.nic,
-                            address,
-                        },
-                        message.frame(address, binding.mac, Some(binding.own)),
-                    )),
+                    Action::Send(message) => {
+                        let frame = message.frame(address, binding.mac, Some(binding.own));
+                        let listener = binding.listener(address);
+                        self.outputs.push_back(Output::Frame(listener, frame));
+                    }
                 }
             }
             self.timers.set(address, elector.due());
-            self.outdated
-                .elections
-                .extend((elector.state() != before).then_some(address));
+            if elector.state() != before {
+                self.outdated.elections.insert(address);
+            }
         }
     }
 
@@ -407,72 +400,69 @@ impl VipController {
         containers: &Containers,
         now: Instant,
     ) -> Option<Candidate> {
+        // Every early return drops the elector, and so gives up the VIP.
         let before = self.electors.remove(&address);
         if !self.config.has(address) && !self.inquired().any(|inquired| inquired == address) {
             return None;
         }
         let (name, nic, net) = self.nics.as_ref()?.towards(address)?;
+
         // A move breaks all established connections. An owner that has had a backend therefore
         // keeps the VIP while that backend is replaced, unless it cannot forward to other hosts
         // meanwhile.
-        let keeps = before
+        let was_owner = before
             .as_ref()
-            .is_some_and(|(_, elector)| elector.is_owner())
-            && !self.config.has_local_port(address)
-            && self
-                .advertisements
-                .candidate(address, self.settings.me)
-                .is_some_and(|was| was.has_container);
+            .is_some_and(|(_, elector)| elector.is_owner());
+        let advertised = self.advertisements.candidate(address, self.settings.me);
+        let had_backend = advertised.is_some_and(|own| own.has_container);
+        let keeps_vip = was_owner && had_backend && !self.config.has_local_port(address);
         let own = Candidate {
             mac: nic.mac,
             state: CandidateState::Probing,
-            has_container: keeps || self.config.is_served(address, containers),
+            has_container: keeps_vip || self.config.is_served(address, containers),
             lacks_rules: !self.written.contains(&address),
         };
-        if let Some(state) = self.ineligible_state(address, (name, nic, net)) {
+        if let Some(state) = self.ineligible_state(address, name, nic, net) {
             return Some(Candidate { state, ..own });
         }
+
         let binding = Binding {
             name: name.to_owned(),
             nic: nic.index,
             mac: nic.mac,
             own: net.addr(),
         };
-        let known = before
-            .filter(|(known, _)| *known == binding)
-            .map(|(_, elector)| elector);
-        let mut elector =
-            known.unwrap_or_else(|| Elector::new(nic.mac, nic.vips.contains(&address), now));
+        let mut elector = match before {
+            Some((known, elector)) if known == binding => elector,
+            _ => Elector::new(nic.mac, nic.vips.contains(&address), now),
+        };
         let quorum = Quorum::of(address, &own, self.advertisements.voters(address));
-        elector.set_quorum(
-            quorum,
-            self.config.has(address) && containers.host().is_gateway(),
-            now,
-        );
+        // The address of an inquiry is only probed.
+        let may_own = self.config.has(address) && containers.host().is_gateway();
+        elector.set_quorum(quorum, may_own, now);
         elector.set_can_serve(!self.unserved.contains(&address), now);
         let state = elector.state();
         self.electors.insert(address, (binding, elector));
         Some(Candidate { state, ..own })
     }
 
-    /// Returns the `Ineligible` state to advertise if this host is in the subnet of `address` but
+    /// Returns the state to advertise if this host is in the subnet of `address` but
     /// cannot own it.
     fn ineligible_state(
         &self,
         address: IpAddr,
-        (name, nic, net): (&str, &LanNic, IpNet),
+        name: &str,
+        nic: &LanNic,
+        net: IpNet,
     ) -> Option<CandidateState> {
         let nics = self.nics.as_ref()?;
-        if nics
-            .all
-            .values()
-            .flat_map(|nic| &nic.addresses)
-            .any(|own| own.addr() == address)
-        {
+        let mut own_addresses = nics.all.values().flat_map(|nic| &nic.addresses);
+        if own_addresses.any(|own| own.addr() == address) {
             return Some(CandidateState::InUse(nic.mac));
         }
-        let reason = if address == net.network() || address.is_ipv4() && address == net.broadcast()
-        {
+
+        let is_broadcast = address.is_ipv4() && address == net.broadcast();
+        let reason = if address == net.network() || is_broadcast {
             format!("it is the network or broadcast address of {}", net.trunc())
         } else if self.is_locked_out {
             "the host was removed from the cluster".to_owned()
@@ -487,6 +477,7 @@ impl VipController {
         } else if self.config.lacks_pods(address) {
             "the service has no ready local pod".to_owned()
         } else {
+            // The host is eligible, unless its VIP rules could not be written.
             self.failure.clone()?
         };
         Some(CandidateState::Ineligible(reason))

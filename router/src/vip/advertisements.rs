@@ -29,8 +29,9 @@ struct Vote {
 /// The VIP entries of all routers.
 #[derive(Debug, Default)]
 pub(super) struct Advertisements {
-    /// The votes by VIP, including this router's, and the VIPs on which each router votes.
+    /// The votes by VIP, including this router's.
     votes: BTreeMap<IpAddr, BTreeMap<PeerName, Vote>>,
+    /// The VIPs on which each router votes.
     voted: BTreeMap<PeerName, Vec<IpAddr>>,
     /// The inquiries of the other reachable routers.
     inquiries: BTreeMap<PeerName, Vec<IpAddr>>,
@@ -43,29 +44,24 @@ impl Advertisements {
     /// changed.
     pub(super) fn read(&mut self, peer: PeerName, mesh: &Mesh, outdated: &mut Outdated) {
         self.read_votes(peer, mesh, outdated);
-        let record = mesh.record(peer).into_iter();
-        let inquiries = record
-            .clone()
-            .filter(|_| mesh.reaches(peer))
-            .flat_map(|record| record.entries.readable());
-        let inquiries: Vec<_> = inquiries
-            .map(|(address, Inquiry)| address)
-            .take(INQUIRY_LIMIT)
-            .collect();
-        outdated.everything |= replace_entry(
-            &mut self.inquiries,
-            peer,
-            (!inquiries.is_empty()).then_some(inquiries),
-        );
-        let users = record.flat_map(|record| record.entries.readable());
-        let users: BTreeMap<_, _> = users
-            .map(|(address, EgressUsers(users))| (address, users))
-            .collect();
-        outdated.plan |= replace_entry(
-            &mut self.egress_users,
-            peer,
-            (!users.is_empty()).then_some(users),
-        );
+
+        let mut inquiries = Vec::new();
+        let mut users = BTreeMap::new();
+        if let Some(record) = mesh.record(peer) {
+            if mesh.reaches(peer) {
+                for (address, Inquiry) in record.entries.readable().take(INQUIRY_LIMIT) {
+                    inquiries.push(address);
+                }
+            }
+            for (vip, EgressUsers(addresses)) in record.entries.readable() {
+                users.insert(vip, addresses);
+            }
+        }
+
+        let inquiries = (!inquiries.is_empty()).then_some(inquiries);
+        outdated.everything |= replace_entry(&mut self.inquiries, peer, inquiries);
+        let users = (!users.is_empty()).then_some(users);
+        outdated.plan |= replace_entry(&mut self.egress_users, peer, users);
     }
 
     fn read_votes(&mut self, peer: PeerName, mesh: &Mesh, outdated: &mut Outdated) {
@@ -74,6 +70,7 @@ impl Advertisements {
         let is_same_site = mesh
             .record(peer)
             .is_none_or(|record| record.site == mesh.own_record().site);
+
         let entries = mesh
             .record_entries(peer)
             .into_iter()
@@ -86,16 +83,21 @@ impl Advertisements {
             self.voted
                 .insert(peer, candidates.keys().copied().collect());
         }
+        // A vote that is no longer in the record becomes `None`, so that it is removed below.
         for address in before.into_iter().flatten() {
             candidates.entry(address).or_default();
         }
+
         for (address, candidate) in candidates {
             let votes = self.votes.entry(address).or_default();
             let known = votes.get(&peer);
             let vote = candidate.map(|candidate| {
+                // A rank costs a hash, so it is reused while its inputs stay the same.
                 let inputs = |candidate: &Candidate| (candidate.mac, candidate.has_container);
-                let ranked = known.filter(|known| inputs(&known.candidate) == inputs(&candidate));
-                let rank = ranked.map_or_else(|| Rank::of(address, &candidate), |known| known.rank);
+                let rank = match known {
+                    Some(known) if inputs(&known.candidate) == inputs(&candidate) => known.rank,
+                    _ => Rank::of(address, &candidate),
+                };
                 Vote {
                     candidate,
                     rank,
@@ -107,8 +109,9 @@ impl Advertisements {
             let forwards =
                 |vote: Option<&Vote>| vote.is_some_and(|vote| vote.candidate.forwards_clients());
             outdated.plan |= forwards(known) != forwards(vote.as_ref());
+            let has_changed = replace_entry(votes, peer, vote);
             // This router's own vote is the result of an election, not an input.
-            if replace_entry(votes, peer, vote) && !is_ours {
+            if has_changed && !is_ours {
                 outdated.elections.insert(address);
             }
             if votes.is_empty() {
@@ -181,7 +184,9 @@ impl Advertisements {
         let witnesses = self
             .reachable(address)
             .filter(|(_, candidate)| candidate.is_eligible());
-        let is_there = |peer: PeerName, mac: MacAddr| match witnesses.clone().next() {
+        // An owner whose router is unreachable counts while it answers the probes of a candidate.
+        // Without such witnesses, it counts while its kernel answers this host.
+        let still_answers = |peer: PeerName, mac: MacAddr| match witnesses.clone().next() {
             Some(_) => witnesses
                 .clone()
                 .any(|(_, witness)| witness.heard() == Some(mac)),
@@ -189,7 +194,7 @@ impl Advertisements {
         };
         let owners = self.about(address).filter(|(peer, vote)| {
             vote.candidate.term().is_some()
-                && (vote.is_reachable || is_there(*peer, vote.candidate.mac))
+                && (vote.is_reachable || still_answers(*peer, vote.candidate.mac))
         });
         let best = owners.max_by_key(|(_, vote)| {
             (

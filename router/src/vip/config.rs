@@ -143,11 +143,11 @@ impl VipConfig {
                 .iter()
                 .filter(|egress| is_listed(&egress.pods))
                 .map(|egress| egress.address);
-            let mut all = by_name.chain(as_pod);
-            for address in [all.clone().find(IpAddr::is_ipv4), all.find(IpAddr::is_ipv6)]
-                .into_iter()
-                .flatten()
-            {
+
+            let mut vips = by_name.chain(as_pod);
+            let ipv4 = vips.clone().find(IpAddr::is_ipv4);
+            let ipv6 = vips.find(IpAddr::is_ipv6);
+            for address in [ipv4, ipv6].into_iter().flatten() {
                 users.entry(address).or_default().push(container);
             }
         }

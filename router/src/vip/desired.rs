@@ -54,30 +54,65 @@ fn of_version(
         .filter(move |address| address.is_ipv4() == like.is_ipv4())
 }
 
+/// Returns the address at which a remote container gets the clients of `vip`.
+fn backend_address(vip: IpAddr, container: &Listed) -> Option<IpAddr> {
+    of_version(vip, container.named.addresses.iter().copied()).min()
+}
+
+/// How far away the host of a backend is. The fields are compared in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Distance {
+    lacks_datapath: bool,
+    is_in_other_site: bool,
+}
+
+impl Distance {
+    const THIS_SITE: Self = Self {
+        lacks_datapath: false,
+        is_in_other_site: false,
+    };
+
+    fn to(peer: PeerName, network: &Network) -> Self {
+        Self {
+            lacks_datapath: network.lacks_datapath(peer),
+            is_in_other_site: network.is_in_other_site(peer),
+        }
+    }
+}
+
 /// Logs the VIPs that this host has acquired or released.
 fn log_moves(before: &DesiredVips, after: &DesiredVips) {
-    for address in after
-        .owned
-        .keys()
-        .filter(|address| !before.owned.contains_key(address))
-    {
-        tracing::info!(%address, "this host now owns the VIP");
+    for address in after.owned.keys() {
+        if !before.owned.contains_key(address) {
+            tracing::info!(%address, "this host now owns the VIP");
+        }
     }
-    for address in before
-        .owned
-        .keys()
-        .filter(|address| !after.owned.contains_key(address))
-    {
-        tracing::info!(%address, "this host has released the VIP");
+    for address in before.owned.keys() {
+        if !after.owned.contains_key(address) {
+            tracing::info!(%address, "this host has released the VIP");
+        }
     }
 }
 
 impl PlanContext<'_> {
+    /// Whether frames from this host reach a backend of a published port.
+    fn reaches_backend(&self, to: &Published) -> bool {
+        if self.containers.serving(&to.name).next().is_some() {
+            return true;
+        }
+        if to.is_local {
+            return false;
+        }
+        self.names
+            .called_elsewhere(&to.name)
+            .any(|(peer, replica)| replica.is_backend() && !self.network.lacks_datapath(peer))
+    }
+
     /// Returns a container's ports on non-Weft bridges. The container is identified by its Weft
     /// host veth.
     fn other_ports(&self, host_veth: Option<String>) -> impl Iterator<Item = &BridgePort> {
         let interfaces = host_veth
-            .and_then(|end| self.others.containers.get(&end))
+            .and_then(|veth| self.others.containers.get(&veth))
             .into_iter()
             .flatten();
         interfaces.filter_map(|one| {
@@ -100,11 +135,12 @@ impl VipController {
         self.outdated.plan |= self.hosts.update(context.network);
         self.outdated.plan |= self.is_catching_up != context.network.is_catching_up();
         self.is_catching_up = context.network.is_catching_up();
+
         let elected = std::mem::take(&mut self.outdated.owners);
         if tracing::enabled!(tracing::Level::DEBUG) {
-            elected
-                .iter()
-                .for_each(|address| self.log_owner(*address, context.network));
+            for address in &elected {
+                self.log_owner(*address, context.network);
+            }
         }
         self.outdated.plan |= elected
             .iter()
@@ -112,15 +148,18 @@ impl VipController {
         if !std::mem::take(&mut self.outdated.plan) {
             return None;
         }
+
         // Until the peers' records have arrived, backends only seem to be missing.
-        let judged = self.config.addresses().filter(|_| !self.is_catching_up);
-        let unserved: BTreeSet<IpAddr> = judged
-            .filter(|vip| !self.can_serve(*vip, context))
-            .collect();
+        let mut unserved = BTreeSet::new();
+        if !self.is_catching_up {
+            let vips = self.config.addresses();
+            unserved.extend(vips.filter(|vip| !self.can_serve(*vip, context)));
+        }
         self.outdated
             .elections
             .extend(unserved.symmetric_difference(&self.unserved));
         self.unserved = unserved;
+
         let plan = self.compute_plan(context);
         log_moves(&self.plan.kernel, &plan.kernel);
         let previous = std::mem::replace(&mut self.plan, plan);
@@ -142,39 +181,32 @@ impl VipController {
 
     /// Whether frames from this host reach a backend or an egress user of a VIP.
     fn can_serve(&self, vip: IpAddr, context: &PlanContext<'_>) -> bool {
-        let reaches_backend = |to: &Published| {
-            let mut elsewhere = context.names.called_elsewhere(&to.name);
-            context.containers.serving(&to.name).next().is_some()
-                || !to.is_local
-                    && elsewhere.any(|(peer, one)| {
-                        one.is_backend() && !context.network.lacks_datapath(peer)
-                    })
-        };
-        let reaches =
-            |peer| context.network.mesh.reaches(peer) || context.network.is_reached_by_kernel(peer);
         // Only kube-proxy knows the pods of a service.
-        self.config
-            .kubernetes
-            .services
-            .iter()
-            .any(|service| service.address == vip)
-            || self.config.ports(vip).any(reaches_backend)
-            || self
-                .advertisements
-                .egress_users(vip)
-                .any(|(peer, _)| reaches(peer))
-            || self
-                .config
-                .egress_users(context.containers)
-                .contains_key(&vip)
+        let services = &self.config.kubernetes.services;
+        if services.iter().any(|service| service.address == vip) {
+            return true;
+        }
+        if self.config.ports(vip).any(|to| context.reaches_backend(to)) {
+            return true;
+        }
+
+        let network = context.network;
+        for (peer, _) in self.advertisements.egress_users(vip) {
+            if network.mesh.reaches(peer) || network.is_reached_by_kernel(peer) {
+                return true;
+            }
+        }
+        let local_users = self.config.egress_users(context.containers);
+        local_users.contains_key(&vip)
     }
 
     /// Logs the owner of a VIP, if it has changed.
     fn log_owner(&mut self, address: IpAddr, network: &Network) {
         let owner = self.advertisements.owner(address, network);
-        let before = self.logged_owners.remove(&address);
-        self.logged_owners
-            .extend(owner.map(|owner| (address, owner)));
+        let before = match owner {
+            Some(owner) => self.logged_owners.insert(address, owner),
+            None => self.logged_owners.remove(&address),
+        };
         if owner != before {
             let [from, to] = [before, owner].map(|peer| peer.map(tracing::field::display));
             tracing::debug!(%address, from, to, "VIP owner changed");
@@ -203,6 +235,8 @@ impl VipController {
         }
     }
 
+    /// Returns the desired kernel state. Every candidate has the rules of a VIP, so that they are
+    /// in place when it becomes the owner.
     fn kernel(&self, context: &PlanContext<'_>) -> DesiredVips {
         let is_candidate = |address: &IpAddr| self.electors.contains_key(address);
         let ingress = self
@@ -210,7 +244,7 @@ impl VipController {
             .ingress
             .iter()
             .filter(|((address, _), _)| is_candidate(&address.ip()));
-        let mut lan = DesiredVips {
+        let mut desired = DesiredVips {
             is_watched: true,
             closed: self.config.addresses().filter(is_candidate).collect(),
             open: self
@@ -224,68 +258,70 @@ impl VipController {
             egress: self.desired_egress(context),
             ..DesiredVips::default()
         };
-        for (address, (binding, elector)) in self
-            .electors
-            .iter()
-            .filter(|(address, _)| self.config.has(**address))
-        {
-            if elector.is_owner() {
-                lan.owned.insert(
-                    *address,
-                    OwnedVip {
-                        nic: binding.nic,
-                        needs_router: self.needs_router(*address, &lan, context.network),
-                    },
-                );
+
+        for (&address, (binding, elector)) in &self.electors {
+            // Inquiries have electors too.
+            if !self.config.has(address) {
+                continue;
             }
-            lan.forwarding6
-                .extend(address.is_ipv6().then(|| binding.name.clone()));
+            if elector.is_owner() {
+                let owned = OwnedVip {
+                    nic: binding.nic,
+                    needs_router: self.needs_router(address, &desired, context.network),
+                };
+                desired.owned.insert(address, owned);
+            }
+            if address.is_ipv6() {
+                desired.forwarding6.insert(binding.name.clone());
+            }
         }
+
         // Without a backend for a `--local` port, this host and its containers are clients of the
         // owner like any other.
-        let via_owner = lan.ingress.extract_if(.., |port, backends| {
+        let via_owner = desired.ingress.extract_if(.., |port, backends| {
             backends.is_empty()
                 && self.config.ingress[port].is_local
-                && !lan.owned.contains_key(&port.0.ip())
+                && !desired.owned.contains_key(&port.0.ip())
         });
-        lan.via_owner = via_owner.map(|(port, _)| port).collect();
-        if !lan.forwarding6.is_empty() || lan.egress.keys().any(IpAddr::is_ipv6) {
-            lan.forwarding6
+        desired.via_owner = via_owner.map(|(port, _)| port).collect();
+
+        if !desired.forwarding6.is_empty() || desired.egress.keys().any(IpAddr::is_ipv6) {
+            desired
+                .forwarding6
                 .insert(self.settings.kernel.bridge.to_string());
         }
-        if !lan.egress.is_empty() {
+        if !desired.egress.is_empty() {
             let ports = context
                 .others
                 .containers
                 .keys()
-                .flat_map(|end| context.other_ports(Some(end.clone())));
-            lan.other_bridges = ports.map(|port| port.bridge.clone()).collect();
+                .flat_map(|veth| context.other_ports(Some(veth.clone())));
+            desired.other_bridges = ports.map(|port| port.bridge.clone()).collect();
         }
-        lan
+        desired
     }
 
     /// Whether a VIP's traffic is forwarded over sleeve, and would therefore be interrupted if this
     /// router stopped.
-    fn needs_router(&self, address: IpAddr, lan: &DesiredVips, network: &Network) -> bool {
-        let mut ports = lan
-            .ingress
-            .iter()
-            .filter(|((port, _), _)| port.ip() == address);
-        let mut services = self
-            .config
-            .kubernetes
-            .services
-            .iter()
-            .filter(|service| service.address == address);
-        let by_sleeve =
-            |peer: PeerName| network.mesh.reaches(peer) && !network.is_reached_by_kernel(peer);
-        ports.any(|(_, backends)| {
-            !backends.is_empty() && backends.iter().all(|backend| backend.needs_router)
-        }) || self
-            .advertisements
-            .egress_users(address)
-            .any(|(peer, _)| by_sleeve(peer))
-            || services.any(|service| !service.is_local) && self.hosts.any_needs_router()
+    fn needs_router(&self, address: IpAddr, desired: &DesiredVips, network: &Network) -> bool {
+        for ((port, _), backends) in &desired.ingress {
+            if port.ip() == address
+                && !backends.is_empty()
+                && backends.iter().all(|backend| backend.needs_router)
+            {
+                return true;
+            }
+        }
+        for (peer, _) in self.advertisements.egress_users(address) {
+            if network.mesh.reaches(peer) && !network.is_reached_by_kernel(peer) {
+                return true;
+            }
+        }
+
+        // kube-proxy may forward the clients of a service to any host.
+        let mut services = self.config.kubernetes.services.iter();
+        services.any(|service| service.address == address && !service.is_local)
+            && self.hosts.any_needs_router()
     }
 
     /// Whether a local backend's replies return through this host, so that it can see the addresses
@@ -307,7 +343,7 @@ impl VipController {
             .other_ports(backend.key.host_veth(&self.settings))
             .next()
             .is_some();
-        backend.has_gateway || has_other_bridge && allows_asymmetric_path
+        backend.has_gateway || (has_other_bridge && allows_asymmetric_path)
     }
 
     /// Returns the backends of a published port. Those in other sites, and after them those on
@@ -318,97 +354,91 @@ impl VipController {
         to: &Published,
         context: &PlanContext<'_>,
     ) -> Vec<Backend> {
-        let at = |addresses: BTreeSet<IpAddr>| {
-            Some(SocketAddr::new(
-                of_version(published, addresses).next()?,
-                to.port,
-            ))
-        };
-        let local = |one: &Attachment| {
-            Some(Backend {
-                address: at(context.containers.all_addresses(one))?,
-                is_local: true,
-                sees_client: self.sees_client(published, one, context),
-                needs_router: false,
-            })
-        };
-        let mut backends: Vec<Backend> = context
-            .containers
-            .serving(&to.name)
-            .filter_map(local)
-            .collect();
+        let mut backends = Vec::new();
+        for container in context.containers.serving(&to.name) {
+            let addresses = context.containers.all_addresses(container);
+            if let Some(address) = of_version(published, addresses).next() {
+                backends.push(Backend {
+                    address: SocketAddr::new(address, to.port),
+                    is_local: true,
+                    sees_client: self.sees_client(published, container, context),
+                    needs_router: false,
+                });
+            }
+        }
         if to.is_local {
             return backends;
         }
-        let elsewhere = context
+
+        let network = context.network;
+        let remote = context
             .names
             .called_elsewhere(&to.name)
-            .filter(|(_, one)| one.is_backend());
-        let elsewhere = elsewhere
-            .filter(|(_, one)| at(one.named.addresses.iter().copied().collect()).is_some());
-        let rank = |(peer, _): &(PeerName, &Listed)| {
-            (
-                context.network.lacks_datapath(*peer),
-                context.network.is_in_other_site(*peer),
-            )
+            .filter(|(_, replica)| replica.is_backend())
+            .filter_map(|(peer, replica)| Some((peer, backend_address(published, replica)?)));
+        let nearest = if backends.is_empty() {
+            remote
+                .clone()
+                .map(|(peer, _)| Distance::to(peer, network))
+                .min()
+        } else {
+            Some(Distance::THIS_SITE)
         };
-        let here = (!backends.is_empty()).then_some((false, false));
-        let best = here.or_else(|| elsewhere.clone().map(|backend| rank(&backend)).min());
-        for (peer, one) in elsewhere.filter(|backend| Some(rank(backend)) == best) {
-            let needs_router = !context.network.is_reached_by_kernel(peer);
-            backends.extend(
-                at(one.named.addresses.iter().copied().collect()).map(|address| Backend {
-                    address,
+        for (peer, address) in remote {
+            if Some(Distance::to(peer, network)) == nearest {
+                backends.push(Backend {
+                    address: SocketAddr::new(address, to.port),
                     is_local: false,
                     sees_client: false,
-                    needs_router,
-                }),
-            );
+                    needs_router: !network.is_reached_by_kernel(peer),
+                });
+            }
         }
         backends
     }
 
     /// Returns the egress VIPs that this host could own or that its containers use.
     fn desired_egress(&self, context: &PlanContext<'_>) -> BTreeMap<IpAddr, Egress> {
-        let (mut egress, users) = (
-            BTreeMap::new(),
-            self.config.egress_users(context.containers),
-        );
-        let range = self.settings.range.or(context
-            .containers
-            .host()
-            .exposed
-            .first()
-            .map(ipnet::Ipv4Net::trunc));
+        let local_users = self.config.egress_users(context.containers);
+        // Without IPAM, the subnet of the bridge address stands in for the range.
+        let bridge = context.containers.host().exposed.first();
+        let range = self.settings.range.or(bridge.map(ipnet::Ipv4Net::trunc));
         let ranges = self.settings.with_ipv6(range.as_slice());
+
+        let mut egress = BTreeMap::new();
         for address in self.config.egress_addresses() {
-            let (takes_others, users) = (self.electors.contains_key(&address), users.get(&address));
+            let is_candidate = self.electors.contains_key(&address);
+            let users = local_users.get(&address);
+            if !is_candidate && users.is_none() {
+                continue;
+            }
             let range = ranges
                 .iter()
                 .find(|range| range.addr().is_ipv4() == address.is_ipv4())
                 .map(IpNet::trunc);
-            let Some(range) = range.filter(|_| takes_others || users.is_some()) else {
+            let Some(range) = range else {
                 continue;
             };
+
+            // Maps each source address to its container's Weft address.
             let mut clients = BTreeMap::new();
-            for user in self
-                .advertisements
-                .egress_users(address)
-                .filter(|_| takes_others)
-                .flat_map(|(_, users)| users)
-            {
-                clients.extend(range.contains(user).then_some((*user, *user)));
+            if is_candidate {
+                for (_, remote_users) in self.advertisements.egress_users(address) {
+                    let in_range = remote_users.iter().filter(|user| range.contains(*user));
+                    clients.extend(in_range.map(|user| (*user, *user)));
+                }
             }
             for user in users.into_iter().flatten() {
                 let own = addresses_of(address, &[user], context.containers);
                 let others = context
                     .other_ports(user.key.host_veth(&self.settings))
                     .flat_map(|port| port.addresses.iter().copied());
-                clients.extend(
-                    of_version(address, others).filter_map(|other| Some((other, *own.first()?))),
-                );
+                if let Some(&first) = own.first() {
+                    clients.extend(of_version(address, others).map(|other| (other, first)));
+                }
                 clients.extend(own.iter().map(|own| (*own, *own)));
             }
+
             let owner = self.egress_owner(address, context.network);
             egress.insert(
                 address,
@@ -434,15 +464,14 @@ impl VipController {
             .filter(|((vip, _), _)| self.electors.contains_key(&vip.ip()));
         let backends = ports.flat_map(|((vip, _), to)| {
             let replicas = context.names.called_elsewhere(&to.name);
-            replicas.filter_map(|(_, replica)| {
-                of_version(vip.ip(), replica.named.addresses.iter().copied()).min()
-            })
+            replicas.filter_map(|(_, replica)| backend_address(vip.ip(), replica))
         });
         let mut exemptions = Exemptions {
             is_published: !self.config.ingress.is_empty(),
             backends: backends.collect(),
             trusted: Vec::new(),
         };
+
         // This includes `--local` ports, which may still have connections from before they became
         // local.
         for ((published, protocol), to) in &self.config.ingress {

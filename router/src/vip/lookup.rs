@@ -50,15 +50,19 @@ impl VipController {
                 .unwrap_or(network.mesh.own_record())
                 .site
         };
+
+        // As in `desired.rs`, only the nearest backends are used.
         let mut by_rank: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (peer, container) in names.called(&to.name) {
-            let is_eligible = container.is_backend() && (!to.is_local || peer == host);
+            if !container.is_backend() || (to.is_local && peer != host) {
+                continue;
+            }
             let address = container
                 .named
                 .addresses
                 .iter()
                 .find(|own| own.is_ipv4() == vip.is_ipv4());
-            let Some(address) = address.filter(|_| is_eligible) else {
+            let Some(address) = address else {
                 continue;
             };
             let rank = (network.lacks_datapath(peer), site(peer) != site(host));

@@ -38,17 +38,15 @@ impl VipController {
                 "the cluster has {ADDRESS_LIMIT} VIPs already; use more ports on an existing VIP"
             ));
         }
-        if self
-            .settings
-            .with_ipv6(self.settings.range.as_slice())
-            .iter()
-            .any(|range| range.contains(&address))
-        {
+        let ranges = self.settings.with_ipv6(self.settings.range.as_slice());
+        if ranges.iter().any(|range| range.contains(&address)) {
             return reject(
                 "it is in the range of containers; specify an unused address in the hosts' LAN"
                     .to_owned(),
             );
         }
+
+        // The call is retried until the hosts in the LAN have probed the address.
         self.inquire(address, now);
         if let Some(mac) = self.advertisements.foreign_owner(address) {
             return reject(format!(
@@ -64,11 +62,10 @@ impl VipController {
         if states.contains(&&CandidateState::Silent) {
             return Ok(());
         }
-        if now < since + INQUIRY_TIMEOUT
-            || states
-                .iter()
-                .any(|state| !matches!(state, CandidateState::Ineligible(_)))
-        {
+        let has_candidate = states
+            .iter()
+            .any(|state| !matches!(state, CandidateState::Ineligible(_)));
+        if has_candidate || now < since + INQUIRY_TIMEOUT {
             return Err(Failure::NotYet(format!(
                 "the hosts in the LAN of {address} have not finished probing it"
             )));
@@ -97,13 +94,13 @@ impl VipController {
         reasons.join("; ")
     }
 
-    fn host(&self, address: IpAddr, network: &Network) -> Option<String> {
+    fn owner_nickname(&self, address: IpAddr, network: &Network) -> Option<String> {
         self.advertisements
             .owner(address, network)
             .map(|peer| network.nickname(peer))
     }
 
-    fn peer(&self, address: IpAddr, network: &Network) -> Option<String> {
+    fn owner_peer_name(&self, address: IpAddr, network: &Network) -> Option<String> {
         self.advertisements
             .owner(address, network)
             .map(|peer| peer.to_string())
@@ -116,7 +113,7 @@ impl VipController {
         to: String,
         network: &Network,
     ) -> Published {
-        let host = self.host(port.ip(), network);
+        let host = self.owner_nickname(port.ip(), network);
         Published {
             address: port.ip(),
             port: port.port(),
@@ -126,26 +123,17 @@ impl VipController {
             serving: None,
             out_of_rotation: Vec::new(),
             host,
-            peer: self.peer(port.ip(), network),
+            peer: self.owner_peer_name(port.ip(), network),
         }
     }
 
     /// Returns the ports of `weft publish`, each with its entry.
     fn ingress(&self, network: &Network) -> impl Iterator<Item = (Published, &entries::Published)> {
         self.config.ingress.iter().map(|((port, protocol), to)| {
-            let line = self.port_line(
-                *port,
-                protocol.name(),
-                format!("{}:{}", to.name, to.port),
-                network,
-            );
-            (
-                Published {
-                    is_local: to.is_local,
-                    ..line
-                },
-                to,
-            )
+            let target = format!("{}:{}", to.name, to.port);
+            let mut line = self.port_line(*port, protocol.name(), target, network);
+            line.is_local = to.is_local;
+            (line, to)
         })
     }
 
@@ -167,14 +155,10 @@ impl VipController {
         });
         let mut lines: Vec<Published> = lines.collect();
         for service in &self.config.kubernetes.services {
-            lines.extend(service.ports.iter().map(|(port, protocol)| {
-                self.port_line(
-                    (service.address, *port).into(),
-                    protocol,
-                    service.name.clone(),
-                    network,
-                )
-            }));
+            for (port, protocol) in &service.ports {
+                let port = SocketAddr::new(service.address, *port);
+                lines.push(self.port_line(port, protocol, service.name.clone(), network));
+            }
         }
         lines
     }
@@ -190,37 +174,36 @@ impl VipController {
         all.map(|(name, address)| Egress {
             name,
             address,
-            host: self.host(address, network),
-            peer: self.peer(address, network),
+            host: self.owner_nickname(address, network),
+            peer: self.owner_peer_name(address, network),
         })
         .collect()
     }
 
     /// Checks that each VIP has an owner, and that each published port has a backend.
     pub(crate) fn findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
-        let mut lines = Vec::new();
         // Until the peers' records have arrived, owners and backends only seem to be missing.
-        if !context.network.is_catching_up() {
-            lines.extend(
-                self.config
-                    .addresses()
-                    .map(|address| self.address_line(address, context.network)),
-            );
-            let served: BTreeSet<(IpAddr, &String)> = self
-                .config
-                .ingress
-                .iter()
-                .map(|((port, _), to)| (port.ip(), &to.name))
-                .collect();
-            let problems = served
-                .into_iter()
-                .filter_map(|(vip, name)| context.without_backend(vip, name));
-            lines.extend(problems.map(Finding::from));
-            let local = self.local_backends().into_iter();
-            let problems = local.filter_map(|(vip, name)| self.local_problem(vip, name, context));
-            lines.extend(problems.map(Finding::from));
+        if context.network.is_catching_up() {
+            return Vec::new();
         }
-        lines
+
+        let mut findings = Vec::new();
+        for vip in self.config.addresses() {
+            findings.push(self.owner_finding(vip, context.network));
+        }
+        let served: BTreeSet<(IpAddr, &String)> = self
+            .config
+            .ingress
+            .iter()
+            .map(|((port, _), to)| (port.ip(), &to.name))
+            .collect();
+        for (vip, name) in served {
+            findings.extend(context.without_backend(vip, name).map(Finding::from));
+        }
+        for (vip, name) in self.local_backends() {
+            findings.extend(self.local_problem(vip, name, context).map(Finding::from));
+        }
+        findings
     }
 
     /// Returns the VIPs that have a `--local` port, with the names of its backends.
@@ -313,12 +296,13 @@ impl VipController {
         name: &str,
         context: &PlanContext<'_>,
     ) -> Option<Problem> {
-        let mut here = context
-            .containers
-            .serving(name)
-            .filter(|_| self.electors.contains_key(&vip));
-        let blind = here.find(|one| !self.sees_client(vip, one, context))?;
-        let remedy = if !blind.is_docker() {
+        if !self.electors.contains_key(&vip) {
+            return None;
+        }
+        let mut backends = context.containers.serving(name);
+        let affected = backends.find(|backend| !self.sees_client(vip, backend, context))?;
+
+        let remedy = if !affected.is_docker() {
             "give it a default route through this host, as `weft expose` does"
         } else if vip.is_ipv4() {
             "set net.ipv4.conf.all.rp_filter and net.ipv4.conf.default.rp_filter to 2, and use no \
@@ -333,8 +317,9 @@ impl VipController {
         Some(Problem::warning(Code::VipHidesClient, vip, text, remedy))
     }
 
-    fn address_line(&self, address: IpAddr, network: &Network) -> Finding {
-        if let Some(host) = self.host(address, network) {
+    /// Names the owner of a VIP, or says why it has none.
+    fn owner_finding(&self, address: IpAddr, network: &Network) -> Finding {
+        if let Some(host) = self.owner_nickname(address, network) {
             return Finding::passed("vip", format!("{address} is on {host}"));
         }
         if let Some(mac) = self.advertisements.foreign_owner(address) {
@@ -355,6 +340,7 @@ impl VipController {
                           LAN reach each other";
             return Finding::warning(Code::VipWithoutOwner, address, text, remedy);
         }
+
         let text = format!(
             "no host can own {address}: {}",
             self.obstacles(address, network)
@@ -417,20 +403,16 @@ impl PlanContext<'_> {
         if self.count_backends(vip, name) > 0 {
             return None;
         }
-        let lost = self
+        let lost: BTreeSet<String> = self
             .names
             .called_elsewhere(name)
-            .filter(|(peer, _)| self.network.is_lost(*peer));
-        let lost = Vec::from_iter(
-            lost.map(|(peer, _)| self.network.nickname(peer))
-                .collect::<BTreeSet<_>>(),
-        );
+            .filter(|(peer, _)| self.network.is_lost(*peer))
+            .map(|(peer, _)| self.network.nickname(peer))
+            .collect();
         let (reason, remedy) = if !lost.is_empty() {
+            let hosts = Vec::from_iter(lost).join(" and ");
             (
-                format!(
-                    "{name} runs on {}, which this host cannot reach",
-                    lost.join(" and ")
-                ),
+                format!("{name} runs on {hosts}, which this host cannot reach"),
                 format!(
                     "restore the connection, or start a container called {name} on another host"
                 ),

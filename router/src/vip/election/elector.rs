@@ -32,11 +32,11 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of consecutive claims that a rival may answer before the owner gives up the VIP. Such
 /// a rival is assumed to have no running router, so it would never yield.
 const RIVALRY_LIMIT: u32 = 3;
-/// The lowest election terms. `FOUND`: the VIP was already on the NIC at startup. `ALONE`: it was
-/// taken while there were no other candidates. `WITNESSED` and above: it is held with other
-/// candidates present.
+/// The term of an owner that found the VIP on its NIC at startup, or that is no longer stranded.
 const FOUND: u32 = 1;
+/// The term of an owner that took the VIP while there were no other candidates.
 const ALONE: u32 = 2;
+/// The lowest term of an owner that has other candidates beside it.
 const WITNESSED: u32 = 3;
 /// The term of an owner that reaches no backend. It travels in claims on the LAN, so it needs no
 /// gossip.
@@ -60,6 +60,7 @@ pub struct Elector {
     may_own: bool,
     /// Whether this host reaches a backend or a user of the VIP.
     can_serve: bool,
+    /// The highest term seen so far. It starts at `ALONE`, so the next one is `WITNESSED`.
     highest_term: u32,
     role: Role,
 }
@@ -92,9 +93,9 @@ struct Ownership {
     /// When the last claim was sent; `None` before the first.
     claimed: Option<Instant>,
     announces_until: Instant,
-    /// `has_rival`: another NIC has answered for the VIP since our last claim. `rivalry`: how many
-    /// claims in a row before that were also contested.
+    /// Whether another NIC has answered for the VIP since our last claim.
     has_rival: bool,
+    /// How many claims in a row before that one were contested.
     rivalry: u32,
 }
 
@@ -121,15 +122,14 @@ impl Role {
 }
 
 impl Standby {
-    /// Returns the number of unanswered probes after which this candidate is `Silent`, and the
-    /// timeout of each probe.
-    fn probe_limits(&self) -> (u32, Duration) {
-        let factor = if self.heard.is_some() { 1 } else { 2 };
-        (factor * PROBES, factor * PROBE_TIMEOUT)
+    /// Returns the multiplier for [`PROBES`] and [`PROBE_TIMEOUT`].
+    fn probe_factor(&self) -> u32 {
+        if self.heard.is_some() { 1 } else { 2 }
     }
 
     fn is_silent(&self) -> bool {
-        self.probes > self.probe_limits().0
+        // A probe has timed out only when the next one is sent.
+        self.probes > self.probe_factor() * PROBES
     }
 }
 
@@ -185,7 +185,8 @@ impl Elector {
         if let Some(owner) = quorum.owner {
             self.handle_rival(owner.term, owner.mac);
         }
-        (self.quorum, self.may_own) = (quorum, may_own);
+        self.quorum = quorum;
+        self.may_own = may_own;
         self.note_entitlement(now);
     }
 
@@ -193,11 +194,13 @@ impl Elector {
     /// that does takes it.
     pub fn set_can_serve(&mut self, can_serve: bool, now: Instant) {
         self.can_serve = can_serve;
-        if let Role::Owner(ownership) = &mut self.role
-            && can_serve == (ownership.term == STRANDED)
-        {
-            ownership.term = if can_serve { FOUND } else { STRANDED };
-            ownership.claimed = None;
+        if let Role::Owner(ownership) = &mut self.role {
+            let could_serve = ownership.term != STRANDED;
+            if can_serve != could_serve {
+                ownership.term = if can_serve { FOUND } else { STRANDED };
+                // Send a claim with the new term at once.
+                ownership.claimed = None;
+            }
         }
         self.note_entitlement(now);
     }
@@ -214,10 +217,13 @@ impl Elector {
                 if term.is_some() || standby.heard != Some(mac) {
                     standby.is_owner_stranded = term == Some(STRANDED);
                 }
-                (standby.heard, standby.probes, standby.last) = (Some(mac), 0, Some(now))
+                standby.heard = Some(mac);
+                standby.probes = 0;
+                standby.last = Some(now);
             }
             Role::Owner(ownership) => {
-                (ownership.has_rival, ownership.announces_until) = (true, now + ANNOUNCE_TIME)
+                ownership.has_rival = true;
+                ownership.announces_until = now + ANNOUNCE_TIME;
             }
         }
         self.note_entitlement(now);
@@ -226,7 +232,8 @@ impl Elector {
     /// Handles a rival owner. The one with the lower term yields, and the MAC address breaks ties.
     fn handle_rival(&mut self, term: u32, mac: MacAddr) {
         self.highest_term = self.highest_term.max(term);
-        if matches!(&self.role, Role::Owner(ownership) if (ownership.term, self.mac) < (term, mac))
+        if let Role::Owner(ownership) = &self.role
+            && (ownership.term, self.mac) < (term, mac)
         {
             self.role = Role::standby();
         }
@@ -235,28 +242,35 @@ impl Elector {
     /// Returns how long this candidate waits before taking over the VIP; `None` if it may not take
     /// over.
     fn entitlement(&self) -> Option<Duration> {
-        let (Role::Standby(standby), true) = (&self.role, self.may_own) else {
+        let Role::Standby(standby) = &self.role else {
             return None;
         };
+        if !self.may_own {
+            return None;
+        }
+
         let owner = self.quorum.owner.map(|owner| owner.mac);
         if !standby.is_silent() {
+            // The owner answers, so the VIP moves only to a host that serves it better.
             if standby.is_owner_stranded && self.can_serve {
                 return Some(HANDOVER_DELAY + self.quorum.delay);
             }
             return (self.quorum.is_preferred && standby.heard == owner).then_some(HANDOVER_DELAY);
         }
+
         // A host that has never received a reply from the advertised owner may itself be cut off
         // from the LAN, so it must not take over.
-        let has_missed = owner.is_none() || standby.heard.is_some();
+        let is_on_lan = owner.is_none() || standby.heard.is_some();
         let is_new = standby.heard.is_none() && self.quorum.size > 0;
         let delay = if is_new {
             FIRST_DELAY + self.quorum.delay
         } else {
             self.quorum.delay
         };
-        (has_missed && self.quorum.is_mostly_silent()).then_some(delay)
+        (is_on_lan && self.quorum.is_mostly_silent()).then_some(delay)
     }
 
+    /// Starts the wait for a takeover when it becomes allowed, and cancels it when it no longer is.
     fn note_entitlement(&mut self, now: Instant) {
         let is_entitled = self.entitlement().is_some();
         if let Role::Standby(standby) = &mut self.role {
@@ -277,22 +291,19 @@ impl Elector {
         match &self.role {
             Role::Owner(ownership) => {
                 let claimed = ownership.claimed?;
-                let is_announcing = claimed < ownership.announces_until;
-                Some(
-                    claimed
-                        + if is_announcing {
-                            ANNOUNCE_INTERVAL
-                        } else {
-                            CLAIM_INTERVAL
-                        },
-                )
+                let interval = if claimed < ownership.announces_until {
+                    ANNOUNCE_INTERVAL
+                } else {
+                    CLAIM_INTERVAL
+                };
+                Some(claimed + interval)
             }
             Role::Standby(standby) => {
                 let pause = match standby.probes {
                     0 if self.quorum.is_successor || self.quorum.silent > 0 => SHORT_QUIET,
                     0 => LONG_QUIET,
                     _ if standby.is_silent() => SILENT_INTERVAL,
-                    _ => standby.probe_limits().1,
+                    _ => standby.probe_factor() * PROBE_TIMEOUT,
                 };
                 Some(standby.last? + pause)
             }
@@ -318,11 +329,11 @@ impl Elector {
                 };
                 self.role = Role::owner(if self.can_serve { term } else { STRANDED }, now);
             }
-            actions.extend(if self.is_owner() {
-                self.claim(now)
+            if self.is_owner() {
+                self.claim(&mut actions, now);
             } else {
-                self.probe(now)
-            });
+                self.probe(&mut actions, now);
+            }
             self.note_entitlement(now);
         }
         actions
@@ -334,26 +345,34 @@ impl Elector {
     }
 
     /// Probes the VIP: first by unicast to the last known owner, then by broadcast.
-    fn probe(&mut self, now: Instant) -> Vec<Action> {
+    fn probe(&mut self, actions: &mut Vec<Action>, now: Instant) {
         let Role::Standby(standby) = &mut self.role else {
-            return Vec::new();
+            return;
         };
-        (standby.probes, standby.last) = (standby.probes.saturating_add(1), Some(now));
-        let probe = Action::Send(Message::Request(
-            standby.heard.filter(|_| standby.probes == 1),
-        ));
-        let missed = self.quorum.owner.filter(|_| standby.probes == 2);
-        [probe]
-            .into_iter()
-            .chain(missed.map(|owner| Action::Verify(owner.peer)))
-            .collect()
+        standby.probes = standby.probes.saturating_add(1);
+        standby.last = Some(now);
+
+        let unicast = if standby.probes == 1 {
+            standby.heard
+        } else {
+            None
+        };
+        actions.push(Action::Send(Message::Request(unicast)));
+
+        // The first probe is lost. A reachable owner counts against a takeover, so the mesh should
+        // find out soon whether it is gone.
+        if standby.probes == 2
+            && let Some(owner) = self.quorum.owner
+        {
+            actions.push(Action::Verify(owner.peer));
+        }
     }
 
     /// Sends a claim to detect rival owners. The VIP is announced only while there is no rival, so
     /// that clients do not flap between two hosts.
-    fn claim(&mut self, now: Instant) -> Vec<Action> {
+    fn claim(&mut self, actions: &mut Vec<Action>, now: Instant) {
         let Role::Owner(ownership) = &mut self.role else {
-            return Vec::new();
+            return;
         };
         ownership.rivalry = if std::mem::take(&mut ownership.has_rival) {
             ownership.rivalry + 1
@@ -363,18 +382,20 @@ impl Elector {
         ownership.claimed = Some(now);
         if ownership.rivalry >= RIVALRY_LIMIT {
             self.role = Role::standby();
-            return Vec::new();
+            return;
         }
+
+        // Once another candidate has confirmed an uncontested owner, its term is raised, so that it
+        // wins against a host that takes the VIP alone during a partition.
         let is_calm = ownership.announces_until <= now;
         if is_calm && self.can_serve && ownership.term < WITNESSED && self.quorum.has_witness {
             self.highest_term = self.highest_term.saturating_add(1);
             ownership.term = self.highest_term;
         }
-        let announcement = (!is_calm && ownership.rivalry == 0).then_some(Message::Announcement);
-        announcement
-            .into_iter()
-            .chain([Message::Claim(ownership.term)])
-            .map(Action::Send)
-            .collect()
+
+        if !is_calm && ownership.rivalry == 0 {
+            actions.push(Action::Send(Message::Announcement));
+        }
+        actions.push(Action::Send(Message::Claim(ownership.term)));
     }
 }

@@ -48,17 +48,20 @@ pub(super) struct Owner {
 /// A candidate's place in line for one VIP; the highest comes first. A local backend counts most. A
 /// hash breaks ties, which spreads the VIPs over the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rank(bool, u64);
+pub struct Rank {
+    has_container: bool,
+    hash: u64,
+}
 
 impl Rank {
     /// Ranks a candidate. The result does not depend on its election state.
     #[must_use]
     pub fn of(address: IpAddr, candidate: &Candidate) -> Self {
         let digest = Blake2s256::digest(format!("{address} {}", candidate.mac));
-        Self(
-            candidate.has_container,
-            u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes")),
-        )
+        Self {
+            has_container: candidate.has_container,
+            hash: u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes")),
+        }
     }
 }
 
@@ -72,11 +75,12 @@ impl Quorum {
     ) -> Self {
         let own_rank = Rank::of(address, own);
         let mut quorum = Self::default();
+        // The number of standby candidates that are in line before this one.
         let mut before = 0;
-        for (peer, other, rank) in others
-            .into_iter()
-            .filter(|(_, other, _)| other.is_eligible())
-        {
+        for (peer, other, rank) in others {
+            if !other.is_eligible() {
+                continue;
+            }
             quorum.size += 1;
             quorum.silent += usize::from(other.state == CandidateState::Silent);
             quorum.has_witness |= other.heard() == Some(own.mac);
@@ -92,6 +96,7 @@ impl Quorum {
                 before += 1;
             }
         }
+
         Self {
             is_successor: before < SUCCESSORS,
             delay: (0..before.min(MAX_RANK)).map(|_| RANK_DELAY).sum(),

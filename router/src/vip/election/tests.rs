@@ -375,7 +375,10 @@ proptest! {
     #[test]
     fn whatever_is_cut_no_part_of_the_lan_has_two_owners_after_two_seconds(
         size in 2_usize..6,
-        cuts in prop::collection::vec((0_usize..6, 0_usize..2, 0_usize..2, any::<bool>(), 0_u64..4000), 1..12),
+        cuts in prop::collection::vec(
+            (0_usize..6, 0_usize..2, 0_usize..2, any::<bool>(), 0_u64..4000),
+            1..12,
+        ),
     ) {
         let mut world = World::new(size);
         for (host, lan, mesh, restarts, milliseconds) in cuts {
@@ -384,7 +387,8 @@ proptest! {
                 world.start(host % size);
             }
             world.run(Duration::from_millis(milliseconds));
-            let parts: BTreeSet<usize> = world.owners().iter().map(|host| world.hosts[*host].lan).collect();
+            let parts: BTreeSet<usize> =
+                world.owners().iter().map(|host| world.hosts[*host].lan).collect();
             prop_assert!(milliseconds < 2000 || parts.len() == world.owners().len());
         }
         world.heal();
