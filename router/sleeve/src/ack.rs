@@ -11,7 +11,7 @@ use std::{
 };
 
 /// The minimum number of datagrams between two acks of the same heartbeat.
-const AFTER: u32 = 32;
+const MIN_DATAGRAMS: u32 = 32;
 /// The minimum time between two acks of the same heartbeat.
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -54,10 +54,11 @@ impl LastHeartbeat {
     /// again.
     pub(crate) fn repeat(&mut self, arrival: &Arrival, now: Instant) -> Option<Heartbeat> {
         self.datagrams += u32::from(self.arrival == *arrival);
-        if self.datagrams < AFTER || now < self.acked_at + INTERVAL {
+        if self.datagrams < MIN_DATAGRAMS || now < self.acked_at + INTERVAL {
             return None;
         }
-        (self.datagrams, self.acked_at) = (0, now);
+        self.datagrams = 0;
+        self.acked_at = now;
         Some(self.heartbeat)
     }
 }

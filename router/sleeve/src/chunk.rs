@@ -34,8 +34,18 @@ pub const VNET_HEADER: usize = 10;
 /// `VIRTIO_NET_HDR_F_NEEDS_CSUM`: the transport checksum is partial and must still be completed.
 pub const NEEDS_CHECKSUM: u8 = 1;
 
+/// The flags of a frame chunk, in the low nibble of its first byte.
 const FRAGMENT: u8 = 1;
 const VNET: u8 = 2;
+/// The kinds of chunk, in the high nibble of the first byte.
+const PADDING: u8 = 0;
+const HEARTBEAT: u8 = 1;
+const HEARTBEAT_ACK: u8 = 2;
+const MTU_PROBE: u8 = 3;
+const MTU_ACK: u8 = 4;
+const FRAME: u8 = 5;
+const LANE_PROBE: u8 = 6;
+const LANE_ACK: u8 = 7;
 /// The lowest kind of an extension chunk.
 const EXTENSION: u8 = 8;
 /// The first byte of [`Control::Share`].
@@ -127,7 +137,7 @@ impl VnetHeader {
 
 /// Converts a virtio-net header between host and network byte order. The header is two `u8` and
 /// four `u16` fields.
-fn reorder(mut header: [u8; VNET_HEADER]) -> [u8; VNET_HEADER] {
+fn convert_byte_order(mut header: [u8; VNET_HEADER]) -> [u8; VNET_HEADER] {
     for number in header[2..].as_chunks_mut().0 {
         *number = u16::from_ne_bytes(*number).to_be_bytes();
     }
@@ -144,9 +154,9 @@ impl FrameHeader {
 
     /// Appends the header and the frame data to a datagram under construction.
     pub fn write(&self, bytes: &[u8], out: &mut Vec<u8>) {
-        let flags = if self.fragment.is_some() { FRAGMENT } else { 0 }
-            | if self.vnet.is_some() { VNET } else { 0 };
-        out.push(5 << 4 | flags);
+        let fragment_flag = if self.fragment.is_some() { FRAGMENT } else { 0 };
+        let vnet_flag = if self.vnet.is_some() { VNET } else { 0 };
+        out.push(FRAME << 4 | fragment_flag | vnet_flag);
         out.extend(u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_be_bytes());
         if let Some(fragment) = self.fragment {
             out.extend(fragment.id.to_be_bytes());
@@ -154,7 +164,7 @@ impl FrameHeader {
             out.extend_from_slice(&fragment.offset.to_be_bytes()[1..]);
         }
         if let Some(vnet) = self.vnet {
-            out.extend(reorder(vnet.0));
+            out.extend(convert_byte_order(vnet.0));
         }
         out.extend_from_slice(bytes);
     }
@@ -174,12 +184,12 @@ impl Control {
     /// Appends the control chunk to a datagram under construction.
     pub fn write(self, out: &mut Vec<u8>) {
         match self {
-            Self::Heartbeat(heartbeat) => heartbeat.write(1, out),
-            Self::HeartbeatAck(heartbeat) => heartbeat.write(2, out),
-            Self::MtuProbe(probe) => probe.write(3, out),
-            Self::MtuAck(probe) => probe.write(4, out),
-            Self::LaneProbe(lane) => out.extend([6 << 4, lane]),
-            Self::LaneAck(lane) => out.extend([7 << 4, lane]),
+            Self::Heartbeat(heartbeat) => heartbeat.write(HEARTBEAT, out),
+            Self::HeartbeatAck(heartbeat) => heartbeat.write(HEARTBEAT_ACK, out),
+            Self::MtuProbe(probe) => probe.write(MTU_PROBE, out),
+            Self::MtuAck(probe) => probe.write(MTU_ACK, out),
+            Self::LaneProbe(lane) => out.extend([LANE_PROBE << 4, lane]),
+            Self::LaneAck(lane) => out.extend([LANE_ACK << 4, lane]),
             Self::Share(thousandths) => {
                 out.extend([SHARE, 0, 2]);
                 out.extend(thousandths.to_be_bytes());
@@ -230,12 +240,12 @@ impl<'a> Chunks<'a> {
 
     fn control(&mut self, kind: u8) -> Result<Control, RejectReason> {
         Ok(match kind {
-            1 => Control::Heartbeat(self.heartbeat()?),
-            2 => Control::HeartbeatAck(self.heartbeat()?),
-            3 => Control::MtuProbe(self.mtu_probe()?),
-            4 => Control::MtuAck(self.mtu_probe()?),
-            6 => Control::LaneProbe(u8::from_be_bytes(self.take()?)),
-            7 => Control::LaneAck(u8::from_be_bytes(self.take()?)),
+            HEARTBEAT => Control::Heartbeat(self.heartbeat()?),
+            HEARTBEAT_ACK => Control::HeartbeatAck(self.heartbeat()?),
+            MTU_PROBE => Control::MtuProbe(self.mtu_probe()?),
+            MTU_ACK => Control::MtuAck(self.mtu_probe()?),
+            LANE_PROBE => Control::LaneProbe(u8::from_be_bytes(self.take()?)),
+            LANE_ACK => Control::LaneAck(u8::from_be_bytes(self.take()?)),
             _ => return Err(RejectReason::Malformed),
         })
     }
@@ -274,7 +284,7 @@ impl<'a> Chunks<'a> {
             None
         };
         let vnet = if flags & VNET != 0 {
-            Some(VnetHeader(reorder(self.take()?)))
+            Some(VnetHeader(convert_byte_order(self.take()?)))
         } else {
             None
         };
@@ -303,8 +313,8 @@ impl<'a> Iterator for Chunks<'a> {
         loop {
             let [first] = self.take().ok()?;
             let chunk = match first >> 4 {
-                0 => return None,
-                5 => self.frame(first & 0x0f),
+                PADDING => return None,
+                FRAME => self.frame(first & 0x0f),
                 EXTENSION.. => match self.extension(first) {
                     Ok(None) => continue,
                     Ok(Some(control)) => Ok(Chunk::Control(control)),
@@ -312,7 +322,11 @@ impl<'a> Iterator for Chunks<'a> {
                 },
                 kind => self.control(kind).map(Chunk::Control),
             };
-            return Some(chunk.inspect_err(|_| self.0 = &[]));
+            if chunk.is_err() {
+                // The start of the next chunk is unknown.
+                self.0 = &[];
+            }
+            return Some(chunk);
         }
     }
 }
@@ -326,12 +340,17 @@ mod tests {
     proptest! {
         #[test]
         fn chunks_survive_the_wire(
-            fragment in proptest::option::of((any::<u32>(), 0_u32..50_000)), vnet in proptest::option::of(any::<[u8; 10]>()),
-            bytes in proptest::collection::vec(any::<u8>(), 1..100), path: u8, number: u32, size: u16,
+            fragment in proptest::option::of((any::<u32>(), 0_u32..50_000)),
+            vnet in proptest::option::of(any::<[u8; 10]>()),
+            bytes in proptest::collection::vec(any::<u8>(), 1..100),
+            path: u8,
+            number: u32,
+            size: u16,
         ) {
             let fragment = fragment.map(|(id, offset)| Fragment { id, offset, total: 65_000 });
             let head = FrameHeader { fragment, vnet: vnet.map(VnetHeader) };
-            let (beat, probe) = (Heartbeat { path, sequence: number }, MtuProbe { path, round: number, size });
+            let beat = Heartbeat { path, sequence: number };
+            let probe = MtuProbe { path, round: number, size };
             let chunks = [
                 Chunk::Frame(head, &bytes),
                 Chunk::Control(Control::Heartbeat(beat)),
@@ -354,7 +373,9 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic_the_reader_and_it_ends(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn no_bytes_panic_the_reader_and_it_ends(
+            bytes in proptest::collection::vec(any::<u8>(), 0..300),
+        ) {
             prop_assert!(Chunks::new(&bytes).count() <= bytes.len());
         }
     }

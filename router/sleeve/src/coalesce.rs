@@ -38,23 +38,20 @@ pub(crate) fn coalesce(frames: &[OwnedFrame], out: &mut Vec<u8>) -> Option<(usiz
     if count < 2 {
         return None;
     }
+
     out.clear();
     out.extend_from_slice(&first[..headers]);
-    frames[..count]
-        .iter()
-        .for_each(|(frame, _)| out.extend_from_slice(&frame[headers..]));
+    for (frame, _) in &frames[..count] {
+        out.extend_from_slice(&frame[headers..]);
+    }
     set_lengths(out, &ip)?;
-    let (header_length, segment_size) = (headers.try_into().ok()?, size.try_into().ok()?);
-    Some((
-        count,
-        Offload {
-            segmentation: segment::UDP,
-            header_length,
-            segment_size,
-            ..(*vnet).into()
-        }
-        .into(),
-    ))
+    let offload = Offload {
+        segmentation: segment::UDP,
+        header_length: headers.try_into().ok()?,
+        segment_size: size.try_into().ok()?,
+        ..(*vnet).into()
+    };
+    Some((count, offload.into()))
 }
 
 /// Whether the frame is one whole, untagged unicast UDP datagram with an offloaded checksum. A
@@ -64,9 +61,11 @@ fn can_start_run(frame: &[u8], ip: &IpHeader<'_>, offload: Offload) -> bool {
         get(frame, field).is_ok_and(|length| start + usize::from(length) == frame.len())
     };
     let (length_field, counted_from) = ip_length(ip);
+    // The Ethernet and IP headers, without a VLAN tag or IP options.
+    let plain_headers = if ip.is_ipv6 { 14 + 40 } else { 14 + 20 };
     ip.protocol == UDP
         && ip.fragment.is_none()
-        && ip.transport == if ip.is_ipv6 { 54 } else { 34 }
+        && ip.transport == plain_headers
         && frame[0] & 1 == 0
         && frame.len() > ip.transport + UDP_HEADER
         && is_length_from(length_field, counted_from)
@@ -86,8 +85,11 @@ fn is_segment(frame: &[u8], number: u16, first: &[u8], ip: &IpHeader<'_>) -> boo
     if ip.is_ipv6 {
         return same(0..headers);
     }
-    let (id, flags, checksum) = (ip.network + 4, ip.network + 6, ip.network + 10);
+    let id = ip.network + 4;
+    let flags = ip.network + 6;
+    let checksum = ip.network + 10;
     let has_next_id = || get(frame, id) == get(first, id).map(|id| id.wrapping_add(number));
+    // Segmentation writes a new header checksum, so a frame with a bad one must not join the run.
     same(0..id)
         && same(flags..checksum)
         && same(checksum + 2..headers)
@@ -108,29 +110,19 @@ fn ip_length(ip: &IpHeader<'_>) -> (usize, usize) {
 /// sum.
 fn set_lengths(frame: &mut [u8], ip: &IpHeader<'_>) -> Option<()> {
     let (length_field, counted_from) = ip_length(ip);
-    put(
-        frame,
-        length_field,
-        (frame.len() - counted_from).try_into().ok()?,
-    )
-    .ok()?;
+    let packet_length = u16::try_from(frame.len() - counted_from).ok()?;
+    put(frame, length_field, packet_length).ok()?;
     if !ip.is_ipv6 {
-        put(frame, ip.network + 10, 0).ok()?;
-        put(
-            frame,
-            ip.network + 10,
-            !fold(add(0, &frame[ip.network..ip.transport])),
-        )
-        .ok()?;
+        let checksum_field = ip.network + 10;
+        put(frame, checksum_field, 0).ok()?;
+        let checksum = !fold(add(0, &frame[ip.network..ip.transport]));
+        put(frame, checksum_field, checksum).ok()?;
     }
-    let length = u16::try_from(frame.len() - ip.transport).ok()?;
-    put(frame, ip.transport + 4, length).ok()?;
-    put(
-        frame,
-        ip.transport + 6,
-        fold(add(u64::from(UDP) + u64::from(length), ip.addresses)),
-    )
-    .ok()
+
+    let udp_length = u16::try_from(frame.len() - ip.transport).ok()?;
+    put(frame, ip.transport + 4, udp_length).ok()?;
+    let pseudo_header = fold(add(u64::from(UDP) + u64::from(udp_length), ip.addresses));
+    put(frame, ip.transport + 6, pseudo_header).ok()
 }
 
 #[cfg(test)]
@@ -189,7 +181,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_difference_in_the_headers_ends_a_run(ipv6: bool, at: prop::sample::Index, bit in 0..8, which in 0..5_usize) {
+        fn any_difference_in_the_headers_ends_a_run(
+            ipv6: bool,
+            at: prop::sample::Index,
+            bit in 0..8,
+            which in 0..5_usize,
+        ) {
             let mut frames = vec![datagram(ipv6, 1, b"data"); 5];
             let headers = frames[0].0.len() - 4;
             frames[which].0[at.index(headers)] ^= 1_u8 << bit;

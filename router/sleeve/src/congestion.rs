@@ -73,14 +73,18 @@ impl Detector {
         let first = &samples[start];
         let last = samples.last()?;
         let sent = last.sent - first.sent;
+
         // While the queue grows, the link takes longer for these bytes than the gateway did.
         let rate = Rate::of(sent, last.at - first.at + last.growth_since(first)?)?;
+        // The baseline for the RTT is the last interval with less than half of that rate.
         let is_quiet = |pair: &&[Sample]| {
             pair[1]
                 .rate_since(&pair[0])
                 .is_none_or(|then| then.bytes_per_second() < rate.bytes_per_second() / 2)
         };
         let quiet = &samples[..=start].windows(2).rfind(is_quiet)?[1];
+
+        // `None` sorts first, so every loaded sample must share a link with the baseline.
         let delay = samples[start..]
             .iter()
             .map(|loaded| loaded.growth_since(quiet))

@@ -6,7 +6,7 @@
 //!  1 handle_captured    frame from the bridge                5 Opener::open       decrypt
 //!  2 forward            look up the peer                     6 Session::receive   replay check
 //!  3 Session::send      fragment and pack                    7 Reassembler::add   reassemble
-//!  4 Transmit::seal     encrypt                              8 deliver            frame for the bridge
+//!  4 Transmit::seal     encrypt                              8 deliver            to the bridge
 //!        │                                                         │
 //!        ╰─▶ Outputs::transmits ─▶ network, optional relays ─▶     ╰─▶ Outputs::frames ─▶ bridge
 //! ```
@@ -146,10 +146,9 @@ impl Dataplane {
     #[must_use]
     pub fn with_flow_seed(mut self, seed: u64) -> Self {
         self.batch.flows = FlowHasher::new(seed);
-        self.links
-            .shapers
-            .iter_mut()
-            .for_each(|shaper| shaper.set_seed(seed));
+        for shaper in &mut self.links.shapers {
+            shaper.set_seed(seed);
+        }
         self.links.downlinks.seed = seed;
         self
     }
@@ -158,12 +157,12 @@ impl Dataplane {
     /// the outputs of earlier batches; their buffers are recycled, leaving it empty.
     pub fn begin_batch(&mut self, thread: u8, done: &mut Outputs) {
         self.batch.thread = thread;
-        done.frames
-            .drain(..)
-            .for_each(|(frame, _)| self.batch.frame_pool.recycle(frame));
-        done.transmits
-            .drain(..)
-            .for_each(|transmit| self.batch.transmit_pool.recycle(transmit.into_buffer()));
+        for (frame, _) in done.frames.drain(..) {
+            self.batch.frame_pool.recycle(frame);
+        }
+        for transmit in done.transmits.drain(..) {
+            self.batch.transmit_pool.recycle(transmit.into_buffer());
+        }
     }
 
     /// Handles a frame captured from the bridge's sleeve port.
@@ -215,6 +214,7 @@ impl Dataplane {
 
     /// Passes a decrypted datagram to its sender's session.
     fn receive(&mut self, data: &Data<'_>) -> Result<(), RejectReason> {
+        // Other lanes come from send-only ports, and a relayed datagram has the relay's address.
         let is_from_main_port = data.header.lane() == 0 && data.arrival.back.is_direct();
         if is_from_main_port && !self.addresses.is_at(data.peer, data.arrival.from) {
             self.follow_moved_peer(data);
@@ -305,13 +305,10 @@ impl Dataplane {
     /// Applies the pinned source addresses and ports, so that NATs and firewalls accept the
     /// datagrams.
     fn pin_sources(&mut self) {
-        for transmit in self
-            .batch
-            .transmits
-            .iter_mut()
-            .filter(|transmit| transmit.source.is_none())
-        {
-            transmit.source = self.addresses.source(transmit.to());
+        for transmit in &mut self.batch.transmits {
+            if transmit.source.is_none() {
+                transmit.source = self.addresses.source(transmit.to());
+            }
         }
     }
 
@@ -342,6 +339,7 @@ impl Dataplane {
     pub fn handle_command(&mut self, command: Command, now: Instant) {
         self.batch.now = now;
         match command {
+            // `change_paths` would create a session, for which these two have no use.
             Command::Ping { peer } | Command::Use { peer, path: None }
                 if !self.sessions.contains_key(&peer) => {}
             Command::Measure {
@@ -375,10 +373,10 @@ impl Dataplane {
             }
             Command::UplinkRate(rate) => self.links.shapers[Egress::Uplink as usize].set_rate(rate),
             Command::DownlinkRate { peer, rate } => self.set_downlink_rate(peer, rate, now),
-            Command::Counters => self
-                .batch
-                .events
-                .push_back(Event::Counters(Box::new(self.counters()))),
+            Command::Counters => {
+                let counters = Box::new(self.counters());
+                self.batch.events.push_back(Event::Counters(counters));
+            }
         }
     }
 
@@ -404,15 +402,12 @@ impl Dataplane {
     ) {
         let probes_from = self.config.epoch
             + Duration::from_secs((self.sessions.len() / PROBED_PER_SECOND) as u64);
-        let begin = || {
+        let session = self.sessions.entry(peer).or_insert_with(|| {
             let mut session = Session::new(peer, &self.config, self.batch.now);
             session.paths.defer_probes(probes_from, self.batch.now);
             session
-        };
-        change(
-            &mut self.sessions.entry(peer).or_insert_with(begin).paths,
-            &self.addresses,
-        );
+        });
+        change(&mut session.paths, &self.addresses);
         self.batch.mark_changed(peer);
     }
 
@@ -453,10 +448,8 @@ impl Dataplane {
     /// datagram counts, because an attacker could delay an older one and resend it from another
     /// address.
     fn follow_moved_peer(&mut self, data: &Data<'_>) {
-        if self
-            .sessions
-            .get(&data.peer)
-            .is_some_and(|session| session.keys.is_newest(data.header))
+        if let Some(session) = self.sessions.get(&data.peer)
+            && session.keys.is_newest(data.header)
         {
             self.addresses.follow(data.peer, data.arrival.from);
             self.readdress(data.peer);
@@ -602,7 +595,8 @@ impl Switch {
     fn admit(bytes: &[u8]) -> Result<(MacAddr, MacAddr), DropReason> {
         let header: &[u8; ETHERNET_HEADER] = bytes.first_chunk().ok_or(DropReason::Malformed)?;
         let (addresses, _) = header.as_chunks();
-        let (destination, source) = (MacAddr::new(addresses[0]), MacAddr::new(addresses[1]));
+        let destination = MacAddr::new(addresses[0]);
+        let source = MacAddr::new(addresses[1]);
         if bytes.len() > MAX_FRAME {
             return Err(DropReason::Oversized);
         }
@@ -623,16 +617,15 @@ impl Switch {
         } else {
             self.flood.remove(&peer);
         }
-        for mac in self
-            .endpoints
-            .remove(&peer)
-            .unwrap_or_default()
-            .difference(&macs)
-        {
+
+        let before = self.endpoints.remove(&peer).unwrap_or_default();
+        for mac in before.difference(&macs) {
+            // The address may have been reassigned to another peer meanwhile.
             if self.peers.get(mac) == Some(&peer) {
                 self.peers.remove(mac);
             }
         }
+
         self.peers.extend(
             macs.iter()
                 .filter(|mac| !mac.is_multicast())

@@ -2,12 +2,12 @@
 //! them.
 //!
 //! ```text
-//!  initiator                                                         responder
-//!  ── initiation: ephemeral key, static key, incarnation, ─────────▶ mac1 check (in the data plane)
-//!                 boot ID, counter, suites                           under load: reply with a cookie instead
-//!                                                                    check for a known peer and for replay
-//!  install keys ◀── response: ephemeral key, chosen suite ────────── install keys, then respond
-//!  first data ─────────────────────────────────────────────────────▶ start sending under the new keys
+//!  initiator                                                responder
+//!  ── initiation: ephemeral key, static key, ─────────────▶ mac1 check (in the data plane)
+//!     incarnation, boot ID, counter, suites                 under load: reply with a cookie
+//!                                                           check for a known peer and for replay
+//!  install keys ◀── response: ephemeral key, chosen suite ─ install keys, then respond
+//!  first data ────────────────────────────────────────────▶ start sending under the new keys
 //! ```
 //!
 //! [`Handshakes`] runs in the control plane, because one handshake costs as much CPU time as
@@ -109,9 +109,17 @@ struct Attempt {
     noise_key: [u8; 32],
     paths: Vec<Path>,
     tries: usize,
+    /// When the next initiation is due.
     next: Instant,
     sent: Option<Sent>,
-    cookie: Option<(Path, Mac, Instant)>,
+    cookie: Option<Cookie>,
+}
+
+/// A cookie from a responder under load, for use in the next initiation.
+struct Cookie {
+    path: Path,
+    value: Mac,
+    received_at: Instant,
 }
 
 /// The most recent initiation message of an outgoing handshake. Responses to earlier initiations
@@ -195,11 +203,10 @@ impl Handshakes {
     /// The retry skips `paths[0]`, the direct path, because the caller supplies alternatives only
     /// after the direct path has failed.
     pub fn set_paths(&mut self, peer: PeerName, paths: Vec<Path>, now: Instant) {
-        let attempt = self
-            .attempts
-            .get_mut(&peer)
-            .filter(|attempt| attempt.paths != paths);
-        if let Some(attempt) = attempt.filter(|_| !paths.is_empty()) {
+        if let Some(attempt) = self.attempts.get_mut(&peer)
+            && attempt.paths != paths
+            && !paths.is_empty()
+        {
             attempt.paths = paths;
             attempt.tries = 1;
             attempt.next = attempt
@@ -212,10 +219,8 @@ impl Handshakes {
     /// Resets the backoff of a handshake in progress. Call it when the peer becomes reachable
     /// again.
     pub fn reset_backoff(&mut self, peer: PeerName, now: Instant) {
-        if let Some(attempt) = self
-            .attempts
-            .get_mut(&peer)
-            .filter(|attempt| attempt.next > now + FIRST_RETRY)
+        if let Some(attempt) = self.attempts.get_mut(&peer)
+            && attempt.next > now + FIRST_RETRY
         {
             attempt.tries = 0;
             attempt.next = now + FIRST_RETRY;
@@ -240,7 +245,9 @@ impl Handshakes {
     pub fn set_psk(&mut self, psk: Psk, now: Instant) {
         self.config.psk = psk;
         for attempt in self.attempts.values_mut() {
-            (attempt.sent, attempt.tries, attempt.next) = (None, 0, now);
+            attempt.sent = None;
+            attempt.tries = 0;
+            attempt.next = now;
         }
     }
 
@@ -263,10 +270,8 @@ impl Handshakes {
     ) -> Result<(), HandshakeError> {
         match Message::parse(message).ok_or(HandshakeError::Malformed)? {
             Message::Initiation { sender, noise } => {
-                match self
-                    .guard
-                    .admit(&reply_to, sender, message, &mut self.entropy, now)
-                {
+                let entropy = &mut self.entropy;
+                match self.guard.admit(&reply_to, sender, message, entropy, now) {
                     Verdict::Accept => {
                         let own =
                             Mac1Check::new(self.config.identity.noise_key(), &self.config.psk);
@@ -297,12 +302,13 @@ impl Handshakes {
             } => {
                 let (_, attempt) = self.awaiting(receiver)?;
                 let sent = attempt.sent.as_ref().ok_or(HandshakeError::Unexpected)?;
-                let cookie = flood::open(&attempt.noise_key, nonce, sealed, &sent.mac1);
-                attempt.cookie = Some((
-                    sent.path,
-                    cookie.ok_or(HandshakeError::DecryptionFailed)?,
-                    now,
-                ));
+                let value = flood::open(&attempt.noise_key, nonce, sealed, &sent.mac1)
+                    .ok_or(HandshakeError::DecryptionFailed)?;
+                attempt.cookie = Some(Cookie {
+                    path: sent.path,
+                    value,
+                    received_at: now,
+                });
                 attempt.next = now;
                 Ok(())
             }
@@ -333,19 +339,22 @@ impl Handshakes {
     }
 
     fn initiate(&mut self, peer: PeerName, now: Instant) {
-        let (index, seed) = (self.next_index(), self.entropy.bytes());
+        let index = self.next_index();
+        let seed = self.entropy.bytes();
         let Some(attempt) = self.attempts.get_mut(&peer) else {
             return;
         };
+
         // A cookie is only valid on the path for which it was issued.
         let cookie = attempt
             .cookie
             .take()
-            .filter(|(_, _, came)| now < *came + COOKIE_LIFE);
-        let path = cookie.map_or(
-            attempt.paths[attempt.tries % attempt.paths.len()],
-            |(path, _, _)| path,
-        );
+            .filter(|cookie| now < cookie.received_at + COOKIE_LIFE);
+        let path = match &cookie {
+            Some(cookie) => cookie.path,
+            None => attempt.paths[attempt.tries % attempt.paths.len()],
+        };
+
         let &HandshakeConfig {
             ref identity,
             ref psk,
@@ -371,17 +380,14 @@ impl Handshakes {
             noise: &noise,
         }
         .write();
+
         // While the cluster secret is rotated, the peer may not have the active one, so each round
         // tries another.
-        let (check, secret) = (
-            Mac1Check::new(&attempt.noise_key, psk),
-            attempt.tries / attempt.paths.len(),
-        );
-        let mac1 = check.sign(
-            &mut bytes,
-            secret,
-            cookie.as_ref().map(|(_, cookie, _)| cookie),
-        );
+        let secret = attempt.tries / attempt.paths.len();
+        let check = Mac1Check::new(&attempt.noise_key, psk);
+        let cookie = cookie.as_ref().map(|cookie| &cookie.value);
+        let mac1 = check.sign(&mut bytes, secret, cookie);
+
         let kept_until = now + self.min_timeout;
         attempt.sent = Some(Sent {
             kept_until,
@@ -390,8 +396,8 @@ impl Handshakes {
             mac1,
             handshake,
         });
-        attempt.next =
-            kept_until.max(now + LAST_RETRY.min(FIRST_RETRY * (1 << attempt.tries.min(8))));
+        let backoff = FIRST_RETRY * (1 << attempt.tries.min(8));
+        attempt.next = kept_until.max(now + backoff.min(LAST_RETRY));
         attempt.tries += 1;
         self.output.push_back(Command::Handshake {
             to: Destination::Peer(peer, path),
@@ -415,14 +421,8 @@ impl Handshakes {
             ..
         } = &self.config;
         let pattern = Pattern::Sleeve { remote_key: None };
-        let mut handshake = Handshake::new(
-            pattern,
-            identity,
-            psk,
-            PROLOGUE,
-            false,
-            self.entropy.bytes(),
-        );
+        let seed = self.entropy.bytes();
+        let mut handshake = Handshake::new(pattern, identity, psk, PROLOGUE, false, seed);
         let offered = handshake
             .read(noise)
             .map_err(|_| HandshakeError::DecryptionFailed)?;
@@ -435,6 +435,7 @@ impl Handshakes {
         if boot.is_some_and(|boot| boot != offer.boot) {
             return Err(HandshakeError::OtherBoot);
         }
+
         // A clone's initiation, accepted while the peer was unreachable, must not outrank those of
         // the running peer.
         let newest = self
@@ -446,13 +447,16 @@ impl Handshakes {
         }) {
             return Err(HandshakeError::Replayed);
         }
+
         let suite = suites
             .common(offer.suites)
             .ok_or(HandshakeError::NoCommonSuite)?;
         self.newest.insert(peer, offer);
+        // If both ends have initiated, the one with the higher name abandons its attempt.
         if identity.name() > peer {
             self.attempts.remove(&peer);
         }
+
         handshake.prefer(psk, offer.secret);
         let check = Mac1Check::new(&noise_key, psk);
         let index = self.next_index();
@@ -473,6 +477,7 @@ impl Handshakes {
             receive: Box::new(keys.initiator),
             initiator: false,
         };
+
         // Install the keys before sending the response, because the initiator may send data as soon
         // as it arrives.
         self.output.push_back(Command::Install { peer, keys });
@@ -483,6 +488,7 @@ impl Handshakes {
         Ok(())
     }
 
+    /// Handles the response to one of this router's initiations.
     fn complete(&mut self, sender: u32, receiver: u32, noise: &[u8]) -> Result<(), HandshakeError> {
         let (peer, attempt) = self.awaiting(receiver)?;
         let sent = attempt.sent.as_mut().ok_or(HandshakeError::Unexpected)?;
@@ -490,6 +496,8 @@ impl Handshakes {
             .handshake
             .read(noise)
             .map_err(|_| HandshakeError::DecryptionFailed)?;
+
+        // The attempt ends only now, so that a forged response cannot cancel it.
         let sent = self.attempts.remove(&peer).and_then(|attempt| attempt.sent);
         let keys = sent.ok_or(HandshakeError::Unexpected)?.handshake.split();
         let suite = chosen
@@ -510,16 +518,14 @@ impl Handshakes {
 
     /// Finds the attempt whose latest initiation has this sender index.
     fn awaiting(&mut self, index: u32) -> Result<(PeerName, &mut Attempt), HandshakeError> {
-        let is_it = |attempt: &Attempt| {
-            attempt
-                .sent
-                .as_ref()
-                .is_some_and(|sent| sent.index == index)
-        };
-        let found = self.attempts.iter_mut().find(|(_, attempt)| is_it(attempt));
-        found
-            .map(|(peer, attempt)| (*peer, attempt))
-            .ok_or(HandshakeError::Unexpected)
+        for (peer, attempt) in &mut self.attempts {
+            if let Some(sent) = &attempt.sent
+                && sent.index == index
+            {
+                return Ok((*peer, attempt));
+            }
+        }
+        Err(HandshakeError::Unexpected)
     }
 
     fn next_index(&mut self) -> u32 {

@@ -97,13 +97,14 @@ impl HeartbeatHistory {
             round_trip,
             ..Summary::default()
         };
-        let mut run = 0;
-        for heartbeat in self
+
+        // The newest heartbeats may still be in flight.
+        let resolved = self
             .heartbeats
             .iter()
-            .skip_while(|heartbeat| now < heartbeat.sent + timeout)
-            .take(SAMPLE)
-        {
+            .skip_while(|heartbeat| now < heartbeat.sent + timeout);
+        let mut run = 0;
+        for heartbeat in resolved.take(SAMPLE) {
             summary.resolved += 1;
             run = if heartbeat.round_trip.is_some() {
                 0

@@ -28,6 +28,7 @@ pub(crate) struct InterSitePath {
 const SYN: u8 = 2;
 /// The size of a TCP header without options, and the option kinds that are parsed here.
 const TCP_HEADER: usize = 20;
+const END_OF_OPTIONS: u8 = 0;
 const NO_OPERATION: u8 = 1;
 const MSS_OPTION: u8 = 2;
 
@@ -48,12 +49,17 @@ pub(crate) fn prepare(
     let offload = frame.vnet.map(Offload::from);
     let mut sent = Ok(());
     let mut send_segment = |bytes: &[u8]| sent = sent.and(send(Frame { bytes, vnet: None }));
-    if let Some(offload) =
-        offload.filter(|offload| offload.segmentation != 0 && path.is_high_latency)
-        && finish(frame.bytes, &offload, scratch, &mut send_segment).is_ok()
+    if let Some(offload) = offload
+        && offload.segmentation != 0
+        && path.is_high_latency
     {
-        return sent;
+        // A frame that cannot be segmented is sent whole.
+        let segmented = finish(frame.bytes, &offload, scratch, &mut send_segment);
+        if segmented.is_ok() {
+            return sent;
+        }
     }
+
     match clamp_mss(frame.bytes, offload, path.room, scratch) {
         Ok(true) => send(Frame {
             bytes: scratch,
@@ -75,22 +81,23 @@ fn clamp_mss(
         return Ok(false);
     };
     let header = frame.get(transport..).ok_or(Unfinishable)?;
-    if header.get(13).ok_or(Unfinishable)? & SYN == 0 {
+    let flags = header.get(13).ok_or(Unfinishable)?;
+    if flags & SYN == 0 {
         return Ok(false);
     }
+
     let end = usize::from(header[12] >> 4) * 4;
     let options = header.get(TCP_HEADER..end).ok_or(Unfinishable)?;
     let Some(option) = mss_offset(options) else {
         return Ok(false);
     };
     let at = TCP_HEADER + option;
-    let (old, fits) = (
-        get(header, at)?,
-        room.saturating_sub(transport + TCP_HEADER),
-    );
+    let old = get(header, at)?;
+    let fits = room.saturating_sub(transport + TCP_HEADER);
     let Some(new) = u16::try_from(fits).ok().filter(|fits| *fits < old) else {
         return Ok(false);
     };
+
     scratch.clear();
     scratch.extend_from_slice(frame);
     put(scratch, transport + at, new)?;
@@ -98,6 +105,7 @@ fn clamp_mss(
     // only the pseudo-header, so changing the MSS does not affect it.
     if offload.is_none_or(|offload| offload.flags & NEEDS_CHECKSUM == 0) {
         let sum = get(header, 16)?;
+        // At an odd offset, the MSS straddles two words of the checksum.
         let swapped = |number: u16| {
             if at.is_multiple_of(2) {
                 number
@@ -123,7 +131,7 @@ fn mss_offset(options: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
         match (*options.get(at)?, options.get(at + 1).copied()) {
-            (0, _) => return None,
+            (END_OF_OPTIONS, _) => return None,
             (NO_OPERATION, _) => at += 1,
             (MSS_OPTION, Some(4)) if at + 4 <= options.len() => return Some(at + 2),
             (_, Some(length @ 2..)) => at += usize::from(length),
@@ -183,7 +191,8 @@ mod tests {
         options.resize(options.len().next_multiple_of(4), 0);
         let (mut frame, vnet) = packet(ipv6, false, vlan, &options);
         let transport = usize::from(vnet.checksum_start);
-        frame.drain(transport + TCP_HEADER..transport + TCP_HEADER + 4); // remove the helper's default options
+        // remove the helper's default options
+        frame.drain(transport + TCP_HEADER..transport + TCP_HEADER + 4);
         frame[transport + 12] = u8::try_from(((TCP_HEADER + options.len()) / 4) << 4).unwrap();
         frame[transport + 13] = SYN;
         (
@@ -215,7 +224,11 @@ mod tests {
         }
 
         #[test]
-        fn no_frame_panics(frame in proptest::collection::vec(any::<u8>(), 0..120), room in 0_usize..1600, ip: bool) {
+        fn no_frame_panics(
+            frame in proptest::collection::vec(any::<u8>(), 0..120),
+            room in 0_usize..1600,
+            ip: bool,
+        ) {
             let mut frame = frame;
             if ip && frame.len() > 48 {
                 frame[12..15].copy_from_slice(&[8, 0, 0x45]);

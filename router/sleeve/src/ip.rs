@@ -35,6 +35,7 @@ impl<'a> IpHeader<'a> {
     pub(crate) fn parse(frame: &'a [u8]) -> Option<Self> {
         let network = network_offset(frame)?;
         let packet = frame.get(network..)?;
+        // The high nibble is the version. In IPv4, the low one is the header length: at least 5.
         match packet.first()? {
             0x45..=0x4f => Self::ipv4(packet, network),
             0x60..=0x6f => Self::ipv6(packet, network),
@@ -62,15 +63,19 @@ impl<'a> IpHeader<'a> {
 
     fn ipv6(packet: &'a [u8], network: usize) -> Option<Self> {
         let (header, payload) = packet.split_first_chunk::<40>()?;
-        let (mut transport, mut protocol, mut fragment) = (network + header.len(), header[6], None);
+        let mut transport = network + header.len();
+        let mut protocol = header[6];
+        let mut fragment = None;
         if protocol == IPV6_FRAGMENT {
             let extension: &[u8; 8] = payload.first_chunk()?;
-            (transport, protocol) = (transport + extension.len(), extension[0]);
+            transport += extension.len();
+            protocol = extension[0];
             fragment = Some(IpFragment {
                 id: &extension[4..],
                 is_first: get(extension, 2).ok()? >> 3 == 0,
             });
         }
+
         Some(Self {
             is_ipv6: true,
             network,
@@ -93,6 +98,7 @@ pub(crate) fn mark_congestion(frame: &mut [u8]) -> Option<()> {
     let IpHeader {
         is_ipv6, network, ..
     } = IpHeader::parse(frame)?;
+    // The ECN bits within the first 16 bits of the header. Zero is not ECN-capable.
     let ecn = if is_ipv6 { 0x30 } else { 0x03 };
     let old = get(frame, network).ok().filter(|word| word & ecn != 0)?;
     put(frame, network, old | ecn).ok()?;

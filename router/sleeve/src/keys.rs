@@ -7,7 +7,7 @@
 //! ```text
 //!             initiator                          responder
 //!  installs   on receiving the response          before sending the response
-//!  sends      with the new pair from then on     with the old pair, until it receives data under the new one
+//!  sends      with the new pair from then on     with the old pair, until the peer uses the new
 //!  receives   under every pair that it holds     under every pair that it holds
 //! ```
 //!
@@ -162,9 +162,11 @@ impl Keys {
         } = *keys;
         let mut dropped = Vec::new();
         while self.pairs.len() >= PAIRS {
+            // Evict the oldest pair, or the next one if the oldest is still used for sending.
             let at = usize::from(self.sending() == Some(0));
             dropped.push(self.pairs.remove(at).receive_index);
         }
+
         self.pairs.push(KeyPair {
             receive_index,
             send_index,
@@ -200,12 +202,10 @@ impl Keys {
         let Some(pair) = self.sending().map(|at| &self.pairs[at]) else {
             return false;
         };
-        let age = self.limits.age
-            + if pair.initiator {
-                Duration::ZERO
-            } else {
-                RESPONDER_DELAY
-            };
+        let mut age = self.limits.age;
+        if !pair.initiator {
+            age += RESPONDER_DELAY;
+        }
         now >= pair.installed + age
             || pair.total_sent.max(pair.total_received) >= self.limits.datagrams
     }
@@ -222,8 +222,11 @@ impl Keys {
         };
         *sent += count;
         pair.total_sent += count;
-        (pair.total_sent <= self.limits.datagrams.saturating_mul(8))
-            .then(|| (header, pair.sealer.clone()))
+        // Rekeying starts at `limits.datagrams`. This is the hard limit if it does not complete.
+        if pair.total_sent > self.limits.datagrams.saturating_mul(8) {
+            return None;
+        }
+        Some((header, pair.sealer.clone()))
     }
 
     /// Runs the replay check on an authenticated datagram. Returns `true` if the datagram confirms
@@ -244,7 +247,8 @@ impl Keys {
         }
         pair.total_received += 1;
         pair.received = now;
-        Ok(!std::mem::replace(&mut pair.confirmed, true))
+        let was_confirmed = std::mem::replace(&mut pair.confirmed, true);
+        Ok(!was_confirmed)
     }
 
     /// Whether a datagram is the newest on its lane: it has the highest counter so far, and the
@@ -263,10 +267,8 @@ impl Keys {
 
     /// Drops idle and expired key pairs, and returns their receive indices.
     pub fn expire(&mut self, now: Instant) -> Vec<u32> {
-        let (sending, life) = (
-            self.sending().map(|at| self.pairs[at].receive_index),
-            self.limits.life(),
-        );
+        let sending = self.sending().map(|at| self.pairs[at].receive_index);
+        let life = self.limits.life();
         let ends = |pair: &mut KeyPair| {
             let idle = Some(pair.receive_index) != sending && now >= pair.received + GRACE;
             idle || now >= pair.installed + life
@@ -313,11 +315,9 @@ impl Cipher {
         let (plain, room) = body.split_at_mut(body.len() - TAG);
         let tag = self
             .0
-            .seal_in_place_separate_tag(nonce(counter), Aad::from(header), plain);
-        room.copy_from_slice(
-            tag.expect("a datagram is far below the limit of either cipher")
-                .as_ref(),
-        );
+            .seal_in_place_separate_tag(nonce(counter), Aad::from(header), plain)
+            .expect("a datagram is far below the limit of either cipher");
+        room.copy_from_slice(tag.as_ref());
     }
 
     /// Verifies and decrypts `body`, which ends with the tag. Returns the plaintext.
@@ -378,11 +378,13 @@ impl ReplayWindow {
         if counter == u64::MAX || highest.saturating_sub(counter) >= WINDOW {
             return false;
         }
+        // The bitmap is a ring, so the words that the window advances into still hold old bits.
         for passed in (highest / BITS + 1..=counter / BITS).take(WORDS) {
             self.seen[word(passed * BITS)] = 0;
         }
         self.next = self.next.max(counter + 1);
-        let (seen, bit) = (&mut self.seen[word(counter)], 1 << (counter % BITS));
+        let seen = &mut self.seen[word(counter)];
+        let bit = 1 << (counter % BITS);
         let is_new = *seen & bit == 0;
         *seen |= bit;
         is_new

@@ -5,15 +5,17 @@
 //! and pcap or packet sockets. `sim` (feature `sim`) connects several data planes in virtual time.
 //!
 //! ```text
-//!  send      frame ─▶ fragment to the path MTU ─▶ pack into datagrams ─▶ encrypt ─▶ first hop         (packet.rs)
+//!  send      frame ─▶ fragment to the path MTU ─▶ pack into datagrams ─▶ encrypt ─▶ first hop
+//!                     (packet.rs)
 //!
-//!  relay     read the relay header ─▶ forward the datagram unchanged                                  (relay.rs)
+//!  relay     read the relay header ─▶ forward the datagram unchanged
+//!            (relay.rs)
 //!
 //!  receive   datagram ─▶ decrypt ─────▶ replay check ─▶ parse chunks ─▶ reassemble ──────▶ frame
 //!                        (packet.rs)    (keys.rs)       (chunk.rs)      (reassembly.rs)
 //!
 //!  datagram: [relay header] · kind, key index, counter · encrypted: chunk, chunk, … · tag
-//!  chunk:    a frame, a fragment, a heartbeat, an MTU or lane probe, or the ack of a heartbeat or probe
+//!  chunk:    a frame, a fragment, a heartbeat, an MTU or lane probe, or an ack
 //! ```
 //!
 //! The control plane runs the handshake that produces the keys (`handshake.rs`). Heartbeats
@@ -39,7 +41,8 @@
 //! use weft_sleeve::keys::KeyLimits;
 //!
 //! let identity = Identity::from_secret([1; 32]);
-//! let (me, noise_key) = (identity.name(), *identity.noise_key());
+//! let me = identity.name();
+//! let noise_key = *identity.noise_key();
 //! let now = Instant::now();
 //! let setup = Setup { me, noise_key, psk: Psk::open(), limits: KeyLimits::default() };
 //! let mut dataplane = Dataplane::new(&setup, now);
@@ -50,7 +53,7 @@
 //! dataplane.handle_captured(&broadcast, None, now);
 //! dataplane.end_batch(&mut outputs);
 //!
-//! // A driver would now seal and send `outputs.transmits`, and inject `outputs.frames` into the bridge.
+//! // A driver would now seal and send `outputs.transmits`, and inject `outputs.frames`.
 //! assert!(outputs.transmits.is_empty() && outputs.frames.is_empty());
 //! ```
 

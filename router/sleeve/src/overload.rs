@@ -15,7 +15,7 @@ use std::{
 };
 use weft_mac::MacAddr;
 
-/// A flood is dominant if it makes up this fraction of a sample.
+/// A flood is dominant if it makes up at least `1 / DOMINANT` of a sample.
 const DOMINANT: usize = 8;
 /// The maximum number of floods in a capture filter.
 const MAX_FLOODS: usize = 32;
@@ -49,12 +49,11 @@ impl Overload {
         if let Some(sample) = &mut self.sample
             && let Some(source) = frame.get(6..).and_then(<[u8]>::first_chunk)
         {
-            *sample
-                .entry(Flood {
-                    source: MacAddr::new(*source),
-                    ports: ports(frame),
-                })
-                .or_default() += cost(frame.len());
+            let flow = Flood {
+                source: MacAddr::new(*source),
+                ports: ports(frame),
+            };
+            *sample.entry(flow).or_default() += cost(frame.len());
         }
     }
 
@@ -70,12 +69,8 @@ impl Overload {
         // flood.
         let mut costs = BTreeMap::<Flood, usize>::new();
         for (flow, cost) in sample {
-            *costs
-                .entry(Flood {
-                    ports: flow.ports.filter(|_| cost >= threshold),
-                    ..flow
-                })
-                .or_default() += cost;
+            let ports = if cost >= threshold { flow.ports } else { None };
+            *costs.entry(Flood { ports, ..flow }).or_default() += cost;
         }
         let known = self.floods.len();
         let dominant = costs.into_iter().filter(|(_, cost)| *cost >= threshold);
@@ -87,10 +82,12 @@ impl Overload {
 
     /// Forgets the floods once the worker is idle or [`HOLD`] has passed. Returns whether it did.
     pub(crate) fn expire(&mut self, is_idle: bool, now: Instant) -> bool {
-        self.until
-            .take_if(|until| is_idle || now >= *until)
-            .inspect(|_| self.floods.clear())
-            .is_some()
+        let has_expired = self.until.is_some_and(|until| is_idle || now >= until);
+        if has_expired {
+            self.until = None;
+            self.floods.clear();
+        }
+        has_expired
     }
 }
 
@@ -98,10 +95,10 @@ fn ports(frame: &[u8]) -> Option<[u16; 2]> {
     let ip = IpHeader::parse(frame)
         .filter(|ip| matches!(ip.protocol, TCP | UDP) && ip.fragment.is_none())?;
     // libpcap's port filters do not look behind VLAN tags.
-    let [a, b, c, d] = *frame
-        .get(ip.transport..)
-        .filter(|_| ip.network == 14)?
-        .first_chunk()?;
+    if ip.network != 14 {
+        return None;
+    }
+    let [a, b, c, d] = *frame.get(ip.transport..)?.first_chunk()?;
     Some([u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])])
 }
 

@@ -223,11 +223,8 @@ impl Transmit {
 
     /// Sets the flow label for the frames that are added next. It has no effect on the direct path.
     pub fn set_flow(&mut self, flow: u8) {
-        if let Some(label) = self
-            .route
-            .relays
-            .get_mut(FLOW_AT)
-            .filter(|label| **label != flow)
+        if let Some(label) = self.route.relays.get_mut(FLOW_AT)
+            && *label != flow
         {
             *label = flow;
             self.finish_datagram();
@@ -245,6 +242,7 @@ impl Transmit {
             self.make_room(whole.length() + frame.len(), limit);
             return whole.write(frame, &mut self.bytes);
         }
+
         let mut done = 0;
         while done < frame.len() {
             let fragment = Fragment {
@@ -268,12 +266,8 @@ impl Transmit {
     pub fn add_control(&mut self, control: Control, length: usize) {
         self.make_room(length, length);
         control.write(&mut self.bytes);
-        self.bytes.resize(
-            self.bytes
-                .len()
-                .max(self.finished + length.saturating_sub(TAG)),
-            0,
-        );
+        let padded_end = self.finished + length.saturating_sub(TAG);
+        self.bytes.resize(self.bytes.len().max(padded_end), 0);
         self.finish_datagram();
     }
 
@@ -295,6 +289,7 @@ impl Transmit {
         }
         self.finish_datagram();
         self.bytes.extend_from_slice(&self.route.relays);
+        // `seal` fills in the header, because the counter is not reserved yet.
         self.bytes.extend_from_slice(&[0; HEADER]);
         limit
     }
@@ -321,7 +316,8 @@ impl Transmit {
         let Some((mut header, cipher)) = self.key.take() else {
             return;
         };
-        let (mut start, relays) = (0, self.route.relays.len());
+        let mut start = 0;
+        let relays = self.route.relays.len();
         for length in &self.lengths {
             let (front, body) = self.bytes[start..start + length].split_at_mut(relays + HEADER);
             front[relays..].copy_from_slice(&header.bytes());
@@ -333,7 +329,8 @@ impl Transmit {
 
     /// Groups the datagrams into runs for UDP GSO.
     pub fn runs(&self) -> impl Iterator<Item = Run<'_>> {
-        let (mut lengths, mut bytes) = (&self.lengths[..], &self.bytes[..]);
+        let mut lengths = &self.lengths[..];
+        let mut bytes = &self.bytes[..];
         std::iter::from_fn(move || {
             let segment = *lengths.first()?;
             let most = lengths
@@ -345,12 +342,14 @@ impl Transmit {
                 .iter()
                 .take_while(|length| **length == segment)
                 .count();
+            // GSO allows one shorter datagram at the end of a run.
             let count = if equal < most && lengths[equal] < segment {
                 equal + 1
             } else {
                 equal
             };
-            let run = bytes.split_off(..lengths.split_off(..count)?.iter().sum())?;
+            let run_lengths = lengths.split_off(..count)?;
+            let run = bytes.split_off(..run_lengths.iter().sum())?;
             Some(Run {
                 to: self.route.to,
                 segment,
@@ -456,15 +455,9 @@ impl Opener {
         if datagram.first() != Some(&Kind::Data.byte()) {
             return self.open_other(from, datagram);
         }
-        self.decrypt(
-            Arrival {
-                from,
-                back: Path::DIRECT,
-            },
-            datagram,
-            0,
-        )
-        .map(Opened::Data)
+        let back = Path::DIRECT;
+        self.decrypt(Arrival { from, back }, datagram, 0)
+            .map(Opened::Data)
     }
 
     /// Classifies handshake messages and relayed datagrams. Direct data datagrams do not take this
@@ -481,7 +474,8 @@ impl Opener {
         if relay.receiver != self.me {
             return Ok(Opened::ForOthers(from, relay, datagram));
         }
-        let (back, start) = (relay.path.reversed(), relay.length());
+        let back = relay.path.reversed();
+        let start = relay.length();
         match Kind::of(&datagram[start..])? {
             Kind::Data => self
                 .decrypt(Arrival { from, back }, datagram, start)
@@ -501,7 +495,8 @@ impl Opener {
         bytes: &'a mut [u8],
         start: usize,
     ) -> Result<Data<'a>, RejectReason> {
-        let (header, length) = (Header::parse(&bytes[start..])?, bytes.len());
+        let header = Header::parse(&bytes[start..])?;
+        let length = bytes.len();
         let (peer, cipher) = self
             .keys
             .get(&header.index)

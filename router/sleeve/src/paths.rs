@@ -102,11 +102,12 @@ impl MeasuredPaths {
         }
     }
 
-    /// Records outgoing frames, which pay for heartbeats and probes.
+    /// Records outgoing frames, which earn the credit for heartbeats and probes.
     pub(crate) fn record_sent(&mut self, transmit: &Transmit, batch: &mut Batch) {
         let bytes = transmit.lengths().iter().sum();
         let longest = transmit.lengths().iter().copied().max().unwrap_or(0);
         self.lanes.record_sent(batch.thread, bytes, longest);
+        // Traffic that fills more than one datagram needs the real path MTU now.
         if self.deferred_until.is_some() && transmit.lengths().len() > 1 {
             self.deferred_until = None;
             batch.mark_changed(self.peer);
@@ -128,10 +129,9 @@ impl MeasuredPaths {
     pub(crate) fn record_link_traffic(&mut self, more: Traffic, batch: &mut Batch) {
         self.link_traffic.sent += more.sent;
         self.link_traffic.received += more.received;
-        if self
-            .direct()
-            .is_some_and(|link| link.live.record_frame(batch.now))
-        {
+        let Some(link) = self.direct() else { return };
+        let needs_heartbeat = link.live.record_frame(batch.now);
+        if needs_heartbeat {
             batch.mark_changed(self.peer);
         }
     }
@@ -144,7 +144,7 @@ impl MeasuredPaths {
     /// Returns the recent minimum RTT of the link to a gateway of another site, while it works.
     pub(crate) fn link_rtt(&self) -> Option<Duration> {
         let link = self.all.iter().find(|known| known.live.is_site_link)?;
-        matches!(link.live.stage(), Stage::Up | Stage::Suspect).then(|| link.live.shown_rtt())
+        matches!(link.live.stage(), Stage::Up | Stage::Suspect).then(|| link.live.reported_rtt())
     }
 
     /// Returns the properties of the inter-site path in use. `None` within a site, or while MTU
@@ -184,9 +184,9 @@ impl MeasuredPaths {
     pub(crate) fn use_path(&mut self, path: Option<Path>, addresses: &PeerAddresses, now: Instant) {
         let changed = self.used() != path;
         self.arrange(path, addresses, now);
-        if let Some(used) = self
-            .in_use()
-            .filter(|used| changed && used.mtu.is_stale(now))
+        if let Some(used) = self.in_use()
+            && changed
+            && used.mtu.is_stale(now)
         {
             used.search_mtu(now);
         }
@@ -253,7 +253,9 @@ impl MeasuredPaths {
 
     /// Schedules an immediate heartbeat on every path.
     pub(crate) fn ping_all(&mut self, now: Instant) {
-        self.all.iter_mut().for_each(|known| known.live.ping(now));
+        for known in &mut self.all {
+            known.live.ping(now);
+        }
     }
 
     /// Schedules an immediate heartbeat on the path in use. Its ack is reported with
@@ -268,11 +270,10 @@ impl MeasuredPaths {
     /// Periodically repeats the ack of the last heartbeat while its path carries heavy traffic
     /// (`ack.rs`).
     pub(crate) fn repeat_ack(&mut self, arrival: &Arrival, keys: &mut Keys, batch: &mut Batch) {
-        if let Some(again) = self
-            .last_heartbeat
-            .as_mut()
-            .and_then(|last| last.repeat(arrival, batch.now))
-        {
+        let Some(last) = &mut self.last_heartbeat else {
+            return;
+        };
+        if let Some(again) = last.repeat(arrival, batch.now) {
             self.send_ack(Control::HeartbeatAck(again), arrival, keys, batch);
         }
     }
@@ -333,9 +334,11 @@ impl MeasuredPaths {
         else {
             return;
         };
+
         let round_trip = self.all[at].live.handle_ack(heartbeat.sequence, batch.now);
-        if let Some(round_trip) =
-            round_trip.filter(|_| self.ping_pending && Some(at) == self.used_at)
+        if let Some(round_trip) = round_trip
+            && self.ping_pending
+            && Some(at) == self.used_at
         {
             self.ping_pending = false;
             batch.events.push_back(Event::Pong {
@@ -375,6 +378,7 @@ impl MeasuredPaths {
         else {
             return;
         };
+
         let full = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
         for (lane, length) in self.lanes.probe(full, batch.now) {
             batch.send_control(keys, route, lane, Control::LaneProbe(lane), length);
@@ -423,6 +427,7 @@ impl MeasuredPaths {
             // The ack of this heartbeat starts the lane probes.
             self.ping_all(batch.now);
         }
+
         for known in &mut self.all {
             // The probes go first, so that the MTU is known when the first heartbeat ack arrives.
             if self.deferred_until.is_none() {

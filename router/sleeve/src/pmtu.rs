@@ -33,7 +33,9 @@ const TRIES: u8 = 3;
 /// The number of unacknowledged probes after which the current path MTU is considered too large. It
 /// is higher than `TRIES`, so that random loss does not lower the MTU.
 const CHECK_TRIES: u8 = 5;
+/// The shortest time between two tries of a round.
 const FASTEST_TRY: Duration = Duration::from_millis(100);
+/// The interval between the checks that also probe sizes above the current path MTU.
 const CHECK: Duration = Duration::from_secs(60);
 /// The interval between path MTU checks while large datagrams are being sent. It is short enough to
 /// detect a reduced MTU before TCP's fourth retransmission, 3 s after the first loss.
@@ -70,7 +72,7 @@ pub(crate) struct PathMtu {
     /// When the last round began.
     checked: Instant,
     /// When sizes above the current path MTU are next probed.
-    full: Option<Instant>,
+    full_check_at: Option<Instant>,
     /// The bytes of traffic that have not paid for a check yet.
     credit: usize,
     shrunk: u64,
@@ -99,7 +101,7 @@ impl PathMtu {
             tries: 0,
             next: None,
             checked: now,
-            full: None,
+            full_check_at: None,
             credit: 0,
             shrunk: 0,
         };
@@ -139,7 +141,8 @@ impl PathMtu {
 
     /// Restarts discovery after a route change or an outage.
     pub(crate) fn restart(&mut self, overhead: u16, now: Instant) {
-        (self.overhead, self.usable) = (overhead, START);
+        self.overhead = overhead;
+        self.usable = START;
         self.search(FLOOR, u16::MAX, now);
     }
 
@@ -185,6 +188,7 @@ impl PathMtu {
         if self.phase == Phase::Settled {
             return None;
         }
+
         self.tries += 1;
         // Retries can follow quickly, because a late ack for an earlier probe still counts. They
         // must be quick for a path with a 200 ms RTT to recover from an MTU reduction within three
@@ -226,19 +230,18 @@ impl PathMtu {
     /// Checks all sizes again after a brief outage, which may have made working sizes appear too
     /// large.
     pub(crate) fn recheck(&mut self, now: Instant) {
-        (self.phase, self.full, self.next) = (Phase::Settled, Some(now), Some(now));
+        self.phase = Phase::Settled;
+        self.full_check_at = Some(now);
+        self.next = Some(now);
     }
 
     fn search(&mut self, low: u16, high: u16, now: Instant) {
-        (self.phase, self.low, self.high) = (Phase::Searching, low, high);
-        self.full = Some(now + CHECK);
-        self.begin_round(
-            LADDER
-                .iter()
-                .copied()
-                .filter(|size| *size > low && *size < high),
-            now,
-        );
+        self.phase = Phase::Searching;
+        self.low = low;
+        self.high = high;
+        self.full_check_at = Some(now + CHECK);
+        let sizes = LADDER.iter().copied();
+        self.begin_round(sizes.filter(|size| *size > low && *size < high), now);
     }
 
     fn begin_round(&mut self, sizes: impl Iterator<Item = u16>, now: Instant) {
@@ -252,24 +255,26 @@ impl PathMtu {
 
     /// Starts a round that confirms the current size and, once a minute, probes larger ones.
     fn check(&mut self, now: Instant) {
-        let whole = self.full.is_none_or(|full| now >= full);
-        if whole {
-            self.full = Some(now + CHECK);
+        let is_full_check = self.full_check_at.is_none_or(|full| now >= full);
+        if is_full_check {
+            self.full_check_at = Some(now + CHECK);
         }
         self.phase = Phase::Checking;
         self.credit = self.credit.saturating_sub(self.check_cost());
         let usable = self.usable;
-        (self.low, self.high) = (FLOOR, if whole { u16::MAX } else { usable + 1 });
+        self.low = FLOOR;
+        self.high = if is_full_check { u16::MAX } else { usable + 1 };
         let above = LADDER
             .iter()
             .copied()
-            .filter(move |size| whole && *size > usable);
+            .filter(move |size| is_full_check && *size > usable);
         self.begin_round(std::iter::once(usable).chain(above), now);
     }
 
     /// Evaluates a round after all probes were acknowledged or the last try has timed out.
     fn end_round(&mut self, now: Instant) {
         if self.phase == Phase::Checking && self.low < self.usable {
+            // Not even the current size was acknowledged.
             self.shrink(now);
             return;
         }
@@ -279,6 +284,7 @@ impl PathMtu {
         if self.low == FLOOR && self.phase == Phase::Searching && self.usable > FLOOR {
             self.usable = FLOOR;
         }
+
         let gap = self.high.saturating_sub(self.low);
         // Stop if the search has converged or no probe has failed. Also stop if the MTU lies
         // between the Ethernet and jumbo frame sizes, since no common MTU is in that range.
@@ -286,8 +292,10 @@ impl PathMtu {
             self.settle(now);
             return;
         }
+
         self.phase = Phase::Searching;
-        let (low, quarter) = (self.low, (gap / 4).max(1));
+        let low = self.low;
+        let quarter = (gap / 4).max(1);
         self.begin_round((1..4).map(move |step| low + quarter * step), now);
     }
 
@@ -298,7 +306,7 @@ impl PathMtu {
         }
         self.phase = Phase::Settled;
         self.waiting.clear();
-        self.full.get_or_insert(now + CHECK);
+        self.full_check_at.get_or_insert(now + CHECK);
         self.next = None;
     }
 
@@ -369,15 +377,26 @@ mod tests {
             let mut path = Path::new();
             path.run(limit, Duration::from_secs(3));
             prop_assert!(path.mtu.is_settled());
-            prop_assert!(path.mtu.usable() <= limit && path.mtu.usable() + STEP >= limit, "{}", path.mtu.usable());
+            prop_assert!(
+                path.mtu.usable() <= limit && path.mtu.usable() + STEP >= limit,
+                "{}",
+                path.mtu.usable()
+            );
         }
 
         #[test]
-        fn a_path_that_changes_is_followed_both_ways(first in 300_u16..=1500, second in 300_u16..=1500) {
+        fn a_path_that_changes_is_followed_both_ways(
+            first in 300_u16..=1500,
+            second in 300_u16..=1500,
+        ) {
             let mut path = Path::new();
             path.run(first, Duration::from_secs(3));
             path.busy(second, Duration::from_secs(70));
-            prop_assert!(path.mtu.usable() <= second && path.mtu.usable() + STEP >= second, "{}", path.mtu.usable());
+            prop_assert!(
+                path.mtu.usable() <= second && path.mtu.usable() + STEP >= second,
+                "{}",
+                path.mtu.usable()
+            );
         }
     }
 
@@ -402,8 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shrunk_path_is_found_before_the_fourth_retransmission_even_if_the_first_ones_came_during_a_check()
-     {
+    fn a_path_that_shrinks_during_a_check_is_found_before_the_fourth_retransmission() {
         let mut path = Path::new();
         path.run(1500, Duration::from_secs(3));
         path.mtu.sent(64 << 10, 1500, path.now);

@@ -152,18 +152,16 @@ impl FlowQueue {
         };
         let cost = cost(packet.bytes.len()) * copies;
         self.bypass_cost += cost;
-        self.bypass.push((
-            key,
-            Queued {
-                packet,
-                cost,
-                since: now,
-            },
-        ));
+        let queued = Queued {
+            packet,
+            cost,
+            since: now,
+        };
+        self.bypass.push((key, queued));
         if self.bypass_cost > BATCH_COST || self.sources.memory() > 0 {
-            self.bypass
-                .drain(..)
-                .for_each(|(key, queued)| self.sources.push(key, queued));
+            for (key, queued) in self.bypass.drain(..) {
+                self.sources.push(key, queued);
+            }
         }
     }
 
@@ -187,6 +185,7 @@ impl Packet {
     fn classify(&self, hasher: &mut FlowHasher) -> FlowKey {
         let (source, flow) = match self.origin {
             Origin::Captured(_) | Origin::Received(_) | Origin::Switched(..) => {
+                // The source MAC address is the low six bytes of the word at offset 4.
                 let macs = self
                     .bytes
                     .get(4..)
@@ -219,6 +218,10 @@ impl Packet {
 
     /// Signals congestion by ECN. Returns `false` if that is not possible.
     fn mark(&mut self) -> bool {
-        !matches!(self.origin, Origin::Transit(_)) && ip::mark_congestion(&mut self.bytes).is_some()
+        // A relay cannot change the encrypted frames.
+        if matches!(self.origin, Origin::Transit(_)) {
+            return false;
+        }
+        ip::mark_congestion(&mut self.bytes).is_some()
     }
 }

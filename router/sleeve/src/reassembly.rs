@@ -69,21 +69,25 @@ impl Reassembler {
             .frames
             .iter()
             .rposition(|frame| frame.id == fragment.id);
-        let at = found.unwrap_or_else(|| {
-            self.begin(
-                sequence,
-                fragment,
-                batch.frame_pool.take(fragment.total as usize),
-                batch.now,
-            )
-        });
+        let at = match found {
+            Some(at) => at,
+            None => {
+                let buffer = batch.frame_pool.take(fragment.total as usize);
+                self.begin(sequence, fragment, buffer, batch.now)
+            }
+        };
         let frame = &mut self.frames[at];
-        if frame.total != fragment.total || !frame.add(fragment.offset, bytes) {
+        if frame.total != fragment.total {
             return Err(RejectReason::BadFragment);
         }
+        if !frame.add(fragment.offset, bytes) {
+            return Err(RejectReason::BadFragment);
+        }
+
         frame.vnet = frame.vnet.or(head.vnet);
         if frame.have == [(0, frame.total)] {
             let whole = self.frames.remove(at);
+            // Salvaged segments go first, so that TCP receives its data in order.
             self.abandon_earlier(at, sequence, batch);
             batch.frames.push((whole.bytes, whole.vnet));
         }
@@ -140,7 +144,8 @@ impl Reassembler {
         bytes: Vec<u8>,
         now: Instant,
     ) -> usize {
-        self.abandon(usize::from(self.frames.len() >= MAX_FRAMES));
+        let excess = usize::from(self.frames.len() >= MAX_FRAMES);
+        self.abandon(excess);
         self.frames.push(PartialFrame {
             sequence,
             id,
@@ -260,7 +265,10 @@ mod tests {
             for (offset, bytes) in &fragments {
                 let fragment = Fragment { id: 1, total, offset: *offset };
                 prop_assert_eq!(reassemble(&mut reassembler, 0, fragment, bytes, now), Ok(vec![]));
-                prop_assert_eq!(reassemble(&mut reassembler, 0, fragment, bytes, now), Err(RejectReason::BadFragment));
+                prop_assert_eq!(
+                    reassemble(&mut reassembler, 0, fragment, bytes, now),
+                    Err(RejectReason::BadFragment)
+                );
             }
             let fragment = Fragment { id: 1, total, offset: last.0 };
             let whole = reassemble(&mut reassembler, 0, fragment, &last.1, now);

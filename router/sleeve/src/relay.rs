@@ -3,7 +3,7 @@
 //! ```text
 //!  0        1        2        3        11                          19 + 8n
 //! ┌────────┬────────┬────────┬────────┬─────── … ──────┬──────────┬──────────────────────────────┐
-//! │ 2│ 5   │ number │ flow   │ sender │ relays         │ receiver │ any datagram that is not     │   relayed
+//! │ 2│ 5   │ number │ flow   │ sender │ relays         │ receiver │ any datagram that is not     │
 //! │        │ n: 1–4 │ label  │ u64    │ u64 each       │ u64      │ relayed itself               │
 //! └────────┴────────┴────────┴────────┴─────── … ──────┴──────────┴──────────────────────────────┘
 //! ```
@@ -65,6 +65,7 @@ impl RelayHeader {
         for (name, bytes) in names.iter_mut().zip(bytes.as_chunks::<NAME>().0) {
             *name = PeerName::from_u64(u64::from_be_bytes(*bytes));
         }
+
         let path = Path::through(&names[1..=count]).map_err(|_| RejectReason::UnknownKind)?;
         Ok(Self {
             flow: datagram[FLOW_AT],

@@ -35,6 +35,10 @@ pub enum Source {
 }
 
 /// The underlay addresses of all peers.
+///
+/// The table follows a peer that roams. But two routers never change addresses at the same instant,
+/// so each would follow the other back to the address that it has just left. A peer is therefore
+/// followed neither to its `previous` address nor to an `unused` one.
 #[derive(Debug)]
 pub struct PeerAddresses {
     me: PeerName,
@@ -43,10 +47,13 @@ pub struct PeerAddresses {
     /// The address in use for each peer: the configured address, unless the peer has since roamed
     /// to another one.
     current: BTreeMap<PeerName, SocketAddr>,
-    /// The address from which the control plane has last moved each peer.
-    abandoned: BTreeMap<PeerName, IpAddr>,
-    /// The addresses of each peer that the control plane knows, and has not chosen.
+    /// The IP address that the last [`Self::configure`] has replaced. Unlike `unused`, this also
+    /// covers gateways of other sites, and addresses that the peer's record does not list.
+    previous: BTreeMap<PeerName, IpAddr>,
+    /// The addresses in the record of a peer of this site that its gossip session does not use.
+    /// Unlike `previous`, they need never have been configured.
     unused: BTreeMap<PeerName, Vec<IpAddr>>,
+    /// The pinned source of the datagrams to each peer.
     sources: BTreeMap<PeerName, Source>,
     /// `sources` by the configured and the current address of each peer.
     sources_by_address: BTreeMap<SocketAddr, Source>,
@@ -82,16 +89,14 @@ impl Route {
 impl PeerAddresses {
     /// Creates an empty table for the router `me`.
     pub fn new(me: PeerName) -> Self {
-        let (configured, current, abandoned, unused, sources, sources_by_address) =
-            Default::default();
         Self {
             me,
-            configured,
-            current,
-            abandoned,
-            unused,
-            sources,
-            sources_by_address,
+            configured: BTreeMap::new(),
+            current: BTreeMap::new(),
+            previous: BTreeMap::new(),
+            unused: BTreeMap::new(),
+            sources: BTreeMap::new(),
+            sources_by_address: BTreeMap::new(),
         }
     }
 
@@ -107,26 +112,27 @@ impl PeerAddresses {
         if before == address {
             return false;
         }
-        let moved = before
-            .zip(address)
-            .filter(|(old, new)| old.ip() != new.ip());
-        self.abandoned.remove(&peer);
-        self.abandoned
-            .extend(moved.map(|(old, _)| (peer, old.ip())));
-        self.current.remove(&peer);
-        self.current.extend(address.map(|address| (peer, address)));
+
+        match (before, address) {
+            (Some(old), Some(new)) if old.ip() != new.ip() => self.previous.insert(peer, old.ip()),
+            _ => self.previous.remove(&peer),
+        };
+        match address {
+            Some(address) => self.current.insert(peer, address),
+            None => self.current.remove(&peer),
+        };
         self.index_sources();
         true
     }
 
     /// Sets the addresses to which a peer is not followed. If it already was, that is undone.
     pub fn set_unused(&mut self, peer: PeerName, unused: Vec<IpAddr>) {
-        if self
-            .current
-            .get(&peer)
-            .is_some_and(|current| unused.contains(&current.ip()))
+        if let Some(current) = self.current.get(&peer)
+            && unused.contains(&current.ip())
         {
-            self.current.extend(self.configured.get_key_value(&peer));
+            if let Some(configured) = self.configured.get(&peer) {
+                self.current.insert(peer, *configured);
+            }
             self.index_sources();
         }
         if unused.is_empty() {
@@ -143,12 +149,11 @@ impl PeerAddresses {
 
     /// Records that a peer has roamed: its newest authenticated datagram came from `from`.
     pub fn follow(&mut self, peer: PeerName, from: SocketAddr) {
-        // Two routers never switch paths at the same instant. Each would follow the other back.
         let is_unused = self
             .unused
             .get(&peer)
             .is_some_and(|unused| unused.contains(&from.ip()));
-        if is_unused || self.abandoned.get(&peer) == Some(&from.ip()) {
+        if is_unused || self.previous.get(&peer) == Some(&from.ip()) {
             return;
         }
         self.current.insert(peer, from);
@@ -157,21 +162,20 @@ impl PeerAddresses {
 
     /// Pins the source of datagrams to this peer; `None` lets the kernel choose.
     pub fn set_source(&mut self, peer: PeerName, source: Option<Source>) {
-        self.sources.remove(&peer);
-        self.sources.extend(source.map(|source| (peer, source)));
+        match source {
+            Some(source) => self.sources.insert(peer, source),
+            None => self.sources.remove(&peer),
+        };
         self.index_sources();
     }
 
     fn index_sources(&mut self) {
         self.sources_by_address.clear();
         for (peer, source) in &self.sources {
-            let addresses = self
-                .configured
-                .get(peer)
-                .into_iter()
-                .chain(self.current.get(peer));
-            self.sources_by_address
-                .extend(addresses.map(|address| (*address, *source)));
+            let addresses = [self.configured.get(peer), self.current.get(peer)];
+            for address in addresses.into_iter().flatten() {
+                self.sources_by_address.insert(*address, *source);
+            }
         }
     }
 
@@ -183,12 +187,8 @@ impl PeerAddresses {
     /// The route to a peer on this path; `None` while the address of the first hop is unknown.
     pub fn route(&self, path: Path, peer: PeerName) -> Option<Route> {
         let first_hop = path.relays().first().unwrap_or(&peer);
-        Some(Route::new(
-            self.me,
-            path,
-            peer,
-            *self.current.get(first_hop)?,
-        ))
+        let to = *self.current.get(first_hop)?;
+        Some(Route::new(self.me, path, peer, to))
     }
 
     /// Returns the next hop, and its address, for a datagram that this router relays. The header

@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use super::{chunk::NEEDS_CHECKSUM, offload::Offload};
 
+/// The GSO types of the virtio-net header (`VIRTIO_NET_HDR_GSO_*`), and their ECN flag.
 const NONE: u8 = 0;
 const TCP4: u8 = 1;
 const TCP6: u8 = 4;
@@ -20,6 +21,7 @@ const ECN: u8 = 0x80;
 /// segment size.
 const SEGMENTS: usize = 1366;
 
+/// The TCP flags FIN and PSH, and CWR.
 const FIN_PUSH: u8 = 0x09;
 const CONGESTION_REDUCED: u8 = 0x80;
 
@@ -41,7 +43,7 @@ pub(crate) fn finish(
 ) -> Result<(), Unfinishable> {
     match vnet.segmentation & !ECN {
         NONE if vnet.flags & NEEDS_CHECKSUM == 0 => take(frame),
-        NONE => take(summed(frame, vnet, scratch)?),
+        NONE => take(complete_checksum(frame, vnet, scratch)?),
         kind @ (TCP4 | TCP6 | UDP) => {
             let segments = Segments::new(frame, vnet, kind)?;
             segments.emit(0..segments.payload.len(), scratch, take)?;
@@ -72,11 +74,9 @@ pub(crate) fn salvage(
     let ranges = have
         .iter()
         .map(|(start, end)| (*start as usize, *end as usize));
-    if ranges
-        .clone()
-        .next()
-        .is_none_or(|(start, end)| start > 0 || end < headers)
-    {
+    // Every segment repeats the headers, so nothing can be salvaged without them.
+    let first = ranges.clone().next();
+    if first.is_none_or(|(start, end)| start > 0 || end < headers) {
         return Ok(());
     }
     for (start, end) in ranges.filter(|(_, end)| *end > headers) {
@@ -87,7 +87,7 @@ pub(crate) fn salvage(
 
 /// Completes a partial checksum. The kernel has already stored the pseudo-header sum in the
 /// checksum field.
-fn summed<'a>(
+fn complete_checksum<'a>(
     frame: &[u8],
     vnet: &Offload,
     scratch: &'a mut Vec<u8>,
@@ -105,7 +105,9 @@ fn summed<'a>(
 struct Segments<'a> {
     headers: &'a [u8],
     payload: &'a [u8],
+    /// The payload bytes per segment.
     size: usize,
+    /// The offsets of the IP header, the transport header and its checksum field.
     network: usize,
     transport: usize,
     checksum: usize,
@@ -135,12 +137,14 @@ impl<'a> Segments<'a> {
         if !matches || size == 0 || transport < network + least || (!udp && length < 20) {
             return Err(Unfinishable);
         }
+
         let (headers, payload) = frame
             .split_at_checked(transport + length)
             .ok_or(Unfinishable)?;
         if payload.len() > size * SEGMENTS {
             return Err(Unfinishable);
         }
+
         let checksum = transport + if udp { 6 } else { 16 };
         Ok(Self {
             headers,
@@ -167,14 +171,14 @@ impl<'a> Segments<'a> {
             scratch.clear();
             scratch.extend_from_slice(self.headers);
             scratch.extend_from_slice(self.payload.get(start..end).ok_or(Unfinishable)?);
-            self.address(scratch, start.div_ceil(self.size))?;
+            self.update_ip_header(scratch, start.div_ceil(self.size))?;
             if self.udp {
-                let length = short(scratch.len() - self.transport)?;
+                let length = to_u16(scratch.len() - self.transport)?;
                 put(scratch, self.transport + 4, length)?;
             } else {
-                self.sequence(scratch, start, start == 0, end == self.payload.len())?;
+                self.update_tcp_header(scratch, start, start == 0, end == self.payload.len())?;
             }
-            self.sum(scratch)?;
+            self.update_checksum(scratch)?;
             take(scratch);
             start = end;
             if start >= range.end {
@@ -184,17 +188,17 @@ impl<'a> Segments<'a> {
     }
 
     /// Updates the IP header of segment `number`: its length and, for IPv4, its ID and checksum.
-    fn address(&self, segment: &mut [u8], number: usize) -> Result<(), Unfinishable> {
+    fn update_ip_header(&self, segment: &mut [u8], number: usize) -> Result<(), Unfinishable> {
         let length = segment.len() - self.network;
         if self.ipv6 {
-            return put(segment, self.network + 4, short(length - 40)?);
+            return put(segment, self.network + 4, to_u16(length - 40)?);
         }
-        put(segment, self.network + 2, short(length)?)?;
+        put(segment, self.network + 2, to_u16(length)?)?;
         let first = get(segment, self.network + 4)?;
         put(
             segment,
             self.network + 4,
-            first.wrapping_add(short(number)?),
+            first.wrapping_add(to_u16(number)?),
         )?;
         put(segment, self.network + 10, 0)?;
         let sum = fold(add(0, &segment[self.network..self.transport]));
@@ -203,7 +207,7 @@ impl<'a> Segments<'a> {
 
     /// Updates the TCP sequence number. Keeps FIN and PSH only in the last segment, and CWR only in
     /// the first.
-    fn sequence(
+    fn update_tcp_header(
         &self,
         segment: &mut [u8],
         start: usize,
@@ -226,19 +230,17 @@ impl<'a> Segments<'a> {
         Ok(())
     }
 
-    fn sum(&self, segment: &mut [u8]) -> Result<(), Unfinishable> {
+    fn update_checksum(&self, segment: &mut [u8]) -> Result<(), Unfinishable> {
         let addresses = if self.ipv6 { 8..40 } else { 12..20 };
         let addresses = &segment[self.network + addresses.start..self.network + addresses.end];
         let protocol = if self.udp { 17 } else { 6 };
-        let length = u64::from(short(segment.len() - self.transport)?);
+        let length = u64::from(to_u16(segment.len() - self.transport)?);
         let pseudo = add(protocol + length, addresses);
         put(segment, self.checksum, 0)?;
         let sum = !fold(add(pseudo, &segment[self.transport..]));
-        put(
-            segment,
-            self.checksum,
-            if self.udp && sum == 0 { u16::MAX } else { sum },
-        )
+        // In UDP, zero means that there is no checksum (RFC 768).
+        let sum = if self.udp && sum == 0 { u16::MAX } else { sum };
+        put(segment, self.checksum, sum)
     }
 }
 
@@ -247,7 +249,9 @@ pub(super) fn network_offset(frame: &[u8]) -> Option<usize> {
     let mut at = 12;
     for _ in 0..3 {
         match get(frame, at).ok()? {
+            // 802.1Q or 802.1ad.
             0x8100 | 0x88a8 => at += 4,
+            // IPv4 or IPv6.
             0x0800 | 0x86dd => return Some(at + 2),
             _ => return None,
         }
@@ -255,6 +259,7 @@ pub(super) fn network_offset(frame: &[u8]) -> Option<usize> {
     None
 }
 
+/// Reads the big-endian 16-bit field at an offset.
 pub(super) fn get(bytes: &[u8], at: usize) -> Result<u16, Unfinishable> {
     let number = bytes
         .get(at..)
@@ -263,6 +268,7 @@ pub(super) fn get(bytes: &[u8], at: usize) -> Result<u16, Unfinishable> {
     Ok(u16::from_be_bytes(*number))
 }
 
+/// Writes the big-endian 16-bit field at an offset.
 pub(super) fn put(bytes: &mut [u8], at: usize, number: u16) -> Result<(), Unfinishable> {
     let field = bytes
         .get_mut(at..)
@@ -272,7 +278,7 @@ pub(super) fn put(bytes: &mut [u8], at: usize, number: u16) -> Result<(), Unfini
     Ok(())
 }
 
-fn short(number: usize) -> Result<u16, Unfinishable> {
+fn to_u16(number: usize) -> Result<u16, Unfinishable> {
     u16::try_from(number).map_err(|_| Unfinishable)
 }
 
@@ -285,6 +291,7 @@ pub(super) fn add(sum: u64, bytes: &[u8]) -> u64 {
     })
 }
 
+/// Folds the carries of a sum from [`add`] into 16 bits.
 pub(super) fn fold(mut sum: u64) -> u16 {
     loop {
         match u16::try_from(sum) {
@@ -367,28 +374,43 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn segments_are_complete_packets_that_add_up(
-            ipv6: bool, udp: bool, vlan: bool, payload in proptest::collection::vec(any::<u8>(), 1..5000),
+            ipv6: bool,
+            udp: bool,
+            vlan: bool,
+            payload in proptest::collection::vec(any::<u8>(), 1..5000),
         ) {
             let (frame, vnet) = packet(ipv6, udp, vlan, &payload);
             let mut segments = Vec::new();
-            finish(&frame, &vnet, &mut Vec::new(), &mut |segment| segments.push(segment.to_vec())).unwrap();
+            finish(&frame, &vnet, &mut Vec::new(), &mut |segment| segments.push(segment.to_vec()))
+                .unwrap();
             prop_assert_eq!(segments.len(), payload.len().div_ceil(1000));
-            let (network, transport) = (if vlan { 18 } else { 14 }, usize::from(vnet.checksum_start));
+            let network = if vlan { 18 } else { 14 };
+            let transport = usize::from(vnet.checksum_start);
             let headers = usize::from(vnet.header_length);
             let mut joined: Vec<u8> = Vec::new();
             for (number, segment) in segments.iter().enumerate() {
                 if ipv6 {
-                    prop_assert_eq!(usize::from(get(segment, network + 4).unwrap()), segment.len() - network - 40);
+                    prop_assert_eq!(
+                        usize::from(get(segment, network + 4).unwrap()),
+                        segment.len() - network - 40
+                    );
                 } else {
-                    prop_assert_eq!(usize::from(get(segment, network + 2).unwrap()), segment.len() - network);
+                    prop_assert_eq!(
+                        usize::from(get(segment, network + 2).unwrap()),
+                        segment.len() - network
+                    );
                     prop_assert_eq!(fold(add(0, &segment[network..transport])), 0xffff);
                     let identification = 0xfffe_u16.wrapping_add(u16::try_from(number).unwrap());
                     prop_assert_eq!(get(segment, network + 4).unwrap(), identification);
                 }
                 prop_assert_eq!(transport_sum(segment, ipv6, udp, network, transport), 0xffff);
                 if !udp {
-                    let sequence = u32::from_be_bytes(segment[transport + 4..transport + 8].try_into().unwrap());
-                    prop_assert_eq!(sequence, 0xffff_fff0_u32.wrapping_add(u32::try_from(joined.len()).unwrap()));
+                    let field = &segment[transport + 4..transport + 8];
+                    let sequence = u32::from_be_bytes(field.try_into().unwrap());
+                    prop_assert_eq!(
+                        sequence,
+                        0xffff_fff0_u32.wrapping_add(u32::try_from(joined.len()).unwrap())
+                    );
                     let (first, last) = (number == 0, number + 1 == segments.len());
                     let flags = 0x10 | if first { 0x80 } else { 0 } | if last { 0x09 } else { 0 };
                     prop_assert_eq!(segment[transport + 13], flags);
@@ -400,7 +422,10 @@ pub(crate) mod tests {
 
         #[test]
         fn segmentation_never_panics(
-            frame in proptest::collection::vec(any::<u8>(), 0..200), header: [u8; 10], ip: bool, kind in 0_u8..6,
+            frame in proptest::collection::vec(any::<u8>(), 0..200),
+            header: [u8; 10],
+            ip: bool,
+            kind in 0_u8..6,
         ) {
             let mut frame = frame;
             if ip && frame.len() > 14 {

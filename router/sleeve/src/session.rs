@@ -167,6 +167,7 @@ impl Session {
             self.paths.ping_all(batch.now);
             batch.mark_changed(self.peer);
         }
+
         self.paths.repeat_ack(&data.arrival, &mut self.keys, batch);
         for chunk in Chunks::new(data.chunks) {
             match chunk? {
@@ -200,6 +201,7 @@ impl Session {
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let next = match self.keys.suite() {
             Some(_) => self.paths.deadline(),
+            // Without keys nothing can be sent, and they are needed only if there is a path.
             None => self.paths.iter().next().map(|_| self.request_keys_at),
         };
         next.into_iter().chain(self.keys.end()).min()

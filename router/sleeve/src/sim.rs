@@ -82,11 +82,13 @@ pub struct Net {
     pub wire: Wire,
     /// Every datagram sent, with the indices of its sender and receiver.
     pub seen: Vec<(usize, usize, Vec<u8>)>,
+    /// The datagrams in flight, by arrival time and `order`, with their receiver and source.
     queue: BTreeMap<(Instant, u64), (usize, SocketAddr, Vec<u8>)>,
     order: u64,
     nonces: BTreeSet<(u32, u64)>,
     limits: KeyLimits,
     psks: Vec<Psk>,
+    /// The number of node starts so far. It provides incarnations, boot IDs and seeds.
     lives: u64,
 }
 
@@ -170,14 +172,18 @@ impl Net {
 
     fn node(&mut self, node: usize) -> Node {
         self.lives += 1;
-        let (identity, psk) = (identity(node), self.psks[node].clone());
+        let identity = identity(node);
+        let psk = self.psks[node].clone();
         let setup = Setup {
             me: identity.name(),
             noise_key: *identity.noise_key(),
             psk: psk.clone(),
             limits: self.limits,
         };
-        let (incarnation, suites) = (Incarnation(self.lives), Suites::accepted(node != 2));
+        let incarnation = Incarnation(self.lives);
+
+        // Node 2 lacks hardware AES, so that a mesh of three uses both suites.
+        let suites = Suites::accepted(node != 2);
         let config = HandshakeConfig {
             identity,
             psk,
@@ -199,15 +205,16 @@ impl Net {
     /// Connects every node to every other.
     pub fn connect_all(&mut self) {
         for one in 0..self.nodes.len() {
-            (0..self.nodes.len())
-                .filter(|two| *two != one)
-                .for_each(|two| self.connect(one, two));
+            for two in (0..self.nodes.len()).filter(|two| *two != one) {
+                self.connect(one, two);
+            }
         }
     }
 
     /// Configures `node` to send to `other` over the direct path.
     pub fn connect(&mut self, node: usize, other: usize) {
-        let (peer, address) = (name(other), Some(self.addresses[other]));
+        let peer = name(other);
+        let address = Some(self.addresses[other]);
         self.command(node, Command::Address { peer, address });
         self.command(
             node,
@@ -248,9 +255,9 @@ impl Net {
     /// Restarts a node. It keeps only its identity, and gets a higher incarnation.
     pub fn restart(&mut self, node: usize) {
         self.nodes[node] = self.node(node);
-        (0..self.nodes.len())
-            .filter(|other| *other != node)
-            .for_each(|other| self.connect(node, other));
+        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+            self.connect(node, other);
+        }
     }
 
     /// Passes a command to the data plane of a node.
@@ -274,7 +281,8 @@ impl Net {
 
     /// Passes a datagram from the network to a node.
     pub fn datagram(&mut self, node: usize, from: SocketAddr, bytes: &[u8]) {
-        let (data, mut bytes) = (&mut self.nodes[node].data, bytes.to_vec());
+        let data = &mut self.nodes[node].data;
+        let mut bytes = bytes.to_vec();
         data.handle_datagram(&data.opener().open(from, &mut bytes), self.now);
         self.drain(node);
     }
@@ -305,8 +313,9 @@ impl Net {
             }
             self.nodes[node].data.handle_command(command, self.now);
         }
-        sent.into_iter()
-            .for_each(|(source, to, datagram)| self.transmit(node, source, to, datagram));
+        for (source, to, datagram) in sent {
+            self.transmit(node, source, to, datagram);
+        }
     }
 
     /// Handles an event as the node's control plane.
@@ -327,11 +336,9 @@ impl Net {
                         .find(|peer| peer.noise_key() == key)
                         .map(|peer| peer.name().into())
                 };
-                rejected.extend(
-                    handshakes
-                        .handle_message(reply_to, &bytes, &known, self.now)
-                        .err(),
-                );
+                if let Err(error) = handshakes.handle_message(reply_to, &bytes, &known, self.now) {
+                    rejected.push(error);
+                }
             }
             Event::KeysWanted { peer } => {
                 let other = (0..count)

@@ -82,7 +82,8 @@ impl Counters {
             self.local_drops.clear();
         }
         let (frames, last) = self.local_drops.entry((mac, reason)).or_insert((0, now));
-        (*frames, *last) = (*frames + 1, now);
+        *frames += 1;
+        *last = now;
     }
 
     /// Counts a rejected datagram.

@@ -44,7 +44,7 @@ pub(super) struct Downlinks {
 }
 
 impl Downlinks {
-    /// Sets the rate of a gateway. Its queue goes with its rate, which happens only if it has
+    /// Sets the rate of a gateway. A change discards its queue, but happens only if the gateway has
     /// restarted or left.
     pub(super) fn set_rate(&mut self, gateway: PeerName, rate: Option<Rate>, now: Instant) {
         if self.all.get(&gateway).map(|(known, _)| *known) == rate {
@@ -53,7 +53,7 @@ impl Downlinks {
         self.all.remove(&gateway);
         self.waiting.remove(&gateway);
         if let Some(rate) = rate {
-            // The shaper of the uplink watches the NIC.
+            // No backlog reaches this threshold: the shaper of the uplink watches the NIC.
             let mut shaper = Shaper::new(usize::MAX, now);
             shaper.set_seed(self.seed);
             shaper.set_rate(rate);
@@ -156,16 +156,23 @@ impl Divider {
         for (gateway, total) in &received {
             let bytes = total.saturating_sub(self.received.get(gateway).copied().unwrap_or(0));
             let demand = u16::try_from(u128::from(bytes) * HEADROOM / capacity).unwrap_or(WHOLE);
-            demands.extend((demand > 0).then_some((demand, *gateway)));
+            if demand > 0 {
+                demands.push((demand, *gateway));
+            }
         }
+
         demands.sort_unstable();
         self.received = received;
         self.divided_at = now;
-        let shares = demands.iter().filter_map(|&(demand, gateway)| {
+        let mut shares = Vec::new();
+        for &(demand, gateway) in &demands {
             let share = fair_share(gateway, &demands);
-            (share <= NEARLY_WHOLE && demand >= share / 4).then_some((gateway, share))
-        });
-        shares.collect()
+            let could_soon_exceed = demand >= share / 4;
+            if share <= NEARLY_WHOLE && could_soon_exceed {
+                shares.push((gateway, share));
+            }
+        }
+        shares
     }
 }
 
@@ -174,6 +181,7 @@ impl Divider {
 fn fair_share(gateway: PeerName, demands: &[(u16, PeerName)]) -> u16 {
     let senders = u16::try_from(demands.len()).unwrap_or(u16::MAX);
     let others = demands.iter().filter(|(_, other)| *other != gateway);
+    // Each of the others takes its demand, but at most an equal part of what is left.
     let mut left = WHOLE;
     for ((demand, _), unserved) in others.zip((1..=senders).rev()) {
         left -= (left / unserved).min(*demand);

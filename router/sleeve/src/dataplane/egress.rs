@@ -70,7 +70,7 @@ impl Links {
             .chain([&self.shapers[egress as usize]])
     }
 
-    /// Queues a packet in the first of them.
+    /// Queues a packet in the first shaper on the path to a next hop.
     fn push(&mut self, hop: PeerName, egress: Egress, packet: Packet, now: Instant) {
         if let Some(packet) = self.downlinks.push(hop, packet, now, &mut self.dequeued) {
             self.shapers[egress as usize].push(packet, now, &mut self.dequeued);
@@ -90,13 +90,11 @@ impl Dataplane {
             };
             self.links.sent += bytes as u64;
             self.links.downlinks.count(gateway, bytes, self.batch.now);
-            self.count_link_traffic(
-                gateway,
-                Traffic {
-                    sent: bytes as u64,
-                    received: 0,
-                },
-            );
+            let traffic = Traffic {
+                sent: bytes as u64,
+                received: 0,
+            };
+            self.count_link_traffic(gateway, traffic);
         }
         self.batch.transmits = transmits;
     }
@@ -104,20 +102,16 @@ impl Dataplane {
     /// Accounts for a UDP payload of `length` bytes with frames, whose last hop was `hop`.
     pub(super) fn count_received(&mut self, hop: PeerName, from: SocketAddr, length: usize) {
         let bytes = length + usize::from(udp_overhead(from)) + ETHERNET_OVERHEAD;
-        self.count_link_traffic(
-            hop,
-            Traffic {
-                sent: 0,
-                received: bytes as u64,
-            },
-        );
+        let traffic = Traffic {
+            sent: 0,
+            received: bytes as u64,
+        };
+        self.count_link_traffic(hop, traffic);
     }
 
     fn count_link_traffic(&mut self, hop: PeerName, more: Traffic) {
-        if let Some(session) = self
-            .sessions
-            .get_mut(&hop)
-            .filter(|session| session.paths.is_inter_site())
+        if let Some(session) = self.sessions.get_mut(&hop)
+            && session.paths.is_inter_site()
         {
             session.paths.record_link_traffic(more, &mut self.batch);
         }
@@ -135,16 +129,10 @@ impl Dataplane {
 
     fn is_release_due(&self, egress: Egress, now: Instant) -> bool {
         // What a downlink releases passes the uplink's shaper in the same step.
-        let fed = self
-            .links
-            .downlinks
-            .deadline()
-            .filter(|_| egress == Egress::Uplink);
-        self.links.shapers[egress as usize]
-            .deadline()
-            .into_iter()
-            .chain(fed)
-            .any(|due| due <= now)
+        let downlinks = self.links.downlinks.deadline();
+        let shaper = self.links.shapers[egress as usize].deadline();
+        shaper.is_some_and(|due| due <= now)
+            || (egress == Egress::Uplink && downlinks.is_some_and(|due| due <= now))
     }
 
     /// Returns the link to a next hop.
@@ -177,6 +165,7 @@ impl Dataplane {
         peer: PeerName,
         frame: Frame<'_>,
     ) -> Result<(), DropReason> {
+        // Usually no link is shaped, and this check saves the lookups of the next hop.
         if self.links.shapers.iter().any(Shaper::is_active) || !self.links.downlinks.is_empty() {
             let hop = self.first_hop(peer);
             let egress = self.egress_to(hop);
@@ -205,6 +194,7 @@ impl Dataplane {
             is_high_latency: false,
         };
         let mut path = session.paths.inter_site_path().unwrap_or(unlimited);
+
         // A slow link delays a whole GSO frame as much as distance does.
         path.is_high_latency |= self.links.towards(hop, egress).any(Shaper::is_slow);
         let queued = prepare(frame, path, &mut self.batch.scratch, &mut |frame| {
@@ -229,9 +219,8 @@ impl Dataplane {
     ) -> Result<(), RejectReason> {
         let (next, to) = self.addresses.next_hop(header, from)?;
         let egress = self.egress_to(next);
-        if let Some((previous, _)) = header
-            .neighbours(self.config.me)
-            .filter(|_| header.flow != CONTROL_FLOW)
+        if let Some((previous, _)) = header.neighbours(self.config.me)
+            && header.flow != CONTROL_FLOW
         {
             self.count_received(previous, from, datagram.len());
         }
@@ -254,13 +243,12 @@ impl Dataplane {
         egress: Egress,
         datagram: &[u8],
     ) {
-        self.batch.send_datagram(
-            Route {
-                to,
-                relays: Vec::new(),
-            },
-            datagram,
-        );
+        // The datagram has its relay header already.
+        let route = Route {
+            to,
+            relays: Vec::new(),
+        };
+        self.batch.send_datagram(route, datagram);
         if let Some(transmit) = self.batch.transmits.last_mut() {
             transmit.egress = egress;
             if egress == Egress::Uplink && datagram.get(FLOW_AT) != Some(&CONTROL_FLOW) {
@@ -291,9 +279,9 @@ impl Dataplane {
                 shaper.release(backlogs[egress as usize], now, dequeued);
             }
             let mut packets = std::mem::take(&mut dequeued.packets);
-            packets
-                .drain(..)
-                .for_each(|packet| self.send_released(packet, egress));
+            for packet in packets.drain(..) {
+                self.send_released(packet, egress);
+            }
             self.links.dequeued.packets = packets;
             self.count_shaper_drops(egress);
         }
@@ -315,9 +303,9 @@ impl Dataplane {
         let uplink = &mut shapers[Egress::Uplink as usize];
         if uplink.is_active() {
             let mut packets = std::mem::take(&mut dequeued.packets);
-            packets
-                .drain(..)
-                .for_each(|packet| uplink.push(packet, now, dequeued));
+            for packet in packets.drain(..) {
+                uplink.push(packet, now, dequeued);
+            }
             dequeued.packets = packets;
         }
     }
@@ -344,6 +332,7 @@ impl Dataplane {
                     Err(reason) => self.counters.reject(reason),
                 }
             }
+            // These wait only in a worker's queue, never in a shaper.
             Origin::Captured(_) | Origin::Received(_) => {}
         }
         self.batch.frame_pool.recycle(bytes);
@@ -353,15 +342,12 @@ impl Dataplane {
         self.counters.io.marked += std::mem::take(&mut self.links.dequeued.marked);
         while let Some((packet, reason)) = self.links.dequeued.dropped.pop() {
             let is_uplink_full = egress == Egress::Uplink && reason == DropReason::QueueFull;
-            self.handle_queue_drop(
-                &packet,
-                if is_uplink_full {
-                    DropReason::SiteLimit
-                } else {
-                    reason
-                },
-                self.batch.now,
-            );
+            let reason = if is_uplink_full {
+                DropReason::SiteLimit
+            } else {
+                reason
+            };
+            self.handle_queue_drop(&packet, reason, self.batch.now);
             self.batch.frame_pool.recycle(packet.bytes);
         }
     }
@@ -382,21 +368,20 @@ impl Dataplane {
     /// Sends other gateways their shares of the downlink. The heartbeats of busy links make this
     /// run often enough.
     pub(super) fn divide_downlink(&mut self, now: Instant) {
-        let Some(divider) = self
-            .links
-            .divider
-            .as_mut()
-            .filter(|divider| divider.is_due(now))
-        else {
+        let Some(divider) = &mut self.links.divider else {
             return;
         };
+        if !divider.is_due(now) {
+            return;
+        }
+
         let received = self
             .sessions
             .iter()
-            .map(|(peer, session)| (*peer, session.paths.link_traffic.received));
-        for (gateway, share) in
-            divider.divide(received.filter(|(_, bytes)| *bytes > 0).collect(), now)
-        {
+            .map(|(peer, session)| (*peer, session.paths.link_traffic.received))
+            .filter(|(_, bytes)| *bytes > 0)
+            .collect();
+        for (gateway, share) in divider.divide(received, now) {
             if let Some(session) = self.sessions.get_mut(&gateway)
                 && let Some(route) = session.paths.direct().and_then(|link| link.route.as_ref())
             {
@@ -428,8 +413,8 @@ impl Dataplane {
             received,
             round_trips: round_trips.collect(),
         };
-        self.batch
-            .events
-            .extend(self.links.congestion.add(sample).map(Event::Congested));
+        if let Some(congestion) = self.links.congestion.add(sample) {
+            self.batch.events.push_back(Event::Congested(congestion));
+        }
     }
 }

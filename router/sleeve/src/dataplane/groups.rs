@@ -16,6 +16,7 @@ const HOP_BY_HOP: u8 = 0;
 pub fn is_always_flooded(group: IpAddr) -> bool {
     match group {
         IpAddr::V4(group) => matches!(group.octets(), [224, 0, 0, _]),
+        // The scope is 1 for interface-local and 2 for link-local (RFC 4291, section 2.7).
         IpAddr::V6(group) => group.segments()[0] & 0xf <= 2,
     }
 }

@@ -1,9 +1,9 @@
 //! Protection against handshake floods, as in WireGuard.
 //!
-//! An initiation costs the responder four Diffie-Hellman operations. Above [`FREE`] initiations per
-//! second, each sender must first prove that it owns its source address: it receives a *cookie*
-//! there, and must use it in its next initiation. A per-address rate limit then applies. The
-//! responder keeps no state for unverified senders.
+//! An initiation costs the responder four Diffie-Hellman operations. Above [`WITHOUT_COOKIE`]
+//! initiations per second, each sender must first prove that it owns its source address: it
+//! receives a *cookie* there, and must use it in its next initiation. A per-address rate limit then
+//! applies. The responder keeps no state for unverified senders.
 
 use super::message::{Mac, Message, NONCE, has_cookie, labelled, mac, mac1};
 use crate::packet::Destination;
@@ -15,7 +15,7 @@ use std::{
 use weft_gossip::Entropy;
 
 /// Initiations per second that are accepted without a cookie.
-const FREE: u32 = 100;
+const WITHOUT_COOKIE: u32 = 100;
 /// Initiations per second that are accepted from one verified address.
 const PER_ADDRESS: u32 = 10;
 /// The maximum number of verified addresses tracked per second; further addresses are rejected.
@@ -41,22 +41,25 @@ pub(super) struct FloodGuard {
     key: [u8; 32],
     /// The key from which cookies are derived; rotated every two minutes.
     secret: [u8; 32],
-    drawn: Option<Instant>,
-    second: Option<Instant>,
+    /// When `secret` was drawn; `None` until the first flood.
+    rotated_at: Option<Instant>,
+    /// The start of the second that the counts below cover.
+    window_start: Option<Instant>,
+    /// The initiations from all senders.
     count: u32,
+    /// The initiations from each verified address.
     addresses: BTreeMap<Destination, u32>,
 }
 
 impl FloodGuard {
     pub(super) fn new(noise_key: &[u8; 32]) -> Self {
-        let (secret, addresses) = ([0; 32], BTreeMap::new());
         Self {
             key: cookie_key(noise_key),
-            secret,
-            drawn: None,
-            second: None,
+            secret: [0; 32],
+            rotated_at: None,
+            window_start: None,
             count: 0,
-            addresses,
+            addresses: BTreeMap::new(),
         }
     }
 
@@ -69,17 +72,21 @@ impl FloodGuard {
         entropy: &mut Entropy,
         now: Instant,
     ) -> Verdict {
-        if self.second.is_none_or(|second| now >= second + SECOND) {
-            (self.second, self.count) = (Some(now), 0);
+        if self.window_start.is_none_or(|start| now >= start + SECOND) {
+            self.window_start = Some(now);
+            self.count = 0;
             self.addresses.clear();
         }
+
         self.count = self.count.saturating_add(1);
-        if self.count <= FREE {
+        if self.count <= WITHOUT_COOKIE {
             return Verdict::Accept;
         }
-        if self.drawn.is_none_or(|drawn| now >= drawn + COOKIE_LIFE) {
-            (self.secret, self.drawn) = (entropy.bytes(), Some(now));
+        if self.rotated_at.is_none_or(|at| now >= at + COOKIE_LIFE) {
+            self.secret = entropy.bytes();
+            self.rotated_at = Some(now);
         }
+
         // The cookie is a MAC of the source. Any encoding works, as long as it is unique per
         // address and path.
         let cookie = mac(&self.secret, format!("{from:?}").as_bytes());
@@ -87,7 +94,8 @@ impl FloodGuard {
             return seal(&self.key, sender, message, cookie, entropy)
                 .map_or(Verdict::Reject, Verdict::Challenge);
         }
-        let address = host(*from);
+
+        let address = without_port(*from);
         if self.addresses.len() >= ADDRESSES && !self.addresses.contains_key(&address) {
             return Verdict::Reject;
         }
@@ -108,7 +116,7 @@ fn cookie_key(noise_key: &[u8; 32]) -> [u8; 32] {
 }
 
 /// Clears the port, so that the rate limit applies per IP address.
-fn host(from: Destination) -> Destination {
+fn without_port(from: Destination) -> Destination {
     match from {
         Destination::Address(mut address) => {
             address.set_port(0);
@@ -118,6 +126,7 @@ fn host(from: Destination) -> Destination {
     }
 }
 
+/// Builds the cookie reply to the initiation `message`, whose `mac1` is the associated data.
 fn seal(
     key: &[u8; 32],
     sender: u32,
@@ -134,14 +143,12 @@ fn seal(
         .encrypt_inout_detached(&nonce.into(), mac1(message)?, (&mut *body).into())
         .ok()?;
     tag.copy_from_slice(&made);
-    Some(
-        Message::Cookie {
-            receiver: sender,
-            nonce: &nonce,
-            sealed: &sealed,
-        }
-        .write(),
-    )
+    let reply = Message::Cookie {
+        receiver: sender,
+        nonce: &nonce,
+        sealed: &sealed,
+    };
+    Some(reply.write())
 }
 
 /// Decrypts a cookie issued by the peer whose public key is `noise_key`. `initiation_mac1` is the
@@ -154,7 +161,8 @@ pub(super) fn open(
 ) -> Option<Mac> {
     let cipher = XChaCha20Poly1305::new((&cookie_key(noise_key)).into());
     let (body, tag) = sealed.split_first_chunk::<16>()?;
-    let (mut cookie, tag): (Mac, Mac) = (*body, tag.try_into().ok()?);
+    let mut cookie = *body;
+    let tag: Mac = tag.try_into().ok()?;
     cipher
         .decrypt_inout_detached(
             nonce.into(),

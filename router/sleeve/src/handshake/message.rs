@@ -1,12 +1,16 @@
 //! The wire format of the three handshake messages. All integers are big-endian.
 //!
 //! ```text
-//! initiation  2│1 · sender index 4 ·                    Noise message 121 · mac1 16 · mac2 16     158 bytes
-//! response    2│2 · sender index 4 · receiver index 4 · Noise message 49  · mac1 16 · mac2 16      90 bytes
-//! cookie      2│3 ·                  receiver index 4 · nonce 24 · encrypted cookie 32             61 bytes
+//! initiation, 158 bytes
+//!   2│1 · sender index 4 · Noise message 121 · mac1 16 · mac2 16
+//!   Noise payload: incarnation 8 · boot ID 8 · tag of the secret in use 4 · counter 4 · suites 1
 //!
-//! inside the first Noise message:   incarnation 8 · boot ID 8 · tag of the secret in use 4 · counter 4 · suites 1
-//! inside the second Noise message:  suite 1
+//! response, 90 bytes
+//!   2│2 · sender index 4 · receiver index 4 · Noise message 49 · mac1 16 · mac2 16
+//!   Noise payload: suite 1
+//!
+//! cookie, 61 bytes
+//!   2│3 · receiver index 4 · nonce 24 · encrypted cookie 32
 //! ```
 //!
 //! A later version may append an extension to either payload: protobuf fields, up to a message size
@@ -37,7 +41,8 @@ const INDEX: usize = 4;
 const MACS: usize = 32;
 /// The size of the fixed part of the initiation's encrypted payload, in bytes.
 const OFFER: usize = 25;
-/// The sizes of the messages without an extension, in bytes.
+/// The sizes of the messages without an extension, in bytes. Noise adds an ephemeral key (32), the
+/// initiator's encrypted static key (48) and the payload's tag (16).
 const INITIATION: usize = 1 + INDEX + 32 + 48 + OFFER + 16 + MACS;
 const RESPONSE: usize = 1 + 2 * INDEX + 32 + 1 + 16 + MACS;
 /// The maximum size of an initiation or response, in bytes. With the longest relay header, it fits
@@ -60,11 +65,12 @@ pub(super) struct Offer {
 
 impl Offer {
     pub(super) fn write(&self) -> [u8; OFFER] {
-        let mut bytes = [self.suites.bits(); OFFER];
+        let mut bytes = [0; OFFER];
         bytes[..8].copy_from_slice(&self.incarnation.0.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.boot.0.to_be_bytes());
         bytes[16..20].copy_from_slice(&self.secret.to_be_bytes());
         bytes[20..24].copy_from_slice(&self.counter.to_be_bytes());
+        bytes[24] = self.suites.bits();
         bytes
     }
 
@@ -175,7 +181,8 @@ pub(super) enum Message<'a> {
 impl<'a> Message<'a> {
     /// Parses a message that has passed the `mac1` check.
     pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
-        let (kind, rest) = (Kind::of(message).ok()?, message.get(1..)?);
+        let kind = Kind::of(message).ok()?;
+        let rest = message.get(1..)?;
         match (kind, message.len()) {
             (Kind::Initiation, INITIATION..=LONGEST) => {
                 let (sender, rest) = rest.split_first_chunk()?;
@@ -329,7 +336,8 @@ mod tests {
     proptest! {
         #[test]
         fn no_bytes_panic_the_reader(
-            kind in 0x20_u8..0x26, length in prop_oneof![0_usize..200, Just(INITIATION), Just(RESPONSE), Just(COOKIE)],
+            kind in 0x20_u8..0x26,
+            length in prop_oneof![0_usize..200, Just(INITIATION), Just(RESPONSE), Just(COOKIE)],
         ) {
             let message = vec![kind; length];
             let check = Mac1Check::new(&[0; 32], &Psk::open());

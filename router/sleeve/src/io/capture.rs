@@ -59,10 +59,8 @@ pub trait Capture: Send {
 /// # Errors
 /// If libpcap cannot compile the filter or the kernel rejects it.
 pub(super) fn filter(socket: BorrowedFd<'_>, frames: bool) -> io::Result<()> {
-    sys::attach_filter(
-        socket,
-        &pcap::compile(if frames { CARRIED } else { NOTHING })?,
-    )
+    let expression = if frames { CARRIED } else { NOTHING };
+    sys::attach_filter(socket, &pcap::compile(expression)?)
 }
 
 /// Attaches the filter that accepts sleeve's frames, except those of `floods`.
@@ -130,7 +128,7 @@ impl CaptureMode {
 
 impl CaptureKind {
     /// Returns the maximum number of captures that can share an interface's traffic.
-    pub fn most(self) -> u8 {
+    pub(super) fn max_captures(self) -> u8 {
         match self {
             Self::Pcap => 1,
             Self::Vnet => u8::MAX,
@@ -149,25 +147,22 @@ impl CaptureKind {
         count: usize,
     ) -> io::Result<Vec<Box<dyn Capture>>> {
         let index = nix::net::if_::if_nametoindex(interface).map_err(|_| missing(interface))?;
-        let open = || -> io::Result<Box<dyn Capture>> {
-            match self {
-                Self::Pcap => Ok(Box::new(PcapCapture::open(interface, mtu)?)),
-                Self::Vnet => Ok(Box::new(VnetCapture::open(index)?)),
-            }
-        };
-        let captures: Vec<_> = (0..count)
-            .map(|_| open())
-            .collect::<io::Result<_>>()
-            .map_err(explained)?;
+        let mut captures = Vec::new();
+        for _ in 0..count {
+            captures.push(self.open_one(interface, index, mtu).map_err(explained)?);
+        }
         if count > 1 {
-            sys::join_fanout(
-                &captures
-                    .iter()
-                    .map(|capture| capture.fd())
-                    .collect::<Vec<_>>(),
-            )?;
+            let sockets: Vec<_> = captures.iter().map(|capture| capture.fd()).collect();
+            sys::join_fanout(&sockets)?;
         }
         Ok(captures)
+    }
+
+    fn open_one(self, interface: &str, index: u32, mtu: u16) -> io::Result<Box<dyn Capture>> {
+        match self {
+            Self::Pcap => Ok(Box::new(PcapCapture::open(interface, mtu)?)),
+            Self::Vnet => Ok(Box::new(VnetCapture::open(index)?)),
+        }
     }
 }
 

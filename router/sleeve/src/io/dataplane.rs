@@ -1,9 +1,9 @@
 //! The threads that drive the data plane.
 //!
 //! ```text
-//!  bridge  ── hashed by flow ───────────▶ worker ──╮                   ╭── encrypt, send ──▶ network
-//!                                         worker ──┼──▶ data plane ────┤
-//!  network ── hashed by peer and lane ──▶ worker ──╯    (locked)       ╰── inject ─────────▶ bridge
+//!  bridge  ── hashed by flow ──────────▶ worker ──╮                ╭── encrypt, send ──▶ network
+//!                                        worker ──┼─▶ data plane ──┤
+//!  network ── hashed by peer and lane ─▶ worker ──╯   (locked)     ╰── inject ─────────▶ bridge
 //! ```
 //!
 //! Each worker (`worker.rs`) has its own sockets, capture and flow queues. The kernel steers a
@@ -85,7 +85,7 @@ pub fn spawn(
     events: mpsc::Sender<Event>,
 ) -> io::Result<DataplaneHandle> {
     let kind = config.capture.resolve();
-    let count = config.threads.get().min(kind.most());
+    let count = config.threads.get().min(kind.max_captures());
     let lanes = sockets.share(count)?;
     let setup = Setup {
         me: config.me,
@@ -98,6 +98,8 @@ pub fn spawn(
         .with_flow_seed(random_seed());
     let (notices, inbox) = channel();
     let shared = Arc::new(Shared::new(data, sockets, notices, count)?);
+
+    // If a step below fails, dropping the handle stops the threads that have started.
     let mut handle = DataplaneHandle {
         shared: Arc::clone(&shared),
         threads: Vec::new(),
@@ -116,6 +118,7 @@ pub fn spawn(
             .push(thread(WORKER_NAME).spawn(move || worker.run())?);
         workers.push(sender);
     }
+
     let mut coordinator = Coordinator::new(Driver::new(shared), workers, config, kind, events);
     match coordinator.open_captures() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

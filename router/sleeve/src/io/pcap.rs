@@ -19,6 +19,7 @@ use std::{
 
 /// The maximum number of frames per read.
 const BATCH: usize = 64;
+/// The size of the capture ring, in bytes.
 const RING: i32 = 4 << 20;
 /// The margin between the MTU and the snaplen, in bytes: the Ethernet header, two VLAN tags and
 /// some slack.
@@ -39,27 +40,25 @@ pub fn program(expression: &str) -> io::Result<BpfProgram> {
 /// # Errors
 /// If libpcap cannot compile the expression.
 pub(super) fn compile(expression: &str) -> io::Result<Vec<Instruction>> {
-    // The fields of libpcap's instructions are private, so parse their text form: four numbers, as
-    // in `tcpdump -ddd`.
-    let read = |text: String| {
-        let mut numbers = text.split(' ').map(|number| number.parse::<u32>().ok());
-        let mut next = || numbers.next().flatten();
-        let (code, jt, jf, k) = (next()?, next()?, next()?, next()?);
-        Some((
-            u16::try_from(code).ok()?,
-            u8::try_from(jt).ok()?,
-            u8::try_from(jf).ok()?,
-            k,
-        ))
-    };
     let program = program(expression)?;
     let instructions = program
         .get_instructions()
         .iter()
-        .map(|instruction| read(instruction.to_string()));
+        .map(|instruction| parse_instruction(&instruction.to_string()));
     instructions
         .collect::<Option<_>>()
         .ok_or_else(|| io::Error::other("cannot parse libpcap's BPF program"))
+}
+
+/// Parses the text form of an instruction, because the `pcap` crate keeps its fields private. It is
+/// four numbers, as in `tcpdump -ddd`.
+fn parse_instruction(text: &str) -> Option<Instruction> {
+    let mut numbers = text.split(' ');
+    let code = numbers.next()?.parse().ok()?;
+    let jump_if_true = numbers.next()?.parse().ok()?;
+    let jump_if_false = numbers.next()?.parse().ok()?;
+    let operand = numbers.next()?.parse().ok()?;
+    Some((code, jump_if_true, jump_if_false, operand))
 }
 
 /// An open libpcap handle for capturing and injecting frames.
@@ -69,6 +68,7 @@ pub struct PcapCapture {
     /// The approximate capacity of the ring in frames, and the number of frames read from it.
     slots: u32,
     read: u32,
+    /// The kernel's drop count when [`Capture::dropped`] was last called.
     reported: u32,
 }
 
@@ -103,7 +103,8 @@ impl PcapCapture {
         let Some(vnet) = vnet else {
             return self.handle.sendpacket(frame).map_err(failed);
         };
-        let (handle, mut sent) = (&mut self.handle, Ok(()));
+        let handle = &mut self.handle;
+        let mut sent = Ok(());
         let finished = segment::finish(frame, &vnet.into(), &mut self.scratch, &mut |segment| {
             if sent.is_ok() {
                 sent = handle.sendpacket(segment).map_err(failed);
@@ -135,10 +136,13 @@ impl Capture for PcapCapture {
     }
 
     fn inject(&mut self, frames: &[OwnedFrame]) -> usize {
-        frames
-            .iter()
-            .filter(|(frame, vnet)| self.send(frame, *vnet).is_err())
-            .count()
+        let mut failures = 0;
+        for (frame, vnet) in frames {
+            if self.send(frame, *vnet).is_err() {
+                failures += 1;
+            }
+        }
+        failures
     }
 
     fn is_congested(&mut self) -> bool {
@@ -157,9 +161,8 @@ impl Capture for PcapCapture {
             .handle
             .stats()
             .map_or(self.reported, |stats| stats.dropped);
-        total
-            .wrapping_sub(std::mem::replace(&mut self.reported, total))
-            .into()
+        let before = std::mem::replace(&mut self.reported, total);
+        total.wrapping_sub(before).into()
     }
 }
 

@@ -13,6 +13,7 @@ use std::{
     ptr,
 };
 
+/// Reads a socket's memory statistics: nine numbers, in the order of `SK_MEMINFO_*`.
 const SO_MEMINFO: libc::c_int = 55;
 
 /// Packet socket options of `linux/if_packet.h`.
@@ -99,10 +100,12 @@ pub(super) fn join_fanout(sockets: &[impl AsFd]) -> io::Result<()> {
         return Ok(());
     };
     set(first, PacketOption::Fanout, BY_FLOW | NEW_GROUP)?;
+    // The low 16 bits are the group ID that the kernel has chosen.
     let group = get::<u32>(first, libc::SOL_PACKET, PacketOption::Fanout as libc::c_int)? & 0xffff;
-    others
-        .iter()
-        .try_for_each(|other| set(other, PacketOption::Fanout, BY_FLOW | group))
+    for other in others {
+        set(other, PacketOption::Fanout, BY_FLOW | group)?;
+    }
+    Ok(())
 }
 
 /// One instruction of classic BPF: operation, jump if true, jump if false, operand.
@@ -117,16 +120,8 @@ pub(super) fn attach_filter(socket: impl AsFd, instructions: &[Instruction]) -> 
     // A filter's return value is the number of bytes to capture. libpcap returns 65,535, which
     // would truncate large GSO frames, so raise the value.
     let whole = |&(code, jt, jf, k): &Instruction| {
-        (
-            code,
-            jt,
-            jf,
-            if code == RETURN && k != 0 {
-                u32::MAX
-            } else {
-                k
-            },
-        )
+        let accepts = code == RETURN && k != 0;
+        (code, jt, jf, if accepts { u32::MAX } else { k })
     };
     attach(
         socket,
@@ -160,16 +155,12 @@ fn attach(
         .map(|(code, jt, jf, k)| libc::sock_filter { code, jt, jf, k })
         .collect();
     let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
+    let program = libc::sock_fprog {
+        len,
+        filter: filter.as_mut_ptr(),
+    };
     // The kernel copies `filter` before the call returns.
-    set_at(
-        socket,
-        libc::SOL_SOCKET,
-        option,
-        libc::sock_fprog {
-            len,
-            filter: filter.as_mut_ptr(),
-        },
-    )
+    set_at(socket, libc::SOL_SOCKET, option, program)
 }
 
 /// Creates an unbound packet socket, which receives nothing yet.
@@ -285,10 +276,8 @@ impl RecvBuffers {
     /// If `recvmmsg` fails; `WouldBlock` if nothing is queued.
     pub(super) fn read(&mut self, socket: impl AsFd, only_one: bool) -> io::Result<bool> {
         self.messages.clear();
-        let (fd, most) = (
-            socket.as_fd().as_raw_fd(),
-            if only_one { 1 } else { MESSAGES },
-        );
+        let fd = socket.as_fd().as_raw_fd();
+        let most = if only_one { 1 } else { MESSAGES };
         // SAFETY: these are plain C structures, for which all-zero bytes are a valid value.
         let mut headers: [libc::mmsghdr; MESSAGES as usize] = unsafe { std::mem::zeroed() };
         for (header, slot) in headers.iter_mut().zip(&mut self.slots[..most.into()]) {
@@ -301,14 +290,14 @@ impl RecvBuffers {
             ];
             let vectors = &mut slot.vectors[usize::from(!self.has_vnet)..];
             let header = &mut header.msg_hdr;
-            (header.msg_iovlen, header.msg_iov) = (
-                if self.has_vnet { 2 } else { 1 },
-                vectors.as_mut_ptr().cast(),
-            );
-            (header.msg_name, header.msg_namelen) = ((&raw mut slot.sender).cast(), SENDER);
-            (header.msg_control, header.msg_controllen) =
-                ((&raw mut slot.control).cast(), CONTROL as _);
+            header.msg_iovlen = if self.has_vnet { 2 } else { 1 };
+            header.msg_iov = vectors.as_mut_ptr().cast();
+            header.msg_name = (&raw mut slot.sender).cast();
+            header.msg_namelen = SENDER;
+            header.msg_control = (&raw mut slot.control).cast();
+            header.msg_controllen = CONTROL as _;
         }
+
         // SAFETY: the first `most` headers hold valid pointers and lengths for buffers in `self`,
         // which stays borrowed.
         let count =
@@ -356,9 +345,11 @@ pub(super) fn send_frames(socket: impl AsFd, frames: &[OwnedFrame]) -> io::Resul
             IoSlice::new(vnet.as_ref().map_or(&[0; VNET_HEADER], |vnet| &vnet.0)),
             IoSlice::new(frame),
         ];
-        (header.msg_hdr.msg_iov, header.msg_hdr.msg_iovlen) = (vector.as_mut_ptr().cast(), 2);
+        header.msg_hdr.msg_iov = vector.as_mut_ptr().cast();
+        header.msg_hdr.msg_iovlen = 2;
         count += 1;
     }
+
     // SAFETY: the first `count` headers point to `vectors`, and `IoSlice` has the layout of
     // `struct iovec`.
     let sent =
@@ -421,6 +412,7 @@ fn address(name: &libc::sockaddr_in6) -> Option<SocketAddr> {
     }
 }
 
+/// Rebuilds the VLAN tag that the kernel has stripped, if any. The default TPID is that of 802.1Q.
 fn vlan(data: libc::tpacket_auxdata) -> Option<[u8; 4]> {
     let protocol = if data.tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0 {
         data.tp_vlan_tpid

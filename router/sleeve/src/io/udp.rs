@@ -84,6 +84,7 @@ impl Sockets {
         } else {
             sockets.push(Socket::bind(listen, false)?);
         }
+
         Ok(Self {
             listening: vec![sockets],
             lanes: Vec::new(),
@@ -98,34 +99,28 @@ impl Sockets {
     /// If a socket cannot be created, configured or bound.
     pub(super) fn share(&mut self, threads: u8) -> io::Result<u8> {
         for thread in 1..threads {
-            let listening = self.listening[0]
-                .iter()
-                .map(Socket::on_same_port)
-                .collect::<io::Result<_>>()?;
-            self.listening.push(listening);
+            self.listening.push(self.bind_set(Socket::on_same_port)?);
             if thread < LANES {
-                self.lanes.push(
-                    self.listening[0]
-                        .iter()
-                        .map(Socket::on_other_port)
-                        .collect::<io::Result<_>>()?,
-                );
+                self.lanes.push(self.bind_set(Socket::on_other_port)?);
             }
         }
-        if self.spare.is_some() {
+
+        let is_gateway = self.spare.is_some();
+        if is_gateway {
             // These join the port last, so the steering program never selects them.
-            self.uplink = self.listening[0]
-                .iter()
-                .map(Socket::on_same_port)
-                .collect::<io::Result<_>>()?;
+            self.uplink = self.bind_set(Socket::on_same_port)?;
         }
-        for socket in self.listening[0]
-            .iter()
-            .filter(|_| threads > 1 || self.spare.is_some())
-        {
-            sys::attach_reuseport_program(socket, &steering_program(socket.ipv4, threads))?;
+        if threads > 1 || is_gateway {
+            for socket in &self.listening[0] {
+                sys::attach_reuseport_program(socket, &steering_program(socket.ipv4, threads))?;
+            }
         }
         Ok(threads.min(LANES))
+    }
+
+    /// Binds one more socket for each address family, derived from the first worker's.
+    fn bind_set(&self, bind: fn(&Socket) -> io::Result<Socket>) -> io::Result<Vec<Socket>> {
+        self.listening[0].iter().map(bind).collect()
     }
 
     /// Starts the mesh transport's QUIC endpoint on these sockets.
@@ -145,9 +140,9 @@ impl Sockets {
         self.spare = Some(Arc::clone(&spare));
         let open_port = Arc::new(move |remote, inbox| spare.open(remote, inbox));
         let quic = transport.start_quic(identity, copies, open_port)?;
-        self.listening[0]
-            .iter_mut()
-            .for_each(|socket| socket.quic = Some(quic.clone()));
+        for socket in &mut self.listening[0] {
+            socket.quic = Some(quic.clone());
+        }
         Ok(())
     }
 
@@ -185,14 +180,12 @@ impl Sockets {
         run: Run<'_>,
     ) -> io::Result<()> {
         let is_uplink = egress == Egress::Uplink && !self.uplink.is_empty();
-        let main = socket_for(
-            run.to,
-            if is_uplink {
-                &self.uplink
-            } else {
-                &self.listening[0]
-            },
-        )?;
+        let sockets = if is_uplink {
+            &self.uplink
+        } else {
+            &self.listening[0]
+        };
+        let main = socket_for(run.to, sockets)?;
         match source {
             None => main.send(run),
             Some(Source::Lane(lane)) => {
@@ -247,18 +240,21 @@ fn socket_for(to: SocketAddr, sockets: &[Socket]) -> io::Result<&Socket> {
 fn steering_program(ipv4: bool, threads: u8) -> [Instruction; 11] {
     const IP_HEADER: u32 = libc::SKF_NET_OFF.cast_unsigned();
     let end_of_sender = IP_HEADER + if ipv4 { 12 } else { 20 };
+    // 2³² divided by the golden ratio, for Knuth's multiplicative hash.
+    const GOLDEN: u32 = 0x9e37_79b1;
+    let data = Kind::Data.byte().into();
     [
-        (0x30, 0, 0, 0),                        // A = the kind of the datagram
-        (0x15, 0, 3, Kind::Data.byte().into()), // anything but data counts as lane 0
-        (0x30, 0, 0, 5),                        // A = the first byte of the counter
-        (0x74, 0, 0, 4),                        // A >>= 4
-        (0x07, 0, 0, 0),                        // X = A, which is the lane
-        (0x20, 0, 0, end_of_sender),            // A = the last four bytes of the sender's address
-        (0x24, 0, 0, 0x9e37_79b1), // A *= 2³² / the golden ratio (Knuth's multiplicative hash)
-        (0x74, 0, 0, 16),          // A >>= 16
-        (0x0c, 0, 0, 0),           // A += X
+        (0x30, 0, 0, 0),              // A = the kind of the datagram
+        (0x15, 0, 3, data),           // anything but data counts as lane 0
+        (0x30, 0, 0, 5),              // A = the first byte of the counter
+        (0x74, 0, 0, 4),              // A >>= 4
+        (0x07, 0, 0, 0),              // X = A, which is the lane
+        (0x20, 0, 0, end_of_sender),  // A = the last four bytes of the sender's address
+        (0x24, 0, 0, GOLDEN),         // A *= GOLDEN
+        (0x74, 0, 0, 16),             // A >>= 16
+        (0x0c, 0, 0, 0),              // A += X
         (0x94, 0, 0, threads.into()), // A %= threads
-        (0x16, 0, 0, 0),           // return A
+        (0x16, 0, 0, 0),              // return A
     ]
 }
 
@@ -289,14 +285,17 @@ impl Socket {
         if shared {
             setsockopt(&fd, sockopt::ReusePort, &true)?;
         }
+
         socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(address))?;
         let socket = UdpSocket::from(fd);
+        // The forcing options exceed `rmem_max` and `wmem_max`, but need `CAP_NET_ADMIN`.
         if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
             setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER)?;
         }
         if setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER).is_err() {
             setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER)?;
         }
+
         sys::never_fragment(&socket, address.is_ipv4())?;
         // GRO is optional: without it, datagrams arrive one at a time.
         let _ = setsockopt(&socket, sockopt::UdpGroSegment, &true);
@@ -348,6 +347,7 @@ impl Socket {
 
     /// Sends with `address` as the source address.
     fn send_from(&self, address: IpAddr, run: Run<'_>) -> io::Result<()> {
+        // The control message borrows its structure, which must outlive the match.
         let (four, six);
         let source = match address {
             IpAddr::V4(address) => {
@@ -375,6 +375,7 @@ impl Socket {
         if run.bytes.len() <= run.segment {
             return Ok(self.send_with(&[source], run)?);
         }
+
         match self.send_with(&[source, ControlMessage::UdpGsoSegments(&size)], run) {
             Err(Errno::EIO | Errno::EINVAL) => run
                 .one_by_one()
@@ -384,7 +385,8 @@ impl Socket {
     }
 
     fn send_with(&self, control: &[ControlMessage<'_>], run: Run<'_>) -> nix::Result<()> {
-        let (fd, to) = (self.socket.as_raw_fd(), SockaddrStorage::from(run.to));
+        let fd = self.socket.as_raw_fd();
+        let to = SockaddrStorage::from(run.to);
         socket::sendmsg(
             fd,
             &[IoSlice::new(run.bytes)],
@@ -420,9 +422,8 @@ impl Socket {
         let Ok(total) = sys::receive_buffer(self).map(|buffer| buffer.drops) else {
             return 0;
         };
-        total
-            .wrapping_sub(self.reported_drops.swap(total, Ordering::Relaxed))
-            .into()
+        let before = self.reported_drops.swap(total, Ordering::Relaxed);
+        total.wrapping_sub(before).into()
     }
 }
 

@@ -27,6 +27,7 @@ use std::{
 };
 
 const RECEIVE_BUFFER: usize = 16 << 20;
+/// The offset of a VLAN tag in a frame: after the two MAC addresses.
 const VLAN_AT: usize = 12;
 
 /// A packet socket on one interface.
@@ -52,6 +53,7 @@ impl VnetCapture {
     /// If the socket cannot be created, configured or bound.
     pub(crate) fn open(index: u32) -> io::Result<Self> {
         let socket = socket()?;
+        // The forcing option exceeds `rmem_max`, but needs `CAP_NET_ADMIN`.
         if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
             setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER)?;
         }
@@ -79,6 +81,7 @@ impl VnetCapture {
                 [(frame, vnet)] => self.send(frame, vnet.unwrap_or_default()).map_or(0, |()| 1),
                 _ => sys::send_frames(&self.socket, frames).unwrap_or(0),
             };
+            // If nothing was sent, the first frame has failed, and is skipped.
             failed += usize::from(sent == 0);
             frames = &frames[sent.max(1)..];
         }
@@ -115,23 +118,29 @@ impl Capture for VnetCapture {
     fn read(&mut self, only_one: bool, pool: &mut FramePool, take: Take<'_>) -> io::Result<bool> {
         let may_have_more = self.buffers.read(&self.socket, only_one)?;
         for (frame, meta) in self.buffers.messages() {
-            let vnet = meta
-                .vlan
-                .map_or(meta.vnet, |tag| insert_tag(frame, meta.vnet, tag));
+            let vnet = match meta.vlan {
+                Some(tag) => insert_tag(frame, meta.vnet, tag),
+                None => meta.vnet,
+            };
             take(pool.detach(frame), Some(vnet));
         }
         Ok(may_have_more)
     }
 
     fn inject(&mut self, frames: &[OwnedFrame]) -> usize {
-        let (mut failed, mut sent, mut next) = (0, 0, 0);
+        let mut failed = 0;
+        // `frames[sent..next]` wait to be sent uncoalesced. They go before the next run, to keep
+        // the order. A run that the kernel rejects joins them.
+        let mut sent = 0;
+        let mut next = 0;
         while self.has_udp_gso && next < frames.len() {
             let Some((count, vnet)) = coalesce(&frames[next..], &mut self.scratch) else {
                 next += 1;
                 continue;
             };
             failed += self.send_each(&frames[sent..next]);
-            (sent, next) = (next, next + count);
+            sent = next;
+            next += count;
             match self.send(&self.scratch, vnet) {
                 Ok(()) => sent = next,
                 Err(errno) => self.has_udp_gso = errno != Errno::EINVAL,

@@ -217,14 +217,21 @@ proptest! {
     /// Uses the `chacha20poly1305` crate as the reference implementation.
     #[test]
     fn chacha_matches_an_independent_implementation(
-        key: [u8; 32], counter: u64, header: [u8; 13], body in proptest::collection::vec(any::<u8>(), 0..2000),
+        key: [u8; 32],
+        counter: u64,
+        header: [u8; 13],
+        body in proptest::collection::vec(any::<u8>(), 0..2000),
     ) {
-        let (ours, mut one, mut two) = (Cipher::new(Suite::ChaCha, &key), [&body[..], &[0; TAG]].concat(), body.clone());
+        let ours = Cipher::new(Suite::ChaCha, &key);
+        let mut one = [&body[..], &[0; TAG]].concat();
+        let mut two = body.clone();
         ours.seal(counter, &header, &mut one);
         let mut nonce = [0; 12];
         nonce[4..].copy_from_slice(&counter.to_be_bytes());
         let theirs = ChaCha20Poly1305::new(&key.into());
-        let other = theirs.encrypt_inout_detached(&nonce.into(), &header, (&mut two[..]).into()).unwrap();
+        let other = theirs
+            .encrypt_inout_detached(&nonce.into(), &header, (&mut two[..]).into())
+            .unwrap();
         prop_assert_eq!(&one, &[&two[..], &other[..]].concat());
         prop_assert_eq!(ours.open(counter, &header, &mut one), Ok(&body[..]));
     }
@@ -266,7 +273,12 @@ proptest! {
     fn the_window_agrees_with_a_set_of_everything_seen(
         start in prop_oneof![Just(0_u64), 0..1_000_000_u64, Just(u64::MAX - 60_000)],
         steps in proptest::collection::vec(
-            prop_oneof![4 => -300_i64..300, 1 => -20_000_i64..20_000, 1 => 16_300_i64..16_340, 1 => -16_340_i64..-16_300],
+            prop_oneof![
+                4 => -300_i64..300,
+                1 => -20_000_i64..20_000,
+                1 => 16_300_i64..16_340,
+                1 => -16_340_i64..-16_300,
+            ],
             1..600),
     ) {
         let (mut window, mut model) = (ReplayWindow::default(), Model::default());

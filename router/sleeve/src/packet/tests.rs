@@ -14,17 +14,24 @@ fn name(number: u64) -> PeerName {
 proptest! {
     #[test]
     fn headers_survive_the_wire(
-        index: u32, counter: u64, sender: u64, relays in proptest::collection::btree_set(any::<u64>(), 1..=4), receiver: u64,
+        index: u32,
+        counter: u64,
+        sender: u64,
+        relays in proptest::collection::btree_set(any::<u64>(), 1..=4),
+        receiver: u64,
     ) {
         let header = Header { index, counter };
         prop_assert_eq!(Header::parse(&header.bytes()), Ok(header));
         let relays: Vec<_> = relays.into_iter().map(name).collect();
-        let header = RelayHeader { flow: 7, sender: name(sender), path: Path::through(&relays).unwrap(), receiver: name(receiver) };
+        let path = Path::through(&relays).unwrap();
+        let header = RelayHeader { flow: 7, sender: name(sender), path, receiver: name(receiver) };
         let mut bytes = Vec::new();
         header.write(&mut bytes);
         prop_assert_eq!(bytes.len(), header.length());
         prop_assert_eq!(RelayHeader::parse(&bytes), Ok(header));
-        prop_assert!((2..bytes.len()).all(|length| RelayHeader::parse(&bytes[..length]) == Err(RejectReason::Truncated)));
+        for length in 2..bytes.len() {
+            prop_assert_eq!(RelayHeader::parse(&bytes[..length]), Err(RejectReason::Truncated));
+        }
     }
 
     #[test]
@@ -99,7 +106,10 @@ fn keys() -> Keys {
 proptest! {
     #[test]
     fn runs_hold_the_datagrams_in_order_and_only_the_last_is_shorter(
-        sizes in proptest::collection::vec(prop_oneof![1_usize..1400, Just(1400), Just(60_000)], 1..40),
+        sizes in proptest::collection::vec(
+            prop_oneof![1_usize..1400, Just(1400), Just(60_000)],
+            1..40,
+        ),
         relays in prop_oneof![Just(0_usize), Just(26)],
         limit in prop_oneof![Just(200_usize), Just(1443), Just(8943)],
     ) {
@@ -108,8 +118,13 @@ proptest! {
         sizes.iter().for_each(|size| transmit.add_frame(&vec![9; *size], None, 1, limit));
         let mut transmit = transmit.take_counters(&mut keys(), 0).unwrap();
         transmit.seal();
-        prop_assert!(transmit.runs().all(|run| run.bytes.len() <= 65_507 && run.bytes.len() <= 64 * run.segment));
-        prop_assert_eq!(transmit.datagrams().map(<[u8]>::len).collect::<Vec<_>>(), transmit.lengths());
+        for run in transmit.runs() {
+            prop_assert!(run.bytes.len() <= 65_507 && run.bytes.len() <= 64 * run.segment);
+        }
+        prop_assert_eq!(
+            transmit.datagrams().map(<[u8]>::len).collect::<Vec<_>>(),
+            transmit.lengths()
+        );
         for (counter, datagram) in (0..).zip(transmit.datagrams()) {
             prop_assert!(datagram.len() <= relays + HEADER + limit + TAG);
             prop_assert_eq!(&datagram[..relays], &route.relays);

@@ -102,10 +102,8 @@ pub(crate) struct MeasuredPath {
 impl MeasuredPath {
     /// Creates an unmeasured path.
     pub(crate) fn new(path: Path, number: u8, epoch: Instant, now: Instant) -> Self {
-        let (live, mtu) = (
-            Liveness::new(!path.is_direct(), epoch, now),
-            PathMtu::new(0, now),
-        );
+        let live = Liveness::new(!path.is_direct(), epoch, now);
+        let mtu = PathMtu::new(0, now);
         Self {
             path,
             number,
@@ -119,11 +117,11 @@ impl MeasuredPath {
 
     /// When the next heartbeat is due, or an MTU probe if the caller `may_probe`.
     pub(crate) fn deadline(&self, may_probe: bool) -> Instant {
-        let mtu = self
-            .mtu
-            .deadline()
-            .filter(|_| may_probe && self.may_search_mtu());
-        mtu.map_or(self.live.deadline(), |mtu| mtu.min(self.live.deadline()))
+        let heartbeat = self.live.deadline();
+        match self.mtu.deadline() {
+            Some(probe) if may_probe && self.may_search_mtu() => probe.min(heartbeat),
+            _ => heartbeat,
+        }
     }
 
     /// Sends a heartbeat if one is due.
@@ -132,28 +130,22 @@ impl MeasuredPath {
             return;
         };
         let Some(route) = &self.route else { return };
-        batch.send_control(
-            keys,
-            route,
-            0,
-            Control::Heartbeat(Heartbeat {
-                path: self.number,
-                sequence,
-            }),
-            0,
-        );
+        let heartbeat = Heartbeat {
+            path: self.number,
+            sequence,
+        };
+        batch.send_control(keys, route, 0, Control::Heartbeat(heartbeat), 0);
     }
 
     /// Sends the MTU probes that are due.
     pub(crate) fn probe_mtu(&mut self, keys: &mut Keys, batch: &mut Batch) {
-        let round = if self.may_search_mtu() {
-            self.mtu.timeout(self.live.current_rtt(), batch.now)
-        } else {
-            None
-        };
-        let (Some(round), Some(route)) = (round, &self.route) else {
+        if !self.may_search_mtu() {
+            return;
+        }
+        let Some(round) = self.mtu.timeout(self.live.current_rtt(), batch.now) else {
             return;
         };
+        let Some(route) = &self.route else { return };
         for size in round.sizes {
             let length = usize::from(size.saturating_sub(udp_overhead(route.to)));
             let probe = Control::MtuProbe(MtuProbe {
@@ -193,7 +185,8 @@ impl MeasuredPath {
             (_, PathState::Down) => self.search_mtu(now),
             _ => {}
         }
-        (self.reported, self.reported_at) = (state, now);
+        self.reported = state;
+        self.reported_at = now;
         Some(state)
     }
 
@@ -205,11 +198,9 @@ impl MeasuredPath {
         let is_due = if self.live.is_site_link {
             now >= self.reported_at + LINK_REPORTS
         } else {
-            let (latest, apart) = (self.live.shown_rtt(), |one, two| {
-                one > two * 2 + Duration::from_millis(1)
-            });
-            let other_quality =
-                apart(latest, rtt) || apart(rtt, latest) || self.live.loss() != loss;
+            let latest = self.live.reported_rtt();
+            let is_other_rtt = latest.max(rtt) > latest.min(rtt) * 2 + Duration::from_millis(1);
+            let other_quality = is_other_rtt || self.live.loss() != loss;
             other_quality && now >= self.reported_at + QUALITY_REPORTS
         };
         is_due || (self.mtu.is_settled() && self.mtu.usable() != mtu)
@@ -220,7 +211,7 @@ impl MeasuredPath {
         match live.stage {
             Stage::Trying => PathState::Trying,
             Stage::Up => PathState::Up {
-                rtt: live.shown_rtt(),
+                rtt: live.reported_rtt(),
                 mtu: self.mtu.usable(),
                 loss: live.loss(),
             },
@@ -260,9 +251,11 @@ pub(crate) struct Liveness {
     pub is_site_link: bool,
     relayed: bool,
     stage: Stage,
+    /// When the path entered `stage`.
     since: Instant,
     /// Idle heartbeats are sent at whole multiples of their interval after this time.
     epoch: Instant,
+    /// When the next heartbeat is due.
     next: Instant,
     /// When the oldest unacknowledged heartbeat was sent.
     unacked: Option<Instant>,
@@ -329,7 +322,7 @@ impl Liveness {
 
     /// Returns the RTT for reports. For an inter-site link it is the recent minimum, which excludes
     /// queueing delay.
-    pub(crate) fn shown_rtt(&self) -> Duration {
+    pub(crate) fn reported_rtt(&self) -> Duration {
         let shortest = self.summary.round_trip.filter(|_| self.is_site_link);
         shortest
             .or(self.rtt)
@@ -402,6 +395,8 @@ impl Liveness {
         self.next < planned
     }
 
+    /// The first frame after a silence gets one immediate heartbeat. It may be a stray one, so only
+    /// a later frame starts the frequent heartbeats.
     fn record_link_frame(&mut self, now: Instant) {
         if !self.is_busy(now) {
             self.next = self.next.min(now);
@@ -420,10 +415,12 @@ impl Liveness {
             return None;
         };
         if matches!(self.stage, Stage::Trying | Stage::Down) {
-            self.history.begin_at(sequence); // Losses during an outage do not reflect the path's current quality.
+            // Losses during an outage do not reflect the path's current quality.
+            self.history.begin_at(sequence);
             self.summary = Summary::default();
             self.active_at = now;
         }
+        // The same smoothing as TCP's (RFC 6298).
         self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         self.latest_rtt = sample;
         self.enter(Stage::Up, now);
@@ -534,7 +531,10 @@ impl Liveness {
     }
 
     fn enter(&mut self, stage: Stage, now: Instant) {
-        (self.stage, self.since, self.retries, self.unacked) = (stage, now, 0, None);
+        self.stage = stage;
+        self.since = now;
+        self.retries = 0;
+        self.unacked = None;
     }
 
     /// Returns the ack timeout: four RTTs, clamped to between 150 and 300 ms, but never less than

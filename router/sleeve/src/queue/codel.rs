@@ -41,9 +41,9 @@ enum State {
 
 impl Codel {
     fn pop_front(&mut self) -> Option<Queued> {
-        self.packets
-            .pop_front()
-            .inspect(|queued| self.memory -= queued.packet.memory())
+        let queued = self.packets.pop_front()?;
+        self.memory -= queued.packet.memory();
+        Some(queued)
     }
 
     /// Decides whether to mark or drop the packet that has just left the queue after `delay`.
@@ -76,6 +76,7 @@ impl Codel {
             }
             State::AboveTarget { .. } | State::Dropping { .. } => return false,
         };
+
         self.state = State::Dropping {
             next: due + INTERVAL.div_f64(f64::from(self.count).sqrt()),
         };

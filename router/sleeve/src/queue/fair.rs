@@ -47,6 +47,7 @@ impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
                 self.queues.get_mut(&key).expect("a listed queue is active");
             let before = queue.memory();
             if *spent >= QUANTUM {
+                // The queue has used up this round, and moves to the back.
                 *spent -= QUANTUM;
             } else if let Some(cost) = queue.pop(now, out) {
                 *spent += cost;
@@ -78,9 +79,9 @@ impl<Q: Discipline, const QUANTUM: usize> Discipline for Fair<Q, QUANTUM> {
                 .map(|active| active.queue.memory())
                 .max()
                 .unwrap_or(0);
-            self.queues
-                .values_mut()
-                .for_each(|active| active.queue.shrink_to(longest / 8 * 7, out));
+            for active in self.queues.values_mut() {
+                active.queue.shrink_to(longest / 8 * 7, out);
+            }
             self.memory = self
                 .queues
                 .values()

@@ -2,7 +2,7 @@
 //!
 //! The *backlog* is the memory of the datagrams that sleeve has sent and the NIC has not. While it
 //! stands, sleeve sends only as much as fits into a window, which adapts to what the NIC drains
-//! between two looks.
+//! between two releases.
 //!
 //! ```text
 //!            the backlog stands for three samples
@@ -39,6 +39,7 @@ pub(super) struct Nic {
     sent: usize,
     sampled_at: Instant,
     next_sample: Instant,
+    /// The number of consecutive samples with a standing backlog.
     standing: u8,
     limit: Option<Limit>,
 }
@@ -47,7 +48,8 @@ struct Limit {
     window: usize,
     reached_at: Instant,
     /// The lowest backlog since the window was last open, and its time.
-    lowest: (usize, Instant),
+    lowest: usize,
+    lowest_at: Instant,
 }
 
 impl Nic {
@@ -86,7 +88,7 @@ impl Nic {
             return usize::MAX;
         };
         limit.adapt(backlog, was_reached, now);
-        let is_stuck = now >= limit.lowest.1 + STUCK;
+        let is_stuck = now >= limit.lowest_at + STUCK;
         if is_stuck {
             self.next_sample = now + IGNORED;
         }
@@ -107,6 +109,8 @@ impl Nic {
         let speed = std::mem::take(&mut self.sent) / milliseconds(now - self.sampled_at);
         self.sampled_at = now;
         self.next_sample = now + SAMPLE_INTERVAL;
+
+        // A backlog that the NIC drains within CoDel's target delay is harmless.
         let stands = speed < FAST && backlog >= self.threshold.max(speed * milliseconds(TARGET));
         self.standing = if stands {
             self.standing.saturating_add(1)
@@ -119,7 +123,8 @@ impl Nic {
             self.limit.get_or_insert(Limit {
                 window: MIN_WINDOW,
                 reached_at: now,
-                lowest: (backlog, now),
+                lowest: backlog,
+                lowest_at: now,
             });
         }
     }
@@ -137,9 +142,11 @@ impl Limit {
             self.reached_at = now;
         }
         if backlog < self.window {
-            self.lowest = (usize::MAX, now);
-        } else if backlog < self.lowest.0 {
-            self.lowest = (backlog, now);
+            self.lowest = usize::MAX;
+            self.lowest_at = now;
+        } else if backlog < self.lowest {
+            self.lowest = backlog;
+            self.lowest_at = now;
         }
     }
 }

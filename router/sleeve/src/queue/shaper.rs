@@ -76,25 +76,20 @@ impl Shaper {
 
     /// Estimates the link's bytes per second. A window lasts for about two ticks.
     fn speed(&self) -> usize {
-        self.pace
-            .into_iter()
-            .chain(self.nic.window().map(|window| window * 500))
-            .min()
-            .unwrap_or(usize::MAX)
+        let of_nic = self.nic.window().map_or(usize::MAX, |window| window * 500);
+        self.pace.map_or(of_nic, |pace| pace.min(of_nic))
     }
 
     /// Queues a packet. If the queues are full, moves packets of the longest to `out.dropped`.
     pub(crate) fn push(&mut self, packet: Packet, now: Instant, out: &mut Dequeued) {
         let key = packet.classify(&mut self.hasher);
         let cost = packet.bytes.len() + OVERHEAD;
-        self.sources.push(
-            key,
-            Queued {
-                packet,
-                cost,
-                since: now,
-            },
-        );
+        let queued = Queued {
+            packet,
+            cost,
+            since: now,
+        };
+        self.sources.push(key, queued);
         self.sources
             .shrink_to(self.speed().clamp(MIN_MEMORY, MEMORY), out);
     }
@@ -128,6 +123,7 @@ impl Shaper {
         let unused = now
             .saturating_duration_since(self.busy_until(now))
             .as_micros();
+        // The bytes that the link could have carried in its unused time; `None` is unlimited.
         let credit = self
             .pace
             .and_then(|pace| usize::try_from(unused * pace as u128 / 1_000_000).ok());

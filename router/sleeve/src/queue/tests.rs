@@ -195,7 +195,9 @@ proptest! {
         prop_assert_eq!(out.packets.len() + out.dropped.len(), steps.len());
         let mut last = BTreeMap::new();
         for Packet { bytes, .. } in &out.packets {
-            prop_assert!(last.insert((bytes[11], bytes[35]), &bytes[42..50]) < Some(&bytes[42..50]));
+            prop_assert!(
+                last.insert((bytes[11], bytes[35]), &bytes[42..50]) < Some(&bytes[42..50])
+            );
         }
     }
 }

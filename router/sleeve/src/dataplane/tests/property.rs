@@ -24,14 +24,18 @@ fn step() -> impl Strategy<Value = Step> {
     let length = prop_oneof![60_usize..1600, 9000_usize..30_000];
     let pair = || (0..3_usize, 1..3_usize).prop_map(|(from, hop)| (from, (from + hop) % 3));
     prop_oneof![
-        6 => (pair(), length.clone()).prop_map(|((from, to), length)| Step::Unicast(from, to, length)),
+        6 => (pair(), length.clone()).prop_map(|((from, to), length)| {
+            Step::Unicast(from, to, length)
+        }),
         3 => (0..3_usize, length).prop_map(|(from, length)| Step::Flood(from, length)),
         4 => (1..3000_u64).prop_map(Step::Wait),
         1 => (0..3_usize).prop_map(Step::Restart),
         1 => pair().prop_map(|(from, to)| Step::EndSession(from, to)),
         1 => (0..5_u8).prop_map(Step::Wire),
         1 => (0..3_usize).prop_map(Step::Address),
-        2 => (pair(), any::<bool>()).prop_map(|((from, to), relayed)| Step::Path(from, to, relayed)),
+        2 => (pair(), any::<bool>()).prop_map(|((from, to), relayed)| {
+            Step::Path(from, to, relayed)
+        }),
     ]
 }
 
@@ -88,7 +92,9 @@ fn apply(net: &mut Net, step: Step, mark: u64, sent: &mut BTreeSet<Vec<u8>>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn nothing_repeats_a_nonce_or_a_frame_and_everything_heals(steps in proptest::collection::vec(step(), 1..60)) {
+    fn nothing_repeats_a_nonce_or_a_frame_and_everything_heals(
+        steps in proptest::collection::vec(step(), 1..60),
+    ) {
         let mut net = Net::new(vec![Psk::open(); 3], KeyLimits { age: SECOND * 4, datagrams: 300 });
         net.connect_all();
         net.run(SECOND);
@@ -107,7 +113,9 @@ proptest! {
         net.connect_all();
         for mark in 0..80 {
             // Traffic triggers the detection of dead paths and stale keys.
-            (0..3).for_each(|node| net.capture(node, &frame(mac(node), MacAddr::BROADCAST, 60, mark)));
+            for node in 0..3 {
+                net.capture(node, &frame(mac(node), MacAddr::BROADCAST, 60, mark));
+            }
             net.run(MILLI * 100);
         }
         net.clear();

@@ -190,12 +190,8 @@ fn a_golden_cookie_is_used_in_the_next_initiation() {
     for (initiation, cookie) in exchanges("cookie", &current, now) {
         let mut initiator = initiator_of(&initiation, now);
         assert_eq!(deliver(&mut initiator, &[cookie], now), [Ok(())]);
-        let (_, cookie, _) = initiator
-            .awaiting(INITIATOR_INDEX)
-            .unwrap()
-            .1
-            .cookie
-            .unwrap();
+        let (_, attempt) = initiator.awaiting(INITIATOR_INDEX).unwrap();
+        let cookie = attempt.cookie.as_ref().unwrap().value;
         initiator.handle_timeout(now);
         assert!(message::has_cookie(&outputs(&mut initiator).0[0], &cookie));
     }

@@ -32,6 +32,7 @@ const NOTICES_AT_ONCE: usize = 1000;
 /// The maximum number of events buffered while the channel to the control plane is full.
 const BACKLOG: usize = 4096;
 const BACKLOG_RETRY: Duration = Duration::from_millis(20);
+/// The first and the longest delay before the captures are reopened.
 const REOPEN: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_secs(1);
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
@@ -104,7 +105,7 @@ pub(super) struct Coordinator {
     /// interface is missing.
     sockets: Vec<OwnedFd>,
     /// Whether the capture filters currently accept frames.
-    frames: bool,
+    is_capturing: bool,
     /// The current backoff for reopening the captures, and the time of the next attempt.
     reopen: Duration,
     reopen_at: Instant,
@@ -126,7 +127,7 @@ impl Coordinator {
             driver,
             workers,
             sockets: Vec::new(),
-            frames: false,
+            is_capturing: false,
             reopen: REOPEN.start,
             reopen_at: now(),
             kind,
@@ -142,21 +143,10 @@ impl Coordinator {
         let supervised = Supervised::thread("the data plane", move || waker.notify(Notice::Wake));
         let mut cpu_wait = CpuWait::new(now());
         while !shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
-            let first = notices.recv_timeout(self.pause());
-            for notice in first
-                .into_iter()
-                .chain(notices.try_iter().take(NOTICES_AT_ONCE))
-            {
-                match notice {
-                    Notice::Command(command) => {
-                        self.driver.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-                        self.driver
-                            .run_batch(0, |data, now| data.handle_command(command, now));
-                    }
-                    Notice::CaptureLost(error) => self.lose_captures(&error),
-                    Notice::Mtu(mtu) => self.set_mtu(mtu),
-                    Notice::Wake => {}
-                }
+            let first = notices.recv_timeout(self.plan_sleep());
+            let queued = notices.try_iter().take(NOTICES_AT_ONCE);
+            for notice in first.into_iter().chain(queued) {
+                self.handle_notice(notice);
             }
             self.driver.run_batch(0, |data, now| {
                 data.handle_backlog(|egress| shared.sockets.backlog(egress), now);
@@ -165,23 +155,41 @@ impl Coordinator {
             self.reopen_captures();
             self.set_filter();
             let forwarded = shared.machine().data.forwarded_bytes();
-            self.backlog
-                .extend(cpu_wait.measure(forwarded, now()).map(Event::CpuWait));
+            if let Some(percent) = cpu_wait.measure(forwarded, now()) {
+                self.backlog.push_back(Event::CpuWait(percent));
+            }
             self.report();
             supervised.answer();
         }
     }
 
-    /// How long this thread may sleep.
-    fn pause(&self) -> Duration {
+    fn handle_notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::Command(command) => {
+                self.driver.shared.waiting.fetch_sub(1, Ordering::Relaxed);
+                self.driver
+                    .run_batch(0, |data, now| data.handle_command(command, now));
+            }
+            Notice::CaptureLost(error) => self.lose_captures(&error),
+            Notice::Mtu(mtu) => self.set_mtu(mtu),
+            Notice::Wake => {}
+        }
+    }
+
+    /// Returns how long this thread may sleep. Records the wakeup time, so that workers notify it
+    /// only of earlier deadlines.
+    fn plan_sleep(&self) -> Duration {
         let now = now();
-        let retry = (!self.backlog.is_empty()).then(|| now + BACKLOG_RETRY);
-        let missing = self.sockets.is_empty().then_some(self.reopen_at);
+        let mut wakes_at = now + LONGEST_WAIT;
+        if !self.backlog.is_empty() {
+            wakes_at = wakes_at.min(now + BACKLOG_RETRY);
+        }
+        if self.sockets.is_empty() {
+            wakes_at = wakes_at.min(self.reopen_at);
+        }
+
         let mut machine = self.driver.shared.machine();
-        machine.wakes_at = [retry, missing]
-            .into_iter()
-            .flatten()
-            .fold(now + LONGEST_WAIT, Instant::min);
+        machine.wakes_at = wakes_at;
         machine.plan_wake(now);
         machine.wakes_at.saturating_duration_since(now)
     }
@@ -189,16 +197,15 @@ impl Coordinator {
     /// Enables capture only while at least one peer uses sleeve.
     fn set_filter(&mut self) {
         let wanted = self.driver.shared.machine().data.wants_frames();
-        if self.frames == wanted {
+        if self.is_capturing == wanted {
             return;
         }
-        self.frames = wanted;
-        if let Err(error) = self
-            .sockets
-            .iter()
-            .try_for_each(|socket| filter(socket.as_fd(), wanted))
-        {
-            self.lose_captures(&error);
+        self.is_capturing = wanted;
+        for socket in &self.sockets {
+            if let Err(error) = filter(socket.as_fd(), wanted) {
+                self.lose_captures(&error);
+                return;
+            }
         }
     }
 
@@ -213,20 +220,18 @@ impl Coordinator {
                 self.backlog.push_back(event);
             }
         }
-        let lost = self
-            .backlog
-            .drain(..self.backlog.len().saturating_sub(BACKLOG))
-            .count();
+        let lost = self.backlog.len().saturating_sub(BACKLOG);
+        self.backlog.drain(..lost);
         machine.data.io_counters().events_lost += lost as u64;
         drop(machine);
-        for event in self
-            .backlog
-            .drain(..self.backlog.len().min(self.events.capacity()))
-        {
-            let _ = self.events.try_send(event); // This is the only sender, so an error means a closed channel.
+        let fitting = self.backlog.len().min(self.events.capacity());
+        for event in self.backlog.drain(..fitting) {
+            // This is the only sender, so an error means a closed channel.
+            let _ = self.events.try_send(event);
         }
     }
 
+    /// Whether at most half of the channel would stay free if it took the backlog.
     fn is_channel_half_full(&self) -> bool {
         self.backlog.len() + self.events.max_capacity() / 2 >= self.events.capacity()
     }
@@ -242,15 +247,14 @@ impl Coordinator {
     fn lose_captures(&mut self, error: &io::Error) {
         // Every worker reports the loss of its capture; handle only the first report.
         if !self.sockets.is_empty() {
-            tracing::warn!(interface = self.config.interface, %error, "the capture interface is gone");
+            tracing::warn!(
+                interface = self.config.interface,
+                %error,
+                "the capture interface is gone"
+            );
             self.sockets.clear();
-            self.driver
-                .shared
-                .machine()
-                .data
-                .io_counters()
-                .capture
-                .clear();
+            let shared = &self.driver.shared;
+            shared.machine().data.io_counters().capture.clear();
             self.reopen_at = now() + self.reopen;
         }
     }
@@ -261,11 +265,19 @@ impl Coordinator {
         }
         match self.open_captures() {
             Ok(()) => {
-                tracing::info!(interface = self.config.interface, kind = %self.kind, "packet capture started");
+                tracing::info!(
+                    interface = self.config.interface,
+                    kind = %self.kind,
+                    "packet capture started"
+                );
                 self.reopen = REOPEN.start;
             }
             Err(error) => {
-                tracing::debug!(interface = self.config.interface, %error, "cannot open the capture; will retry");
+                tracing::debug!(
+                    interface = self.config.interface,
+                    %error,
+                    "cannot open the capture; will retry"
+                );
                 self.reopen = (self.reopen * 2).min(REOPEN.end);
                 self.reopen_at = now() + self.reopen;
             }
@@ -284,7 +296,7 @@ impl Coordinator {
             .iter()
             .map(|capture| capture.fd().try_clone_to_owned());
         self.sockets = sockets.collect::<io::Result<_>>()?;
-        self.frames = false;
+        self.is_capturing = false;
         for (worker, capture) in self.workers.iter().zip(captures) {
             // If a worker has exited, all threads are stopping anyway.
             let _ = worker.send(capture);

@@ -16,6 +16,7 @@ const BUSY_RATE: u64 = 1_000_000;
 pub(super) struct CpuWait {
     since: Instant,
     forwarded: u64,
+    /// The total wait of each worker until then, by its directory in `/proc`.
     waited: BTreeMap<PathBuf, Duration>,
 }
 
@@ -35,14 +36,12 @@ impl CpuWait {
         if period < PERIOD {
             return None;
         }
-        let start = std::mem::replace(
-            self,
-            Self {
-                since: now,
-                forwarded,
-                waited: run_delays(),
-            },
-        );
+        let end = Self {
+            since: now,
+            forwarded,
+            waited: run_delays(),
+        };
+        let start = std::mem::replace(self, end);
         if forwarded - start.forwarded < BUSY_RATE * period.as_secs() {
             return None;
         }

@@ -40,12 +40,15 @@ impl Driver {
         machine.data.begin_batch(thread, &mut self.outputs);
         work(&mut machine.data, now);
         let has_changes = machine.data.end_batch(&mut self.outputs);
-        let is_due_earlier = has_changes && machine.plan_wake(now);
+        let is_due_earlier = if has_changes {
+            machine.plan_wake(now)
+        } else {
+            false
+        };
         drop(machine);
-        self.outputs
-            .transmits
-            .iter_mut()
-            .for_each(|transmit| seal_and_send(&self.shared, transmit));
+        for transmit in &mut self.outputs.transmits {
+            seal_and_send(&self.shared, transmit);
+        }
         if is_due_earlier {
             self.shared.notify(Notice::Wake);
         }
@@ -119,6 +122,7 @@ impl Shared {
         })
     }
 
+    /// Locks the data plane.
     pub(super) fn machine(&self) -> MutexGuard<'_, Machine> {
         self.machine
             .lock()
@@ -137,6 +141,7 @@ impl Shared {
         }
     }
 
+    /// Makes all threads stop.
     pub(super) fn end(&self) {
         self.stop.store(true, Ordering::Release);
         self.notify(Notice::Wake);
@@ -160,8 +165,12 @@ impl Machine {
         } else {
             self.data.poll_timeout()
         };
-        let earlier = due.filter(|due| *due < self.wakes_at);
-        self.wakes_at = earlier.unwrap_or(self.wakes_at);
-        earlier.is_some()
+        match due {
+            Some(due) if due < self.wakes_at => {
+                self.wakes_at = due;
+                true
+            }
+            _ => false,
+        }
     }
 }

@@ -185,7 +185,12 @@ impl Host {
     }
 
     fn is_up(&self) -> bool {
-        let up = |event: &Event| matches!(event, Event::Path { state: PathState::Up { mtu, .. }, .. } if *mtu >= 9000);
+        let up = |event: &Event| {
+            let Event::Path { state, .. } = event else {
+                return false;
+            };
+            matches!(state, PathState::Up { mtu: 9000.., .. })
+        };
         self.seen.iter().any(up)
     }
 }

@@ -73,8 +73,11 @@ impl Worker {
         for (token, socket) in (0..).zip(shared.sockets.of(thread)) {
             epoll.add(socket, readable(token))?;
         }
+
         // Only one thread reads the spare ports, so that their datagrams keep their order.
-        if let Some(spare) = shared.sockets.spare_fd().filter(|_| thread == 0) {
+        if let Some(spare) = shared.sockets.spare_fd()
+            && thread == 0
+        {
             epoll.add(spare, readable(SPARE_PORTS))?;
         }
         let driver = Driver::new(Arc::clone(shared));
@@ -97,7 +100,9 @@ impl Worker {
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.driver.shared);
         let sockets = shared.sockets.of(self.thread);
-        let (mut events, mut last_source) = ([EpollEvent::empty(); 5], COORDINATOR);
+        // There are five epoll tokens.
+        let mut events = [EpollEvent::empty(); 5];
+        let mut last_source = COORDINATOR;
         let waker = Arc::clone(&shared);
         let supervised =
             Supervised::thread("a worker of the data plane", move || waker.wake_workers());
@@ -136,30 +141,28 @@ impl Worker {
         let Some(capture) = &mut self.capture else {
             return;
         };
-        let (mut total, mut read) = (0, Ok(true));
+        let mut total = 0;
+        let mut read = Ok(true);
         while total < READ_COST && matches!(read, Ok(true)) {
             read = capture.read(only_one, &mut self.pool, &mut |bytes, vnet| {
                 total += cost(bytes.len());
                 self.overload.observe(&bytes);
-                self.queue.push(
-                    Packet {
-                        origin: Origin::Captured(vnet),
-                        bytes,
-                    },
-                    now,
-                );
+                let origin = Origin::Captured(vnet);
+                self.queue.push(Packet { origin, bytes }, now);
             });
         }
+
         let has_backlog = matches!(read, Ok(true));
-        let new_floods = self
-            .overload
-            .update(has_backlog && capture.is_congested(), now);
+        // The kernel's statistics cost system calls, so they are read only with a backlog.
+        let is_congested = has_backlog && capture.is_congested();
+        let new_floods = self.overload.update(is_congested, now);
         if has_backlog {
             let dropped = capture.dropped();
             let data = &mut self.driver.shared.machine().data;
             data.io_counters().capture_dropped += dropped;
             data.io_counters().floods_filtered += new_floods as u64;
         }
+
         match read {
             Ok(_) if new_floods > 0 => self.filter_floods(),
             Ok(_) => {}
@@ -200,29 +203,27 @@ impl Worker {
                 return;
             }
         }
+
+        // The socket still has a backlog, so its buffer may have overflowed.
         let dropped = socket.dropped();
-        self.driver
-            .shared
-            .machine()
-            .data
-            .io_counters()
-            .socket_dropped += dropped;
+        let data = &mut self.driver.shared.machine().data;
+        data.io_counters().socket_dropped += dropped;
     }
 
     /// Reads a gateway's spare ports.
     fn read_spare_ports(&mut self, now: Instant) {
         let shared = Arc::clone(&self.driver.shared);
-        shared
-            .sockets
-            .readable_spares()
-            .for_each(|spare| self.read_socket(&spare, false, now));
+        for spare in shared.sockets.readable_spares() {
+            self.read_socket(&spare, false, now);
+        }
     }
 
     /// Decrypts the datagrams of the last read. Queues their frames and the transit datagrams, and
     /// handles the rest.
     fn receive(&mut self, socket: &Socket, now: Instant) {
         let opener = self.driver.shared.machine().data.opener();
-        let (mut datagrams, mut opened) = (socket.datagrams(&mut self.buffers), Vec::new());
+        let mut datagrams = socket.datagrams(&mut self.buffers);
+        let mut opened = Vec::new();
         loop {
             opened.extend(
                 datagrams
@@ -240,26 +241,16 @@ impl Worker {
                             if data.is_transit(from, &header) =>
                         {
                             let bytes = self.pool.copy(bytes);
-                            self.queue.push(
-                                Packet {
-                                    origin: Origin::Transit(from),
-                                    bytes,
-                                },
-                                now,
-                            );
+                            let origin = Origin::Transit(from);
+                            self.queue.push(Packet { origin, bytes }, now);
                         }
                         _ => data.handle_datagram(&datagram, now),
                     }
                 }
             });
             for (bytes, vnet) in self.driver.outputs.frames.drain(..) {
-                self.queue.push(
-                    Packet {
-                        origin: Origin::Received(vnet),
-                        bytes,
-                    },
-                    now,
-                );
+                let origin = Origin::Received(vnet);
+                self.queue.push(Packet { origin, bytes }, now);
             }
         }
     }
@@ -289,17 +280,16 @@ impl Worker {
         if frames.is_empty() {
             return;
         }
-        let failed = self
-            .capture
-            .as_mut()
-            .map_or(frames.len(), |capture| capture.inject(frames));
-        (0..failed).for_each(|_| {
-            self.driver
-                .shared
-                .machine()
-                .data
-                .handle_dropped(DropReason::InjectFailed)
-        });
+
+        let failed = match &mut self.capture {
+            Some(capture) => capture.inject(frames),
+            None => frames.len(),
+        };
+        for _ in 0..failed {
+            let data = &mut self.driver.shared.machine().data;
+            data.handle_dropped(DropReason::InjectFailed);
+        }
+        // The next batch returns these buffers to the data plane's pool.
         self.driver.outputs.frames.append(frames);
     }
 
@@ -316,6 +306,7 @@ impl Worker {
                     Origin::Transit(from) => {
                         data.handle_datagram(&data.opener().open(from, &mut bytes), now)
                     }
+                    // `inject` has taken the received frames, and only shapers hold switched ones.
                     Origin::Received(_) | Origin::Switched(..) => {}
                 }
                 self.pool.recycle(bytes);
@@ -355,12 +346,10 @@ impl Worker {
     /// Counts a receive error, except for `WouldBlock`. That error is expected when the kernel
     /// wakes the thread for a datagram and then discards the datagram because of a bad checksum.
     fn socket_failed(&self, error: &io::Error) {
-        self.driver
-            .shared
-            .machine()
-            .data
-            .io_counters()
-            .receive_failed += u64::from(error.kind() != io::ErrorKind::WouldBlock);
+        let data = &mut self.driver.shared.machine().data;
+        if error.kind() != io::ErrorKind::WouldBlock {
+            data.io_counters().receive_failed += 1;
+        }
     }
 
     fn capture_failed(&mut self, error: io::Error) {
@@ -369,12 +358,9 @@ impl Worker {
         }
         if error.raw_os_error() == Some(libc::EINVAL) {
             // The kernel dropped a frame that a virtio-net header cannot describe.
-            return self
-                .driver
-                .shared
-                .machine()
-                .data
-                .handle_dropped(DropReason::Malformed);
+            let data = &mut self.driver.shared.machine().data;
+            data.handle_dropped(DropReason::Malformed);
+            return;
         }
         self.close_capture();
         // Reopen all captures. Otherwise the kernel would keep steering flows to this worker's
@@ -382,7 +368,9 @@ impl Worker {
         self.driver.shared.notify(Notice::CaptureLost(error));
     }
 
+    /// Handles a wakeup, and switches to the newest capture if the coordinator has sent any.
     fn replace_capture(&mut self) {
+        // Reading resets the eventfd, and fails only if it is reset already.
         let _ = self.driver.shared.wakes[usize::from(self.thread)].read();
         let Some(capture) = self.captures.try_iter().last() else {
             return;

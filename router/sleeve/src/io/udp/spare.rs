@@ -52,8 +52,10 @@ impl SparePorts {
         let mut ports = self.ports();
         ports.retain(|_, spare| spare.quic.as_ref().is_some_and(|quic| !quic.is_closed()));
         if ports.contains_key(&number) {
-            return Err(io::ErrorKind::AddrInUse.into()); // A socket of the other address family has this number.
+            // A socket of the other address family has this number.
+            return Err(io::ErrorKind::AddrInUse.into());
         }
+
         self.epoll.add(
             &socket.socket,
             EpollEvent::new(EpollFlags::EPOLLIN, number.into()),

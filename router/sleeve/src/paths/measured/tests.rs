@@ -240,7 +240,7 @@ fn a_delayed_ack_does_not_inflate_the_reported_rtt() {
         now += delay;
         live.handle_ack(sequence, now);
     }
-    assert_eq!(live.shown_rtt(), RTT);
+    assert_eq!(live.reported_rtt(), RTT);
 }
 
 fn idle_link() -> Path {
