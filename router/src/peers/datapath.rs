@@ -6,8 +6,8 @@
 //!
 //! ```text
 //!  record, session ───► profile.rs: what is allowed ──┐
-//!  probe replies ─────► probe.rs: does VXLAN work? ───┼──► Peer::choose ──► Changed: the node updates the
-//!  data plane events ─► paths.rs: does sleeve work? ──┘                     data plane and the kernel
+//!  probe replies ─────► probe.rs: does VXLAN work? ───┼──► Peer::choose ──► Changed
+//!  data plane events ─► paths.rs: does sleeve work? ──┘
 //! ```
 //!
 //! Fastpath is preferred. It is used if both records allow plaintext between the two addresses and
@@ -141,29 +141,8 @@ impl Datapaths {
         if peer.is_probed() && before.address == peer.profile.address {
             peer.profile.source = peer.profile.source.or(before.source);
         }
-        if before.sleeve != peer.profile.sleeve {
-            self.outputs
-                .push_back(DatapathOutput::Data(Command::Address {
-                    peer: name,
-                    address: peer.profile.sleeve,
-                }));
-        }
-        if before.unused != peer.profile.unused {
-            let addresses = peer.profile.unused.clone();
-            self.outputs
-                .push_back(DatapathOutput::Data(Command::UnusedAddresses {
-                    peer: name,
-                    addresses,
-                }));
-        }
-        if before.downlink != peer.profile.downlink {
-            let rate = peer.profile.downlink;
-            self.outputs
-                .push_back(DatapathOutput::Data(Command::DownlinkRate {
-                    peer: name,
-                    rate,
-                }));
-        }
+        self.outputs
+            .extend(profile_commands(name, &before, &peer.profile));
         if before.other_site != peer.profile.other_site {
             self.outputs.extend(peer.measure());
         }
@@ -173,37 +152,21 @@ impl Datapaths {
 
     /// Forgets a peer that was removed from the cluster.
     pub fn remove_peer(&mut self, name: PeerName) {
-        if let Some(peer) = self.peers.remove(&name) {
-            self.timers.set(name, None);
-            self.devices.remove(&MacAddr::vxlan_of(name.as_u64()));
-            if peer.paths.is_some() {
-                self.outputs
-                    .push_back(DatapathOutput::SleeveEnded { peer: name });
-            }
-            if peer.profile.downlink.is_some() {
-                self.outputs
-                    .push_back(DatapathOutput::Data(Command::DownlinkRate {
-                        peer: name,
-                        rate: None,
-                    }));
-            }
-            if !peer.profile.unused.is_empty() {
-                let command = Command::UnusedAddresses {
-                    peer: name,
-                    addresses: Vec::new(),
-                };
-                self.outputs.push_back(DatapathOutput::Data(command));
-            }
-            if peer.profile.sleeve.is_some() {
-                self.outputs
-                    .push_back(DatapathOutput::Data(Command::Address {
-                        peer: name,
-                        address: None,
-                    }));
-            }
+        let Some(peer) = self.peers.remove(&name) else {
+            return;
+        };
+        self.timers.set(name, None);
+        self.devices.remove(&MacAddr::vxlan_of(name.as_u64()));
+
+        if peer.paths.is_some() {
             self.outputs
-                .push_back(DatapathOutput::Changed { peer: name });
+                .push_back(DatapathOutput::SleeveEnded { peer: name });
         }
+        // Undo what `set_peer` has configured in the data plane.
+        let commands = profile_commands(name, &peer.profile, &Profile::default());
+        self.outputs.extend(commands.into_iter().rev());
+        self.outputs
+            .push_back(DatapathOutput::Changed { peer: name });
     }
 
     /// Sets the container MTU in bytes, which is the size of the next full-size probes.
@@ -237,9 +200,9 @@ impl Datapaths {
 
     fn offer_changed(&mut self, now: Instant) {
         self.outputs.push_back(DatapathOutput::OfferChanged);
-        self.peers
-            .values_mut()
-            .for_each(|peer| peer.start_allowed_probes(&self.local, now));
+        for peer in self.peers.values_mut() {
+            peer.start_allowed_probes(&self.local, now);
+        }
         for name in self.peers.keys().copied().collect::<Vec<_>>() {
             self.update(name, now);
         }
@@ -265,20 +228,18 @@ impl Datapaths {
         }
     }
 
-    /// Returns whether the peer has a datapath that has not been probed yet.
+    /// Schedules the probes that have never been sent: for `now`, or with `None` for the end of the
+    /// wait for the kernel. Returns whether there are any.
     fn schedule_first_probes(&mut self, name: PeerName, now: Option<Instant>) -> bool {
         let Some(peer) = self.peers.get_mut(&name) else {
             return false;
         };
         let mut has_any = false;
-        for probe in peer
-            .probe
-            .iter_mut()
-            .chain(&mut peer.native_probe)
-            .filter(|probe| probe.is_new())
-        {
-            probe.schedule_first(now);
-            has_any = true;
+        for probe in peer.probe.iter_mut().chain(&mut peer.native_probe) {
+            if probe.is_new() {
+                probe.schedule_first(now);
+                has_any = true;
+            }
         }
         self.timers.set(name, peer.deadline());
         has_any
@@ -302,23 +263,26 @@ impl Datapaths {
             peer.hears_probes = peer.heard_at.is_some_and(|at| now < at + RECENT_PROBE);
             let mac = MacAddr::vxlan_of(name.as_u64());
             for probe in peer.probe.iter_mut().chain(&mut peer.native_probe) {
-                let due = probe.handle_timeout(interval, now);
-                sent += usize::from(due.is_some());
-                if due.is_some() && probe.is_failing() {
+                let Some(size) = probe.handle_timeout(interval, now) else {
+                    continue;
+                };
+                sent += 1;
+                if probe.is_failing() {
                     self.outputs
                         .push_back(DatapathOutput::FindRoute { peer: name });
                 }
-                self.outputs.extend(due.map(|size| DatapathOutput::Probe {
+                self.outputs.push_back(DatapathOutput::Probe {
                     mac,
                     size,
                     datapath: probe.datapath,
-                }));
+                });
             }
-            if peer
-                .paths
-                .as_mut()
-                .is_some_and(|paths| paths.handle_timeout(now))
-            {
+
+            let needs_relays = match &mut peer.paths {
+                Some(paths) => paths.handle_timeout(now),
+                None => false,
+            };
+            if needs_relays {
                 self.outputs
                     .push_back(DatapathOutput::FindRelays { peer: name });
             }
@@ -334,6 +298,7 @@ impl Datapaths {
         let Some(name) = self.devices.get(&device).copied() else {
             return;
         };
+
         let Some(peer) = self.peers.get_mut(&name) else {
             return;
         };
@@ -377,9 +342,15 @@ impl Datapaths {
             self.outputs
                 .push_back(DatapathOutput::Data(Command::Use { peer: name, path }));
         }
+
         let choice = peer.choose(&self.local);
         if choice != peer.choice {
-            tracing::debug!(peer = %name, datapath = ?choice.datapath, reason = choice.reason.to_string(), "datapath chosen");
+            tracing::debug!(
+                peer = %name,
+                datapath = ?choice.datapath,
+                reason = choice.reason.to_string(),
+                "datapath chosen"
+            );
             peer.choice = choice;
             self.outputs
                 .push_back(DatapathOutput::Changed { peer: name });
@@ -486,4 +457,22 @@ impl Datapaths {
             .map(Paths::all)
             .unwrap_or_default()
     }
+}
+
+/// Returns the commands that take the data plane from one profile of a peer to another.
+fn profile_commands(peer: PeerName, old: &Profile, new: &Profile) -> Vec<DatapathOutput> {
+    let mut commands = Vec::new();
+    if old.sleeve != new.sleeve {
+        let address = new.sleeve;
+        commands.push(Command::Address { peer, address });
+    }
+    if old.unused != new.unused {
+        let addresses = new.unused.clone();
+        commands.push(Command::UnusedAddresses { peer, addresses });
+    }
+    if old.downlink != new.downlink {
+        let rate = new.downlink;
+        commands.push(Command::DownlinkRate { peer, rate });
+    }
+    commands.into_iter().map(DatapathOutput::Data).collect()
 }

@@ -75,42 +75,25 @@ impl Graph<'_> {
     pub(super) fn shortest(&self, avoid: &BTreeSet<PeerName>) -> Option<Relayed> {
         let may_relay = |relay: &PeerName| !avoid.contains(relay) && !self.pair.contains(relay);
         let widest = self.widest(may_relay)?;
+        // Hops that are much slower than the widest path or the direct link are left out. If all
+        // paths are much slower than the direct link, the best of them is still a fallback.
         let beside_direct = self.direct.map_or(0, |direct| slowest_beside(direct.rate));
         let is_last_resort = widest < beside_direct;
         let slowest = slowest_beside(widest).max(if is_last_resort { 0 } else { beside_direct });
-        let lowest = |hops: &Hops, rest: &Costs| {
-            at_least(slowest, hops)
-                .filter_map(|(to, cost)| Some(cost + rest.get(&to)?))
-                .min()
-        };
-        // `rest[n]` is the lowest cost from each gateway to the receiver through exactly `n` more
-        // relays.
-        let mut rest: Vec<Costs> = Vec::new();
-        for _ in 0..MAX_RELAYS {
-            let costs: Costs = match rest.last() {
-                None => at_least(slowest, &self.last).collect(),
-                Some(known) => self
-                    .between
-                    .iter()
-                    .filter_map(|(at, hops)| Some((*at, lowest(hops, known)?)))
-                    .collect(),
-            };
-            rest.push(
-                costs
-                    .into_iter()
-                    .filter(|(relay, _)| may_relay(relay))
-                    .collect(),
-            );
-        }
+        let lowest = |hops: &Hops, rest: &Costs| lowest_cost(slowest, hops, rest);
+
+        let rest = self.remaining_costs(slowest, may_relay);
         let cheapest = rest
             .iter()
             .filter_map(|known| lowest(&self.first, known))
             .min()?;
         let tie = cheapest + cheapest / 4 + TIE_MARGIN;
+
         // A path with the fewest relays visits none twice.
         let fewest = rest
             .iter()
             .position(|known| lowest(&self.first, known).is_some_and(|cost| cost <= tie))?;
+        // Walk from the sender, through relays from which the receiver is still within budget.
         let mut relays = Vec::new();
         let mut hops = &self.first;
         let mut budget = tie;
@@ -122,6 +105,7 @@ impl Graph<'_> {
             budget -= cost;
             hops = self.between.get(&relay)?;
         }
+
         let is_better = self
             .direct
             .is_some_and(|direct| direct.rate < slowest || tie < direct.cost);
@@ -129,6 +113,25 @@ impl Graph<'_> {
             relays,
             is_shortcut: is_better && !is_last_resort,
         })
+    }
+
+    /// Returns, at index `n`, the lowest cost from each gateway to the receiver through exactly `n`
+    /// more relays. Hops below the rate `slowest` are left out.
+    fn remaining_costs(&self, slowest: u64, may_relay: impl Fn(&PeerName) -> bool) -> Vec<Costs> {
+        let mut rest: Vec<Costs> = Vec::new();
+        for _ in 0..MAX_RELAYS {
+            let mut costs: Costs = match rest.last() {
+                None => at_least(slowest, &self.last).collect(),
+                Some(known) => self
+                    .between
+                    .iter()
+                    .filter_map(|(at, hops)| Some((*at, lowest_cost(slowest, hops, known)?)))
+                    .collect(),
+            };
+            costs.retain(|relay, _| may_relay(relay));
+            rest.push(costs);
+        }
+        rest
     }
 
     /// Returns the highest rate of any path through relays, in bit/s. A path has the rate of its
@@ -169,11 +172,17 @@ impl Graph<'_> {
 
 /// Returns the lowest rate of a path that still competes with one of this rate.
 fn slowest_beside(rate: u64) -> u64 {
-    (if rate == UNLIMITED {
-        ASSUMED_RATE
-    } else {
-        rate
-    }) / MUCH_FASTER
+    match rate {
+        UNLIMITED => ASSUMED_RATE / MUCH_FASTER,
+        _ => rate / MUCH_FASTER,
+    }
+}
+
+/// Returns the lowest cost to the receiver over one of the `hops` that have at least this rate.
+fn lowest_cost(rate: u64, hops: &Hops, rest: &Costs) -> Option<u32> {
+    at_least(rate, hops)
+        .filter_map(|(to, cost)| Some(cost + rest.get(&to)?))
+        .min()
 }
 
 /// Returns the costs of the hops that have at least this rate.

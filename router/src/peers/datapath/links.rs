@@ -1,7 +1,8 @@
 //! Inter-site links: measures their quality, and finds the paths to other sites by it.
 //!
 //! ```text
-//!  gateway heartbeats ──► SmoothedQuality ──► gateway's record ──► Topology, on every host ──► shortest paths
+//!  on a gateway:   heartbeats ──► SmoothedQuality ──► its record
+//!  on every host:  the gateways' records ──► Topology ──► shortest paths
 //! ```
 //!
 //! Only gateways measure, because two sites have far fewer gateway links than host pairs. A
@@ -36,6 +37,11 @@ const UNMEASURED: u32 = 1000;
 /// A link is reported as slow if it costs more than 1.5 times the best between the same sites, plus
 /// this many milliseconds.
 const MARGIN: u32 = 40;
+/// A hop between two routers of one site.
+const WITHIN_SITE: Hop = Hop {
+    cost: 0,
+    rate: UNLIMITED,
+};
 
 /// This router's view of the inter-site links.
 #[derive(Debug)]
@@ -94,13 +100,11 @@ impl SiteLinks {
             if !visited.insert(router) {
                 continue;
             }
-            let site = self
-                .topology
-                .sites
-                .get(&router)
-                .map(String::as_str)
-                .filter(|site| !sites.contains(site));
-            sites.extend(site);
+            if let Some(site) = self.topology.sites.get(&router)
+                && !sites.contains(&site.as_str())
+            {
+                sites.push(site.as_str());
+            }
             let hops = self.topology.between.get(&router).into_iter().flatten();
             frontier.extend(hops.map(|(next, hop)| (distance.saturating_add(hop.cost), *next)));
         }
@@ -121,6 +125,7 @@ impl SiteLinks {
             let lowest = best.entry(sites_of(gateways)).or_insert(u32::MAX);
             *lowest = cost(*quality).min(*lowest);
         }
+
         links
             .iter()
             .map(|(gateways, quality)| (*gateways, *quality))
@@ -244,19 +249,17 @@ impl SmoothedQuality {
             Explained::DelayAndLoss => (sample.rtt.min(usual), loss.min(self.loss.value)),
         };
         let milliseconds = u16::try_from(round_trip.as_millis()).unwrap_or(u16::MAX);
-        self.round_trip.follow(
-            milliseconds,
-            if is_new {
-                Duration::ZERO
-            } else {
-                IMPROVEMENT_DELAY
-            },
-            now,
-        );
+        let delay = if is_new {
+            Duration::ZERO
+        } else {
+            IMPROVEMENT_DELAY
+        };
+        self.round_trip.follow(milliseconds, delay, now);
         self.loss.follow(loss, IMPROVEMENT_DELAY, now);
         if self.loss.value < LOSSY {
             self.loss = Hysteresis::default();
         }
+
         LinkQuality {
             round_trip: self.round_trip.value,
             loss: self.loss.value,
@@ -300,12 +303,9 @@ impl Topology {
             let Some(entries) = mesh.record_entries(*one) else {
                 continue;
             };
-            topology.rates.extend(
-                entries
-                    .get::<LinkRates>(&())
-                    .readable()
-                    .map(|rates| (*one, rates)),
-            );
+            if let Some(rates) = entries.get::<LinkRates>(&()).readable() {
+                topology.rates.insert(*one, rates);
+            }
             for (two, reported) in entries.readable::<LinkQuality>() {
                 if topology.sites.contains_key(&two) && mesh.connected(*one, two) {
                     let quality = topology.links.entry(ends(*one, two)).or_default();
@@ -315,13 +315,11 @@ impl Topology {
                 }
             }
         }
-        let between = topology.sites.iter().map(|(one, site)| {
-            (
-                *one,
-                topology.hops(mesh, *one, site, |two| topology.link(*one, two)),
-            )
-        });
-        topology.between = between.collect();
+
+        for (one, site) in &topology.sites {
+            let hops = topology.hops(mesh, *one, site, |two| topology.link(*one, two));
+            topology.between.insert(*one, hops);
+        }
         topology
     }
 
@@ -336,17 +334,11 @@ impl Topology {
             .rates
             .get(&to)
             .and_then(|rates| rates.downlink.or(rates.uplink));
+        let slower = [sent, received].into_iter().flatten().min();
+        let quality = self.links.get(&ends(from, to)).copied();
         Hop {
-            cost: self
-                .links
-                .get(&ends(from, to))
-                .copied()
-                .map_or(UNMEASURED, cost),
-            rate: sent
-                .into_iter()
-                .chain(received)
-                .min()
-                .map_or(UNLIMITED, Rate::bits_per_second),
+            cost: quality.map_or(UNMEASURED, cost),
+            rate: slower.map_or(UNLIMITED, Rate::bits_per_second),
         }
     }
 
@@ -357,17 +349,7 @@ impl Topology {
         for (two, there) in self.sites.iter().filter(|(two, _)| **two != one) {
             let is_near = there == site;
             if (is_near || mesh.connected(one, *two)) && are_direct(mesh, one, *two) {
-                hops.insert(
-                    *two,
-                    if is_near {
-                        Hop {
-                            cost: 0,
-                            rate: UNLIMITED,
-                        }
-                    } else {
-                        link(*two)
-                    },
-                );
+                hops.insert(*two, if is_near { WITHIN_SITE } else { link(*two) });
             }
         }
         hops
@@ -391,14 +373,20 @@ fn alternatives(
     best: impl Fn(&BTreeSet<PeerName>) -> Option<Relayed>,
 ) -> Vec<Relayed> {
     let mut taken = avoid.clone();
-    let disjoint = std::iter::from_fn(|| best(&taken).inspect(|path| taken.extend(&path.relays)));
-    let mut found: Vec<Relayed> = disjoint.take(RELAY_PATHS).collect();
+    let mut found: Vec<Relayed> = Vec::new();
+    while found.len() < RELAY_PATHS
+        && let Some(path) = best(&taken)
+    {
+        taken.extend(&path.relays);
+        found.push(path);
+    }
     if let [only] = found.as_slice() {
         for relay in only.relays.clone() {
-            let other = best(&(avoid | &BTreeSet::from([relay])));
-            found.extend(
-                other.filter(|other| found.iter().all(|known| known.relays != other.relays)),
-            );
+            if let Some(other) = best(&(avoid | &BTreeSet::from([relay])))
+                && found.iter().all(|known| known.relays != other.relays)
+            {
+                found.push(other);
+            }
         }
     }
     found

@@ -71,15 +71,16 @@ impl LinkLoad {
         let Some(previous) = previous.filter(|_| is_heavy) else {
             return Explained::Nothing;
         };
-        if sample.rtt >= previous + GROWTH && !has_surged && !self.is_full() {
+
+        let is_new_route = sample.rtt >= previous + GROWTH && !has_surged && !self.is_full();
+        if is_new_route {
             return Explained::Nothing;
         }
         if sample.rtt >= usual + GROWTH {
-            self.full = Some((
-                now,
-                [0, 1].map(|direction| peak[direction].max(load[direction])),
-            ));
+            let peak = [peak[0].max(load[0]), peak[1].max(load[1])];
+            self.full = Some((now, peak));
         }
+
         let had_queue = self
             .full
             .is_some_and(|(queued_at, _)| now < queued_at + WINDOW);
@@ -93,6 +94,7 @@ impl LinkLoad {
     /// Stores a sample, and returns the load of the last two windows.
     fn add(&mut self, sample: LinkSample, now: Instant) -> [Load; 2] {
         self.samples.push_back((now, sample));
+        // The traffic counts are totals, so one sample from before both windows stays as the base.
         while self
             .samples
             .get(1)
@@ -101,8 +103,8 @@ impl LinkLoad {
             self.samples.pop_front();
         }
         let older = self.samples.partition_point(|(at, _)| *at + WINDOW <= now);
-        let [first, middle] =
-            [0, older.saturating_sub(1)].map(|index| self.samples[index].1.traffic);
+        let first = self.samples[0].1.traffic;
+        let middle = self.samples[older.saturating_sub(1)].1.traffic;
         [between(first, middle), between(middle, sample.traffic)]
     }
 }

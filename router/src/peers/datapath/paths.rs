@@ -1,9 +1,9 @@
 //! The sleeve paths to one peer: direct, or through relays.
 //!
-//! | the peer | direct path | relayed paths |
-//! |---|---|---|
-//! | is in this site, or both routers are gateways | one | while the direct path is down or clearly costs more |
-//! | is any other router of another site | none | always two, through different gateways |
+//! - Within a site, and between two gateways, there is a direct path. Relayed paths are added while
+//!   it is down or clearly costs more.
+//! - Any other router of another site has no direct path, and always two relayed paths through
+//!   different gateways.
 //!
 //! The data plane sends heartbeats on exactly these paths and reports which are answered.
 //! `links.rs` orders the paths by loss and RTT.
@@ -196,6 +196,7 @@ impl Paths {
             self.silent_relays.clear();
             found = find(unreached);
         }
+
         let before = std::mem::take(&mut self.candidates);
         let known = |path: &Path| before.iter().find(|known| known.path == *path).copied();
         let relayed = found
@@ -210,11 +211,10 @@ impl Paths {
             self.candidates
                 .insert(rank.min(self.candidates.len()), direct);
         }
-        let used = self
-            .used
-            .and_then(|used| known(&used))
-            .filter(Candidate::works);
-        if let Some(used) = used.filter(|used| !self.all().contains(&used.path)) {
+        if let Some(used) = self.used.as_ref().and_then(known)
+            && used.works()
+            && !self.all().contains(&used.path)
+        {
             self.candidates.push(used);
         }
     }
@@ -270,12 +270,10 @@ impl Paths {
             return None;
         }
         let is_first_try = self.has_direct() && self.is_untried();
-        let soonest = self.since
-            + if is_first_try {
-                RELAY_DELAY
-            } else {
-                Duration::ZERO
-            };
+        let mut soonest = self.since;
+        if is_first_try {
+            soonest += RELAY_DELAY;
+        }
         let Some(searched) = self.searched else {
             return Some(soonest);
         };
@@ -300,6 +298,7 @@ impl Paths {
                 .any(|known| known.path == *used && known.works())
         };
         self.used = self.used.filter(works);
+        // Without a path in use, every candidate counts as better, and none has to wait.
         let lasts = |since: Instant| self.used.is_none() || now >= since + RECOVERY;
         let better = self
             .better()

@@ -68,16 +68,16 @@ impl Peer {
     /// allowed.
     pub(super) fn start_allowed_probes(&mut self, local: &LocalHost, now: Instant) {
         self.allowed = local.allows(&self.profile);
-        let vxlan = self
-            .probe
-            .take()
-            .unwrap_or_else(|| Probe::new(ProbeDatapath::Vxlan, now));
-        let native = self
-            .native_probe
-            .take()
-            .unwrap_or_else(|| Probe::new(ProbeDatapath::Native, now));
-        self.probe = self.allowed.fastpath.is_ok().then_some(vxlan);
-        self.native_probe = self.allowed.native.is_ok().then_some(native);
+        if self.allowed.fastpath.is_err() {
+            self.probe = None;
+        } else if self.probe.is_none() {
+            self.probe = Some(Probe::new(ProbeDatapath::Vxlan, now));
+        }
+        if self.allowed.native.is_err() {
+            self.native_probe = None;
+        } else if self.native_probe.is_none() {
+            self.native_probe = Some(Probe::new(ProbeDatapath::Native, now));
+        }
     }
 
     /// Starts sleeve if VXLAN is not allowed or is failing. Ends sleeve once it has been unneeded
@@ -90,18 +90,16 @@ impl Peer {
         if self.probe.as_ref().is_none_or(Probe::is_failing) && self.allowed.sleeve.is_ok() {
             self.keep_until = None;
             let direct = self.profile.address.is_some();
-            if self
-                .paths
-                .as_ref()
-                .is_none_or(|paths| paths.has_direct() != direct)
-            {
+            // The search also starts again when the peer gains or loses its direct path.
+            if self.paths.as_ref().map(Paths::has_direct) != Some(direct) {
                 self.paths = Some(Paths::new(direct, now));
                 outputs.extend(self.measure());
             }
         } else if self.paths.is_some() && self.keep_until.is_none() {
             self.keep_until = Some(now + KEEP_SLEEVE);
         } else if self.keep_until.is_some_and(|until| now >= until) {
-            (self.paths, self.keep_until) = (None, None);
+            self.paths = None;
+            self.keep_until = None;
             outputs.extend([
                 DatapathOutput::SleeveEnded { peer: self.name },
                 DatapathOutput::Changed { peer: self.name },
@@ -174,11 +172,8 @@ impl Peer {
     /// Returns `Ok` if native routing works, or the reason why it is unusable.
     fn native(&self) -> Result<(), Reason> {
         self.allowed.native.clone()?;
-        match self
-            .native_probe
-            .as_ref()
-            .map_or(State::Untried, Probe::state)
-        {
+        let probe = self.native_probe.as_ref();
+        match probe.map_or(State::Untried, Probe::state) {
             State::Works => Ok(()),
             State::Untried => Err(Reason::NativeUntried),
             State::Recovering => Err(Reason::NativeRecovering),
@@ -203,19 +198,18 @@ impl Peer {
     /// another cluster.
     #[must_use]
     pub fn remote(&self, endpoints: BTreeMap<MacAddr, Vec<IpAddr>>) -> Option<Remote> {
+        if self.profile.other_cluster {
+            return None;
+        }
         let used = self.choice.datapath == Some(Datapath::Native);
-        (!self.profile.other_cluster).then(|| Remote {
+        let nic = self.allowed.native.as_ref().ok();
+        Some(Remote {
             address: self.profile.address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             source: self.profile.source,
             port: self.allowed.fastpath.clone().unwrap_or_default(),
             allows_fastpath: self.is_probed(),
             uplink: self.uplink(),
-            native: self
-                .allowed
-                .native
-                .clone()
-                .ok()
-                .map(|mac| Hop { mac, used }),
+            native: nic.map(|&mac| Hop { mac, used }),
             endpoints,
         })
     }
@@ -228,7 +222,8 @@ impl Peer {
             Some(Datapath::Native | Datapath::Fastpath) => Some(Uplink::Fastpath),
             Some(Datapath::Sleeve(_)) => Some(Uplink::Sleeve),
             None if self.is_untried() => Some(Uplink::Fastpath),
-            None => (self.is_probed() && self.allowed.sleeve.is_err()).then_some(Uplink::Fastpath),
+            None if self.is_probed() && self.allowed.sleeve.is_err() => Some(Uplink::Fastpath),
+            None => None,
         }
     }
 
@@ -307,12 +302,8 @@ impl Peer {
 
     /// Returns the size in bytes of a full-size container packet after VXLAN encapsulation.
     fn largest_packet(&self, local: &DatapathConfig) -> u16 {
-        local.mtu.saturating_add(
-            self.profile
-                .address
-                .map_or(Underlay::V4, Underlay::of)
-                .overhead(),
-        )
+        let underlay = self.profile.address.map_or(Underlay::V4, Underlay::of);
+        local.mtu.saturating_add(underlay.overhead())
     }
 
     /// Returns the peer's address and offer.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!            answered                three unanswered
-//!  Untried ───────────► Works ─────────────────────────► Silent ◄──► TooSmall (only small probes are answered)
+//!  Untried ───────────► Works ─────────────────────────► Silent ◄──► TooSmall
 //!     │                   ▲                               ▲  │
 //!     │                   └──── Recovering ◄── answered ──┼──┘
 //!     └── three unanswered ───────── │ unanswered ────────┘
@@ -94,6 +94,7 @@ pub(super) struct Probe {
     next: Instant,
     /// When the path entered its current state.
     since: Instant,
+    /// The current hold-down.
     recovery: Duration,
     round_trip: Option<Duration>,
 }
@@ -149,7 +150,8 @@ impl Probe {
     /// Returns the size of the probe to send now, if one is due. A working path is probed every
     /// `interval`.
     pub(super) fn handle_timeout(&mut self, interval: Duration, now: Instant) -> Option<Size> {
-        if self.lost_at.take_if(|at| *at <= now).is_some() {
+        if self.lost_at.is_some_and(|at| at <= now) {
+            self.lost_at = None;
             self.missed(now);
         }
         let early = if self.state == State::Works {
@@ -160,9 +162,11 @@ impl Probe {
         if self.lost_at.is_some() || now + early < self.next {
             return None;
         }
+
         let (size, pause) = match self.state {
             State::Untried | State::Works => (Size::Full, interval),
             State::Recovering => (Size::Full, RECOVERY_INTERVAL),
+            // Alternating sizes distinguish a blocked path from one whose MTU is too small.
             State::Silent | State::TooSmall if self.size == Size::Full => {
                 (Size::Small, SILENT_INTERVAL)
             }
@@ -177,10 +181,13 @@ impl Probe {
 
     /// Handles a reply from the peer's kernel.
     pub(super) fn handle_answer(&mut self, now: Instant) {
+        let outstanding = self.lost_at.take();
+        let unanswered_since = self.unanswered_since.take();
         // Ignore a reply while no probe is outstanding.
-        let (Some(_), Some(sent)) = (self.lost_at.take(), self.unanswered_since.take()) else {
+        let (Some(_), Some(sent)) = (outstanding, unanswered_since) else {
             return;
         };
+
         self.round_trip = Some(now.saturating_duration_since(sent).min(LONGEST_TIMEOUT));
         self.misses = 0;
         match (self.size, self.state) {
@@ -201,8 +208,8 @@ impl Probe {
         self.misses = self.misses.saturating_add(1);
         match (self.size, self.state) {
             (Size::Full, State::Works) if self.misses >= MISSES => {
-                let soon = now < self.since + STABLE;
-                self.recovery = if soon {
+                let is_flapping = now < self.since + STABLE;
+                self.recovery = if is_flapping {
                     (self.recovery * 2).min(LONGEST_RECOVERY)
                 } else {
                     FIRST_RECOVERY
@@ -220,7 +227,8 @@ impl Probe {
     }
 
     fn enter(&mut self, state: State, now: Instant) {
-        (self.state, self.since) = (state, now);
+        self.state = state;
+        self.since = now;
     }
 
     fn timeout(&self) -> Duration {

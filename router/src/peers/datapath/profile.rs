@@ -1,7 +1,7 @@
 //! Derives a peer's address, offer and allowed datapaths from its record and its gossip session.
 //!
 //! ```text
-//!  record, session ──► Profiles ──► Profile ──► Allowed: for each datapath, its destination or why it is not allowed
+//!  record, session ──► Profiles ──► Profile ──► Allowed
 //! ```
 
 use std::collections::BTreeMap;
@@ -64,6 +64,7 @@ pub(crate) struct Profiles {
 struct Session {
     connected: Connected,
     outbound: bool,
+    /// Whether [`Profiles::take_dialled`] has yet to see this session.
     is_new: bool,
 }
 
@@ -104,7 +105,8 @@ impl Profiles {
                     .or(advertised.first().copied())?,
             )
         } else if record.gateway.is_some() && self.gateway {
-            in_session.or(before) // The addresses in its record may belong to other hosts in this site.
+            // The addresses in its record may belong to other hosts in this site.
+            in_session.or(before)
         } else {
             None
         };
@@ -115,6 +117,7 @@ impl Profiles {
             Read::Unreadable => last_offer.cloned(),
         };
         let other_cluster = mesh.is_of_other_cluster(record.name);
+
         // Sleeve datagrams use the same port as QUIC, so that they pass through the same NAT
         // mapping.
         let offered = offer
@@ -135,8 +138,12 @@ impl Profiles {
             .get::<LinkRates>(&())
             .readable()
             .filter(|_| other_site && self.gateway);
-        let mut unused = Vec::from_iter(record.contacts().iter().map(SocketAddr::ip));
-        unused.retain(|listed| !other_site && in_session.is_some_and(|used| used != *listed));
+        let mut unused = Vec::new();
+        if !other_site && let Some(used) = in_session {
+            unused.extend(record.contacts().iter().map(SocketAddr::ip));
+            unused.retain(|listed| *listed != used);
+        }
+
         Some(Profile {
             unused,
             address,
@@ -170,9 +177,11 @@ impl Profiles {
 
     /// Whether the peer has dialled this router since the last call.
     pub(crate) fn take_dialled(&mut self, peer: PeerName) -> bool {
-        self.sessions
-            .get_mut(&peer)
-            .is_some_and(|session| std::mem::take(&mut session.is_new) && !session.outbound)
+        let Some(session) = self.sessions.get_mut(&peer) else {
+            return false;
+        };
+        let was_new = std::mem::take(&mut session.is_new);
+        was_new && !session.outbound
     }
 
     /// Records the source address of the route to a peer. Returns whether it has changed.
@@ -279,19 +288,20 @@ impl LocalHost {
 
     /// Returns the datapaths that may be used to reach a peer.
     pub(super) fn allows(&self, peer: &Profile) -> Allowed {
-        let same_cluster = if peer.other_cluster {
-            Err(Reason::OtherCluster)
-        } else {
-            Ok(())
-        };
-        let fastpath = same_cluster
-            .clone()
-            .and_then(|()| self.allows_fastpath(peer));
+        if peer.other_cluster {
+            return Allowed {
+                fastpath: Err(Reason::OtherCluster),
+                native: Err(Reason::OtherCluster),
+                sleeve: Err(Reason::OtherCluster),
+            };
+        }
+        let fastpath = self.allows_fastpath(peer);
+        // Native routing is unencrypted too, and leaves all but IPv4 to VXLAN.
         let native = fastpath.clone().and_then(|_| self.allows_native(peer));
         Allowed {
             fastpath,
             native,
-            sleeve: same_cluster.and_then(|()| self.allows_sleeve(peer)),
+            sleeve: self.allows_sleeve(peer),
         }
     }
 
@@ -300,21 +310,19 @@ impl LocalHost {
             return Err(Reason::OtherSite);
         }
         self.config.fastpath.ok_or(Reason::FastpathOffHere)?;
-        let theirs = [
-            peer.address.filter(|_| peer.confirmed),
-            peer.source.or(peer.address),
-        ];
-        let ours = [peer.our_address, peer.our_source.or(peer.our_address)];
-        if !theirs
-            .into_iter()
-            .all(|address| self.config.plaintext.allows(address))
-        {
+        // A host may send from another address than it receives on, so both must be trusted.
+        let trusted = &self.config.plaintext;
+        let confirmed_address = peer.address.filter(|_| peer.confirmed);
+        if !trusted.allows(confirmed_address) || !trusted.allows(peer.source.or(peer.address)) {
             return Err(Reason::NotTrustedHere);
         }
+
         self.kernel
             .clone()
             .map_err(Reason::FastpathImpossibleHere)?;
         let offer = peer.offer.as_ref().ok_or(Reason::NoOffer)?;
+        let is_trusted_there = offer.plaintext.allows(peer.our_address)
+            && offer.plaintext.allows(peer.our_source.or(peer.our_address));
         match &offer.fastpath {
             Fastpath::SwitchedOff => Err(Reason::FastpathOffThere),
             Fastpath::Impossible(why) => Err(Reason::FastpathImpossibleThere(why.clone())),
@@ -322,13 +330,7 @@ impl LocalHost {
                 here: self.config.vni,
                 there: offer.vni,
             }),
-            Fastpath::Port(port)
-                if ours
-                    .into_iter()
-                    .all(|address| offer.plaintext.allows(address)) =>
-            {
-                Ok(*port)
-            }
+            Fastpath::Port(port) if is_trusted_there => Ok(*port),
             Fastpath::Port(_) => Err(Reason::NotTrustedThere),
         }
     }
@@ -367,7 +369,8 @@ impl LocalHost {
         {
             return Err(Reason::NoCommonSleeveVersion);
         }
-        let (here, there) = (self.config.suites, offer.suites);
+        let here = self.config.suites;
+        let there = offer.suites;
         here.common(there)
             .ok_or(Reason::NoCommonCipher { here, there })
     }

@@ -4,8 +4,10 @@
 //! ```text
 //!  site A                                site B
 //!  host 0 ──┬── gateway 1 ══════ gateway 3 ──┬── host 5
-//!           ╰── gateway 2 ══════ gateway 4 ──╯            every gateway reaches both of the other site
+//!           ╰── gateway 2 ══════ gateway 4 ──╯
 //! ```
+//!
+//! Every gateway reaches both gateways of the other site.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
