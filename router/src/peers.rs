@@ -92,12 +92,7 @@ impl Peers {
     pub(crate) fn new(settings: Arc<Settings>, mut config: PeersConfig, now: Instant) -> Self {
         let joining = Joining {
             configured: config.mesh.targets.clone(),
-            added: config
-                .launch
-                .targets
-                .iter()
-                .filter_map(|target| target.parse().ok())
-                .collect(),
+            added: saved_targets(&config.launch.targets).collect(),
         };
         config.mesh.targets.extend(joining.added.iter().cloned());
         config.mesh.known_addresses = config.launch.known_addresses;
@@ -115,24 +110,14 @@ impl Peers {
             suites,
         };
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
-        mesh.vacate_targets(
-            config
-                .launch
-                .vacant_targets
-                .iter()
-                .filter_map(|target| target.parse().ok()),
-        );
+        mesh.vacate_targets(saved_targets(&config.launch.vacant_targets));
         mesh.set_hints(&config.launch.hints, now);
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
         let has_rates = config.link_rates != entries::LinkRates::default();
         mesh.set(&(), has_rates.then_some(&config.link_rates), now);
-        mesh.set(
-            &(),
-            Some(&Software {
-                version: env!("CARGO_PKG_VERSION").to_owned(),
-            }),
-            now,
-        );
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        mesh.set(&(), Some(&Software { version }), now);
+
         let mut allocator = config.ipam.map(|ipam| {
             Allocator::new(
                 ipam,
@@ -142,13 +127,13 @@ impl Peers {
                 now,
             )
         });
-        if let Some(Err(reason)) = allocator
-            .as_mut()
-            .zip(config.saved_ipam)
-            .map(|(allocator, saved)| allocator.restore(saved))
+        if let Some(allocator) = &mut allocator
+            && let Some(saved) = config.saved_ipam
+            && let Err(reason) = allocator.restore(saved)
         {
             tracing::warn!(%reason, "ignoring part of the saved IPAM state");
         }
+
         // The cache of peer records may be missing, but the ring also shows that there are peers.
         let mut owners = allocator
             .iter()
@@ -156,6 +141,7 @@ impl Peers {
         if owners.any(|owner| owner != settings.me) {
             mesh.expect_peers(now);
         }
+
         let forwarding = Forwarding::new(&mesh, config.datapaths, handshakes);
         let mut network = Network::new(Arc::clone(&settings), mesh, forwarding, joining, now);
         let addresses = Addresses::new(allocator, &mut network, now);
@@ -171,26 +157,15 @@ impl Peers {
     /// Returns the cluster ID, the incarnation and the dial targets, to be saved for the next
     /// start.
     pub(crate) fn launch(&self, incarnation: u64) -> Launch {
-        let targets = self
-            .network
-            .joining
-            .added
-            .iter()
-            .map(ToString::to_string)
-            .collect();
+        let Network { mesh, joining, .. } = &self.network;
+        let vacant = mesh.vacant_targets();
         Launch {
-            cluster_id: self.network.mesh.cluster_id(),
+            cluster_id: mesh.cluster_id(),
             incarnation,
-            targets,
-            hints: self.network.mesh.hints(),
-            known_addresses: self.network.mesh.known_addresses(),
-            vacant_targets: self
-                .network
-                .mesh
-                .vacant_targets()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            targets: joining.added.iter().map(ToString::to_string).collect(),
+            hints: mesh.hints(),
+            known_addresses: mesh.known_addresses(),
+            vacant_targets: vacant.iter().map(ToString::to_string).collect(),
         }
     }
 
@@ -202,15 +177,19 @@ impl Peers {
         now: Instant,
     ) -> Result<(), ApiError> {
         let targets = targets(peers)?;
-        let dialled =
-            |target: &&Target| target.transport() == TransportKind::Tcp || self.settings.gateway;
-        if let Some(target) = targets.iter().find(|target| !dialled(target)) {
+        let quic = targets
+            .iter()
+            .find(|target| target.transport() != TransportKind::Tcp);
+        if let Some(target) = quic
+            && !self.settings.gateway
+        {
             return Err(ApiError::failed(format!(
                 "{target}: only a gateway can dial QUIC targets, and this router is not one: set \
                  {}",
                 self.settings.host.setting("gateway")
             )));
         }
+
         let mut replaced = self.network.mesh.targets();
         replaced.retain(|target| replace && !targets.contains(target));
         self.network.mesh.forget_targets(&replaced, now);
@@ -236,7 +215,8 @@ impl Peers {
         peers: &[String],
         now: Instant,
     ) -> Result<Vec<String>, ApiError> {
-        let (targets, known) = (targets(peers)?, self.network.mesh.targets());
+        let targets = targets(peers)?;
+        let known = self.network.mesh.targets();
         if let Some(unknown) = targets.iter().find(|target| !known.contains(target)) {
             return Err(ApiError::failed(format!(
                 "{unknown} is not a dial target of this router"
@@ -279,6 +259,12 @@ impl Peers {
     }
 }
 
+/// Parses the targets in the state file, and skips any that are invalid.
+fn saved_targets(saved: &[String]) -> impl Iterator<Item = Target> {
+    saved.iter().filter_map(|target| target.parse().ok())
+}
+
+/// Parses the targets of an API call.
 fn targets(peers: &[String]) -> Result<Vec<Target>, ApiError> {
     let target = |text: &String| {
         text.parse()

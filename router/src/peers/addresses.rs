@@ -122,45 +122,48 @@ impl Addresses {
     pub(crate) fn recall(&mut self, former: &RecordEntries, mesh: &Mesh, now: Instant) {
         let former = AllocatorEntries::read(former)
             .filter(|former| former.summary.cluster == mesh.cluster_id());
-        if let Some((allocator, former)) = self.allocator.as_mut().zip(former) {
+        if let Some(allocator) = &mut self.allocator
+            && let Some(former) = former
+        {
             allocator.recall(former, now);
         }
     }
 
     /// Notes the addresses that removed hosts used, which are allocated last.
     pub(crate) fn abandon(&mut self, addresses: &[Ipv4Addr], now: Instant) {
-        self.allocator
-            .iter_mut()
-            .for_each(|allocator| allocator.abandon(addresses, now));
+        if let Some(allocator) = &mut self.allocator {
+            allocator.abandon(addresses, now);
+        }
     }
 
     /// Marks as allocated an address that a running container already uses.
     pub(crate) fn adopt(&mut self, id: &str, address: Ipv4Addr, now: Instant) {
-        self.allocator
-            .iter_mut()
-            .for_each(|allocator| allocator.adopt(id, address, now));
+        if let Some(allocator) = &mut self.allocator {
+            allocator.adopt(id, address, now);
+        }
     }
 
     /// Releases `address`, or all addresses allocated to `id` if `address` is `None`.
     pub(crate) fn release(&mut self, id: &str, address: Option<Ipv4Addr>, now: Instant) {
-        self.allocator
-            .iter_mut()
-            .for_each(|allocator| allocator.release(id, address, now));
+        if let Some(allocator) = &mut self.allocator {
+            allocator.release(id, address, now);
+        }
     }
 
     /// Makes this router the owner of every address that has none. Returns their number.
     pub(crate) fn found(&mut self, cluster: ClusterId, network: &Network, now: Instant) -> u64 {
         self.update_members(network, now);
-        self.allocator
-            .as_mut()
-            .map_or(0, |allocator| allocator.found(cluster, now))
+        match &mut self.allocator {
+            Some(allocator) => allocator.found(cluster, now),
+            None => 0,
+        }
     }
 
     /// Claims the addresses of a peer that this router has removed.
     pub(crate) fn inherit(&mut self, peer: PeerName, now: Instant) {
-        self.allocator
-            .iter_mut()
-            .for_each(|allocator| allocator.inherit(peer, now));
+        if let Some(allocator) = &mut self.allocator {
+            allocator.inherit(peer, now);
+        }
     }
 
     /// Returns the routers that own addresses.
@@ -174,30 +177,35 @@ impl Addresses {
     /// allocator.
     pub(crate) fn peers_changed(&mut self, peers: &BTreeSet<PeerName>, mesh: &Mesh, now: Instant) {
         self.changed_peers.extend(peers);
-        let count = || u32::try_from(mesh.records().count()).unwrap_or(u32::MAX);
-        self.update_at
-            .get_or_insert_with(|| now + DELAY_PER_PEER.saturating_mul(count()));
+        if self.update_at.is_none() {
+            let count = u32::try_from(mesh.records().count()).unwrap_or(u32::MAX);
+            self.update_at = Some(now + DELAY_PER_PEER.saturating_mul(count));
+        }
     }
 
+    /// Passes the pending membership changes to the allocator.
     fn update_members(&mut self, network: &Network, now: Instant) {
         let changed = std::mem::take(&mut self.changed_peers);
         let Some(allocator) = &mut self.allocator else {
             return;
         };
-        if changed
+        let affects_departures = changed
             .iter()
-            .any(|peer| network.mesh.record(*peer).is_none() || allocator.has_departed(*peer))
-        {
+            .any(|peer| network.mesh.record(*peer).is_none() || allocator.has_departed(*peer));
+        if affects_departures {
             allocator.set_departed(network.mesh.departed().collect(), now);
         }
         if let Some(cluster) = network.mesh.cluster_id() {
             allocator.set_cluster(cluster, now);
         }
+
         for peer in changed {
             allocator.set_member(peer, member(&network.mesh, peer, now), now);
         }
+        // Only ring bootstrap waits for dial targets.
         if allocator.cluster().is_none() {
-            let (joining, mesh) = (&network.joining, &network.mesh);
+            let joining = &network.joining;
+            let mesh = &network.mesh;
             allocator.set_expectations(
                 joining.expected_targets(mesh).len(),
                 joining.awaited_targets(mesh),
@@ -210,20 +218,28 @@ impl Addresses {
     /// Advances the allocator. Returns whether it made progress.
     pub(crate) fn advance(&mut self, network: &Network, now: Instant) -> bool {
         self.is_clone = network.mesh.is_refused_as_clone();
-        let has_joined =
-            std::mem::replace(&mut self.cluster, network.mesh.cluster_id()) != self.cluster;
-        if self.update_at.take_if(|at| *at <= now).is_some() || has_joined {
+        let cluster = network.mesh.cluster_id();
+        let has_joined = self.cluster != cluster;
+        self.cluster = cluster;
+        let is_due = self.update_at.is_some_and(|at| at <= now);
+        if is_due {
+            self.update_at = None;
+        }
+        if is_due || has_joined {
             self.update_members(network, now);
         }
+
         let Some(allocator) = self.allocator.as_mut() else {
             return false;
         };
         if !allocator.advance(now) {
             return false;
         }
-        self.inheriting_since = allocator
-            .is_inheriting()
-            .then(|| self.inheriting_since.unwrap_or(now));
+        if allocator.is_inheriting() {
+            self.inheriting_since.get_or_insert(now);
+        } else {
+            self.inheriting_since = None;
+        }
         self.has_unpublished = true;
         true
     }
@@ -238,11 +254,10 @@ impl Addresses {
     /// Snapshots the allocator's record entries when a state write starts, to publish them once the
     /// write completes.
     pub(crate) fn begin_saving(&mut self) {
-        self.being_saved = self
-            .allocator
-            .as_ref()
-            .filter(|_| self.has_unpublished)
-            .map(Allocator::published);
+        self.being_saved = match &self.allocator {
+            Some(allocator) if self.has_unpublished => Some(allocator.published()),
+            _ => None,
+        };
     }
 
     /// Publishes the record entries captured by `begin_saving`, now that they are on disk.
@@ -255,11 +270,10 @@ impl Addresses {
     /// Publishes the allocator's current record entries. Call this only when all state changes are
     /// on disk.
     pub(crate) fn publish_saved(&mut self, mesh: &mut Mesh, now: Instant) {
-        if let Some(allocator) = self
-            .allocator
-            .as_ref()
-            .filter(|_| std::mem::take(&mut self.has_unpublished))
+        if let Some(allocator) = &self.allocator
+            && self.has_unpublished
         {
+            self.has_unpublished = false;
             self.publish(allocator.published(), mesh, now);
         }
     }
@@ -287,6 +301,7 @@ impl Addresses {
     }
 }
 
+/// Describes a peer to the allocator; `None` unless it takes part in this cluster's IPAM.
 fn member(mesh: &Mesh, peer: PeerName, now: Instant) -> Option<Member> {
     let record = mesh
         .record(peer)

@@ -19,7 +19,9 @@ use crate::api::{Call, Failure};
 /// The options of [`Request::PeerRemove`](weft_api::Request::PeerRemove), and when the call began.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Removal {
+    /// Whether to remove the peer even if it may still be running.
     pub(crate) force: bool,
+    /// Whether a member stays authorized, instead of being locked out.
     pub(crate) may_return: bool,
     pub(crate) since: Instant,
 }
@@ -41,12 +43,6 @@ impl Peers {
         removal: Removal,
         now: Instant,
     ) -> Result<Response, Failure> {
-        let Removal {
-            force,
-            may_return,
-            since,
-        } = removal;
-        let refuse = |text: String| Err(ApiError::failed(text).into());
         if self.network.is_catching_up() && self.electorate().reachable > 1 {
             return Err(Failure::NotYet(
                 "the router has not synced with the cluster yet".to_owned(),
@@ -58,11 +54,28 @@ impl Peers {
             .addresses
             .owners()
             .map(|owner| (owner, owner.to_string()));
-        let peer = naming::resolve_departed(
-            mesh,
-            name,
-            &Vec::from_iter(owners.chain(members.iter().cloned())),
-        )?;
+        let without_record = Vec::from_iter(owners.chain(members.iter().cloned()));
+        let peer = naming::resolve_departed(mesh, name, &without_record)?;
+
+        self.check_removable(peer, name, removal, now)?;
+        self.remove_checked(peer, name, members, removal, now)
+    }
+
+    /// Refuses the removal of this router, or of one that may still be running.
+    fn check_removable(
+        &mut self,
+        peer: PeerName,
+        name: &str,
+        removal: Removal,
+        now: Instant,
+    ) -> Result<(), Failure> {
+        let Removal {
+            force,
+            may_return,
+            since,
+        } = removal;
+        let refuse = |text: String| Err(ApiError::failed(text).into());
+        let mesh = &self.network.mesh;
         if peer == self.settings.me {
             return refuse(format!(
                 "{name} is this peer; to leave the cluster, run `weft reset`"
@@ -82,15 +95,30 @@ impl Peers {
         if mesh.reaches(peer) && mesh.is_admin(peer) && !mesh.psk().is_open() && !may_return {
             return Err(self.refuse_running_admin(peer, since, now));
         }
+
         let site = mesh.record(peer).map(|record| record.site.as_str());
-        if let Some(site) =
-            site.filter(|site| !force && self.network.unreachable_sites().contains_key(site))
+        if let Some(site) = site
+            && !force
+            && self.network.unreachable_sites().contains_key(site)
         {
             return refuse(format!(
                 "the whole site {site} is unreachable, so {name} may still be running and its \
                  addresses could be allocated twice: use --force only if that host is gone for good"
             ));
         }
+        Ok(())
+    }
+
+    /// Removes a peer by the strongest means that applies: a lock-out, `--force` or a vote.
+    fn remove_checked(
+        &mut self,
+        peer: PeerName,
+        name: &str,
+        members: Vec<(PeerName, String)>,
+        removal: Removal,
+        now: Instant,
+    ) -> Result<Response, Failure> {
+        let mesh = &self.network.mesh;
         let listed = members
             .into_iter()
             .find(|(member, _)| *member == peer)
@@ -99,10 +127,13 @@ impl Peers {
             .record(peer)
             .map(|record| record.nickname.clone())
             .or(listed);
-        let is_known = site.is_some() || mesh.suspended().any(|record| record.name == peer);
+        let is_known =
+            mesh.record(peer).is_some() || mesh.suspended().any(|record| record.name == peer);
+
+        // An admin has the secret, so only a member can be locked out.
         let member = nickname.filter(|_| !mesh.is_admin(peer));
         let how_to_lock_out = match member {
-            Some(_) if may_return => {
+            Some(_) if removal.may_return => {
                 format!("it can come back; `weft peer remove {peer}` on an admin locks it out")
             }
             Some(nickname) if mesh.can_sign() => return self.lock_out(peer, &nickname, now),
@@ -112,6 +143,7 @@ impl Peers {
             ),
             None => self.network.why_an_admin_returns(),
         };
+
         let removed = Response::Removed {
             peer: RemovedPeer {
                 name: peer.to_string(),
@@ -120,12 +152,14 @@ impl Peers {
             },
             messages: vec![self.removal_line(peer), how_to_lock_out],
         };
+
         // The other routers accept a member's tombstone only from a majority, so `--force` cannot
         // skip the vote there.
-        if force && (mesh.can_sign() || !is_known) {
+        if removal.force && (mesh.can_sign() || !is_known) {
             self.evict(peer, now);
             return Ok(removed);
         }
+
         self.removals.request(peer, &mut self.network.mesh, now);
         if self.remove_by_vote(peer, now) {
             Ok(removed)
@@ -192,13 +226,11 @@ impl Peers {
             "removed {} ({peer}), and locked it out",
             nickname.escape_debug()
         )];
-        for view in network
-            .mesh
-            .tokens()
-            .iter()
-            .filter(|view| tokens.contains(&view.terms.id))
-        {
+        for view in network.mesh.tokens() {
             let id = view.terms.id;
+            if !tokens.contains(&id) {
+                continue;
+            }
             if !view.is_closed && !view.is_expired {
                 lines.push(format!(
                     "its token still admits hosts; after a theft, run `weft token revoke {id}`"
@@ -211,12 +243,13 @@ impl Peers {
                 );
             }
         }
-        lines.extend(network.mesh.admins_with_newer_key().next().map(|admin| {
-            format!(
+        if let Some(admin) = network.mesh.admins_with_newer_key().next() {
+            lines.push(format!(
                 "{} has a newer secret, for which this does not count: repeat the command there",
                 admin.nickname
-            )
-        }));
+            ));
+        }
+
         let peer = RemovedPeer {
             name: peer.to_string(),
             nickname: nickname.to_owned(),
@@ -241,14 +274,13 @@ impl Peers {
         let mut lines = Vec::new();
         for peer in gone.map_err(|error| ApiError::usage(error.to_string()))? {
             let mesh = &self.network.mesh;
-            let known = mesh
+            let is_known = mesh
                 .records()
                 .chain(mesh.suspended())
-                .map(|record| record.name);
-            if !known
+                .map(|record| record.name)
                 .chain(self.addresses.owners())
-                .any(|known| known == peer)
-            {
+                .any(|known| known == peer);
+            if !is_known {
                 continue;
             }
             if is_first {
@@ -256,7 +288,9 @@ impl Peers {
             }
             let line = self.removal_line(peer);
             self.removals.request(peer, &mut self.network.mesh, now);
-            lines.extend(self.remove_by_vote(peer, now).then_some(line));
+            if self.remove_by_vote(peer, now) {
+                lines.push(line);
+            }
         }
         if lines.is_empty() {
             Err(self.no_majority(&names.join(", "), now))
@@ -276,9 +310,11 @@ impl Peers {
 
     /// Removes a peer if a majority has voted for this router's proposal. Returns whether it did.
     fn remove_by_vote(&mut self, peer: PeerName, now: Instant) -> bool {
-        self.removals
-            .has_majority(peer, &self.network.mesh, self.electorate())
-            && self.evict(peer, now)
+        let mesh = &self.network.mesh;
+        if !self.removals.has_majority(peer, mesh, self.electorate()) {
+            return false;
+        }
+        self.evict(peer, now)
     }
 
     /// Explains why a vote has not removed a peer.
@@ -334,8 +370,12 @@ impl Peers {
         {
             return Ok(());
         }
+
+        // The call is retried, and only its first attempt starts the liveness checks.
         if call.since == now {
-            others.iter().for_each(|peer| mesh.verify(*peer, now));
+            for peer in &others {
+                mesh.verify(*peer, now);
+            }
         }
         Err(Failure::NotYet(
             "no peer answers, so none can inherit this host's addresses".to_owned(),

@@ -141,11 +141,8 @@ impl Software {
     /// Returns the version in a record, cut and escaped for display.
     pub(crate) fn version_of(record: &Record) -> Option<String> {
         let software: Self = record.entries.get(&()).readable()?;
-        Some(
-            format!("{:.32}", software.version)
-                .escape_debug()
-                .to_string(),
-        )
+        let truncated = format!("{:.32}", software.version);
+        Some(truncated.escape_debug().to_string())
     }
 }
 
@@ -176,24 +173,19 @@ impl HostProblems {
         let Self { errors, warnings } = record.entries.get(&()).readable().unwrap_or_default();
         let errors = errors.into_iter().map(|code| (code, Severity::Error));
         let warnings = warnings.into_iter().map(|code| (code, Severity::Warning));
-        let problems = errors
-            .chain(warnings)
-            .take(Self::LIMIT)
-            .map(|(code, severity)| {
-                let is_code = (1..=Self::CODE_LIMIT).contains(&code.len())
-                    && code
-                        .bytes()
-                        .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-                PeerProblem {
-                    code: if is_code {
-                        code
-                    } else {
-                        Code::Unknown.to_string()
-                    },
-                    severity,
-                }
-            });
-        problems.collect()
+        let mut problems = Vec::new();
+        for (mut code, severity) in errors.chain(warnings).take(Self::LIMIT) {
+            if !Self::is_code(&code) {
+                code = Code::Unknown.to_string();
+            }
+            problems.push(PeerProblem { code, severity });
+        }
+        problems
+    }
+
+    fn is_code(text: &str) -> bool {
+        let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+        (1..=Self::CODE_LIMIT).contains(&text.len()) && text.bytes().all(is_allowed)
     }
 }
 

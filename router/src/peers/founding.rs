@@ -18,7 +18,9 @@ impl Peers {
         force: bool,
         now: Instant,
     ) -> Result<Response, Failure> {
-        if let Some(silent) = joining::first_silent(&self.network.mesh).filter(|_| !force) {
+        if let Some(silent) = joining::first_silent(&self.network.mesh)
+            && !force
+        {
             return Err(Failure::NotYet(format!(
                 "{silent} does not answer, and may still know the cluster: start its router, or \
                  use --force if that host is gone for good"
@@ -29,6 +31,7 @@ impl Peers {
                 "the router has not synced with its peers yet".to_owned(),
             ));
         }
+
         let was_member = self.network.mesh.cluster_id().is_some();
         let (id, taken) = self.found(now);
         let message = match (was_member, taken) {

@@ -66,7 +66,7 @@ pub(crate) struct ClusterChanges {
     pub(crate) membership: bool,
     /// Whether the trusted keys have changed.
     pub(crate) keys: bool,
-    /// The writes, conflicts and renewals behind that change.
+    /// The writes, conflicts and renewals that have changed the cluster entries.
     pub(crate) changed_entries: Vec<EntryChange>,
     /// The leases of a run of this router that its state file does not know.
     pub(crate) former_leases: Option<LeaseList>,
@@ -120,14 +120,7 @@ impl Network {
             changed: BTreeSet::new(),
             outputs: VecDeque::new(),
         };
-        for peer in network
-            .mesh
-            .records()
-            .map(|record| record.name)
-            .collect::<Vec<_>>()
-        {
-            network.record_changed(peer, now);
-        }
+        network.reread_records(now);
         network
     }
 
@@ -170,7 +163,8 @@ impl Network {
             .get::<AllocatorSummary>(&())
             .readable();
         let awaits_targets = summary.is_some_and(|summary| !summary.awaited.is_empty());
-        self.cluster_changes.targets |= awaits_targets || self.mesh.counters().ourselves != before;
+        let has_dialled_itself = self.mesh.counters().ourselves != before;
+        self.cluster_changes.targets |= awaits_targets || has_dialled_itself;
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
@@ -197,6 +191,8 @@ impl Network {
         self.cluster_changes.former_leases = former.map(|entries| entries.readable().collect());
         self.cluster_changes.earlier_records = self.mesh.take_earlier_entries();
         self.locator.confirm_cached(&mut self.mesh, now);
+
+        // An output of either state machine can cause more in the other.
         loop {
             while let Some(output) = self.mesh.poll_output() {
                 self.follow_mesh(output, now);
@@ -204,13 +200,15 @@ impl Network {
             let Some(output) = self.forwarding.datapaths.poll_output() else {
                 break;
             };
-            self.changed.extend(
-                self.forwarding
-                    .follow_datapaths(output, &mut self.mesh, now),
-            );
+            let changed = self
+                .forwarding
+                .follow_datapaths(output, &mut self.mesh, now);
+            self.changed.extend(changed);
         }
-        self.outputs
-            .extend(std::iter::from_fn(|| self.forwarding.poll_output()));
+
+        while let Some(output) = self.forwarding.poll_output() {
+            self.outputs.push_back(output);
+        }
         std::mem::take(&mut self.cluster_changes)
     }
 
@@ -246,12 +244,13 @@ impl Network {
     fn joined(&mut self, id: ClusterId, now: Instant) {
         tracing::info!(%id, "the router is now a member of a cluster");
         self.cluster_changes.joined = true;
-        for peer in self
-            .mesh
-            .records()
-            .map(|record| record.name)
-            .collect::<Vec<_>>()
-        {
+        self.reread_records(now);
+    }
+
+    /// Handles the record of every peer as if it were new.
+    fn reread_records(&mut self, now: Instant) {
+        let peers: Vec<_> = self.mesh.records().map(|record| record.name).collect();
+        for peer in peers {
             self.record_changed(peer, now);
         }
     }
@@ -275,10 +274,20 @@ impl Network {
                 peer,
                 reason: reason @ (ConnectionError::Closed | ConnectionError::Removed),
             } => {
-                tracing::info!(%peer, nickname = self.nickname(peer), reason = reason.to_string(), "session lost");
+                tracing::info!(
+                    %peer,
+                    nickname = self.nickname(peer),
+                    reason = reason.to_string(),
+                    "session lost"
+                );
             }
             Mesh::Lost { peer, reason } => {
-                tracing::warn!(%peer, nickname = self.nickname(peer), reason = reason.to_string(), "session lost");
+                tracing::warn!(
+                    %peer,
+                    nickname = self.nickname(peer),
+                    reason = reason.to_string(),
+                    "session lost"
+                );
             }
             Mesh::RecordChanged { peer } => self.record_changed(peer, now),
             Mesh::ReachabilityChanged { peer } => self.reachability_changed(peer, now),
@@ -297,14 +306,23 @@ impl Network {
                 }
             }
             Mesh::TargetUnreachable { target, reason } => {
-                tracing::warn!(%target, reason = self.explain(&reason), "cannot connect to a peer; the router keeps trying");
+                tracing::warn!(
+                    %target,
+                    reason = self.explain(&reason),
+                    "cannot connect to a peer; the router keeps trying"
+                );
             }
         }
     }
 
     /// Handles a new session.
     fn established(&mut self, peer: PeerName, connected: Connected, outbound: bool, now: Instant) {
-        tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
+        tracing::info!(
+            %peer,
+            nickname = self.nickname(peer),
+            remote = %connected.remote,
+            "session established"
+        );
         self.cluster_changes.sessions = true;
         self.forwarding.note_session(peer, connected, outbound);
         self.record_changed(peer, now);
@@ -330,18 +348,13 @@ impl Network {
     pub(crate) fn distribute(&mut self, updates: &mut UpdateTracker) -> BTreeSet<PeerName> {
         let mut changed = std::mem::take(&mut self.changed);
         changed.append(&mut self.locator.take_changed());
-        for peer in changed
-            .iter()
-            .copied()
-            .filter(|peer| *peer != self.settings.me)
-        {
+        for &peer in &changed {
+            if peer == self.settings.me {
+                continue;
+            }
             let remote = self.remote(peer);
-            if self
-                .forwarding
-                .datapaths
-                .peer(peer)
-                .is_some_and(Peer::has_sleeve)
-            {
+            let state = self.forwarding.datapaths.peer(peer);
+            if state.is_some_and(Peer::has_sleeve) {
                 self.outputs.push_back(Output::Data(Command::Groups {
                     peer,
                     groups: self.groups(peer),
@@ -381,11 +394,10 @@ impl Network {
     /// Returns the multicast groups to send to a peer; `None` for all. An endpoint that is not
     /// pinned may bridge or route for receivers that its router cannot see.
     fn groups(&self, peer: PeerName) -> Option<BTreeSet<IpAddr>> {
-        let entries = &self
-            .mesh
-            .record(peer)
-            .filter(|_| self.is_in_other_site(peer))?
-            .entries;
+        if !self.is_in_other_site(peer) {
+            return None;
+        }
+        let entries = &self.mesh.record(peer)?.entries;
         let MulticastGroups(groups) = entries.get(&()).readable()?;
         entries
             .readable::<Endpoint>()
@@ -410,7 +422,12 @@ impl Network {
     /// Forgets a peer that was removed from the cluster, or is suspended.
     fn removed(&mut self, peer: PeerName, nickname: Option<&str>, now: Instant) {
         let is_suspended = self.mesh.suspended().any(|record| record.name == peer);
-        tracing::info!(%peer, nickname, "peer {}", if is_suspended { "suspended" } else { "removed" });
+        tracing::info!(
+            %peer,
+            nickname,
+            "peer {}",
+            if is_suspended { "suspended" } else { "removed" }
+        );
         self.unreadable_kinds.remove(&peer);
         self.forwarding.forget(peer, &mut self.mesh, now);
         // A router that leaves by itself disconnects its containers.
@@ -502,12 +519,14 @@ impl Network {
 
     /// Reports each MAC address that a local container shares with a container on another host.
     pub(crate) fn shared_macs(&self) -> impl Iterator<Item = weft_api::Problem> + '_ {
-        self.locator.locations.shared(self.settings.me).map(|(mac, peer)| {
-            let text = format!("{mac} is used by containers on this host and on {}", self.nickname(peer));
-            let advice =
-                "if the same container runs on both hosts, stop one copy; otherwise give one \
-                 another address";
-            weft_api::Problem::warning(weft_api::Code::DuplicateMac, mac, text, advice).about([peer])
+        let advice = "if the same container runs on both hosts, stop one copy; otherwise give one \
+                      another address";
+        let shared = self.locator.locations.shared(self.settings.me);
+        shared.map(move |(mac, peer)| {
+            let other = self.nickname(peer);
+            let text = format!("{mac} is used by containers on this host and on {other}");
+            weft_api::Problem::warning(weft_api::Code::DuplicateMac, mac, text, advice)
+                .about([peer])
         })
     }
 

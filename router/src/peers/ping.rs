@@ -123,7 +123,11 @@ impl Pings {
 
 fn pong(ping: &Ping, round_trip: Duration, network: &Network) -> Reply {
     let reach = Reach::of(ping.peer, &network.forwarding.datapaths);
-    let answer = reach.datapath.map(|datapath| Pong {
+    let Some(datapath) = reach.datapath else {
+        let error = ApiError::not_now("the datapath to the peer failed during the ping");
+        return (ping.call, Err(error));
+    };
+    let pong = Pong {
         nickname: network.nickname(ping.peer),
         datapath,
         path: reach
@@ -132,7 +136,6 @@ fn pong(ping: &Ping, round_trip: Duration, network: &Network) -> Reply {
             .map(|relay| network.nickname(*relay))
             .collect(),
         rtt_us: microseconds(round_trip),
-    });
-    let gone = || ApiError::not_now("the datapath to the peer failed during the ping");
-    (ping.call, answer.map(Response::Pong).ok_or_else(gone))
+    };
+    (ping.call, Ok(Response::Pong(pong)))
 }

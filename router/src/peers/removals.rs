@@ -144,6 +144,7 @@ impl Removals {
                     incarnation,
                     silence,
                 });
+                // A supporting vote must satisfy the proposal that asks for the longest silence.
                 if !vote.is_proposal {
                     vote.silence = vote.silence.max(silence);
                 }
@@ -153,6 +154,8 @@ impl Removals {
             mesh.set_all(votes.clone(), now);
             self.votes = votes;
         }
+
+        // Votes depend on elapsed time, so open proposals and overdue peers are polled.
         let is_voting = !self.requested.is_empty() || !self.proposals.is_empty();
         let expiries = self
             .removable
@@ -163,6 +166,7 @@ impl Removals {
             .min();
     }
 
+    /// Reads the proposals of a reachable peer, or the `--remove-after` of an unreachable one.
     fn note_peer(&mut self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
         self.removable.remove(&peer);
         let before = self.proposals.remove(&peer).unwrap_or_default();
@@ -170,23 +174,28 @@ impl Removals {
             self.requested.remove(&peer);
             return;
         };
+
         if mesh.reaches(peer) {
             let proposals = record
                 .entries
                 .readable::<RemovalVote>()
                 .filter(|(_, vote)| vote.is_proposal);
             let proposals: Vec<_> = proposals.map(|(lost, vote)| (lost, vote.silence)).collect();
-            for (lost, _) in proposals
-                .iter()
-                .filter(|proposal| !before.contains(proposal))
-            {
-                mesh.verify(*lost, now); // It may have died a moment ago.
+            for &(lost, silence) in &proposals {
+                if !before.contains(&(lost, silence)) {
+                    // It may have died a moment ago, while its session still looks alive.
+                    mesh.verify(lost, now);
+                }
             }
-            self.proposals
-                .extend((!proposals.is_empty()).then_some((peer, proposals)));
+            if !proposals.is_empty() {
+                self.proposals.insert(peer, proposals);
+            }
         } else if let Some(RemoveAfter(after)) = record.entries.get(&()).readable() {
-            let expiry = now.checked_add(after.saturating_sub(mesh.silent_for(peer, now)));
-            self.removable.extend(expiry.map(|at| (peer, (after, at))));
+            let remaining = after.saturating_sub(mesh.silent_for(peer, now));
+            // The peer has chosen the duration, which may be too long for an `Instant`.
+            if let Some(expiry) = now.checked_add(remaining) {
+                self.removable.insert(peer, (after, expiry));
+            }
         }
     }
 

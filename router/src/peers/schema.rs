@@ -92,6 +92,8 @@ impl Schema for Offer {
             None => Plaintext::Within(Vec::new()),
         };
         let version = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
+
+        // This version knows only suites of the lowest byte.
         let [known_suites, ..] = wire.suites.to_le_bytes();
         Ok(Self {
             sleeve: Schema::from_wire(wire.sleeve)?,

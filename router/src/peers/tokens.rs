@@ -27,7 +27,8 @@ const ADDRESSES_PER_SITE: usize = 3;
 const OTHER_HOSTS: usize = 3;
 const OWN_ADDRESSES: usize = 4;
 
-/// Returns the first addresses of a router, and in any case its public IPv4 address.
+/// Returns the first addresses of a router, and in any case its public IPv4 address. Each comes
+/// with whether the router is a gateway.
 fn contacts(record: &Record, count: usize) -> Vec<(SocketAddr, bool)> {
     let all = record.contacts();
     let public = all
@@ -54,14 +55,10 @@ impl Peers {
             .issue_token(options, now)
             .map_err(|error| network.admin_failure(error, now))?;
         tracing::info!(id = %keys[0].terms().id, ?options, "token issued");
+        let trusted = network.mesh.trusted_keys();
+        let keyring = format_keys(trusted.into_iter().map(ClusterKey::Public));
         Ok(Response::Token(IssuedToken {
-            keyring: Sensitive(format_keys(
-                network
-                    .mesh
-                    .trusted_keys()
-                    .into_iter()
-                    .map(ClusterKey::Public),
-            )),
+            keyring: Sensitive(keyring),
             keys: keys
                 .iter()
                 .map(|key| Sensitive(hex::encode(key.to_wire())))
@@ -78,6 +75,7 @@ impl Peers {
         let is_near =
             |record: &&Record| record.site == self.settings.site && mesh.has_session(record.name);
         let mut others: Vec<_> = mesh.records().filter(is_near).collect();
+        // Gateways come first, because only they can be dialled from another site.
         others.sort_by_key(|record| record.gateway.is_none());
         let others = others
             .into_iter()
@@ -105,6 +103,7 @@ impl Peers {
                 .or_default()
                 .extend(record.contacts().into_iter().take(ADDRESSES_PER_SITE));
         }
+
         let nth = |index: usize| {
             sites
                 .iter()
@@ -178,7 +177,7 @@ impl Peers {
         Ok(Response::Joined { authorized })
     }
 
-    /// Returns whether the router is authorized.
+    /// Presents the keys of a token to the mesh. Returns whether the router is authorized.
     fn present(&mut self, keys: &[Sensitive], now: Instant) -> Result<bool, Failure> {
         let decode = |key: &Sensitive| TokenKey::from_wire(hex::decode(&key.0).ok()?).ok();
         let keys: Vec<TokenKey> = keys.iter().map_while(decode).collect();
@@ -191,6 +190,7 @@ impl Peers {
                 "the router has not loaded the token's cluster key".to_owned(),
             ));
         }
+
         let admission = network.mesh.join(first, now);
         let admission = admission.map_err(|refusal| {
             ApiError::failed(network.explain(&ConnectionError::Refused(refusal)))
@@ -227,11 +227,14 @@ fn listed(view: TokenView) -> ListedToken {
         is_expired,
         hosts,
     } = view;
-    let state = match (is_used_up, is_closed) {
-        (true, _) => TokenState::Used,
-        (false, true) => TokenState::Revoked,
-        (false, false) if is_expired => TokenState::Expired,
-        (false, false) => TokenState::Open,
+    let state = if is_used_up {
+        TokenState::Used
+    } else if is_closed {
+        TokenState::Revoked
+    } else if is_expired {
+        TokenState::Expired
+    } else {
+        TokenState::Open
     };
     ListedToken {
         id: terms.id.to_string(),

@@ -51,16 +51,21 @@ fn path_text(network: &Network, peer: PeerName) -> String {
 
 /// Returns a warning for each bad link of this site.
 fn link_problems(network: &Network) -> impl Iterator<Item = Problem> {
-    bad_links_here(network).map(|(here, there, quality)| {
+    let remedy = "check the uplinks of both gateways; meanwhile traffic uses a better link, if \
+                  there is one";
+    bad_links_here(network).map(move |(here, there, quality)| {
         let finding = match quality.loss {
-            0 => format!("is much slower than another link: its RTT is {} ms", quality.round_trip),
+            0 => format!(
+                "is much slower than another link: its RTT is {} ms",
+                quality.round_trip
+            ),
             loss => format!("has about {loss} % packet loss"),
         };
         let from = network.nickname(here);
-        let text = format!("the link from {from} to {} in site {} {finding}", there.nickname, there.site);
-        let remedy =
-            "check the uplinks of both gateways; meanwhile traffic uses a better link, if there is \
-             one";
+        let text = format!(
+            "the link from {from} to {} in site {} {finding}",
+            there.nickname, there.site
+        );
         let subject = format!("{from}, {}", there.nickname);
         Problem::warning(Code::LinkDegraded, subject, text, remedy).about([here, there.name])
     })

@@ -35,8 +35,10 @@ impl Endpoints {
         self.learned
             .retain(|mac| macs.get(mac).copied().unwrap_or(!is_complete));
         let mut has_changed = self.learned.len() < before;
-        for (mac, _) in macs.iter().filter(|(_, is_present)| **is_present) {
-            has_changed |= self.learned.len() < LEARNED_LIMIT && self.learned.insert(*mac);
+        for (mac, is_present) in macs {
+            if *is_present && self.learned.len() < LEARNED_LIMIT {
+                has_changed |= self.learned.insert(*mac);
+            }
         }
         has_changed
     }
@@ -50,12 +52,13 @@ impl Endpoints {
         locations: &Locations,
     ) -> BTreeMap<MacAddr, Endpoint> {
         let mut all = BTreeMap::new();
-        for mac in self.attached.keys().chain(
-            self.learned
-                .iter()
-                .filter(|mac| !self.attached.contains_key(mac)),
-        ) {
+        let only_learned = self
+            .learned
+            .iter()
+            .filter(|mac| !self.attached.contains_key(mac));
+        for mac in self.attached.keys().chain(only_learned) {
             let endpoint = self.attached.get(mac).cloned().unwrap_or_default();
+            // An announced address keeps its counter, or two hosts would outbid each other forever.
             let known = before
                 .get::<Endpoint>(mac)
                 .readable()

@@ -116,9 +116,11 @@ impl Forwarding {
     /// Requests the route to a peer of this site. Between sites, QUIC decides on the source
     /// address.
     pub(super) fn find_route(&mut self, peer: PeerName, mesh: &Mesh) {
-        let address = self.address(peer).filter(|_| !is_in_other_site(peer, mesh));
-        self.outputs
-            .extend(address.map(|address| Output::FindRoute { peer, address }));
+        if let Some(address) = self.address(peer)
+            && !is_in_other_site(peer, mesh)
+        {
+            self.outputs.push_back(Output::FindRoute { peer, address });
+        }
     }
 
     /// Handles the source address of the route to a peer, which may know this host by another
@@ -138,7 +140,8 @@ impl Forwarding {
             .or_else(advertised)
             .is_some_and(|known| known != source);
         mesh.set(&peer, differs.then_some(&VxlanSource(source)), now);
-        if self.profiles.take_dialled(peer) && differs {
+        let was_dialled = self.profiles.take_dialled(peer);
+        if was_dialled && differs {
             // The dialled address may be a VIP that moves to another host.
             mesh.advertise(source, now);
         }
@@ -182,7 +185,9 @@ impl Forwarding {
 
     /// Starts a sleeve handshake with a peer whose session has no keys or is due for rekeying.
     pub(crate) fn keys_wanted(&mut self, peer: PeerName, mesh: &Mesh, now: Instant) {
-        if let Some(record) = mesh.record(peer).filter(|_| !mesh.is_refused_as_clone()) {
+        if let Some(record) = mesh.record(peer)
+            && !mesh.is_refused_as_clone()
+        {
             self.handshakes
                 .want(peer, record.noise_key, self.datapaths.paths(peer), now);
         }
@@ -190,8 +195,9 @@ impl Forwarding {
 
     /// Cancels the handshakes with all peers.
     pub(super) fn cancel_handshakes(&mut self, mesh: &Mesh) {
-        mesh.records()
-            .for_each(|record| self.handshakes.forget(record.name));
+        for record in mesh.records() {
+            self.handshakes.forget(record.name);
+        }
     }
 
     /// Passes the mesh's new pre-shared keys to sleeve, which may turn encryption on or off.
@@ -315,11 +321,8 @@ impl Forwarding {
         mesh.verify(peer, now);
         self.find_route(peer, mesh);
         let extra_timeout = mesh.extra_timeout(now);
-        if !self
-            .datapaths
-            .peer(peer)
-            .is_some_and(|known| known.may_be_late(extra_timeout, now))
-        {
+        let known = self.datapaths.peer(peer);
+        if !known.is_some_and(|known| known.may_be_late(extra_timeout, now)) {
             self.find_paths(peer, mesh, now);
         }
     }
@@ -346,11 +349,11 @@ impl Forwarding {
             self.datapaths.paths(*peer) != [Path::DIRECT]
                 || self.site_links.has_shortcut(mesh, *peer)
         };
-        for peer in elsewhere
+        let affected: Vec<_> = elsewhere
             .map(|record| record.name)
             .filter(is_affected)
-            .collect::<Vec<_>>()
-        {
+            .collect();
+        for peer in affected {
             self.find_paths(peer, mesh, now);
         }
     }

@@ -43,6 +43,7 @@ impl Joining {
     /// Returns the configured targets that are still being dialled. Excludes this router's own
     /// address, which appears when all hosts share one peer list.
     pub(crate) fn expected_targets(&self, mesh: &Mesh) -> Vec<Target> {
+        // A target in the state `Failed` has turned out to be this router.
         let own = mesh
             .connections()
             .filter(|view| view.target && view.state == ConnectionState::Failed);
@@ -65,7 +66,9 @@ impl Joining {
 /// have answered.
 pub(crate) fn waiting_reason(mesh: &Mesh, reason: String) -> String {
     let mut silent = mesh.connections().filter(is_unanswered);
-    match (silent.next(), silent.count()) {
+    let first = silent.next();
+    let others = silent.count();
+    match (first, others) {
         (None, _) => reason,
         (Some(one), 0) if one.error == Some(ConnectionError::Secret) => {
             format!("waiting for {}, which has a different secret", one.address)

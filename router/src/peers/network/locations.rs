@@ -15,7 +15,7 @@ use weft_ipam::arbiter::Arbiter;
 use crate::peers::entries::Endpoint;
 
 /// The priority of a peer's announcement of a MAC address. The peer with the greatest claim owns
-/// the address.
+/// the address. The order of the fields is their precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Claim {
     /// True if the address belongs to a container of the peer, false if the peer's bridge has
@@ -40,27 +40,19 @@ pub(super) fn claims(
         IpAddr::V4(address) => arbiter.is_won_by_another(address, peer),
         IpAddr::V6(_) => false,
     };
-    let kept = endpoints
-        .into_iter()
-        .filter(|(_, endpoint)| !endpoint.addresses.iter().any(is_lost));
-    kept.map(
-        |(
-            mac,
-            Endpoint {
-                attached, moves, ..
-            },
-        )| {
-            (
-                mac,
-                Claim {
-                    attached,
-                    is_reachable,
-                    moves,
-                },
-            )
-        },
-    )
-    .collect()
+    let mut claims = Vec::new();
+    for (mac, endpoint) in endpoints {
+        if endpoint.addresses.iter().any(is_lost) {
+            continue;
+        }
+        let claim = Claim {
+            attached: endpoint.attached,
+            is_reachable,
+            moves: endpoint.moves,
+        };
+        claims.push((mac, claim));
+    }
+    Claims::from_iter(claims)
 }
 
 /// The MAC address claims of all routers, including this one.
@@ -85,11 +77,10 @@ impl Locations {
         for (mac, claim) in before.difference(&announced) {
             self.all.remove(&(*mac, *claim, peer));
         }
-        self.all.extend(
-            announced
-                .difference(&before)
-                .map(|(mac, claim)| (*mac, *claim, peer)),
-        );
+
+        for (mac, claim) in announced.difference(&before) {
+            self.all.insert((*mac, *claim, peer));
+        }
         for (mac, _) in changed {
             affected.extend(self.owner(mac));
             if self.claims_on(mac).nth(1).is_some() {

@@ -42,8 +42,8 @@ impl Locator {
         }
     }
 
-    /// Ends the doubt about the cached records of the reachable peers, once this router has caught
-    /// up. Until then, a peer may seem reachable only because a cached record says so.
+    /// Confirms the cached records of the reachable peers, once this router has caught up. Until
+    /// then, a peer may seem reachable only because a cached record says so.
     pub(super) fn confirm_cached(&mut self, mesh: &mut Mesh, now: Instant) {
         if mesh.startup().catch_up != CatchUp::Done {
             return;
@@ -71,12 +71,8 @@ impl Locator {
         } else {
             Presence::of(is_heard(peer, mesh))
         };
-        for concerned in self
-            .arbiter
-            .set(peer, presence, leases)
-            .into_iter()
-            .chain([peer])
-        {
+        let affected = self.arbiter.set(peer, presence, leases);
+        for concerned in affected.into_iter().chain([peer]) {
             self.locate(concerned, mesh, now);
         }
     }
@@ -88,10 +84,8 @@ impl Locator {
             .record_entries(peer)
             .into_iter()
             .flat_map(|entries| entries.readable());
-        let affected = self.locations.replace(
-            peer,
-            claims(peer, is_heard(peer, mesh), endpoints, &self.arbiter),
-        );
+        let announced = claims(peer, is_heard(peer, mesh), endpoints, &self.arbiter);
+        let affected = self.locations.replace(peer, announced);
         if affected.contains(&mesh.name()) {
             self.endpoints.drop_moved_away(&self.locations, mesh.name());
             self.publish(mesh, now);
@@ -125,15 +119,15 @@ impl Locator {
         }
     }
 
+    /// Writes the local endpoints to this router's record, and updates its own claims.
     fn publish(&mut self, mesh: &mut Mesh, now: Instant) {
         let me = mesh.name();
         let all = self
             .endpoints
             .announce(&mesh.own_record().entries, me, &self.locations);
-        self.changed.extend(
-            self.locations
-                .replace(me, claims(me, true, all.clone(), &self.arbiter)),
-        );
+        let announced = claims(me, true, all.clone(), &self.arbiter);
+        let affected = self.locations.replace(me, announced);
+        self.changed.extend(affected);
         mesh.set_all(all, now);
     }
 

@@ -42,16 +42,16 @@ impl Network {
 
     /// Says where to run a command that needs the secret.
     pub(crate) fn admin_advice(&self, now: Instant) -> String {
-        let (running, away): (Vec<&Record>, Vec<&Record>) = self
+        let (running, offline): (Vec<&Record>, Vec<&Record>) = self
             .admins(now)
             .into_iter()
             .partition(|admin| self.mesh.reaches(admin.name));
-        match (running.is_empty(), away.is_empty()) {
+        match (running.is_empty(), offline.is_empty()) {
             (false, _) => format!("run the command on an admin ({})", nicknames(running)),
             (true, false) => {
                 format!(
                     "start an admin ({}), and run the command there. {LOST_SECRET}",
-                    nicknames(away)
+                    nicknames(offline)
                 )
             }
             (true, true) => {
@@ -60,7 +60,7 @@ impl Network {
         }
     }
 
-    /// Says why this router takes no decision, and what to do.
+    /// Converts the error of an admin command into an API failure with advice.
     pub(crate) fn admin_failure(&self, error: AdminError, now: Instant) -> Failure {
         let advice = match error {
             AdminError::NotSynced => return Failure::NotYet(error.to_string()),
@@ -93,11 +93,8 @@ impl Network {
             // No admin can have seen a host that has not reached any peer.
             Ok(Admission::Pending(_)) if !self.mesh.hints().is_empty() => None,
             Ok(Admission::Pending(terms)) => {
-                let left = span(
-                    terms
-                        .expires
-                        .saturating_sub(self.mesh.unix_time(now).as_secs()),
-                );
+                let unix_time = self.mesh.unix_time(now).as_secs();
+                let left = span(terms.expires.saturating_sub(unix_time));
                 let text = format!(
                     "no admin has authorized this host yet, so its membership ends in {left}"
                 );
@@ -127,13 +124,13 @@ impl Network {
             return None;
         }
         let admins = self.admins(now);
-        if admins.is_empty()
-            || admins.iter().any(|admin| {
-                self.mesh.reaches(admin.name) || self.mesh.silent_for(admin.name, now) < ADMIN_GRACE
-            })
-        {
+        let is_any_present = admins.iter().any(|admin| {
+            self.mesh.reaches(admin.name) || self.mesh.silent_for(admin.name, now) < ADMIN_GRACE
+        });
+        if admins.is_empty() || is_any_present {
             return None;
         }
+
         let names = nicknames(admins);
         let text = "no admin is reachable: all keeps running, but hosts, policies and VIPs cannot \
                     be changed";

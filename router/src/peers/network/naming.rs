@@ -8,45 +8,44 @@ use weft_gossip::{Mesh, PeerName};
 
 /// Finds a router by its peer name, or else by its nickname.
 pub(crate) fn resolve(mesh: &Mesh, name: &str) -> Result<PeerName, ApiError> {
-    the_only(mesh, name, &called(mesh, name, &[]))
+    unique_match(mesh, name, &find_matches(mesh, name, &[]))
 }
 
 /// Finds the router that `weft peer remove` means. `others` have no record, but a nickname.
 ///
-/// A reinstalled host has the nickname of its former self. What `weft peer list` shows goes first,
-/// and of that the dead one.
+/// A reinstalled host has the nickname of its former self. So a router with a record goes first,
+/// because `weft peer list` shows it, and an unreachable one before one that runs.
 pub(crate) fn resolve_departed(
     mesh: &Mesh,
     name: &str,
     others: &[(PeerName, String)],
 ) -> Result<PeerName, ApiError> {
-    let mut found = called(mesh, name, others);
+    let mut found = find_matches(mesh, name, others);
     let rank = |peer: &PeerName| {
-        (
-            mesh.record(*peer).is_none(),
-            mesh.reaches(*peer) || *peer == mesh.name(),
-        )
+        let is_unlisted = mesh.record(*peer).is_none();
+        let is_running = mesh.reaches(*peer) || *peer == mesh.name();
+        (is_unlisted, is_running)
     };
     let best = found.iter().map(rank).min();
     found.retain(|peer| Some(rank(peer)) == best);
-    the_only(mesh, name, &found)
+    unique_match(mesh, name, &found)
 }
 
-fn called(mesh: &Mesh, name: &str, others: &[(PeerName, String)]) -> BTreeSet<PeerName> {
+fn find_matches(mesh: &Mesh, name: &str, others: &[(PeerName, String)]) -> BTreeSet<PeerName> {
     let records = mesh
         .records()
         .chain([mesh.own_record()])
         .map(|record| (record.name, &record.nickname));
     let known = records.chain(others.iter().map(|(peer, nickname)| (*peer, nickname)));
     let by_name = name.parse::<PeerName>().ok();
-    // A host could call itself by the peer name of one that is gone.
+    // A peer name never matches a nickname: a host could name itself after one that is gone.
     let is_meant = |(peer, nickname): &(PeerName, &String)| {
         by_name.map_or(*nickname == name, |wanted| wanted == *peer)
     };
     known.filter(is_meant).map(|(peer, _)| peer).collect()
 }
 
-fn the_only(mesh: &Mesh, name: &str, found: &BTreeSet<PeerName>) -> Result<PeerName, ApiError> {
+fn unique_match(mesh: &Mesh, name: &str, found: &BTreeSet<PeerName>) -> Result<PeerName, ApiError> {
     if found.len() > 1 {
         let all: Vec<String> = found
             .iter()

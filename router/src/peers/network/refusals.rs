@@ -121,7 +121,7 @@ impl Network {
 
     /// The remedy for different secrets. No router can tell which is the current one, or whether
     /// the other is a thief's.
-    pub(super) fn same_secret(&self) -> String {
+    fn same_secret(&self) -> String {
         let repair = match self.settings.host.installation {
             Installation::Service => "run `weft join` there with a new token",
             Installation::Manual { .. } => {
@@ -205,6 +205,7 @@ impl Network {
                 are_several |= !other.is_alone;
             }
         }
+
         let verb = match names.len() {
             0 => return None,
             1 => "belongs",
@@ -231,13 +232,15 @@ impl Network {
         let error = |code, remedy: Remedy| {
             Problem::error(code, names.join(", "), text, remedy).about(&foreign)
         };
-        let mut problem = match (members.is_empty(), are_several) {
+        let is_alone = members.is_empty();
+        let mut problem = match (is_alone, are_several) {
             // The config of a service or a DaemonSet names its cluster, so a reset is not what
             // moves it.
             (true, true) if !matches!(host.installation, Installation::Manual { .. }) => {
                 error(Code::StrayHost, format!("{condition}, {move_host}").into())
             }
             (true, true) => error(Code::StrayHost, self.start_afresh(condition)),
+            // The other router is the stray one.
             (false, false) => {
                 let remedy = format!(
                     "change nothing on this host; see the status of {}",
@@ -248,6 +251,7 @@ impl Network {
                     ..error(Code::OtherCluster, remedy.into())
                 }
             }
+            // Both sides are alone, or neither is, so the user must choose.
             (true, false) | (false, true) => {
                 let remedy =
                     format!("to join them, give up one cluster: on each of its hosts, {move_host}");
@@ -258,11 +262,14 @@ impl Network {
             view.target && view.error.as_ref().map(dial_error) == Some(DialError::OtherCluster)
         };
         let target = self.mesh.connections().find(is_foreign);
+
         // A refusal comes before any proof of membership, so a former member could have made it up.
         if foreign.is_empty() && target.is_none() {
             problem.severity = Severity::Warning;
         }
-        if let Some(view) = target.filter(|_| problem.remedy.commands.is_empty()) {
+        if let Some(view) = target
+            && problem.remedy.commands.is_empty()
+        {
             problem.remedy.text += &self.unless_mistaken(&view.address);
         }
         Some(problem)

@@ -19,14 +19,7 @@ impl Network {
         self.forwarding.follow_keys(&self.mesh, now);
         self.cluster_changes.keys = true;
         self.cluster_changes.cluster_entries = true;
-        for peer in self
-            .mesh
-            .records()
-            .map(|record| record.name)
-            .collect::<Vec<_>>()
-        {
-            self.record_changed(peer, now);
-        }
+        self.reread_records(now);
     }
 
     /// Returns the peers that would be shut out without the previous key.
@@ -62,14 +55,9 @@ impl Network {
             ),
         };
         if self.mesh.has_retired_secret() {
-            return Some(warning(
-                host,
-                &format!(
-                    "the second line of {} is retired, and is ignored",
-                    self.secret_place()
-                ),
-                finish,
-            ));
+            let place = self.secret_place();
+            let text = format!("the second line of {place} is retired, and is ignored");
+            return Some(warning(host, &text, finish));
         }
         if !self.mesh.psk().is_rotating() {
             let admin = &self.mesh.admins_with_newer_key().next()?.nickname;
@@ -81,6 +69,7 @@ impl Network {
                 &remedy,
             ));
         }
+
         let old = self.peers_with_previous_key(now);
         if old.is_empty() {
             return Some(warning(
@@ -89,6 +78,7 @@ impl Network {
                 finish,
             ));
         }
+
         let names = nicknames(old.iter().copied());
         let text = format!("the old secret is still used by {names}");
         Some(
@@ -113,7 +103,7 @@ impl Network {
     }
 
     /// Says where this installation keeps the cluster secret.
-    pub(super) fn secret_place(&self) -> &'static str {
+    fn secret_place(&self) -> &'static str {
         match self.settings.host.installation {
             Installation::Service | Installation::Manual { .. } => "the secret file",
             Installation::DaemonSet { .. } => "the Secret weft",
@@ -122,7 +112,10 @@ impl Network {
 
     /// Reports that routers without a secret can join.
     pub(crate) fn no_secret_problem(&self) -> Option<Problem> {
-        let psk = Some(self.mesh.psk()).filter(|psk| psk.is_open())?;
+        let psk = self.mesh.psk();
+        if !psk.is_open() {
+            return None;
+        }
         let host = &self.settings.host;
         let remedy = match host.installation {
             _ if psk.is_rotating() => "finish the rotation that turns encryption on".to_owned(),

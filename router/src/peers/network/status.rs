@@ -146,15 +146,16 @@ fn peer(
         loss,
     } = Reach::of(record.name, &network.forwarding.datapaths);
     let reachable = network.mesh.reaches(record.name);
-    let links = linked
-        .iter()
-        .copied()
-        .filter(|other| *other != record.name && network.mesh.connected(record.name, *other));
-    let links = links.map(|other| other.to_string());
-    let native = network
-        .mesh
-        .has_session(record.name)
-        .then(|| network.settings.me.to_string());
+    let mut links = Vec::new();
+    for &other in linked {
+        if reachable && other != record.name && network.mesh.connected(record.name, other) {
+            links.push(other.to_string());
+        }
+    }
+    if network.mesh.has_session(record.name) {
+        links.push(network.settings.me.to_string());
+    }
+
     // Frames and gossip can take different paths. The gossip path is shown only if there is no
     // datapath.
     let relays = if path.is_empty() && datapath.is_none() {
@@ -163,6 +164,7 @@ fn peer(
         path
     };
     let sleeve = counters.sessions.get(&record.name);
+
     // A reachable peer without a direct session has no last-heard time. Other peers monitor it, so
     // report `now`.
     let contact = if reachable {
@@ -189,7 +191,7 @@ fn peer(
         }),
         via: relays.first().map(ToString::to_string),
         path: relays.iter().map(ToString::to_string).collect(),
-        links: links.filter(|_| reachable).chain(native).collect(),
+        links,
         missing_links: record
             .missing_sessions()
             .map(|peer| peer.to_string())
@@ -223,19 +225,15 @@ fn peer(
     }
 }
 
+/// Says why a peer is relayed; `None` if the two routers never have a direct path.
 fn relay_reason(network: &Network, record: &Record) -> Option<String> {
     let are_gateways = network.settings.gateway && record.gateway.is_some();
     if network.is_in_other_site(record.name) && !are_gateways {
         return None;
     }
     let Some(session) = network.mesh.session_address(record.name) else {
-        let failed = Vec::from_iter(
-            network
-                .mesh
-                .failed_addresses(record.name)
-                .iter()
-                .map(ToString::to_string),
-        );
+        let failed = network.mesh.failed_addresses(record.name);
+        let failed = Vec::from_iter(failed.iter().map(ToString::to_string));
         let tried = if failed.is_empty() {
             String::new()
         } else {
@@ -245,12 +243,12 @@ fn relay_reason(network: &Network, record: &Record) -> Option<String> {
             "neither router has reached the other's mesh port{tried}"
         ));
     };
-    Some(
-        match network.forwarding.datapaths.peer(record.name)?.is_relayed() {
-            true => format!("{} answers, but no frames pass over UDP", session.ip()),
-            false => "the direct link is slower or loses more".to_owned(),
-        },
-    )
+    if network.forwarding.datapaths.peer(record.name)?.is_relayed() {
+        let address = session.ip();
+        Some(format!("{address} answers, but no frames pass over UDP"))
+    } else {
+        Some("the direct link is slower or loses more".to_owned())
+    }
 }
 
 /// Returns this site's lossy or slow inter-site links, for `weft status`.
@@ -295,7 +293,7 @@ pub(crate) fn other_prefixes(network: &Network) -> Vec<Problem> {
 
 fn other_prefix(network: &Network, record: &Record) -> Option<Problem> {
     let range = network.settings.range?;
-    let given_out = |address: &IpAddr| match address {
+    let allocated = |address: &IpAddr| match address {
         IpAddr::V4(four) => Some(*four).filter(|four| range.contains(four)),
         IpAddr::V6(_) => None,
     };
@@ -305,7 +303,7 @@ fn other_prefix(network: &Network, record: &Record) -> Option<Problem> {
         .find_map(|(_, endpoint)| {
             let all = &endpoint.addresses;
             Some((
-                all.iter().find_map(given_out)?,
+                all.iter().find_map(allocated)?,
                 all.iter().copied().find(IpAddr::is_ipv6),
             ))
         })?;
@@ -314,19 +312,23 @@ fn other_prefix(network: &Network, record: &Record) -> Option<Problem> {
         .ipv6
         .and_then(|ipv6| ipv6.of(four.into()))
         .map(|net| IpAddr::V6(net.addr()));
-    let word = |six: Option<IpAddr>| six.map_or_else(|| "none".to_owned(), |six| six.to_string());
-    (there != here).then(|| {
-        let (there, here) = (word(there), word(here));
-        let text = format!(
-            "{}: the IPv6 address of {four} is {there} there, but {here} here",
-            record.nickname
-        );
-        let remedy = format!(
-            "give all routers the same {}",
-            network.settings.host.setting("ipv6-prefix")
-        );
-        Problem::warning(Code::SettingMismatch, &record.nickname, text, remedy).about([record.name])
-    })
+    if there == here {
+        return None;
+    }
+
+    let describe = |six: Option<IpAddr>| six.map_or("none".to_owned(), |six| six.to_string());
+    let there = describe(there);
+    let here = describe(here);
+    let text = format!(
+        "{}: the IPv6 address of {four} is {there} there, but {here} here",
+        record.nickname
+    );
+    let remedy = format!(
+        "give all routers the same {}",
+        network.settings.host.setting("ipv6-prefix")
+    );
+    let problem = Problem::warning(Code::SettingMismatch, &record.nickname, text, remedy);
+    Some(problem.about([record.name]))
 }
 
 fn milliseconds(time: Duration) -> u64 {

@@ -26,6 +26,7 @@ pub(super) fn lines(network: &Network, now: Instant) -> Vec<Finding> {
         };
         advice.diagnose(record, peer, relayed.contains(&record.name), now)
     };
+
     // A peer of another cluster has a problem of its own; the path is not at fault.
     let records = network.mesh.records();
     let mut records: Vec<_> = records
@@ -39,6 +40,7 @@ pub(super) fn lines(network: &Network, now: Instant) -> Vec<Finding> {
             continue;
         };
         let name = &record.nickname;
+        // Without host names in the remedy, peers with the same fault have the same key.
         match diagnose(record, peer, "") {
             Some(fault) => groups.entry(fault).or_default().push((record, peer)),
             None if peer.choice().datapath.is_none() => {
@@ -53,18 +55,17 @@ pub(super) fn lines(network: &Network, now: Instant) -> Vec<Finding> {
             )),
         }
     }
-    let problems = groups.into_values().rev().filter_map(|group| {
+
+    for group in groups.into_values().rev() {
         let names: Vec<String> = group
             .iter()
             .map(|(record, _)| record.nickname.clone())
             .collect();
         let hosts = list(&names);
-        let (record, peer) = group.first()?;
-        let Fault {
-            severity,
-            text,
-            advice: (code, remedy),
-        } = diagnose(record, peer, &hosts)?;
+        let (record, peer) = group[0];
+        let Some(fault) = diagnose(record, peer, &hosts) else {
+            continue;
+        };
         let addresses = group.iter().filter_map(|(_, peer)| peer.profile().address);
         let addresses: Vec<String> = addresses.map(|address| address.to_string()).collect();
         let tried = if addresses.is_empty() {
@@ -72,21 +73,13 @@ pub(super) fn lines(network: &Network, now: Instant) -> Vec<Finding> {
         } else {
             format!(" at {}", list(&addresses))
         };
-        let problem = Problem::error(
-            code,
-            names.join(", "),
-            format!("{hosts}{tried}: {text}"),
-            remedy,
-        );
-        Some(
-            Problem {
-                severity,
-                ..problem
-            }
-            .about(group.iter().map(|(record, _)| record.name)),
-        )
-    });
-    lines.extend(problems.map(Finding::from));
+        let text = format!("{hosts}{tried}: {}", fault.text);
+        let (code, remedy) = fault.advice;
+        let mut problem = Problem::error(code, names.join(", "), text, remedy);
+        problem.severity = fault.severity;
+        let peers = group.iter().map(|(record, _)| record.name);
+        lines.push(Finding::from(problem.about(peers)));
+    }
     lines
 }
 
@@ -98,7 +91,7 @@ struct Fault {
     advice: (Code, String),
 }
 
-/// The two ends of a datapath.
+/// Diagnoses the datapath to one peer, and words the remedy.
 struct Advice<'a> {
     network: &'a Network,
     peer: &'a Profile,
@@ -117,13 +110,10 @@ impl Advice<'_> {
         let Choice { datapath, reason } = peer.choice();
         if datapath.is_none() {
             let text = format!("no working datapath: {reason}");
-            let wait = || {
-                (
-                    Code::DatapathFailed,
-                    "wait a moment: the router tests the path again".to_owned(),
-                )
-            };
-            let advice = self.about(reason).unwrap_or_else(wait);
+            let advice = self.about(reason).unwrap_or_else(|| {
+                let remedy = "wait a moment: the router tests the path again";
+                (Code::DatapathFailed, remedy.to_owned())
+            });
             return peer.is_cut_off(now).then_some(Fault {
                 severity: Severity::Error,
                 text,
@@ -162,6 +152,7 @@ impl Advice<'_> {
                 advice,
             });
         }
+
         let text = format!("using a fallback datapath: {reason}");
         Some(Fault {
             severity: Severity::Warning,

@@ -36,12 +36,14 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     let mut problems = Vec::from_iter(network.suspension_problems(now));
     let absent: Vec<&Record> = silent.iter().copied().chain(mesh.suspended()).collect();
     for dial in &dials {
-        if let Some(peer) = dial.peer.or_else(|| meant_peer(network, dial, &absent)) {
+        if let Some(peer) = dial.peer.or_else(|| peer_at_target(network, dial, &absent)) {
             dials_to.entry(peer).or_default().push(dial);
         }
     }
+
     problems.extend(target_problems(network));
     let dials_to = |record: &Record| dials_to.get(&record.name).map_or(&[][..], Vec::as_slice);
+    // A peer that was never reached gets the time for a first dial, unless it has refused one.
     let is_awaited = |record: &Record| {
         let is_new = mesh.lost_since(record.name).is_none()
             && mesh.silent_for(record.name, now) < FIRST_DIAL;
@@ -50,10 +52,10 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
 
     let mut lines = Vec::new();
     let cut_off = network.unreachable_sites();
-    for record in silent
-        .into_iter()
-        .filter(|record| !network.is_other_cluster(record.name))
-    {
+    for record in silent {
+        if network.is_other_cluster(record.name) {
+            continue;
+        }
         if is_awaited(record) {
             lines.push(Finding::skipped(
                 "peer",
@@ -65,6 +67,7 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
             );
         }
     }
+
     for (site, routers) in cut_off {
         if routers
             .iter()
@@ -93,11 +96,13 @@ pub(crate) fn target_problems(network: &Network) -> Vec<Problem> {
     let mesh = &network.mesh;
     let silent = mesh.records().filter(|record| !mesh.reaches(record.name));
     let absent: Vec<&Record> = silent.chain(mesh.suspended()).collect();
-    let unknown = unanswered(network).filter(|dial| meant_peer(network, dial, &absent).is_none());
+    let unknown =
+        unanswered(network).filter(|dial| peer_at_target(network, dial, &absent).is_none());
     let hints = Vec::from_iter(mesh.hints().iter().map(ToString::to_string));
     let mut problems: Vec<_> = unknown
         .filter_map(|dial| target_problem(network, &dial))
         .collect();
+    // The silent addresses of a token are reported together, by `hint_problem`.
     problems.retain(|problem| {
         problem.code != Code::TargetUnreachable || !hints.contains(&problem.subject)
     });
@@ -112,30 +117,31 @@ fn hint_problem(network: &Network, addresses: &[String]) -> Option<Problem> {
         TransportKind::Quic => ("quic://", "UDP"),
         TransportKind::Tcp => ("", "TCP"),
     };
+
     // Where two clouds have the same private range, an address may lead to this very router.
     let is_futile = |dial: ConnectionView| {
-        dial.state == ConnectionState::Failed
-            || dial.unreachable && refused(network, "", &[&dial]).is_none()
+        dial.state == ConnectionState::Failed || (dial.unreachable && !is_refused(network, &dial))
     };
-    if !network
+    let are_all_futile = network
         .mesh
         .connections()
         .filter(|dial| addresses.contains(&dial.address))
-        .all(is_futile)
-    {
+        .all(is_futile);
+    if !are_all_futile {
         return None;
     }
+
     let add = network
         .settings
         .host
         .weft(["peer", "add", &format!("{scheme}ADDRESS")]);
     let check = format!("check that a router runs there, and that its {protocol} port is open");
     let tried = list(addresses);
-    let (text, remedy) = if hints
+    let are_all_private = hints
         .iter()
         .filter_map(Target::address)
-        .all(|hint| is_private(hint.ip()))
-    {
+        .all(|hint| is_private(hint.ip()));
+    let (text, remedy) = if are_all_private {
         (
             format!("the token has only private addresses ({tried}), and none answers"),
             format!(
@@ -165,15 +171,15 @@ fn unanswered(network: &Network) -> impl Iterator<Item = ConnectionView> {
         .collect();
     // An address is no problem while its host is reachable by another path.
     let is_spare = move |dial: &ConnectionView| {
-        let record = meant_peer(network, dial, &reachable).and_then(|peer| mesh.record(peer));
-        record.is_some_and(|record| has_port_of(record, dial))
-            && refused(network, "", &[dial]).is_none()
+        let record = peer_at_target(network, dial, &reachable).and_then(|peer| mesh.record(peer));
+        record.is_some_and(|record| has_port_of(record, dial)) && !is_refused(network, dial)
     };
     mesh.connections()
         .filter(move |dial| dial.session.is_none() && is_unanswered(dial) && !is_spare(dial))
 }
 
-/// Another port at a peer's address may be forwarded to another host.
+/// Whether a dial goes to a port on which the peer listens. Another port at the peer's address
+/// may be forwarded to another host.
 fn has_port_of(record: &Record, dial: &ConnectionView) -> bool {
     let Ok(target) = dial.address.parse::<Target>() else {
         return false;
@@ -188,7 +194,7 @@ fn has_port_of(record: &Record, dial: &ConnectionView) -> bool {
 }
 
 /// Finds the peer at a target that has not answered since the start.
-fn meant_peer(network: &Network, dial: &ConnectionView, among: &[&Record]) -> Option<PeerName> {
+fn peer_at_target(network: &Network, dial: &ConnectionView, among: &[&Record]) -> Option<PeerName> {
     let target: Target = dial.address.parse().ok()?;
     let is_meant = |record: &&&Record| {
         let is_named = target.host().split('.').next() == Some(record.nickname.as_str());
@@ -209,6 +215,7 @@ fn merge(problems: Vec<Problem>) -> impl Iterator<Item = Problem> {
             .or_default()
             .push(problem);
     }
+
     groups.into_values().flat_map(|mut group| {
         if group.len() > NAMED {
             let others = group.split_off(1);
@@ -223,6 +230,12 @@ fn merge(problems: Vec<Problem>) -> impl Iterator<Item = Problem> {
         }
         group
     })
+}
+
+/// Whether the error of a dial shows that a router runs there.
+fn is_refused(network: &Network, dial: &ConnectionView) -> bool {
+    let error = dial.error.as_ref();
+    error.is_some_and(|error| network.refusal_advice(error).is_some())
 }
 
 /// Reports the first of these dials whose error shows that a router runs there.
@@ -291,6 +304,7 @@ fn peer_problem(
         }
         return problem;
     }
+
     let failed = dials
         .iter()
         .find_map(|dial| Some((&dial.address, dial.error.as_ref()?)));
@@ -319,6 +333,7 @@ fn peer_problem(
         );
         return Problem::warning(Code::PeerUnreachable, name, text, remedy);
     }
+
     Problem::error(
         Code::PeerUnreachable,
         name,
@@ -340,6 +355,7 @@ fn removal_remedy(network: &Network, peers: &[PeerName], electorate: Electorate)
             "see the status of a gateway in that site; if none is reachable, restore the link",
         );
     }
+
     let host = &network.settings.host;
     let is_member = !network.mesh.can_sign();
     let Electorate { size, reachable } = electorate;
@@ -391,10 +407,15 @@ fn target_problem(network: &Network, dial: &ConnectionView) -> Option<Problem> {
     if let Some(mut problem) = refused(network, address, &[dial]) {
         problem.remedy.text += &network.unless_mistaken(address);
         // During a rotation, the first dial may try the wrong one of this router's secrets.
-        return Some(problem).filter(|_| dial.unreachable || *error != ConnectionError::Secret);
+        if *error == ConnectionError::Secret && !dial.unreachable {
+            return None;
+        }
+        return Some(problem);
     }
+
+    // `Network::split_problem` reports another cluster, for both directions at once.
     if !dial.unreachable || matches!(error, ConnectionError::Refused(Refusal::OtherCluster(..))) {
-        return None; // A split is reported for both directions at once.
+        return None;
     }
     let host = &network.settings.host;
     let check = match (error, dial.transport) {
