@@ -57,19 +57,30 @@ pub(super) async fn serve(
     let mut connections = Tasks::new(shared.slots.div_ceil(2));
     let mut check = tokio::time::interval(INTERVAL);
     let mut buffer = vec![0; MAX_QUERY_SIZE];
+    let mut is_accepting = true;
     loop {
         tokio::select! {
             received = udp.recv_from(&mut buffer) => {
                 let Ok((length, from)) = received else { continue };
                 handle_datagram(&udp, shared, &mut waiting, from, &buffer[..length]);
             }
-            accepted = sockets.tcp.accept() => {
-                let Ok((stream, from)) = accepted else { continue };
+            accepted = sockets.tcp.accept(), if is_accepting => {
+                let (stream, from) = match accepted {
+                    Ok(accepted) => accepted,
+                    Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
+                    // After `EMFILE` the listener stays readable, so an immediate retry would
+                    // spin. TCP pauses until the next tick, while UDP is still served.
+                    Err(_) => {
+                        is_accepting = false;
+                        continue;
+                    }
+                };
                 let connection = serve_connection(stream, Arc::clone(shared), from.ip());
                 // Without a slot the stream is dropped, which closes the connection.
                 try_spawn(&mut connections, shared, from.ip(), connection);
             }
             _ = check.tick() => {
+                is_accepting = true;
                 if !is_same_bridge() {
                     return;
                 }
